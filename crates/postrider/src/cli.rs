@@ -22,7 +22,7 @@ pub(crate) use quarantine::{Ask, Look, Quarantine};
 pub(crate) use replay::{Recover, Replay};
 pub(crate) use tail::{Status, Tail};
 
-use crate::color::Color;
+use crate::output::color::Color;
 
 /// Carries events from an outbox table in Postgres to `RabbitMQ`.
 #[derive(Debug, Parser)]

@@ -1,24 +1,22 @@
 //! The commands besides `run`: each asks or does one thing and ends.
 
+mod backfill;
+mod completions;
 mod config;
 mod doctor;
-mod existing;
 mod inbox;
 mod init;
 mod live;
 mod parked;
-mod payload;
 mod prune;
 mod quarantine;
 mod recover;
 mod replay;
-mod screen;
 mod slot;
 mod status;
-pub(crate) mod table;
 mod tail;
-mod words;
 
+pub(crate) use completions::{completions, man};
 pub(crate) use config::{config, example, preset};
 pub(crate) use doctor::doctor;
 #[cfg(test)]
@@ -33,9 +31,7 @@ pub(crate) use recover::recover;
 pub(crate) use replay::replay;
 pub(crate) use slot::slot;
 pub(crate) use status::status;
-pub(crate) use table::note;
 pub(crate) use tail::tail;
-pub(crate) use words::{completions, man};
 
 /// The exit code of wrong words, `--yes` not among them: nothing was done.
 const NOT_ASKED: u8 = 2;

@@ -4,6 +4,8 @@
 //! its typed side. Sources are laid over each other by [`overlay`], rules between keys live in
 //! [`check`]. Units are types in here and stand in the names outside.
 
+pub(crate) mod age;
+pub(crate) mod build;
 mod check;
 mod document;
 mod example;
@@ -25,7 +27,7 @@ use std::time::Duration;
 use postrider_credentials::Password;
 use serde::{Deserialize, Deserializer};
 
-use crate::age::age;
+use crate::config::age::age;
 
 #[cfg(test)]
 pub(crate) use example::readme_rows;

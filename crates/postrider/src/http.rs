@@ -5,6 +5,11 @@
 
 mod admission;
 mod connections;
+pub(crate) mod events;
+pub(crate) mod health;
+pub(crate) mod metrics;
+pub(crate) mod page;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
@@ -22,11 +27,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::config::{Config, ConfigError, Http};
-use crate::events;
-use crate::health::{Board, NotReady};
-use crate::metrics::Metrics;
-use crate::page::Page;
-use crate::status::Status;
+use crate::http::health::{Board, NotReady};
+use crate::http::metrics::Metrics;
+use crate::http::page::Page;
+use crate::http::status::Status;
 
 use admission::Admission;
 use connections::Patience;

@@ -3,6 +3,8 @@
 //! Libraries below us log at will, and at some levels they log messages with their bodies or
 //! statements with their parameters. [`ceiling`] keeps those levels off, whatever is configured.
 
+pub(crate) mod recent;
+
 use std::io::Write;
 use std::os::unix::fs::MetadataExt as _;
 
@@ -15,8 +17,8 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, registry};
 
 use crate::config::{Log, LogFormat};
-use crate::progress::Stderr;
-use crate::recent::Recent;
+use crate::logs::recent::Recent;
+use crate::output::progress::Stderr;
 
 /// From here on, everything that is logged goes to stderr; its warnings and errors are kept for a while as well, at any
 /// `log.level`.

@@ -3,37 +3,17 @@
 // They panic when the reader is gone: `table::say` and `table::note` do not.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod age;
-#[cfg(test)]
-mod alerts;
-mod canary;
 mod cli;
-mod color;
 mod commands;
 mod config;
-mod events;
-mod health;
 mod http;
+mod http_client;
 mod logs;
-mod management;
-#[cfg(test)]
-mod manual;
-mod metrics;
-mod notices;
-mod page;
-mod peers;
-mod progress;
-mod prune_link;
-mod quarantine_link;
-mod rate;
-mod recent;
+mod output;
 mod run;
-mod shell;
 mod signals;
-mod slot_link;
-mod status;
-mod systemd;
-mod tally_link;
+#[cfg(test)]
+mod tests;
 
 use std::process::ExitCode;
 
@@ -42,7 +22,7 @@ use postrider_postgres::Error;
 
 use crate::cli::{Cli, Command};
 use crate::config::{ConfigError, Loaded, Sources};
-use crate::recent::Recent;
+use crate::logs::recent::Recent;
 
 /// Every event is a handful of short texts that one thread makes and another frees: the C library's allocator
 /// took a third of the processor's time for that.
@@ -59,9 +39,9 @@ fn main() -> ExitCode {
         Err(error) => {
             match error.downcast_ref() {
                 // It says what, why and the cure.
-                Some(Error::Stop(stop)) => commands::note(&format!("postrider: {stop}")),
+                Some(Error::Stop(stop)) => output::table::note(&format!("postrider: {stop}")),
                 Some(Error::Standby { .. } | Error::Outage(_)) | None => {
-                    commands::note(&format!("postrider: failed to {error:#}"));
+                    output::table::note(&format!("postrider: failed to {error:#}"));
                 }
             }
             // What is wrong with the words or the configuration is 2, what failed is 1.

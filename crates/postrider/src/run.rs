@@ -1,31 +1,39 @@
 //! `postrider run`: everything is set up, the shell turns until SIGTERM or SIGINT, everything is closed.
 
+mod canary;
+mod log_messages;
+pub(crate) mod main_loop;
+mod outbox_pruner;
+mod quarantine_counts;
+mod quarantine_worker;
+mod replication;
+mod systemd;
+
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use tracing::{error, info};
 
-use crate::canary;
 use crate::config::Loaded;
-use crate::health::Board;
+use crate::config::build;
 use crate::http;
-use crate::metrics::Metrics;
-use crate::page::Page;
-use crate::peers;
-use crate::recent::Recent;
-use crate::shell::{End, Shell};
+use crate::http::health::Board;
+use crate::http::metrics::Metrics;
+use crate::http::page::Page;
+use crate::logs::recent::Recent;
+use crate::run::main_loop::{End, Shell};
+use crate::run::systemd::Service;
 use crate::signals::Signals;
-use crate::systemd::Service;
 
 /// Runs the relay until SIGTERM or SIGINT, or until something that only a person can mend.
 pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
     let page = Page::new(&loaded, recent);
     let config = loaded.config;
-    let server = peers::server(&config)?;
-    let subject = peers::subject(&config)?;
-    let publisher = peers::publisher(&config)?;
-    let relay = peers::relay(&config)?;
+    let server = build::server(&config)?;
+    let subject = build::subject(&config)?;
+    let publisher = build::publisher(&config)?;
+    let relay = build::relay(&config)?;
     let signals = Signals::listen().context("listen for signals")?;
     let board = Arc::new(Board::new());
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));

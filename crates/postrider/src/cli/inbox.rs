@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 
 use super::{Output, named};
-use crate::age::age;
+use crate::config::age::age;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Inbox {

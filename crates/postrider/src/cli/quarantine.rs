@@ -7,8 +7,8 @@ use postrider_postgres as postgres;
 use postrider_relay::{AggregateKey, Position, Reason};
 
 use super::{Output, Waiting};
-use crate::age::age;
 use crate::config::ConfigError;
+use crate::config::age::age;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quarantine {

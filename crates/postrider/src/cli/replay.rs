@@ -7,8 +7,8 @@ use postrider_postgres as postgres;
 use postrider_relay::AggregateKey;
 
 use super::{Creation, Output, Waiting, named};
-use crate::age::age;
 use crate::config::ConfigError;
+use crate::config::age::age;
 
 #[derive(Debug, Args)]
 pub(crate) struct Replay {

@@ -5,7 +5,7 @@ use clap::builder::PossibleValuesParser;
 use postrider_relay::{AggregateKey, Fate};
 
 use super::{Output, named};
-use crate::events::Filter;
+use crate::http::events::Filter;
 
 #[derive(Debug, Args)]
 pub(crate) struct Tail {

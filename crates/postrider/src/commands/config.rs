@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use super::table::say;
 use crate::config::{self, Loaded};
+use crate::output::table::say;
 
 /// Prints what holds, secrets masked.
 pub(crate) fn config(loaded: &Loaded) -> anyhow::Result<ExitCode> {

@@ -11,10 +11,10 @@ mod rabbitmq;
 
 use std::process::ExitCode;
 
-use super::table;
 use crate::cli::Doctor;
 use crate::config::Config;
-use crate::peers;
+use crate::config::build;
+use crate::output::table;
 use finding::{Level, report};
 
 #[cfg(test)]
@@ -27,7 +27,7 @@ pub(crate) async fn doctor(config: &Config, how: Doctor) -> anyhow::Result<ExitC
     if how.output.json {
         table::print_json(&findings)?;
     } else if how.fix {
-        let database = peers::server(config).map(|server| server.database().to_owned());
+        let database = build::server(config).map(|server| server.database().to_owned());
         table::say(&fix::script(&findings, &database.unwrap_or_default()))?;
     } else {
         table::say(&report(&findings))?;

@@ -6,10 +6,10 @@ use anyhow::bail;
 use postrider_postgres::{Admin, InboxFilter, InboxRecord, InboxRow, Prunable};
 
 use super::NOT_ASKED;
-use super::table::{self, note, or_dash, plain, say};
 use crate::cli::Inbox;
 use crate::config::Config;
-use crate::peers;
+use crate::config::build;
+use crate::output::table::{self, note, or_dash, plain, say};
 
 const HEADER: [&str; 7] = ["consumer", "source", "id", "status", "attempts", "received", "error"];
 
@@ -19,7 +19,7 @@ pub(super) const NO_INBOX: &str = "find an inbox in this database: set postgres.
 
 /// Does what the command says.
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
-    let admin = Admin::connect(&peers::server(config)?).await?;
+    let admin = Admin::connect(&build::server(config)?).await?;
     if !admin.has_inbox().await? {
         bail!(NO_INBOX);
     }

@@ -6,15 +6,15 @@ use std::time::Duration;
 use anyhow::bail;
 use postrider_postgres::{Admin, Existing, Planned, Progress, Sent};
 
-use super::existing;
-use super::table::{note, say};
+use super::backfill;
 use crate::cli::{self, Creation, Init};
 use crate::config::Config;
-use crate::peers;
+use crate::config::build;
+use crate::output::table::{note, say};
 
 /// Each object on a line, created or present; then what comes next.
 pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
-    let server = peers::server(config)?;
+    let server = build::server(config)?;
     if init.inbox {
         let admin = Admin::connect(&server).await?;
         if init.dry_run {
@@ -25,11 +25,11 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let subject = peers::subject(config)?;
+    let subject = build::subject(config)?;
     let admin = Admin::connect(&server).await?;
     let options = options(init.creation);
     let publishes = init.existing == Some(cli::Existing::Publish);
-    let rows = Existing { columns: peers::mapping(config)?.columns, delivered: None };
+    let rows = Existing { columns: build::mapping(config)?.columns, delivered: None };
     if init.dry_run {
         say_plan(&admin.init_plan(&subject, options).await?)?;
         if publishes {
@@ -42,7 +42,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     }
     if publishes {
         // Before anything is created for a broker that is not configured.
-        peers::publisher(config)?;
+        build::publisher(config)?;
     }
     if init.existing == Some(cli::Existing::Skip)
         && let Ok(seen) = admin.inspect(&subject).await
@@ -66,7 +66,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
              sends rows of the outbox again",
             subject.slot()
         );
-    } else if existing::send(config, &admin, &subject).await? != ExitCode::SUCCESS {
+    } else if backfill::send(config, &admin, &subject).await? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }
     match seen.columns_are_there(&subject) {

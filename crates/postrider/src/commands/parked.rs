@@ -2,8 +2,8 @@
 //!
 //! A look takes messages and hands them back, each in its place: the queue loses nothing when this is killed.
 
-mod back;
 mod page;
+mod send_back;
 
 use std::process::ExitCode;
 
@@ -11,12 +11,12 @@ use anyhow::{Context, bail};
 use postrider_rabbitmq::{ParkedMessage, ParkingQueue};
 
 use super::NOT_ASKED;
-use super::table::{self, JsonArray};
 use crate::cli::{Parked, Pick, Which};
 use crate::config::Config;
-use crate::peers;
-use back::{Became, Desk, Report, Road};
+use crate::config::build;
+use crate::output::table::{self, JsonArray};
 use page::Summary;
+use send_back::{Became, Desk, Report, Road};
 
 /// Does what the command says.
 pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCode> {
@@ -54,7 +54,7 @@ impl<'a> Shelf<'a> {
     async fn open(config: &Config, which: &'a Which) -> anyhow::Result<Self> {
         let settings = postrider_rabbitmq::Settings {
             connection_name: "postrider parked".to_owned(),
-            ..peers::publisher(config)?
+            ..build::publisher(config)?
         };
         let queue = Box::pin(ParkingQueue::open(&settings, &which.queue, which.limit)).await?;
         Ok(Self { queue, which, looked: 0, found: 0, deliveries: 0 })
@@ -125,7 +125,7 @@ async fn retry(mut shelf: Shelf<'_>, desk: &Desk, road: &Road<'_>, pick: &Pick) 
     let mut report = Report::new(pick.output.json);
     let sent = async {
         while let Some(message) = shelf.next().await? {
-            let became = back::send(&mut shelf.queue, desk, road, &message).await?;
+            let became = send_back::send(&mut shelf.queue, desk, road, &message).await?;
             report.tell(&message, became)?;
         }
         anyhow::Ok(())

@@ -5,16 +5,16 @@ use std::process::ExitCode;
 use postrider_postgres::{Admin, Pruned};
 
 use super::NOT_ASKED;
-use super::table::{self, note, plain, say};
 use crate::cli::Prune;
 use crate::config::Config;
-use crate::peers;
-use crate::progress::Progress;
+use crate::config::build;
+use crate::output::progress::Progress;
+use crate::output::table::{self, note, plain, say};
 
 /// Deletes or counts them, table by table.
 pub(crate) async fn prune(config: &Config, words: &Prune) -> anyhow::Result<ExitCode> {
-    let (server, subject) = (peers::server(config)?, peers::subject(config)?);
-    let retention = peers::retention(config, words.older_than);
+    let (server, subject) = (build::server(config)?, build::subject(config)?);
+    let retention = build::retention(config, words.older_than);
     let admin = Admin::connect(&server).await?;
     let settled = admin.outbox_settled(&subject).await.inspect_err(|_| {
         note("postrider: nothing was deleted, because it cannot be seen which events are delivered");

@@ -11,18 +11,18 @@ use std::process::ExitCode;
 use postrider_postgres::{Admin, Filter, ParkedEvent};
 use postrider_relay::{Position, Verb};
 
-use super::table::{self, JsonArray, Sheet, Size};
 use crate::cli;
 use crate::config::Config;
-use crate::peers;
+use crate::config::build;
+use crate::output::table::{self, JsonArray, Sheet, Size};
 
 /// Does what the command says.
 pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
-    let connect = async || anyhow::Ok(Admin::connect(&peers::server(config)?).await?);
+    let connect = async || anyhow::Ok(Admin::connect(&build::server(config)?).await?);
     let heard = async || {
         let admin = connect().await?;
-        admin.is_heard(&peers::subject(config)?).await?;
+        admin.is_heard(&build::subject(config)?).await?;
         anyhow::Ok(admin)
     };
     match command {

@@ -7,17 +7,17 @@ use std::process::ExitCode;
 use anyhow::bail;
 use postrider_postgres::{Admin, Existing, Inspection, Proof, Reason, Sent, Stop, Subject};
 
-use super::table::{note, say};
-use super::{existing, init};
+use super::{backfill, init};
 use crate::cli::Recover;
 use crate::config::Config;
-use crate::peers;
+use crate::config::build;
+use crate::output::table::{note, say};
 
 /// Says what it finds, mends it, and sends what is missing.
 pub(crate) async fn recover(config: &Config, recover: &Recover) -> anyhow::Result<ExitCode> {
-    let subject = peers::subject(config)?;
-    peers::publisher(config)?;
-    let admin = Admin::connect(&peers::server(config)?).await?;
+    let subject = build::subject(config)?;
+    build::publisher(config)?;
+    let admin = Admin::connect(&build::server(config)?).await?;
     let seen = admin.inspect(&subject).await?;
     let Some(loss) = lost(&seen, &subject).map_err(postrider_postgres::Error::from)? else {
         if seen.existing_are_sent(&subject).is_err() && !recover.dry_run {
@@ -32,7 +32,7 @@ pub(crate) async fn recover(config: &Config, recover: &Recover) -> anyhow::Resul
     };
     say(&format!("found: {}\n", loss.what))?;
     let proof = Proof::of(&seen, recover.margin);
-    let rows = Existing { columns: peers::mapping(config)?.columns, delivered: Some(proof) };
+    let rows = Existing { columns: build::mapping(config)?.columns, delivered: Some(proof) };
     let Sent { rows: all, sent: delivered } = admin.count_existing(&subject, &rows).await?;
     say(&format!(
         "in the outbox: {all} events, {} of them not shown to be delivered ({})\n",
@@ -70,7 +70,7 @@ async fn fill(
     dry_run: bool,
 ) -> anyhow::Result<ExitCode> {
     say(&format!("found: the slot {} was created after an earlier one was gone\n", subject.slot()))?;
-    let rows = Existing { columns: peers::mapping(config)?.columns, delivered: Some(gap) };
+    let rows = Existing { columns: build::mapping(config)?.columns, delivered: Some(gap) };
     let Sent { rows: all, sent: delivered } = admin.count_existing(subject, &rows).await?;
     say(&format!("in the outbox: {all} events, {} of them of the time between\n", all - delivered))?;
     if dry_run {
@@ -85,7 +85,7 @@ async fn fill(
 }
 
 async fn finish(config: &Config, admin: &Admin, subject: &Subject) -> anyhow::Result<ExitCode> {
-    let sent = existing::send(config, admin, subject).await?;
+    let sent = backfill::send(config, admin, subject).await?;
     if sent == ExitCode::SUCCESS {
         say("next: postrider run\n")?;
     }

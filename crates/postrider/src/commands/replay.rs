@@ -8,11 +8,11 @@ use postrider_postgres::{Admin, Subject};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
-use super::table::{self, note, say};
 use crate::cli::Replay;
 use crate::config::Config;
-use crate::peers;
-use crate::progress::Progress;
+use crate::config::build;
+use crate::output::progress::Progress;
+use crate::output::table::{self, note, say};
 
 /// How often the slot is looked after.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -35,9 +35,9 @@ struct Document {
 /// Asks for the events, waits, and tells.
 pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode> {
     let meaning = replay.meaning()?;
-    let subject = peers::subject(config)?;
-    let admin = Admin::connect(&peers::server(config)?).await?;
-    let found = admin.replayed(&subject, &peers::mapping(config)?.columns, &meaning).await?;
+    let subject = build::subject(config)?;
+    let admin = Admin::connect(&build::server(config)?).await?;
+    let found = admin.replayed(&subject, &build::mapping(config)?.columns, &meaning).await?;
     let json = replay.output.json;
     let mut document = Document { events: found.len(), asked: 0, end_lsn: None, settled: None, parked: None };
     if found.is_empty() || replay.dry_run {

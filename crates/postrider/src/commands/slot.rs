@@ -9,15 +9,15 @@ use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, Waiting};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
-use super::table::{self, Size};
 use super::{NOT_ASKED, init};
 use crate::cli::{self, Target};
+use crate::config::build;
 use crate::config::{Config, ConfigError};
-use crate::peers;
+use crate::output::table::{self, Size};
 
 /// Does what the command says.
 pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result<ExitCode> {
-    let server = peers::server(config)?;
+    let server = build::server(config)?;
     let configured = &config.postgres.slot;
     let name = |name: &Option<String>| name.clone().unwrap_or_else(|| configured.clone());
     match command {
@@ -133,8 +133,8 @@ async fn create(
     creation: cli::Creation,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let subject = peers::subject(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
-    let admin = Admin::connect(&peers::server(config)?).await?;
+    let subject = build::subject(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
+    let admin = Admin::connect(&build::server(config)?).await?;
     let mut created = false;
     let mut tell = |progress: Progress| {
         if !json {

@@ -13,12 +13,12 @@ use std::time::Duration;
 use postrider_postgres::{Admin, Error, Inspection, Server, Stop, Subject, Undelivered};
 use serde::Serialize;
 
-use super::table;
 use crate::cli::Status;
+use crate::config::build;
 use crate::config::{Config, Http};
 use crate::http;
-use crate::peers;
-use crate::status;
+use crate::http::status;
+use crate::output::table;
 
 /// The whole answer as a document.
 #[derive(Serialize)]
@@ -88,7 +88,7 @@ type Seen = (Inspection, Result<Undelivered, Error>);
 
 impl<'a> Look<'a> {
     fn new(config: &'a Config) -> anyhow::Result<Self> {
-        Ok(Self { config, server: peers::server(config)?, subject: peers::subject(config)?, admin: None })
+        Ok(Self { config, server: build::server(config)?, subject: build::subject(config)?, admin: None })
     }
 
     /// Asks both sides.
@@ -143,7 +143,7 @@ async fn ask(admin: &Admin, subject: &Subject) -> Result<Seen, Error> {
 
 fn slot_now(name: &str, seen: &Inspection) -> Option<SlotNow> {
     let slot = seen.slot.as_ref()?;
-    let figures = crate::health::SlotFigures::of(seen);
+    let figures = crate::http::health::SlotFigures::of(seen);
     Some(SlotNow {
         name: name.to_owned(),
         active_pid: slot.active_pid,

@@ -7,14 +7,14 @@ use anyhow::{Context as _, anyhow};
 use postrider_postgres::{Admin, Payloads};
 use serde::Serialize;
 
-use super::payload::Payload;
 use super::status::{of_relay, relay_address};
-use super::table::{self, Sheet, note, plain, say_on};
 use crate::cli::Tail;
+use crate::config::build;
 use crate::config::{Config, Http};
-use crate::events::{Client, Entry, Filter, Line};
 use crate::http::authorization;
-use crate::peers;
+use crate::http::events::{Client, Entry, Filter, Line};
+use crate::output::payload::Payload;
+use crate::output::table::{self, Sheet, note, plain, say_on};
 use crate::signals::Signals;
 
 /// The pause before the relay is asked again.
@@ -128,8 +128,8 @@ struct Document<'a> {
 impl Printer {
     async fn new(config: &Config, words: &Tail) -> anyhow::Result<Self> {
         let payloads = if words.payload {
-            let admin = Admin::connect(&peers::server(config)?).await?;
-            let payloads = admin.payloads(&peers::subject(config)?, &peers::mapping(config)?.columns).await?;
+            let admin = Admin::connect(&build::server(config)?).await?;
+            let payloads = admin.payloads(&build::subject(config)?, &build::mapping(config)?.columns).await?;
             Some((admin, payloads))
         } else {
             None

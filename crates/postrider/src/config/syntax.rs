@@ -78,7 +78,7 @@ pub(super) fn rabbitmq_url(text: &str) -> Result<(), String> {
 }
 
 pub(super) fn management_url(text: &str) -> Result<(), String> {
-    crate::management::Management::parse(text).map(drop)
+    crate::http_client::management::Management::parse(text).map(drop)
 }
 
 /// What is wrong, without "read the …:" in front: the key is named already.
@@ -91,7 +91,7 @@ fn wrong(error: impl std::error::Error) -> String {
 }
 
 pub(super) fn age_or_empty(text: &str) -> Result<(), String> {
-    if text.is_empty() { Ok(()) } else { crate::age::age(text).map(drop).map_err(|_| String::new()) }
+    if text.is_empty() { Ok(()) } else { crate::config::age::age(text).map(drop).map_err(|_| String::new()) }
 }
 
 /// Names are resolved when the address is bound; here only the form counts.

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::config::Sources;
-use crate::health::Health;
-use crate::recent::Recent;
+use crate::http::health::Health;
+use crate::logs::recent::Recent;
 
 /// A server with these rules; it ends with the returned set.
 async fn server(http: &Http, board: &Arc<Board>, patience: Patience) -> (String, JoinSet<()>) {

@@ -6,7 +6,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::metrics::Side;
+use crate::http::metrics::Side;
 
 /// Most authorities give 90 days or a year, and whatever renews by itself has done it by then.
 const LEFT_MAX_S: i64 = 30 * 86_400;

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::metrics::Side;
+use crate::http::metrics::Side;
 
 /// The same as on the Postgres side.
 const SKEW_MIN: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use serde::{Serialize, Serializer};
 
 use super::list::Code;
-use crate::commands::table::plain;
-use crate::metrics::Side;
+use crate::http::metrics::Side;
+use crate::output::table::plain;
 
 /// One thing that was looked at.
 #[derive(Debug, PartialEq, Eq, Serialize)]

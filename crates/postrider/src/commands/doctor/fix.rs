@@ -1,7 +1,7 @@
 //! The cures as a script for psql. Whatever is no SQL, or takes a decision, stands there as a comment.
 
 use super::finding::{Finding, verdict};
-use crate::commands::table::plain;
+use crate::output::table::plain;
 
 /// How statements begin that can be run as they stand.
 const STATEMENTS: [&str; 5] = ["alter ", "create ", "grant ", "select ", "update "];
@@ -40,7 +40,7 @@ mod tests {
     use super::super::finding::Level;
     use super::super::list::Code;
     use super::*;
-    use crate::metrics::Side;
+    use crate::http::metrics::Side;
 
     #[test]
     fn only_statements_are_run() {

@@ -6,13 +6,13 @@ use super::certificates;
 use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::config::Config;
-use crate::metrics::Side;
-use crate::peers;
+use crate::config::build;
+use crate::http::metrics::Side;
 
 /// Never fails: that the server cannot be asked is a finding.
 pub(super) async fn look(config: &Config) -> Vec<Finding> {
     let (server, subject) =
-        match peers::server(config).and_then(|server| Ok((server, peers::subject(config)?))) {
+        match build::server(config).and_then(|server| Ok((server, build::subject(config)?))) {
             Ok(asked) => asked,
             Err(error) => return vec![error_finding(Code::Configuration, format!("failed to {error}"), "")],
         };

@@ -16,17 +16,17 @@ use super::certificates;
 use super::finding::{Finding, Level};
 use super::list::Code;
 use super::queues::{self, quoted};
+use crate::config::build;
 use crate::config::{Config, RabbitMq, Unrouted};
-use crate::management::{Management, Unauthorized};
-use crate::metrics::Side;
-use crate::peers;
+use crate::http::metrics::Side;
+use crate::http_client::management::{Management, Unauthorized};
 
 /// How long all endpoints together may take, and the management API.
 const LOOK_LIMIT: Duration = Duration::from_secs(15);
 
 /// Never fails: that the broker cannot be asked is a finding.
 pub(super) async fn look(config: &Config) -> Vec<Finding> {
-    let settings = match peers::publisher(config) {
+    let settings = match build::publisher(config) {
         Ok(settings) => settings,
         Err(error) => {
             return vec![finding(Code::Configuration, Level::Error, format!("failed to {error}"), "")];

@@ -5,8 +5,8 @@ use postrider_relay::{HeaderValue, rfc3339};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::commands::payload::Payload;
-use crate::commands::table::{self, Size, or_dash, plain};
+use crate::output::payload::Payload;
+use crate::output::table::{self, Size, or_dash, plain};
 
 pub(super) const HEADER: [&str; 9] =
     ["id", "type", "reason", "attempts", "first failure", "queue", "bytes", "deliveries", "error"];

@@ -12,7 +12,8 @@ use serde::Serialize;
 
 use super::aggregate;
 use crate::cli::Ask;
-use crate::commands::{NOT_ASKED, table};
+use crate::commands::NOT_ASKED;
+use crate::output::table;
 
 /// How often the relay is looked after.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

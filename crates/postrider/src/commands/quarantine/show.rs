@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use super::{Pages, aggregate};
 use crate::cli::Look;
-use crate::commands::payload::Payload;
-use crate::commands::table::{self, JsonArray};
+use crate::output::payload::Payload;
+use crate::output::table::{self, JsonArray};
 
 /// An event as a document: the keys of `quarantine list --json`, and these.
 #[derive(Serialize)]

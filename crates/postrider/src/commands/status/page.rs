@@ -5,10 +5,10 @@ use std::fmt::Display;
 
 use postrider_postgres::Undelivered;
 
-use super::super::table;
 use super::Document;
-use crate::color::{self, title};
-use crate::status::{self, Status};
+use crate::http::status::{self, Status};
+use crate::output::color::{self, title};
+use crate::output::table;
 
 /// The lines.
 pub(super) fn page(document: &Document, name: &str) -> String {

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use postrider_relay::rfc3339;
 
-use super::super::screen::{Happened, Screen};
 use super::{Look, page};
-use crate::color::title;
+use crate::output::color::title;
+use crate::output::screen::{Happened, Screen};
 
 /// Looks again after each pause, until Ctrl-C, SIGTERM, or nobody reads any more.
 pub(super) async fn watch(look: &mut Look<'_>, every: Duration, json: bool) -> anyhow::Result<ExitCode> {

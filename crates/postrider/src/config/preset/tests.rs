@@ -4,7 +4,7 @@ use postrider_relay::{Change, HeaderValue, Lsn, Mapper, Message, Position};
 
 use super::*;
 use crate::config::Sources;
-use crate::peers;
+use crate::config::build;
 
 /// The messages that the presets make of one event; `UPDATE_GOLDEN=1` writes them anew.
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/presets/messages.txt");
@@ -29,7 +29,7 @@ fn load(set: &[&str]) -> Result<crate::config::Loaded, ConfigError> {
 /// The event as a message under this configuration.
 fn message(set: &[&str]) -> Message {
     let config = load(set).unwrap_or_else(|error| panic!("{set:?}: {error}")).config;
-    let mut mapper = Mapper::new(peers::mapping(&config).expect("it was checked"));
+    let mut mapper = Mapper::new(build::mapping(&config).expect("it was checked"));
     let position = Position { commit_lsn: Lsn(0x16B_3748), index: 3 };
     let count = u16::try_from(COLUMNS.len()).expect("few columns").to_be_bytes();
     let mut relation = [&b"R\0\0\0\x07postrider\0outbox\0d"[..], &count].concat();

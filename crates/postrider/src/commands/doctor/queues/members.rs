@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Finding, Level, Queue};
 use crate::commands::doctor::list::Code;
-use crate::metrics::Side;
+use crate::http::metrics::Side;
 
 /// Fewer queues than this may have one leader by chance.
 const QUEUES_MIN: usize = 3;

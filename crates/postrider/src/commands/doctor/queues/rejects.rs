@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::policy::{Policy, quoted};
 use super::{Finding, Level, Queue};
 use crate::commands::doctor::list::Code;
-use crate::metrics::Side;
+use crate::http::metrics::Side;
 
 /// What the cure calls the exchange and the queue of rejected messages.
 const DEAD_LETTERS: &str = "dead-letters";

@@ -5,7 +5,7 @@
 
 use std::fmt::{self, Display, Write as _};
 
-use crate::commands::table::is_hidden;
+use crate::output::table::is_hidden;
 
 /// A piece of a page.
 #[derive(Debug, Default)]

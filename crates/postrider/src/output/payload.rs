@@ -8,7 +8,7 @@ use super::table::lines;
 
 /// A payload as a part of a document.
 #[derive(Serialize)]
-pub(super) struct Payload {
+pub(crate) struct Payload {
     /// The body as text if it is UTF-8, else in hexadecimal digits; null if there is none.
     payload: Option<String>,
     /// `utf-8` or `hex`; null if there is none.
@@ -28,7 +28,7 @@ impl From<Option<Vec<u8>>> for Payload {
 
 impl Payload {
     /// For people, below the properties; its lines stay lines.
-    pub(super) fn lines(&self) -> String {
+    pub(crate) fn lines(&self) -> String {
         let Some(payload) = &self.payload else { return String::new() };
         let hint =
             if self.payload_encoding == Some("hex") { "(not UTF-8: in hexadecimal digits)\n" } else { "" };

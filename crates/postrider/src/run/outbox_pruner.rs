@@ -9,7 +9,7 @@ use postrider_postgres::{Admin, Error, Pruned, Retention, Server, Subject};
 use tracing::{debug, info, warn};
 
 use crate::config::Config;
-use crate::peers;
+use crate::config::build;
 
 type Pending<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -29,7 +29,7 @@ pub(crate) struct PruneLink {
 impl PruneLink {
     /// The first time is when a session begins.
     pub(crate) fn new(config: &Config, server: Server, subject: Subject) -> Self {
-        let retention = config.prune.older_than.map(|older_than| peers::retention(config, older_than));
+        let retention = config.prune.older_than.map(|older_than| build::retention(config, older_than));
         let (every, due) = (config.prune.every, Instant::now());
         Self { server, subject, retention, every, due, session: false, doing: None }
     }

@@ -3,6 +3,7 @@
 //! Invariant: readers never make the loop wait, and a loop that stands still is seen, because each
 //! publication stamps the time of the turn that made it.
 
+mod rate;
 #[cfg(test)]
 pub(crate) mod sample;
 
@@ -16,8 +17,8 @@ use postrider_postgres::Inspection;
 use postrider_relay::{Lsn, Snapshot, Trouble};
 use tokio::sync::watch;
 
-use crate::events::Events;
-use crate::rate::Rate;
+use crate::http::events::Events;
+use crate::http::health::rate::Rate;
 
 /// The relay at one moment, as far as an operator asks.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use postrider_relay::{Broker, Lsn, Snapshot};
 
 use super::*;
-use crate::health::SlotFigures;
+use crate::http::health::SlotFigures;
 
 /// The samples of a page: name with labels, and value.
 fn samples(page: &str) -> BTreeMap<&str, &str> {

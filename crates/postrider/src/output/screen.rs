@@ -22,7 +22,7 @@ const WIPE_REST: &str = "\x1b[J";
 
 /// What has to be dealt with between two pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Happened {
+pub(crate) enum Happened {
     /// Somebody ends it.
     End,
     /// The terminal has another size, or is back.
@@ -30,7 +30,7 @@ pub(super) enum Happened {
 }
 
 /// Where pages are shown, until this is dropped.
-pub(super) struct Screen {
+pub(crate) struct Screen {
     terminal: Option<Term>,
     page: String,
     /// A page has been shown; on a terminal, on its other screen.
@@ -42,7 +42,7 @@ pub(super) struct Screen {
 
 impl Screen {
     /// Nothing is shown yet; from now on signals do not end the process. `plain`: in place nowhere.
-    pub(super) fn open(plain: bool) -> anyhow::Result<Self> {
+    pub(crate) fn open(plain: bool) -> anyhow::Result<Self> {
         let terminal = (!plain && std::io::stdout().is_terminal()).then(Term::stdout);
         let stop = SignalKind::from_raw(Number::SIGTSTP as i32);
         let listen = |kind| signal(kind).context("listen for signals");
@@ -57,7 +57,7 @@ impl Screen {
     }
 
     /// Shows the next page; false if nobody reads any more.
-    pub(super) fn show(&mut self, page: String) -> anyhow::Result<bool> {
+    pub(crate) fn show(&mut self, page: String) -> anyhow::Result<bool> {
         if self.terminal.is_some() {
             self.page = page;
             self.draw()?;
@@ -70,7 +70,7 @@ impl Screen {
     }
 
     /// Shows the page as the terminal is now.
-    pub(super) fn draw(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn draw(&mut self) -> anyhow::Result<()> {
         let Some(terminal) = &self.terminal else { return Ok(()) };
         let (height, width) = terminal.size();
         let mut text = if self.shows { String::new() } else { ENTER.to_owned() };
@@ -87,7 +87,7 @@ impl Screen {
     }
 
     /// When somebody ends it.
-    pub(super) async fn ended(&mut self) {
+    pub(crate) async fn ended(&mut self) {
         while self.next().await != Happened::End {
             // What is shown is about to be replaced.
             if self.draw().is_err() {
@@ -97,7 +97,7 @@ impl Screen {
     }
 
     /// What happens next. Cancel safe.
-    pub(super) async fn next(&mut self) -> Happened {
+    pub(crate) async fn next(&mut self) -> Happened {
         tokio::select! {
             _ = self.signals.next() => Happened::End,
             _ = self.resize.recv() => Happened::Redraw,

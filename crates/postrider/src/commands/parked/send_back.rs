@@ -9,9 +9,9 @@ use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, Way};
 use serde::Serialize;
 
 use crate::commands::inbox::NO_INBOX;
-use crate::commands::table::{JsonArray, is_hidden, note, or_dash, plain, say};
 use crate::config::Config;
-use crate::peers;
+use crate::config::build;
+use crate::output::table::{JsonArray, is_hidden, note, or_dash, plain, say};
 
 /// Sends one message back, unless its inbox would not have it.
 ///
@@ -78,7 +78,7 @@ impl Desk {
             note("postrider: postgres.url is not set: no inbox is asked whether it will have the messages");
             return Ok(Self { admin: None, consumer, stranger: false });
         }
-        let admin = Admin::connect(&peers::server(config)?).await?;
+        let admin = Admin::connect(&build::server(config)?).await?;
         if admin.has_inbox().await? {
             let stranger = match &consumer {
                 Some(name) => admin.inbox_rows(&any(Some(name), None), 1).await?.is_empty(),

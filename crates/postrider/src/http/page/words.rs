@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_relay::Reason;
 
-use crate::health::NotReady;
+use crate::http::health::NotReady;
 
 /// How a state is marked: by a shape, a colour and its words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

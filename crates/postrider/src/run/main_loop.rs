@@ -15,14 +15,14 @@ use postrider_relay::{Effect, Now, Relay, Settings};
 use tracing::{error, info, warn};
 
 use crate::config::Config;
-use crate::health::{Board, NotReady, SlotFigures};
-use crate::metrics::{Metrics, Side};
-use crate::notices;
-use crate::prune_link::PruneLink;
-use crate::quarantine_link::QuarantineLink;
+use crate::http::health::{Board, NotReady, SlotFigures};
+use crate::http::metrics::{Metrics, Side};
+use crate::run::log_messages;
+use crate::run::outbox_pruner::PruneLink;
+use crate::run::quarantine_counts::TallyLink;
+use crate::run::quarantine_worker::QuarantineLink;
+use crate::run::replication::{Loss, SlotLink, Turn};
 use crate::signals::Signals;
-use crate::slot_link::{Loss, SlotLink, Turn};
-use crate::tally_link::TallyLink;
 use health::PUBLISH_EVERY;
 
 /// How a run ended.
@@ -306,7 +306,7 @@ impl Shell {
                     }
                     State::Down(outage) => {
                         self.metrics.session(Side::Broker, outage.kind.as_str());
-                        let cure = notices::cure(outage.kind);
+                        let cure = log_messages::cure(outage.kind);
                         warn!("no connection to RabbitMQ, reconnecting: failed to {outage}{cure}");
                     }
                 }
@@ -331,7 +331,7 @@ impl Shell {
                 }
                 Effect::Delivered(delivered) => self.metrics.delivered(&delivered),
                 Effect::Outcomes(outcomes) => self.board.events.tell(self.now().unix_us, &outcomes),
-                Effect::Notice(notice) => notices::tell(&notice),
+                Effect::Notice(notice) => log_messages::tell(&notice),
             }
         }
     }

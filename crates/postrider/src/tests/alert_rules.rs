@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::manual::text as manual;
-use crate::metrics::METRICS;
+use crate::http::metrics::METRICS;
+use crate::tests::manual::text as manual;
 
 /// The manual where the package puts it.
 const RUNBOOK: &str = "file:///usr/share/doc/postrider/README.md#";

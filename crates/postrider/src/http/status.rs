@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::health::{Board, NotReady, SlotFigures};
+use crate::http::health::{Board, NotReady, SlotFigures};
 
 /// The page. Keys are only ever added.
 #[derive(Debug, Serialize, Deserialize)]

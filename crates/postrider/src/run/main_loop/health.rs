@@ -7,9 +7,9 @@ use postrider_relay::Snapshot;
 use tracing::warn;
 
 use super::Shell;
-use crate::health::{Health, NotReady};
-use crate::notices;
-use crate::slot_link::Loss;
+use crate::http::health::{Health, NotReady};
+use crate::run::log_messages;
+use crate::run::replication::Loss;
 
 /// How often the board is written while nothing changes.
 pub(super) const PUBLISH_EVERY: Duration = Duration::from_millis(250);
@@ -73,7 +73,7 @@ impl Shell {
             (Some(State::Down(outage)), NotReady::Broker) => outage.to_string(),
             (Some(State::Blocked { reason }), NotReady::Blocked) => reason.clone(),
             (_, NotReady::Held) => {
-                let why = snapshot.hold.map_or("", notices::hold);
+                let why = snapshot.hold.map_or("", log_messages::hold);
                 format!(
                     "events held: {}, for {why}; the log names each with its reason",
                     snapshot.held_events

@@ -8,9 +8,9 @@ use postrider_relay::{Reason, rfc3339};
 use super::icons::icon;
 use super::markup::Markup;
 use super::words::{self, Mark, duration, number};
-use crate::commands::table::bytes;
-use crate::health::{Board, SlotFigures};
-use crate::recent::Recent;
+use crate::http::health::{Board, SlotFigures};
+use crate::logs::recent::Recent;
+use crate::output::table::bytes;
 
 /// A moment in seconds since the Unix epoch, in UTC.
 pub(super) fn time(unix_s: i64) -> String {

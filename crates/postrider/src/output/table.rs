@@ -6,16 +6,16 @@ use std::process::ExitCode;
 use anyhow::Context;
 use serde::Serialize;
 
-use crate::color::{state, title};
-use crate::progress::aside;
+use crate::output::color::{state, title};
+use crate::output::progress::aside;
 
 /// Writes to stdout. A reader that has seen enough, such as `head`, is no failure.
-pub(super) fn say(text: &str) -> anyhow::Result<()> {
+pub(crate) fn say(text: &str) -> anyhow::Result<()> {
     say_on(text).map(drop)
 }
 
 /// The same for what never ends by itself: false once nobody reads any more.
-pub(super) fn say_on(text: &str) -> anyhow::Result<bool> {
+pub(crate) fn say_on(text: &str) -> anyhow::Result<bool> {
     match aside(|| std::io::stdout().write_all(text.as_bytes())) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
@@ -30,7 +30,7 @@ pub(crate) fn note(text: &str) {
 }
 
 /// Prints a header and its rows to stdout.
-pub(super) fn print(header: &'static [&'static str], rows: &[Vec<String>]) -> anyhow::Result<()> {
+pub(crate) fn print(header: &'static [&'static str], rows: &[Vec<String>]) -> anyhow::Result<()> {
     Sheet::new(header).print(rows)
 }
 
@@ -42,7 +42,7 @@ const CELL_MAX: usize = 60;
 
 /// A header and rows that come page by page; the columns of a later page are never narrower. On a terminal a
 /// long cell is cut.
-pub(super) struct Sheet {
+pub(crate) struct Sheet {
     terminal: bool,
     /// Until the first page.
     header: Option<&'static [&'static str]>,
@@ -53,7 +53,7 @@ pub(super) struct Sheet {
 
 impl Sheet {
     /// For stdout.
-    pub(super) fn new(header: &'static [&'static str]) -> Self {
+    pub(crate) fn new(header: &'static [&'static str]) -> Self {
         Self::on(std::io::stdout().is_terminal(), header)
     }
 
@@ -63,12 +63,12 @@ impl Sheet {
     }
 
     /// Prints the next rows, before the first of them the header.
-    pub(super) fn print(&mut self, rows: &[Vec<String>]) -> anyhow::Result<()> {
+    pub(crate) fn print(&mut self, rows: &[Vec<String>]) -> anyhow::Result<()> {
         say(&self.render(rows))
     }
 
     /// The same as text.
-    pub(super) fn render(&mut self, rows: &[Vec<String>]) -> String {
+    pub(crate) fn render(&mut self, rows: &[Vec<String>]) -> String {
         let header = self.header.take().unwrap_or_default();
         let titles: Vec<String> = header.iter().map(|&title| title.to_owned()).collect();
         let mut text = String::new();
@@ -124,7 +124,7 @@ fn cut(cell: &str) -> String {
 
 /// A text that others wrote, for a cell or a terminal: what is hidden is written out, so that none of it moves a
 /// column or a cursor, or turns a line around.
-pub(super) fn plain(text: &str) -> String {
+pub(crate) fn plain(text: &str) -> String {
     text.chars().fold(String::with_capacity(text.len()), |mut plain, letter| {
         if is_hidden(letter) {
             plain.extend(letter.escape_default());
@@ -136,7 +136,7 @@ pub(super) fn plain(text: &str) -> String {
 }
 
 /// The same for a text whose lines stay lines.
-pub(super) fn lines(text: &str) -> String {
+pub(crate) fn lines(text: &str) -> String {
     text.split('\n').map(plain).collect::<Vec<_>>().join("\n") + "\n"
 }
 
@@ -161,27 +161,27 @@ pub(crate) fn is_hidden(letter: char) -> bool {
 }
 
 /// One property a line, its name before it.
-pub(super) fn page(lines: &[(&str, String)]) -> String {
+pub(crate) fn page(lines: &[(&str, String)]) -> String {
     let width = lines.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let line = |(name, value): &(&str, String)| format!("{name:width$} {value}").trim_end().to_owned() + "\n";
     lines.iter().map(line).collect()
 }
 
 /// Prints one JSON document.
-pub(super) fn print_json(document: &impl Serialize) -> anyhow::Result<ExitCode> {
+pub(crate) fn print_json(document: &impl Serialize) -> anyhow::Result<ExitCode> {
     say(&(serde_json::to_string_pretty(document)? + "\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// One JSON array, printed as its elements come, each on a line.
 #[derive(Default)]
-pub(super) struct JsonArray {
+pub(crate) struct JsonArray {
     begun: bool,
 }
 
 impl JsonArray {
     /// Prints the next elements.
-    pub(super) fn print(&mut self, elements: &[impl Serialize]) -> anyhow::Result<()> {
+    pub(crate) fn print(&mut self, elements: &[impl Serialize]) -> anyhow::Result<()> {
         let mut text = String::new();
         for element in elements {
             text += if self.begun { ",\n" } else { "[\n" };
@@ -192,23 +192,23 @@ impl JsonArray {
     }
 
     /// Behind the last element.
-    pub(super) fn end(self) -> anyhow::Result<()> {
+    pub(crate) fn end(self) -> anyhow::Result<()> {
         say(if self.begun { "\n]\n" } else { "[]\n" })
     }
 }
 
 /// How sizes are written: for people, or as plain numbers of bytes.
 #[derive(Clone, Copy)]
-pub(super) struct Size {
+pub(crate) struct Size {
     terminal: bool,
 }
 
 impl Size {
-    pub(super) fn for_stdout() -> Self {
+    pub(crate) fn for_stdout() -> Self {
         Self { terminal: std::io::stdout().is_terminal() }
     }
 
-    pub(super) fn text(self, count: i64) -> String {
+    pub(crate) fn text(self, count: i64) -> String {
         if self.terminal { bytes(count) } else { count.to_string() }
     }
 }
@@ -230,7 +230,7 @@ pub(crate) fn bytes(count: i64) -> String {
 }
 
 /// What stands where there is nothing.
-pub(super) fn or_dash(text: Option<impl ToString>) -> String {
+pub(crate) fn or_dash(text: Option<impl ToString>) -> String {
     text.map_or_else(|| "-".to_owned(), |text| text.to_string())
 }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use postrider_postgres::{Admin, Sent, Subject};
 
-use super::table::{note, say};
 use crate::config::Config;
-use crate::health::Board;
-use crate::metrics::Metrics;
-use crate::peers;
-use crate::progress::Progress;
-use crate::shell::{End, Shell};
+use crate::config::build;
+use crate::http::health::Board;
+use crate::http::metrics::Metrics;
+use crate::output::progress::Progress;
+use crate::output::table::{note, say};
+use crate::run::main_loop::{End, Shell};
 use crate::signals::Signals;
 
 /// Sends what is left of the list; exit code 1 if something still is.
@@ -27,10 +27,10 @@ pub(super) async fn send(config: &Config, admin: &Admin, subject: &Subject) -> a
         let signals = Signals::listen().context("listen for signals")?;
         let shell = Shell::new(
             config,
-            peers::server(config)?,
+            build::server(config)?,
             subject.clone(),
-            peers::publisher(config)?,
-            peers::relay(config)?,
+            build::publisher(config)?,
+            build::relay(config)?,
             Arc::clone(&board),
             Arc::new(Metrics::new(&config.postgres.slot)),
         );

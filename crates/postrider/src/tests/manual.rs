@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use crate::commands;
 use crate::config::readme_rows;
-use crate::health::{Board, Health, sample};
-use crate::metrics::{Kind, METRICS};
-use crate::status::Status;
+use crate::http::health::{Board, Health, sample};
+use crate::http::metrics::{Kind, METRICS};
+use crate::http::status::Status;
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
 

@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
+use crate::config::build;
 use crate::config::{Config, ConfigError};
-use crate::health::{Board, NotReady};
-use crate::metrics::Metrics;
-use crate::peers;
+use crate::http::health::{Board, NotReady};
+use crate::http::metrics::Metrics;
 
 /// How often a relay without the slot looks whether it has it.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -31,10 +31,10 @@ pub(crate) fn start(
 ) -> Result<JoinSet<()>, ConfigError> {
     let mut tasks = JoinSet::new();
     if let Some(every) = config.canary.every {
-        let mut broker = peers::publisher(config)?;
+        let mut broker = build::publisher(config)?;
         broker.connection_name = format!("postrider {} canary", config.postgres.slot);
         let canary = Canary {
-            name: peers::canary(config),
+            name: build::canary(config),
             every,
             server: server.clone(),
             broker,

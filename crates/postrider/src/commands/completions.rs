@@ -11,9 +11,9 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 
-use super::table::say;
 use crate::cli::Cli;
 use crate::config;
+use crate::output::table::say;
 
 /// Prints the script that completes our words in this shell.
 pub(crate) fn completions(shell: Shell) -> anyhow::Result<ExitCode> {

@@ -4,7 +4,7 @@ use tracing_subscriber::prelude::*;
 
 use super::*;
 use crate::config::Sources;
-use crate::health::{Health, NotReady, sample};
+use crate::http::health::{Health, NotReady, sample};
 
 fn page(set: &[&str]) -> Page {
     let set = set.iter().map(|&setting| setting.to_owned()).collect();

@@ -14,7 +14,7 @@ use tokio::net::UnixDatagram;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::health::{Board, Health, NotReady};
+use crate::http::health::{Board, Health, NotReady};
 
 /// How long the last message may take.
 const END_LIMIT: Duration = Duration::from_secs(1);

@@ -17,8 +17,8 @@ use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 
 use crate::config::{self, Loaded};
-use crate::health::Board;
-use crate::recent::{Recent, unix_s};
+use crate::http::health::Board;
+use crate::logs::recent::{Recent, unix_s};
 use icons::icon;
 use markup::Markup;
 use sections::{figures, last_lines, quarantine, retries, standing, state, time, versions};

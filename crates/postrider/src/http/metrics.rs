@@ -12,7 +12,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, 
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{Delivered, Ignored, Reason};
 
-use crate::health::{Health, NotReady};
+use crate::http::health::{Health, NotReady};
 
 mod list;
 

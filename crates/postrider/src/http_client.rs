@@ -1,0 +1,3 @@
+//! Outgoing HTTP requests.
+
+pub(crate) mod management;

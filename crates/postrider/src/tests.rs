@@ -1,0 +1,4 @@
+//! Checks that the documentation and the alert rules match the code.
+
+mod alert_rules;
+mod manual;
