@@ -4,27 +4,8 @@
 //! on; then everything that is committed has to be in the queue, once or with copies that the slot's position
 //! allows, in order, with the bytes of the database, and the slot has to have followed.
 
-mod broker;
-mod crash_loop;
-mod drain;
-mod held;
-mod idle;
-mod kills;
-mod limits;
-mod majority;
-mod memory;
-mod negotiated;
-mod poison;
 mod postgres;
-mod pressure;
-mod publication;
-mod refusals;
-mod returns;
-mod routes;
-mod scene;
-mod servers;
-mod setting;
-mod shelf;
-mod shutdown;
-mod standby;
-mod witness;
+mod quarantine;
+mod rabbitmq;
+mod relay;
+mod support;

@@ -4,18 +4,18 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use testenv::Pooler;
 
-use super::patient::{Case, PASSWORD, Patient};
-use crate::stage::Stage;
+use super::fixture::{Case, Doctor, PASSWORD};
+use crate::support::TestEnv;
 
-const fn case(number: &'static str, spoil: &'static [&'static str], after: &'static [&'static str]) -> Case {
-    Case::mended(number, spoil, after)
+const fn case(number: &'static str, setup: &'static [&'static str], after: &'static [&'static str]) -> Case {
+    Case::with_printed_fix(number, setup, after)
 }
 
 /// Each leaves the database sound for the next.
 const CASES: [Case; 35] = [
-    Case::told("PR-001", &["configure nothing"], &["restore"]),
-    Case::told("PR-002", &["set postgres.url = postgres://u@127.0.0.1:1/d"], &["restore"]),
-    Case::told("PR-003", &["set postgres.url = {pooler}"], &["restore"]),
+    Case::with_manual_fix("PR-001", &["configure nothing"], &["restore"]),
+    Case::with_manual_fix("PR-002", &["set postgres.url = postgres://u@127.0.0.1:1/d"], &["restore"]),
+    Case::with_manual_fix("PR-003", &["set postgres.url = {pooler}"], &["restore"]),
     case("PR-004", &["set postgres.url = {url}", "alter role {role} password 'wr0ng-secret'"], &[]),
     case("PR-005", &["alter role {role} nologin"], &[]),
     case("PR-005", &["alter role {role} connection limit 4"], &[]),
@@ -96,40 +96,39 @@ const CASES: [Case; 35] = [
     case("PR-012", &["alter table postrider.quarantine enable row level security"], &[]),
     case("PR-013", &["revoke delete on postrider.command from postrider_relay"], &[]),
     // Whether anybody listens there is another finding.
-    Case::told("PR-072", &[], &["set rabbitmq.management_url = http://127.0.0.1:1"]),
+    Case::with_manual_fix("PR-072", &[], &["set rabbitmq.management_url = http://127.0.0.1:1"]),
     case("PR-046", &["restore", "set postgres.url = {url}"], &[]),
 ];
 
 #[tokio::test]
 async fn what_is_wrong_with_a_database_is_found_and_mended() -> Result<()> {
-    let stage = Stage::new("doctor database").await?;
-    let port = stage.rig.scope.addresses().postgres_port;
-    let (name, role) = (stage.name().to_owned(), stage.rig.scope.named("role"));
-    stage
-        .execute(&format!(
-            "create role {role} login replication password '{PASSWORD}' in role postrider_relay"
-        ))
-        .await?;
+    let env = TestEnv::new("doctor database").await?;
+    let port = env.rig.scope.addresses().postgres_port;
+    let (name, role) = (env.name().to_owned(), env.rig.scope.named("role"));
+    env.execute(&format!(
+        "create role {role} login replication password '{PASSWORD}' in role postrider_relay"
+    ))
+    .await?;
     let pooler = Pooler::start(port, "postrider_relay", PASSWORD, "extra_float_digits, options").await?;
-    let url = stage.rig.scope.postgres_url(&role, PASSWORD);
-    let mut patient = Patient::new(stage);
-    patient.word(
+    let url = env.rig.scope.postgres_url(&role, PASSWORD);
+    let mut doctor = Doctor::new(env);
+    doctor.define(
         "{pooler}",
-        patient.stage.rig.relay_url().replace(&format!(":{port}/"), &format!(":{}/", pooler.port())),
+        doctor.env.rig.relay_url().replace(&format!(":{port}/"), &format!(":{}/", pooler.port())),
     );
-    patient.word("{other}", url.replace(&format!(":{port}/"), &format!(":{port}/new_")));
-    patient.word(
+    doctor.define("{other}", url.replace(&format!(":{port}/"), &format!(":{port}/new_")));
+    doctor.define(
         "{publish}",
         format!("create publication {name} for table postrider.outbox, postrider.command"),
     );
-    patient.word("{url}", url);
-    patient.word("{role}", role);
+    doctor.define("{url}", url);
+    doctor.define("{role}", role);
     for case in &CASES {
-        patient.treat(case).await?;
+        doctor.check_case(case).await?;
     }
     // What is left is the server's, which tests share: it runs without fsync.
-    let left = patient.findings().await?;
+    let left = doctor.findings().await?;
     let others = |finding: &&Value| finding["level"] != "note" && finding["number"] != "PR-043";
     ensure!(left.iter().filter(others).count() == 0, "{left:#?}");
-    patient.stage.expect_delivery().await
+    doctor.env.expect_delivery().await
 }

@@ -1,0 +1,204 @@
+//! Commands on a terminal: a pseudo-terminal, and what somebody before it would see.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::num::NonZeroU16;
+use std::os::fd::OwnedFd;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context as _, Result, ensure};
+use nix::pty::{Winsize, openpty};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::termios::{Termios, tcgetattr};
+use nix::unistd::Pid;
+use testenv::relay::Program;
+use testenv::{Scope, eventually};
+use vt100::Parser;
+
+use crate::support::{LIMIT, MARKER, TestEnv};
+
+const ROWS: u16 = 24;
+const COLUMNS: u16 = 100;
+
+/// A terminal with one command on it, which ends with it.
+struct Terminal {
+    child: Child,
+    keys: File,
+    /// The command's side, kept open so that what it has written last can be read.
+    line: OwnedFd,
+    screen: Arc<Mutex<Parser>>,
+}
+
+impl Terminal {
+    /// Starts a command on a terminal on which something stands already.
+    fn start(program: &Program, words: &str) -> Result<Self> {
+        let size = Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 };
+        let pair = openpty(&size, None).context("open a terminal")?;
+        let called = program.command(&words.split_whitespace().collect::<Vec<_>>());
+        // The keys of a terminal are signals only to whom it controls.
+        let mut command = Command::new("setsid");
+        command.arg("--ctty").arg(called.get_program()).args(called.get_args());
+        for (name, value) in called.get_envs() {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        command.env("TERM", "xterm").env_remove("NO_COLOR").env_remove("CLICOLOR_FORCE");
+        let end = || pair.slave.try_clone().context("share the terminal");
+        command.stdin(end()?).stdout(end()?).stderr(end()?);
+        File::from(end()?).write_all(b"$ ls\r\nnotes.txt\r\n$ ")?;
+        let [rows, columns] = [ROWS, COLUMNS].map(|count| NonZeroU16::new(count).expect("not empty"));
+        let screen = Arc::new(Mutex::new(Parser::new(rows, columns, 0)));
+        let keys = File::from(pair.master);
+        let mut reader = keys.try_clone().context("share the terminal")?;
+        let seen = Arc::clone(&screen);
+        std::thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            // It ends with the last who has the command's side open.
+            while let Ok(count @ 1..) = reader.read(&mut bytes) {
+                seen.lock().expect("no reader panics").process(&bytes[..count]);
+            }
+        });
+        let child = command.spawn().context("start the command on a terminal")?;
+        Ok(Self { child, keys, line: pair.slave, screen })
+    }
+
+    fn see<T>(&self, look: impl Fn(&vt100::Screen) -> T) -> T {
+        look(self.screen.lock().expect("no reader panics").screen())
+    }
+
+    fn text(&self) -> String {
+        self.see(vt100::Screen::contents)
+    }
+
+    async fn wait(&self, what: &str, right: impl Fn(&vt100::Screen) -> bool) -> Result<()> {
+        let waited = eventually(what, LIMIT, async || Ok(self.see(&right).then_some(()))).await;
+        waited.with_context(|| format!("the screen:\n{}", self.text()))
+    }
+
+    fn press(&mut self, key: u8) -> Result<()> {
+        self.keys.write_all(&[key]).context("press a key")
+    }
+
+    async fn end(&mut self) -> Result<ExitStatus> {
+        let child = &mut self.child;
+        eventually("the command to end", LIMIT, async || Ok(child.try_wait()?)).await
+    }
+
+    fn settings(&self) -> Result<Termios> {
+        tcgetattr(&self.line).context("read the terminal's settings")
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // It has ended already, unless the test failed.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+const CTRL_C: u8 = 3;
+const CTRL_Z: u8 = 26;
+
+#[tokio::test]
+async fn a_watched_status_is_one_screen_and_leaves_the_terminal_as_it_was() -> Result<()> {
+    let env = TestEnv::new("watched status").await?;
+    let mut relay = env.start_relay().await?;
+    let program = env.rig.admin.clone().set("http.listen", relay.http_address().await?);
+    let mut terminal = Terminal::start(&program, "status --watch 1")?;
+    let settings = terminal.settings()?;
+    let shows = |text: &'static str| {
+        move |screen: &vt100::Screen| screen.alternate_screen() && screen.contents().contains(text)
+    };
+    terminal.wait("the relay to be ready", shows("relay      ready")).await?;
+    ensure!(terminal.see(vt100::Screen::hide_cursor), "a cursor jumps about");
+    let green = terminal.see(|screen| {
+        let line = screen.rows(0, COLUMNS).position(|line| line.starts_with("relay ")).unwrap_or_default();
+        screen.cell(u16::try_from(line).unwrap_or_default(), 11).map(vt100::Cell::fgcolor)
+    });
+    assert_eq!(green, Some(vt100::Color::Idx(2)), "well is green");
+
+    let id = env.write_event().await?;
+    env.wait_message(&id).await?;
+    terminal.wait("the event to be counted", shows("published  1 events")).await?;
+    let text = terminal.text();
+    assert_eq!(text.matches("published").count(), 1, "it is refreshed in place:\n{text}");
+
+    terminal.press(CTRL_Z)?;
+    terminal.wait("the terminal to be free", |screen| !screen.alternate_screen()).await?;
+    assert_eq!(terminal.text().trim_end(), "$ ls\nnotes.txt\n$");
+    kill(Pid::from_raw(terminal.child.id().cast_signed()), Signal::SIGCONT)?;
+    terminal.wait("it to go on", shows("published  1 events")).await?;
+
+    terminal.press(CTRL_C)?;
+    assert_eq!(terminal.end().await?.code(), Some(0));
+    terminal.wait("the terminal to be free", |screen| !screen.alternate_screen()).await?;
+    assert_eq!(terminal.text().trim_end(), "$ ls\nnotes.txt\n$");
+    ensure!(!terminal.see(vt100::Screen::hide_cursor), "the cursor is hidden");
+    ensure!(terminal.settings()? == settings, "the terminal has other settings");
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_status_that_is_watched_elsewhere_is_printed_each_time() -> Result<()> {
+    let env = TestEnv::new("status elsewhere").await?;
+    for (words, begin, color) in [
+        ("status --watch 1", "slot       ", false),
+        ("status --watch 1 --json", "{\"slot\":{", false),
+        ("status --watch 1 --color always", "\u{1b}[1mslot", true),
+    ] {
+        let mut watch = env.rig.admin.start(&words.split(' ').collect::<Vec<_>>())?;
+        let twice = |lines: &[String]| lines.iter().filter(|line| line.contains(begin)).count() >= 2;
+        eventually("two pages", LIMIT, async || Ok(twice(&watch.log()).then_some(()))).await?;
+        watch.signal(Signal::SIGINT)?;
+        assert_eq!(watch.wait_exit(LIMIT).await?.code(), Some(0), "{}", watch.log_text());
+        assert_eq!(watch.log_text().contains('\u{1b}'), color, "{}", watch.log_text());
+    }
+    Ok(())
+}
+
+/// A database with rows that no slot has.
+async fn filled(test: &str) -> Result<TestEnv> {
+    let mut env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
+    // So that there is something to see, whatever the machine.
+    env.rig.admin = env.rig.admin.clone().set("limits.events_per_second", "400");
+    env.execute(include_str!("../../../../../sql/schema.sql")).await?;
+    let write = format!(
+        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+         select 'order', n, 'placed', '\"{MARKER}\"' from generate_series(1, 3000) n"
+    );
+    env.execute(&write).await?;
+    Ok(env)
+}
+
+#[tokio::test]
+async fn a_long_command_has_a_bar_on_a_terminal() -> Result<()> {
+    let env = filled("bar").await?;
+    let mut terminal = Terminal::start(&env.rig.admin, "init --existing publish")?;
+    let bar = |screen: &vt100::Screen| {
+        let text = screen.contents();
+        let bars = text.lines().filter(|line| line.contains(" of 3,000 existing rows sent, ")).count();
+        bars == 1 && text.contains("/s, ") && text.contains(" left")
+    };
+    terminal.wait("a bar", bar).await?;
+    assert_eq!(terminal.end().await?.code(), Some(0), "{}", terminal.text());
+    terminal.wait("the last line", |screen| screen.contents().contains("next: postrider run")).await?;
+    let text = terminal.text();
+    ensure!(!text.contains(" left") && text.contains("existing rows: 3000 sent"), "the bar is gone:\n{text}");
+    ensure!(!text.contains(MARKER), "{text}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_long_command_has_plain_lines_elsewhere() -> Result<()> {
+    let env = filled("lines").await?;
+    let output = env.rig.admin.output(&["init", "--existing", "publish"]).await?;
+    assert_eq!(output.code, Some(0), "{output}");
+    let told = output.stderr.lines().filter(|line| line.contains(" of 3,000 existing rows sent, ")).count();
+    ensure!((1..10).contains(&told), "a line now and then: {output}");
+    ensure!(!output.stderr.contains('\u{1b}') && !output.stdout.contains(" left"), "{output}");
+    Ok(())
+}

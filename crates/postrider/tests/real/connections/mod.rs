@@ -1,0 +1,6 @@
+//! Authentication, TLS, session settings and unreachable servers.
+
+mod logins;
+mod outages;
+mod session_settings;
+mod tls;

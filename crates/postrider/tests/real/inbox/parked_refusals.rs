@@ -1,0 +1,245 @@
+//! What cannot go back stays parked, with the reason said; the others go.
+
+use std::process::Command;
+use std::sync::atomic::Ordering::SeqCst;
+
+use anyhow::{Context as _, Result, ensure};
+use postrider_inbox::INBOX_SQL;
+use serde_json::Value as Json;
+use testenv::consumer::{Parcel, QueueKind, Value, publish};
+use testenv::relay::Program;
+use testenv::{Sql, languages};
+
+use super::fixture::{ParkingConsumer, parcel};
+use crate::support::BINARY;
+
+/// A message that another program has parked: no inbox knows it.
+fn parked(consumer: &ParkingConsumer, id: &str) -> Parcel {
+    let queue = Value::Text(consumer.queue.name().to_owned());
+    Parcel { headers: vec![("inbox_parked_queue".to_owned(), queue)], ..parcel(id) }
+}
+
+#[tokio::test]
+async fn what_cannot_go_back_stays_parked() -> Result<()> {
+    let consumer = ParkingConsumer::new("parked stays", QueueKind::Quorum).await?;
+    let lost = Parcel {
+        headers: vec![
+            ("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned())),
+            ("inbox_parked_exchange".to_owned(), Value::Text(consumer.scope.named("nowhere"))),
+            ("inbox_parked_routing_key".to_owned(), Value::Text("k".to_owned())),
+        ],
+        ..parcel("E-0")
+    };
+    publish(consumer.parking.url(), "", consumer.parking.name(), vec![lost]).await?;
+    consumer.park(&["E-1"]).await?;
+
+    let unrouted = consumer.call("retry --id E-1 --consumer worker --to-queue no_such_queue", 1).await?;
+    let why = "E-1 stays parked: failed to send it to queue \"no_such_queue\": no queue took it";
+    ensure!(unrouted.stderr.contains(why) && unrouted.stdout.is_empty(), "{unrouted}");
+    ensure!(consumer.listed().await? == ["E-0", "E-1"]);
+    let unknown = consumer.call("retry --id E-0", 1).await?;
+    ensure!(unknown.stderr.contains("say --to-queue"), "{unknown}");
+
+    // The broker closes the channel over the first one; the second one goes back.
+    consumer.work.mended.store(true, SeqCst);
+    let closed = consumer.call("retry --all --by-exchange --consumer worker", 1).await?;
+    let why = format!("exchange {:?} with routing key \"k\": 404", consumer.scope.named("nowhere"));
+    ensure!(
+        closed.stderr.contains(&why) && closed.stdout.starts_with("sent E-1 to exchange \"\""),
+        "{closed}"
+    );
+    consumer.wait_handled(&["E-1"]).await?;
+    ensure!(consumer.listed().await? == ["E-0"]);
+
+    let unsure = consumer.call("discard --all", 2).await?;
+    ensure!(unsure.stderr.contains("loses 1 parked messages (5 B)"), "{unsure}");
+    let other = consumer.call("discard --id E-1 --yes", 1).await?;
+    ensure!(other.stderr.contains("find such a message"), "{other}");
+    ensure!(consumer.listed().await? == ["E-0"]);
+    let gone = consumer.call("discard --id E-0 --yes", 0).await?.stdout;
+    ensure!(gone == "discarded E-0\n" && consumer.listed().await?.is_empty(), "{gone}");
+
+    // An id that no inbox can hold concerns its own message only.
+    let parcels = ["E\0", "E-2"].map(|id| parked(&consumer, id));
+    publish(consumer.parking.url(), "", consumer.parking.name(), parcels.to_vec()).await?;
+    let nul = consumer.call("retry --all", 1).await?;
+    ensure!(nul.stderr.contains("stays parked: its id has a NUL"), "{nul}");
+    ensure!(nul.stdout.starts_with("sent E-2 to queue"), "{nul}");
+    consumer.wait_handled(&["E-1", "E-2"]).await?;
+    let missing = consumer.program.output(&["parked", "list", "--queue", "no_such_queue"]).await?;
+    ensure!(missing.code == Some(1) && missing.stderr.contains("404"), "{missing}");
+    consumer.end().await
+}
+
+/// One that an inbox has parked, without what an inbox tells it by.
+fn nameless(consumer: &ParkingConsumer) -> Parcel {
+    let mut parcel = parked(consumer, "");
+    parcel.properties.message_id = None;
+    parcel.headers.push(("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned())));
+    parcel
+}
+
+#[tokio::test]
+async fn what_has_no_id_stays_parked() -> Result<()> {
+    let mut consumer = ParkingConsumer::new("parked nameless", QueueKind::Classic).await?;
+    consumer.work.mended.store(true, SeqCst);
+    let parcels = vec![nameless(&consumer), parked(&consumer, ""), parked(&consumer, "E-1")];
+    publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
+    let some = consumer.call("retry --all --consumer worker", 1).await?;
+    ensure!(some.stderr.matches("stays parked: it has no id").count() == 2, "{some}");
+    ensure!(some.stdout == format!("sent E-1 to queue {:?}\n", consumer.queue.name()), "{some}");
+    consumer.wait_handled(&["E-1"]).await?;
+    ensure!(consumer.listed().await? == ["-", ""]);
+
+    // Without an inbox to ask, the mark says that one has parked it.
+    consumer.program = Program::new(BINARY).set("rabbitmq.url", consumer.scope.amqp_url());
+    consumer.call("discard --all --unmarked --yes", 0).await?;
+    publish(consumer.parking.url(), "", consumer.parking.name(), vec![nameless(&consumer)]).await?;
+    let none = consumer.call("retry --all", 1).await?;
+    ensure!(none.stderr.contains("- stays parked: it has no id") && none.stdout.is_empty(), "{none}");
+    ensure!(consumer.listed().await? == ["-"]);
+    consumer.end().await
+}
+
+#[tokio::test]
+async fn a_database_without_an_inbox_may_be_the_wrong_one() -> Result<()> {
+    let mut consumer = ParkingConsumer::new("parked elsewhere", QueueKind::Classic).await?;
+    consumer.park(&["E-1"]).await?;
+    let shop = consumer.scope.named("shop");
+    consumer.sql.batch_execute(&format!("create database {shop}")).await?;
+    consumer.program = consumer.program.set("postgres.url", consumer.scope.addresses().admin_url(&shop));
+    let refused = consumer.call("retry --all --consumer worker", 1).await?;
+    for part in ["set postgres.url to the consumer's database", "`postrider init --inbox`"] {
+        ensure!(refused.stderr.contains(part), "{refused}");
+    }
+    ensure!(consumer.listed().await? == ["E-1"]);
+    consumer.end().await
+}
+
+#[tokio::test]
+async fn for_a_consumer_without_rows_only_what_others_have_stays_parked() -> Result<()> {
+    let consumer = ParkingConsumer::new("parked stranger", QueueKind::Classic).await?;
+    consumer.park(&["E-1"]).await?;
+    publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
+    consumer.work.mended.store(true, SeqCst);
+    let mistyped = consumer.call("retry --all --consumer wroker", 1).await?;
+    let why = "E-1 stays parked: the inbox has no row of consumer wroker, but of this message rows of worker";
+    ensure!(mistyped.stderr.contains(why), "{mistyped}");
+    ensure!(mistyped.stdout.starts_with("sent E-2 to queue"), "{mistyped}");
+    consumer.wait_handled(&["E-2"]).await?;
+    ensure!(consumer.listed().await? == ["E-1"]);
+    consumer.end().await
+}
+
+#[tokio::test]
+async fn an_id_that_the_database_cannot_take_concerns_its_own_message_only() -> Result<()> {
+    let mut consumer = ParkingConsumer::new("parked latin", QueueKind::Classic).await?;
+    let latin = consumer.scope.named("latin");
+    let create =
+        format!("create database {latin} encoding 'LATIN1' lc_collate 'C' lc_ctype 'C' template template0");
+    consumer.sql.batch_execute(&create).await?;
+    let url = consumer.scope.addresses().admin_url(&latin);
+    Sql::connect(&url).await?.batch_execute(INBOX_SQL).await?;
+    consumer.program = consumer.program.set("postgres.url", url);
+
+    let parcels = ["E-1", "E-\u{65e5}", "E-3"].map(|id| parked(&consumer, id));
+    publish(consumer.parking.url(), "", consumer.parking.name(), parcels.to_vec()).await?;
+    consumer.work.mended.store(true, SeqCst);
+    for words in ["retry --all", "retry --all --consumer worker"] {
+        let some = consumer.call(words, 1).await?;
+        ensure!(some.stderr.contains("E-\u{65e5} stays parked: failed to look into the inbox"), "{some}");
+        ensure!(some.stderr.contains("22P05") && some.stderr.contains("cannot take its id"), "{some}");
+        consumer.wait_handled(&["E-1", "E-3"]).await?;
+        ensure!(consumer.listed().await? == ["E-\u{65e5}"]);
+    }
+    consumer.end().await
+}
+
+#[tokio::test]
+async fn the_command_that_is_named_works_in_a_shell() -> Result<()> {
+    let consumer = ParkingConsumer::new("parked shell", QueueKind::Classic).await?;
+    let ids = ["-E", "E'\t1\\", "it's \u{9b}é\u{202e}"];
+    consumer.park(&ids).await?;
+    consumer.work.mended.store(true, SeqCst);
+    let refused = consumer.call("retry --all", 1).await?;
+    let fixes: Vec<&str> = refused.stderr.split('`').skip(1).step_by(2).collect();
+    ensure!(fixes.len() == ids.len() && refused.stderr.contains("--id=-E`"), "{refused}");
+    let listed = consumer.call("list", 0).await?.stdout;
+    let unseen = |c: char| c.is_control() && !"\t\n".contains(c) || c == '\u{202e}';
+    ensure!(!refused.stderr.contains(unseen) && !listed.contains(unseen), "{refused}{listed}");
+    for fix in fixes {
+        let mut shell = tokio::process::Command::new("bash");
+        shell.env("POSTRIDER_POSTGRES_URL", consumer.scope.admin_url());
+        let done =
+            shell.args(["-c", &format!("postrider() {{ '{BINARY}' \"$@\"; }}; {fix}")]).output().await?;
+        ensure!(done.status.success(), "{fix}: {done:?}");
+    }
+    consumer.call("retry --all", 0).await?;
+    consumer.wait_handled(&ids).await?;
+    consumer.end().await
+}
+
+#[tokio::test]
+async fn a_mistyped_queue_loses_nothing() -> Result<()> {
+    let consumer = ParkingConsumer::new("parked mistyped", QueueKind::Quorum).await?;
+    let mark = ("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned()));
+    let marked = Parcel { headers: vec![mark], ..parcel("E-2") };
+    let parcels = vec![parcel("E-1"), marked, parcel("E-3")];
+    publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
+    let unsure = consumer.call("discard --all", 2).await?;
+    for part in ["loses 1 parked messages (5 B)", "does not touch 2 messages (10 B)", "--unmarked and --yes"]
+    {
+        ensure!(unsure.stderr.contains(part), "{unsure}");
+    }
+    let some = consumer.call("discard --all --yes", 1).await?;
+    ensure!(some.stdout == "discarded E-2\n", "{some}");
+    for part in ["E-1 stays in the queue", "E-3 stays in the queue", "is a parking queue", "--unmarked"] {
+        ensure!(some.stderr.contains(part), "{some}");
+    }
+    let named = consumer.call("discard --id E-1 --yes --json", 1).await?.stdout;
+    let named: Json = serde_json::from_str(&named)?;
+    ensure!(named[0]["message_id"] == "E-1" && named[0]["became"] == "left", "{named}");
+    ensure!(consumer.listed().await? == ["E-1", "E-3"]);
+    // Other programs park, too.
+    let unsure = consumer.call("discard --all --unmarked", 2).await?;
+    ensure!(unsure.stderr.contains("discarding loses 2 messages (10 B) that have no header"), "{unsure}");
+    ensure!(consumer.listed().await? == ["E-1", "E-3"]);
+    consumer.call("discard --all --unmarked --yes", 0).await?;
+    ensure!(consumer.listed().await?.is_empty());
+    consumer.end().await
+}
+
+/// Parks by a client that lets its user write any bytes.
+const PARK: &str = "
+import sys, pika
+with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
+    channel = connection.channel()
+    channel.confirm_delivery()
+    headers = {'inbox_parked_reason': 'poison', 'inbox_parked_queue': sys.argv[3]}
+    properties = pika.BasicProperties(message_id=b'E-\\xff', type=b'\\xe9', headers=headers)
+    channel.basic_publish('', sys.argv[2], b'body', properties, mandatory=True)
+";
+
+#[tokio::test]
+async fn what_is_not_utf_8_is_listed_and_stays_parked() -> Result<()> {
+    let consumer = ParkingConsumer::new("parked bytes", QueueKind::Classic).await?;
+    consumer.work.mended.store(true, SeqCst);
+    let mut park = Command::new(languages::python()?);
+    park.args(["-c", PARK, consumer.parking.url(), consumer.parking.name(), consumer.queue.name()]);
+    let done = park.output().context("start Python")?;
+    ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
+    ensure!(consumer.listed().await? == ["E-?", "E-2"]);
+    let shown: Json = serde_json::from_str(&consumer.call("show --id E-? --json", 0).await?.stdout)?;
+    ensure!(shown[0]["headers"]["postrider_not_utf8"] == "message_id 452dff, type e9", "{shown}");
+    let some = consumer.call("retry --all", 1).await?;
+    ensure!(some.stdout.starts_with("sent E-2 to queue"), "{some}");
+    for part in ["E-? stays parked", "message_id 452dff", "by another client, or discard it"] {
+        ensure!(some.stderr.contains(part), "{some}");
+    }
+    consumer.wait_handled(&["E-2"]).await?;
+    ensure!(consumer.listed().await? == ["E-?"]);
+    consumer.call("discard --id E-? --yes", 0).await?;
+    ensure!(consumer.listed().await?.is_empty());
+    consumer.end().await
+}

@@ -1,0 +1,49 @@
+//! `[[route]]`: an event as two frameworks read it, whole through the quarantine as well.
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::consumer::{Delivery, Queue, QueueKind};
+
+use crate::support::{LIMIT, Section, TestEnv, command, expect};
+
+const MASSTRANSIT: &str = "application/vnd.masstransit+json";
+
+#[tokio::test]
+async fn an_event_reaches_both_frameworks_or_waits_with_both_messages() -> Result<()> {
+    let mut env = TestEnv::new("further").await?;
+    let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
+    let section = Section::of_manual("Several messages for an event")?;
+    std::fs::write(&file, section.code_block("toml")?).context("write the configuration")?;
+    for program in [&mut env.rig.admin, &mut env.rig.program] {
+        *program = program.clone().env("POSTRIDER_CONFIG", &file).set("retry.attempts", "1");
+    }
+    let (url, name) = (env.rig.scope.amqp_url(), env.rig.scope.named("masstransit"));
+    let other = Queue::bound(&url, &name, QueueKind::Classic, "Shop.Events:OrderPlaced").await?;
+
+    let mut relay = env.start_relay().await?;
+    let id = env.write_event().await?;
+    let own = env.wait_message(&id).await?;
+    let envelope = other.wait_take(LIMIT).await?;
+    let content_type = |delivery: &Delivery| delivery.properties.content_type.clone().unwrap_or_default();
+    assert_eq!((&*content_type(&own), &*content_type(&envelope)), ("application/json", MASSTRANSIT));
+    assert_eq!(own.text("postrider_position"), envelope.text("postrider_position"));
+    let insert = "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+        values ('customer', '1', 'moved', '{}') returning id::text";
+    let elsewhere = env.text(insert).await?;
+    env.wait_message(&elsewhere).await?;
+
+    env.rig.queue.unbind(env.name(), "#").await?;
+    let id = env.write_event().await?;
+    relay.wait_metric("postrider_quarantine_events", &[], 1.0).await?;
+    let shown = command(&env.rig.admin, "quarantine show").await?.stdout;
+    ensure!(shown.contains(MASSTRANSIT), "find what follows in {shown}");
+    ensure!(other.take().await?.is_none(), "the second message waits for the first");
+    env.rig.queue.bind(env.name(), "#").await?;
+    expect(&env.rig.admin, "quarantine retry --all", 0).await?;
+    env.wait_message(&id).await?;
+    let envelope = other.wait_take(LIMIT).await?;
+    ensure!(String::from_utf8_lossy(&envelope.body).contains(&id), "find the event in {envelope:?}");
+    assert_eq!(content_type(&envelope), MASSTRANSIT);
+    relay.expect_drain().await?;
+    other.delete().await?;
+    std::fs::remove_file(&file).context("remove the configuration")
+}

@@ -1,0 +1,7 @@
+//! HTTP endpoints, logs, the status page, the canary and `postrider tail`.
+
+mod canary;
+mod endpoints;
+mod secrets;
+mod status_page;
+mod tail;

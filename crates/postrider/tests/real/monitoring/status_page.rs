@@ -1,0 +1,197 @@
+//! The page for people, in a real browser.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use testenv::browser::{Browser, ENTER, Look, TAB};
+use testenv::eventually;
+
+use crate::support::{LIMIT, MARKER, RelayProcess, SECRETS, TestEnv};
+
+/// Every text whose contrast with what is behind it is below WCAG 2.2's level AA (4.5; 3 for large text).
+const FAINT: &str = "
+    const channels = colour => colour.match(/[\\d.]+/g).map(Number);
+    const light = colour => {
+        const [r, g, b] = channels(colour).map(c => c / 255).map(c => c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4);
+        return 0.2126 * r + 0.7152 * g + 0.0722 * b;
+    };
+    const behind = element => {
+        while (element && channels(getComputedStyle(element).backgroundColor)[3] === 0) element = element.parentElement;
+        return getComputedStyle(element || document.body).backgroundColor;
+    };
+    const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), faint = [];
+    while (texts.nextNode()) {
+        const element = texts.currentNode.parentElement, style = getComputedStyle(element);
+        if (!texts.currentNode.data.trim() || !element.checkVisibility()) continue;
+        const [a, b] = [light(style.color), light(behind(element))].sort((a, b) => b - a);
+        const enough = parseFloat(style.fontSize) >= 24 ? 3 : 4.5;
+        if ((a + 0.05) / (b + 0.05) < enough) faint.push([texts.currentNode.data, (a + 0.05) / (b + 0.05)]);
+    }
+    return faint;";
+
+/// A browser on the page of a relay, and what it has to show.
+struct Reader {
+    browser: Browser,
+    pictures: PathBuf,
+}
+
+impl Reader {
+    async fn open(address: &str) -> Result<Self> {
+        let browser = Browser::start().await?;
+        browser.open(&format!("http://{address}/")).await?;
+        let pictures = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("page");
+        std::fs::create_dir_all(&pictures).context("create a folder for pictures")?;
+        Ok(Self { browser, pictures })
+    }
+
+    /// Waits until the visible text has all of `words`; returns it.
+    async fn wait_text(&self, words: &[&str]) -> Result<String> {
+        let mut last = String::new();
+        let seen = eventually(format!("the page to say {words:?}"), LIMIT, async || {
+            last = self.text("return document.body.innerText").await?;
+            Ok(words.iter().all(|word| last.contains(word)).then(|| last.clone()))
+        });
+        let seen = seen.await;
+        seen.with_context(|| format!("the page says:\n{last}"))
+    }
+
+    async fn text(&self, script: &str) -> Result<String> {
+        let value = self.browser.run(script).await?;
+        value.as_str().map(str::to_owned).with_context(|| format!("read a text, not {value}"))
+    }
+
+    /// Waits until the page has renewed itself.
+    async fn wait_renewal(&self) -> Result<()> {
+        const TIME: &str = "return document.querySelector('header time').innerText";
+        let before = self.text(TIME).await?;
+        eventually("the page to renew itself", LIMIT, async || {
+            Ok((self.text(TIME).await? != before).then_some(()))
+        })
+        .await
+    }
+
+    /// It can be read at this width, in both schemes; leaves a picture of each.
+    async fn expect_readable(&self, width: u32) -> Result<()> {
+        for dark in [false, true] {
+            let mut look = Look { width, height: 800, dark };
+            self.browser.look(look).await?;
+            let sizes = self
+                .browser
+                .run("const e = document.documentElement; return [e.scrollWidth, e.scrollHeight]")
+                .await?;
+            ensure!(sizes[0] == width, "fit {width} pixels: the page is {sizes} wide and high");
+            let faint = self.browser.run(FAINT).await?;
+            ensure!(faint == json!([]), "read every text (dark: {dark}): {faint}");
+            look.height = u32::try_from(sizes[1].as_u64().context("read the height")?)?;
+            self.browser.look(look).await?;
+            let name = format!("{width}-{}.png", if dark { "dark" } else { "light" });
+            std::fs::write(self.pictures.join(name), self.browser.picture("png").await?)
+                .context("write a picture")?;
+        }
+        Ok(())
+    }
+
+    /// Presses Tab until the element that `selector` finds first has the focus.
+    async fn tab_to(&self, selector: &str) -> Result<()> {
+        let script = format!("return document.activeElement === document.querySelector('{selector}')");
+        for _ in 0..20 {
+            self.browser.press(TAB).await?;
+            if self.browser.run(&script).await? == true {
+                return Ok(());
+            }
+        }
+        anyhow::bail!("reach {selector} with the keyboard");
+    }
+
+    /// Nothing on it, seen or not, that must not be there.
+    async fn expect_discreet(&self) -> Result<()> {
+        let source = self.browser.source().await?;
+        for secret in SECRETS {
+            ensure!(!source.contains(secret), "keep {secret} off the page:\n{source}");
+        }
+        ensure!(source.contains("Effective configuration"), "see the whole page:\n{source}");
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_person_sees_how_the_relay_is() -> Result<()> {
+    let env = TestEnv::new("page").await?;
+    let mut relay = env.start_relay().await?;
+    let address = relay.http_address().await?;
+    let reader = Reader::open(&address).await?;
+    let browser = &reader.browser;
+    reader
+        .wait_text(&["Streaming", "0 since the start", "None.", "Empty.", "PostgreSQL", env.name()])
+        .await?;
+    browser.run("window.sameDocument = true").await?;
+
+    // It follows without being loaded anew.
+    let id = env.write_event().await?;
+    env.wait_message(&id).await?;
+    reader.wait_text(&["1 since the start"]).await?;
+    env.execute(&format!(
+        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, headers)
+             values ('order', '1', '<b id=\"injected\">', '\"{MARKER}\"', '{{\"<i>\": [\"{MARKER}\"]}}')"
+    ))
+    .await?;
+    reader.wait_text(&["bad_header", "event quarantined: "]).await?;
+    ensure!(browser.run("return document.getElementById('injected')").await?.is_null(), "keep markup out");
+
+    // The commands on it are those to type.
+    let commands =
+        browser.run("return [...document.querySelectorAll('.command code')].map(code => code.innerText)");
+    let commands: Vec<String> = serde_json::from_value(commands.await?)?;
+    ensure!(commands.len() == 2, "find two commands: {commands:?}");
+    let words: Vec<&str> = commands[0].split(' ').skip(1).collect();
+    let listed = env.rig.admin.expect(&words).await?;
+    ensure!(listed.contains("bad_header"), "list the event by {commands:?}: {listed}");
+
+    // What a person has opened, and where the focus is, survives a renewal.
+    reader.tab_to(".copy").await?;
+    browser.press(ENTER).await?;
+    let copied = "return ['Copied', 'Selected'].includes(document.querySelector('.copy').innerText)";
+    eventually("the command to be copied", LIMIT, async || {
+        Ok((browser.run(copied).await? == true).then_some(()))
+    })
+    .await?;
+    reader.tab_to("summary").await?;
+    browser.press(ENTER).await?;
+    reader.wait_renewal().await?;
+    let kept =
+        "return document.activeElement === document.querySelector('details[open] summary') && sameDocument";
+    ensure!(browser.run(kept).await? == true, "keep the focus, and what is open");
+    reader.wait_text(&["[postgres]", ":***@"]).await?;
+
+    for width in [360, 1280, 2000] {
+        reader.expect_readable(width).await?;
+    }
+    reader.expect_discreet().await?;
+    let console = browser.console().await?;
+    ensure!(console.is_empty(), "keep the console empty: {console:?}");
+
+    // A relay that is gone is not shown as it was, and is found again.
+    relay.kill().await?;
+    let text = reader.wait_text(&["No answer from the relay"]).await?;
+    ensure!(!text.contains("Streaming") && !text.contains("1 since the start"), "hide old figures:\n{text}");
+    let program = env.rig.program.clone().set("http.listen", &address);
+    let mut relay = RelayProcess::start(&program.clone().set("rabbitmq.url", "amqp://127.0.0.1:1"))?;
+    reader.wait_text(&["Waiting for RabbitMQ", "connect to 127.0.0.1:1: ", "reconnecting"]).await?;
+    relay.expect_drain().await?;
+    let mut relay = RelayProcess::start(&program)?;
+    relay.wait_ready(LIMIT).await?;
+    reader.wait_text(&["Streaming", "bad_header"]).await?;
+
+    // All of it without scripts.
+    browser.devtools("Emulation.setScriptExecutionDisabled", &json!({"value": true})).await?;
+    browser.open(&format!("http://{address}/")).await?;
+    let published = async |count: &str| {
+        Ok(browser.source().await?.contains(&format!("{count} since the start")).then_some(()))
+    };
+    eventually("the whole page", LIMIT, async || published("0").await).await?;
+    reader.expect_discreet().await?;
+    env.write_event().await?;
+    eventually("the page to be loaded anew", LIMIT, async || published("1").await).await?;
+    relay.expect_drain().await
+}

@@ -1,0 +1,184 @@
+//! `/events` and `postrider tail`: what becomes of each event, never its payload, and never at the relay's cost.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use testenv::eventually;
+use testenv::relay::{Program, Relay};
+use testenv::writer::Backlog;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::support::{LIMIT, MARKER, RelayProcess, TestEnv, expect};
+
+/// A reader of the stream that says nothing of what it reads.
+async fn open(relay: &RelayProcess, query: &str) -> Result<TcpStream> {
+    let mut stream = TcpStream::connect(relay.http_address().await?).await?;
+    stream.write_all(format!("GET /events{query} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+    // The first part of the answer is there when the reader is.
+    let mut first = [0; 15];
+    stream.read_exact(&mut first).await?;
+    ensure!(first == *b"HTTP/1.0 200 OK", "{}", String::from_utf8_lossy(&first));
+    Ok(stream)
+}
+
+/// What has come until the end of the stream, line by line.
+async fn read(mut stream: TcpStream) -> Result<Vec<Value>> {
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await?;
+    let (_, body) = text.split_once("\r\n\r\n").context("find the end of the headers")?;
+    let lines = body.lines().filter(|line| !line.is_empty());
+    lines.map(|line| serde_json::from_str(line).with_context(|| format!("read {line}"))).collect()
+}
+
+/// The events of a stream by what became of them.
+fn tally(lines: &[Value]) -> BTreeMap<String, usize> {
+    let mut tally = BTreeMap::new();
+    for line in lines {
+        let word = |name: &str| line[name].as_str().unwrap_or_default().to_owned();
+        *tally.entry(format!("{} {}", word("verdict"), word("reason"))).or_default() += 1;
+    }
+    tally
+}
+
+#[tokio::test]
+async fn every_event_is_told_as_it_is_counted() -> Result<()> {
+    let env = TestEnv::new("events").await?;
+    let program = env.rig.program.clone().set("retry.attempts", "2");
+    let mut relay = RelayProcess::start(&program)?;
+    relay.wait_ready(LIMIT).await?;
+    let all = open(&relay, "").await?;
+    let troubles = open(&relay, "?verdict=quarantined&aggregate=order/bad").await?;
+    let id = env.write_event().await?;
+    env.wait_message(&id).await?;
+    env
+        .execute(&format!(
+            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, headers, exchange) values
+               ('order', 'bad', 'placed', '\"{MARKER}\"', '{{\"a\": []}}', null),
+               ('order', 'bad', 'paid', '\"{MARKER}\"', null, null),
+               ('order', 'lost', 'placed', '\"{MARKER}\"', null, 'amq.fanout')"
+        ))
+        .await?;
+    relay.wait_metric("postrider_events_quarantined_total", &[], 3.0).await?;
+    let counted = relay.metrics().await?;
+    relay.expect_drain().await?;
+
+    let lines = read(all).await?;
+    ensure!(!format!("{lines:?}").contains(MARKER), "no payload: {lines:?}");
+    let expected = [
+        ("delivered ", "postrider_events_published_total", ""),
+        ("retried unrouted", "postrider_events_retried_total", "unrouted"),
+        ("quarantined bad_header", "postrider_events_quarantined_total", "bad_header"),
+        ("quarantined follower", "postrider_events_quarantined_total", "follower"),
+        ("quarantined unrouted", "postrider_events_quarantined_total", "unrouted"),
+    ];
+    let told = tally(&lines);
+    assert_eq!(told.len(), expected.len(), "{told:?}");
+    for (words, metric, reason) in expected {
+        let labels = [("reason", reason)];
+        let labels = if reason.is_empty() { &[][..] } else { &labels };
+        let count = counted.sum(metric, labels)?;
+        let found = f64::from(u32::try_from(told.get(words).copied().unwrap_or_default())?);
+        ensure!(found >= 1.0 && (found - count).abs() < 1e-9, "{words}: told {found}, counted {count}");
+    }
+    let first = lines.first().context("find an event")?;
+    assert_eq!((&first["message_id"], &first["event_type"]), (&id.into(), &"placed".into()));
+    let troubles = read(troubles).await?;
+    assert_eq!(
+        tally(&troubles).into_keys().collect::<Vec<_>>(),
+        ["quarantined bad_header", "quarantined follower"]
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_reader_that_does_not_read_costs_the_relay_nothing_and_learns_what_it_missed() -> Result<()> {
+    let env = TestEnv::new("slow reader").await?;
+    let mut relay = env.start_relay().await?;
+    let slow = open(&relay, "").await?;
+    let others = [open(&relay, "").await?, open(&relay, "").await?, open(&relay, "").await?];
+    let refused = relay.get("/events").await?;
+    ensure!(refused.status == 503 && refused.body.starts_with("4 readers"), "{refused:?}");
+    ensure!(relay.get("/events?order=1").await?.status == 400, "what is unknown is refused");
+    drop(others);
+    let events = 20_000;
+    env.rig.write_backlog(&Backlog { transactions: events / 10, events: 10, ..Backlog::default() }).await?;
+    relay.wait_metric("postrider_events_published_total", &[], f64::from(events)).await?;
+    let (lines, drained) = tokio::join!(read(slow), relay.expect_drain());
+    drained?;
+    let lines = lines?;
+    let lost: u64 = lines.iter().filter_map(|line| line["lost"].as_u64()).sum();
+    let seen = lines.iter().filter(|line| line["verdict"] == "delivered").count() as u64;
+    println!("{seen} seen, {lost} lost");
+    // The end of the relay may cut off its last part.
+    ensure!(seen > 0 && seen + lost <= u64::from(events), "{seen} were seen, {lost} lost");
+    Ok(())
+}
+
+/// Writes events until one of them is printed: the reader may not be there yet.
+async fn write_until(env: &TestEnv, tail: &Relay, seen: usize, right: &str) -> Result<()> {
+    eventually(format!("tail to print {right:?}"), LIMIT, async || {
+        env.write_event().await?;
+        Ok(tail.log()[seen..].iter().any(|line| line.contains(right)).then_some(()))
+    })
+    .await
+    .with_context(|| tail.log_text())
+}
+
+#[tokio::test]
+async fn tail_prints_events_and_outlives_the_relay() -> Result<()> {
+    let env = TestEnv::new("tail").await?;
+    let mut relay = env.start_relay().await?;
+    let address = relay.http_address().await?;
+    let at = |program: &Program| program.clone().set("http.listen", &address);
+    let mut tail = at(&env.rig.program).start(&["tail"])?;
+    write_until(&env, &tail, 0, "\tdelivered\t").await?;
+    assert_eq!(tail.log()[0], "time\tposition\taggregate\ttype\tverdict\tdelay");
+    relay.expect_drain().await?;
+    tail.wait_log("lost the relay on http://", LIMIT).await?;
+    let seen = tail.log().len();
+    let mut relay = RelayProcess::start(&at(&env.rig.program))?;
+    relay.wait_ready(LIMIT).await?;
+    tail.wait_log_after(seen, "the relay answers again; what passed in between is not shown", LIMIT).await?;
+    write_until(&env, &tail, tail.log().len(), "\tdelivered\t").await?;
+    ensure!(!tail.log_text().contains(MARKER), "{}", tail.log_text());
+    tail.signal(Signal::SIGINT)?;
+    assert_eq!(tail.wait_exit(LIMIT).await?.code(), Some(0));
+    relay.expect_drain().await?;
+
+    let (_, why) = expect(&at(&env.rig.program), "tail", 1).await?;
+    ensure!(why.contains("no relay answers on http://"), "{why}");
+    let (_, why) = expect(&env.rig.program, "tail", 1).await?;
+    ensure!(why.contains("http.listen has port 0") && why.contains("--relay"), "{why}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_payload_is_read_from_the_table_by_whoever_may() -> Result<()> {
+    let env = TestEnv::new("tail payload").await?;
+    let mut relay = env.start_relay().await?;
+    let address = relay.http_address().await?;
+    let words = ["tail", "--payload", "--json", "--relay", &address];
+    let tail = env.rig.admin.start(&words)?;
+    write_until(&env, &tail, 0, &format!("\"payload\":\"{{\\\"note\\\": \\\"{MARKER}\\\"}}\"")).await?;
+    drop(tail);
+    let tail = env.rig.admin.start(&["tail", "--payload", "--type", "gone", "--relay", &address])?;
+    eventually("tail to miss a row", LIMIT, async || {
+        env.execute(
+            "with one as (insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+                   values ('order', '1', 'gone', '1') returning id) select from one;
+                 delete from postrider.outbox where event_type = 'gone'",
+        )
+        .await?;
+        Ok(tail.log_text().contains("(no payload: its row is not in the outbox any more)").then_some(()))
+    })
+    .await
+    .with_context(|| tail.log_text())?;
+    drop(tail);
+    // The relay's own role has no right on the table.
+    let (_, why) = expect(&env.rig.program, &words.join(" "), 1).await?;
+    ensure!(why.contains("grant select on postrider.outbox to postrider_relay"), "{why}");
+    relay.expect_drain().await
+}

@@ -1,0 +1,179 @@
+//! The image, and what starts it: Docker Compose and Kubernetes.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use testenv::relay::Program;
+use yaml_rust2::{Yaml, YamlLoader};
+
+use crate::support::postrider;
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+const DIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/dist");
+
+fn read(path: impl AsRef<Path>) -> String {
+    let path = Path::new(DIST).join(path);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()))
+}
+
+fn yaml(path: impl AsRef<Path>) -> Yaml {
+    let path = path.as_ref();
+    let mut documents =
+        YamlLoader::load_from_str(&read(path)).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    assert_eq!(documents.len(), 1, "{}", path.display());
+    documents.remove(0)
+}
+
+fn texts(list: &Yaml) -> Vec<&str> {
+    list.as_vec().map_or(&[][..], Vec::as_slice).iter().filter_map(Yaml::as_str).collect()
+}
+
+/// The binary knows these variables and values.
+fn expect_known(variables: &[(&str, &str)], place: &str) {
+    let done = postrider(variables, &["config"]);
+    let said = String::from_utf8_lossy(&done.stderr).into_owned();
+    assert!(done.status.success() && !said.contains("is ignored"), "{place}: {said}");
+}
+
+/// The binary knows these words.
+fn expect_command(words: &[&str], place: &str) {
+    let done = postrider(&[], &[words, &["--help"]].concat());
+    assert!(done.status.success(), "{place}: {}", String::from_utf8_lossy(&done.stderr));
+}
+
+/// The arguments of a list in JSON, such as `["a", "b"]`.
+fn list(text: &str) -> Vec<String> {
+    serde_json::from_str(text).unwrap_or_else(|error| panic!("read {text}: {error}"))
+}
+
+#[test]
+fn the_image_is_made_of_what_there_is() {
+    let dockerfile = read("Dockerfile").replace("\\\n", " ");
+    let instructions =
+        || dockerfile.lines().filter_map(|line| line.split_once(' ')).map(|(name, rest)| (name, rest.trim()));
+    let one = |wanted: &str| {
+        let found: Vec<&str> =
+            instructions().filter(|(name, _)| *name == wanted).map(|(_, rest)| rest).collect();
+        assert_eq!(found.len(), 1, "{wanted}");
+        found[0].to_owned()
+    };
+    for (_, copied) in instructions().filter(|(name, rest)| *name == "COPY" && !rest.starts_with("--from")) {
+        let from = copied.split(' ').next().expect("a source");
+        assert!(Path::new(ROOT).join(from).exists(), "COPY {copied}");
+        assert!(
+            from == "."
+                || read("Dockerfile.dockerignore").lines().any(|line| line.strip_prefix('!') == Some(from)),
+            "{from} is not handed over"
+        );
+    }
+    let environment = one("ENV");
+    expect_known(&[environment.split_once('=').expect("a value")], "ENV");
+    let (_, healthcheck) = dockerfile.split_once("HEALTHCHECK").expect("a check");
+    let (_, healthcheck) =
+        healthcheck.lines().next().and_then(|line| line.split_once("CMD ")).expect("a command");
+    let entrypoint = list(&one("ENTRYPOINT"));
+    let check = list(healthcheck);
+    assert_eq!(check[0], entrypoint[0]);
+    for words in [&list(&one("CMD"))[..], &check[1..]] {
+        expect_command(&words.iter().map(String::as_str).collect::<Vec<_>>(), "Dockerfile");
+    }
+    for ignored in read("Dockerfile.dockerignore").lines().filter_map(|line| line.strip_prefix('!')) {
+        assert!(Path::new(ROOT).join(ignored).exists(), "{ignored}");
+    }
+}
+
+#[test]
+fn compose_names_what_there_is() {
+    let compose = yaml("compose.yaml");
+    let services = compose["services"].as_hash().expect("services");
+    for (name, service) in services {
+        let name = name.as_str().expect("a name");
+        for volume in texts(&service["volumes"]) {
+            let from = volume.split(':').next().expect("a source");
+            assert!(!from.starts_with('.') || Path::new(DIST).join(from).exists(), "{name}: {volume}");
+        }
+        for (other, _) in service["depends_on"].as_hash().into_iter().flatten() {
+            assert!(services.contains_key(other), "{name} depends on {other:?}");
+        }
+        let variables = service["environment"].as_hash().into_iter().flatten();
+        let variables: Vec<(&str, &str)> =
+            variables.filter_map(|(name, value)| name.as_str().zip(value.as_str())).collect();
+        expect_known(&variables, name);
+        if service["<<"]["image"].as_str() == Some("postrider") {
+            assert!(variables.iter().any(|(name, _)| *name == "POSTRIDER_POSTGRES_URL"), "{name}");
+            expect_command(&texts(&service["command"]), name);
+        }
+    }
+    let definitions = read("compose/definitions.json");
+    serde_json::from_str::<serde_json::Value>(&definitions).expect("definitions");
+}
+
+/// The files that a kustomization names; all there are, but for other kustomizations.
+fn resources(folder: &str) -> Vec<(PathBuf, Yaml)> {
+    let folder = Path::new(folder);
+    let kustomization = yaml(folder.join("kustomization.yaml"));
+    let mut named: Vec<PathBuf> = texts(&kustomization["resources"])
+        .iter()
+        .filter(|name| !name.starts_with(".."))
+        .map(|name| folder.join(name))
+        .collect();
+    named.sort();
+    let files = fs::read_dir(Path::new(DIST).join(folder))
+        .expect("read the folder")
+        .map(|file| folder.join(file.expect("a file").file_name()));
+    let mut there: Vec<PathBuf> = files
+        .filter(|file| {
+            file.extension().is_some_and(|ending| ending == "yaml") && !file.ends_with("kustomization.yaml")
+        })
+        .collect();
+    there.sort();
+    assert_eq!(named, there, "{}", folder.display());
+    named.into_iter().map(|path| (path.clone(), yaml(path))).collect()
+}
+
+#[tokio::test]
+async fn kubernetes_asks_and_configures_what_there_is() {
+    let relay = Program::new(env!("CARGO_BIN_EXE_postrider"))
+        .set("postgres.url", "postgres://a@127.0.0.1:1/b")
+        .set("rabbitmq.url", "amqp://127.0.0.1:1");
+    let relay = relay.run().expect("start the relay");
+    let label = |labels: &Yaml| labels["app.kubernetes.io/name"].as_str().map(str::to_owned);
+    for (path, resource) in resources("kubernetes/base").into_iter().chain(resources("kubernetes/monitoring"))
+    {
+        assert_eq!(
+            label(&resource["metadata"]["labels"]).as_deref(),
+            Some("postrider"),
+            "{}",
+            path.display()
+        );
+        if resource["kind"].as_str() != Some("Deployment") {
+            continue;
+        }
+        let pod = &resource["spec"]["template"];
+        assert_eq!(label(&pod["metadata"]["labels"]), label(&resource["spec"]["selector"]["matchLabels"]));
+        let container = &pod["spec"]["containers"][0];
+        for probe in ["livenessProbe", "readinessProbe"] {
+            let page = container[probe]["httpGet"]["path"].as_str().expect("a page");
+            // Its servers are away: 503 is an answer as well.
+            let status = relay.get(page).await.expect("an answer").status;
+            assert!([200, 503].contains(&status), "{page} answers {status}");
+        }
+        let port = container["ports"][0]["containerPort"].as_i64().expect("a port");
+        assert!(
+            read("Dockerfile").contains(&format!("EXPOSE {port}\n")),
+            "the image listens on another port than {port}"
+        );
+    }
+    let configuration = yaml("kubernetes/base/kustomization.yaml")["configMapGenerator"][0]["files"][0]
+        .as_str()
+        .map(str::to_owned);
+    let file = Path::new(DIST).join("kubernetes/base").join(configuration.expect("a file"));
+    let file = file.to_str().expect("UTF-8");
+    // The passwords are the cluster's.
+    let none = [
+        ("POSTRIDER_CONFIG", file),
+        ("POSTRIDER_POSTGRES_PASSWORD_FILE", "/dev/null"),
+        ("POSTRIDER_RABBITMQ_PASSWORD_FILE", "/dev/null"),
+    ];
+    expect_known(&none, file);
+}

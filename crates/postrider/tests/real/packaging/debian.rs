@@ -1,0 +1,98 @@
+//! The unit for systemd, and the Debian package around it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::support::postrider;
+
+const CRATE: &str = env!("CARGO_MANIFEST_DIR");
+const UNIT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/systemd/postrider.service");
+
+/// The values of a setting, in order.
+fn values<'a>(unit: &'a str, setting: &str) -> Vec<&'a str> {
+    let lines = unit.lines().filter_map(|line| line.split_once('='));
+    lines.filter(|(name, _)| *name == setting).map(|(_, value)| value).collect()
+}
+
+/// What the package installs: from where, as what.
+fn assets() -> Vec<(String, PathBuf)> {
+    let manifest = fs::read_to_string(Path::new(CRATE).join("Cargo.toml")).expect("read the manifest");
+    let manifest: toml::Table = manifest.parse().expect("a manifest");
+    let assets = manifest["package"]["metadata"]["deb"]["assets"].as_array().expect("a list of assets");
+    let text = |asset: &toml::Value, at: usize| asset[at].as_str().expect("text").to_owned();
+    let installed = |from: &str, to: &str| {
+        let to = Path::new("/").join(to);
+        // A folder takes the file by its name.
+        if from.contains('*') || to.to_str().is_some_and(|to| !to.ends_with('/')) {
+            return to;
+        }
+        to.join(Path::new(from).file_name().expect("a file"))
+    };
+    assets.iter().map(|asset| (text(asset, 0), installed(&text(asset, 0), &text(asset, 1)))).collect()
+}
+
+#[test]
+fn the_package_installs_what_there_is() {
+    for (from, to) in assets() {
+        // What `cargo xtask dist` makes is there only then, and it fails if it is not.
+        let (folder, name) = from.rsplit_once('/').unwrap_or((".", &from));
+        let folder = Path::new(CRATE).join(folder);
+        assert!(
+            from.starts_with("target/release/dist/")
+                || name.contains('*') && folder.is_dir()
+                || folder.join(name).is_file(),
+            "{} is installed from {from}, which does not exist",
+            to.display()
+        );
+    }
+}
+
+#[test]
+fn the_unit_starts_what_the_package_installs() {
+    let unit = fs::read_to_string(UNIT).expect("read the unit");
+    let installed: Vec<PathBuf> = assets().into_iter().map(|(_, to)| to).collect();
+    let mut credentials = Vec::new();
+    for credential in values(&unit, "LoadCredential") {
+        let (name, path) = credential.split_once(':').expect("a name and a path");
+        assert!(installed.contains(&path.into()), "the package does not install {path}");
+        assert!(path.ends_with(&format!("/{name}")), "{path} is called {name}: the configuration names it");
+        credentials.push(name);
+    }
+    let command = values(&unit, "ExecStart")[0];
+    let mut words = command.split(' ');
+    assert!(installed.contains(&words.next().expect("a program").into()), "{command}");
+    let words: Vec<&str> =
+        words.map(|word| word.strip_prefix("${CREDENTIALS_DIRECTORY}/").unwrap_or(word)).collect();
+    assert!(credentials.contains(&words[1]), "{command}");
+    let understood = postrider(&[], &[&words[..], &["--help"]].concat());
+    assert!(understood.status.success(), "{command}: {understood:?}");
+}
+
+#[test]
+fn the_configuration_of_the_package_is_complete_once_its_lines_are_taken_in() {
+    let text =
+        fs::read_to_string(Path::new(CRATE).join("dist/debian/postrider.toml")).expect("read the file");
+    let folder = std::env::temp_dir().join(format!("postrider-etc-{}", std::process::id()));
+    fs::create_dir(&folder).expect("create a folder");
+    for (name, wanted) in [("passwords in the URLs", "# url"), ("passwords in files", "# ")] {
+        let taken = text.lines().map(|line| match line.strip_prefix("# ") {
+            Some(key) if line.starts_with(wanted) && key.contains(" = \"") => {
+                key.replace(":PASSWORD", if wanted == "# " { "" } else { ":x" })
+            }
+            _ => line.to_owned(),
+        });
+        let file = folder.join("postrider.toml");
+        fs::write(&file, taken.collect::<Vec<_>>().join("\n")).expect("write the file");
+        for password in ["postgres-password", "rabbitmq-password"] {
+            fs::write(folder.join(password), "secret\n").expect("write a password");
+        }
+        let done = postrider(&[], &["--config", file.to_str().expect("UTF-8"), "config"]);
+        let printed = String::from_utf8_lossy(&done.stdout).into_owned();
+        assert!(done.status.success(), "{name}: {done:?}");
+        assert!(
+            printed.contains("postgres://postrider_relay") && printed.contains("amqp://relay"),
+            "{name}: {printed}"
+        );
+    }
+    fs::remove_dir_all(folder).expect("remove the folder");
+}

@@ -1,0 +1,99 @@
+//! Helpers for running `postrider quarantine` as a role that is only a member of `postrider_operator`.
+
+use anyhow::{Context as _, Result};
+use serde_json::Value;
+use testenv::Sql;
+use testenv::relay::Program;
+
+use crate::support::{MARKER, TestEnv, expect};
+
+pub(super) const PASSWORD: &str = "relay-secret";
+
+impl TestEnv {
+    /// Like [`Self::new`], and also creates the operator's login role.
+    pub(super) async fn with_operator(test: &str) -> Result<Self> {
+        let env = Self::new(test).await?;
+        let role = env.rig.scope.named("operator");
+        env.execute(&format!("create role {role} login password '{PASSWORD}' in role postrider_operator"))
+            .await?;
+        Ok(env)
+    }
+
+    pub(super) fn operator_url(&self) -> String {
+        self.rig.scope.postgres_url(&self.rig.scope.named("operator"), PASSWORD)
+    }
+
+    /// The binary, configured to log in as the operator.
+    pub(super) fn operator(&self) -> Program {
+        self.rig.admin.clone().set("postgres.url", self.operator_url())
+    }
+
+    pub(super) async fn operator_sql(&self) -> Result<Sql> {
+        Sql::connect(&self.operator_url()).await
+    }
+
+    /// Parks rows: each is `index, state, scope, reason, type, id` in SQL, of one transaction at 0/A0.
+    pub(super) async fn park(&self, rows: &str) -> Result<()> {
+        let slot = self.name();
+        self
+            .execute(&format!(
+                "insert into postrider.quarantine (slot, commit_lsn, index, state, scope, reason, detail, attempts,
+                   aggregate_key, aggregate_type, aggregate_id, exchange, routing_key, message_id, event_type,
+                   content_type, headers, body, committed_at)
+                 select '{slot}', '0/A0', r.index, r.state, r.scope, r.reason, 'it is ' || r.reason, 12,
+                   substr(sha256(convert_to(r.type, 'UTF8') || '\\x00'::bytea || convert_to(r.id, 'UTF8')), 1, 16),
+                   r.type, r.id, 'events', 'a.key', 'm-' || r.index, 'placed', 'application/json',
+                   '{{\"version\": 2}}', convert_to('{{\"note\": \"{MARKER}\"}}', 'UTF8'), now()
+                 from (values {rows}) r(index, state, scope, reason, type, id)"
+            ))
+            .await
+    }
+
+    /// The usual rows: a poison with two followers, one alone, one without an aggregate, and three that are not
+    /// parked.
+    pub(super) async fn park_some(&self) -> Result<()> {
+        self.park(
+            "(0, 'parked', 'key', 'unrouted', 'order', '1'),
+             (1, 'parked', 'key', 'follower', 'order', '1'),
+             (2, 'parked', 'key', 'follower', 'order', '1'),
+             (3, 'parked', 'event', 'bad_header', 'order', '2/a'),
+             (4, 'parked', 'event', 'null_column', null, null),
+             (5, 'released', 'key', 'unconfirmed', 'cart', '1'),
+             (6, 'delivered', 'key', 'unrouted', 'cart', '2'),
+             (7, 'discarded', 'key', 'unrouted', 'order', '1')",
+        )
+        .await
+    }
+
+    /// The document that a command prints, and what it says beside.
+    pub(super) async fn operator_json(&self, words: &str, code: i32) -> Result<(Value, String)> {
+        let (printed, said) = expect(&self.operator(), &format!("{words} --json"), code).await?;
+        let document = serde_json::from_str(&printed).with_context(|| format!("{words}: {printed}"))?;
+        Ok((document, said))
+    }
+
+    /// The indexes of the rows that are listed.
+    pub(super) async fn listed_indexes(&self, words: &str) -> Result<Vec<u32>> {
+        let (list, _) = self.operator_json(&format!("quarantine list {words}"), 0).await?;
+        let index = |event: &Value| {
+            let position = event["position"].as_str()?.strip_prefix("0/A0/")?;
+            position.parse().ok()
+        };
+        let list = list.as_array().context("a list is an array")?;
+        list.iter().map(index).collect::<Option<_>>().with_context(|| format!("positions: {list:?}"))
+    }
+}
+
+/// So many rows, each of an aggregate of its own and of more than a thousand bytes.
+pub(super) async fn park_many(env: &TestEnv, rows: usize) -> Result<()> {
+    let slot = env.name();
+    env
+        .execute(&format!(
+            "insert into postrider.quarantine (slot, commit_lsn, index, scope, reason, detail, attempts,
+               aggregate_key, aggregate_type, aggregate_id, message_id, event_type, exchange, routing_key,
+               body, committed_at)
+             select '{slot}', '0/A0', g, 'key', 'unrouted', repeat('x', 800), 12, decode(md5(g::text), 'hex'),
+               'order', g, 'm-' || g, 'placed', 'events', 'a.key', 'x', now() from generate_series(1, {rows}) g"
+        ))
+        .await
+}

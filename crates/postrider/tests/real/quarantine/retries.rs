@@ -1,0 +1,240 @@
+//! Rows on their way from the quarantine, and what comes between: a second poison, the end of the relay, a row
+//! that nobody can tell the aggregate of.
+
+use anyhow::{Context as _, Result};
+use serde_json::json;
+use testenv::consumer::{Consumer, Queue, QueueKind, Value};
+use testenv::eventually;
+use testenv::relay::Program;
+
+use crate::support::{LIMIT, RelayProcess, TestEnv, count_states, expect, states};
+
+/// The queue takes `order.#`, and an event that no queue takes is given up at once.
+async fn setup(test: &str) -> Result<TestEnv> {
+    let mut env = TestEnv::new(test).await?;
+    env.rig.program = env.rig.program.clone().set("retry.attempts", "1");
+    env.rig.queue.unbind(env.name(), "#").await?;
+    env.rig.queue.bind(env.name(), "order.#").await?;
+    Ok(env)
+}
+
+/// Writes events `1..=events` of each of these aggregates in one transaction, all to this route.
+async fn write(env: &TestEnv, aggregates: u32, events: u32, routing_key: &str) -> Result<()> {
+    env.execute(&format!(
+        "insert into postrider.outbox
+               (aggregate_type, aggregate_id, event_type, payload, aggregate_seq, routing_key)
+             select 'order', a::text, 'placed', '\"p4yl04d\"', n, '{routing_key}'
+             from generate_series(1, {events}) n, generate_series(1, {aggregates}) a order by n, a"
+    ))
+    .await
+}
+
+#[tokio::test]
+async fn a_second_poison_on_the_way_parks_the_rest_again() -> Result<()> {
+    let env = setup("second poison").await?;
+    let mut relay = env.start_relay().await?;
+    for (seq, routing_key) in [(1, "first"), (2, "order.a"), (3, "second"), (4, "order.a")] {
+        env.execute(&format!(
+            "insert into postrider.outbox
+                   (aggregate_type, aggregate_id, event_type, payload, aggregate_seq, routing_key)
+                 values ('order', '1', 'placed', '\"p4yl04d\"', {seq}, '{routing_key}')"
+        ))
+        .await?;
+    }
+    env.wait_states(&[("1", "parked"); 4]).await?;
+    assert_eq!(relay.count_lines("event quarantined"), 1, "{}", relay.log_text());
+    env.rig.queue.bind(env.name(), "first").await?;
+    let (printed, _) = expect(&env.rig.admin, "quarantine retry --all", 1).await?;
+    assert!(printed.ends_with("2 delivered, 2 parked again\n"), "{printed}");
+    let rows = env.wait_states(&[("1", "delivered"), ("1", "delivered"), ("1", "parked"), ("1", "parked")]);
+    let rows = rows.await?;
+    assert_eq!((&rows[2]["reason"], &rows[2]["attempts"]), (&json!("unrouted"), &json!(1)));
+    assert_eq!((&rows[3]["reason"], &rows[3]["attempts"]), (&json!("follower"), &json!(0)));
+    for seq in [1, 2] {
+        assert_eq!(env.next_message().await?.headers["aggregate_seq"], Value::Long(seq));
+    }
+    env.expect_empty_queue().await?;
+    // It is parked still: what follows goes behind.
+    write(&env, 1, 1, "order.a").await?;
+    env.wait_rows("a fifth row", |rows| rows.len() == 5).await?;
+    env.rig.queue.bind(env.name(), "second").await?;
+    env.retry("--reason unrouted").await?;
+    for seq in [3, 4, 1] {
+        assert_eq!(env.next_message().await?.headers["aggregate_seq"], Value::Long(seq));
+    }
+    relay.wait_metric("postrider_quarantine_events", &[], 0.0).await?;
+    relay.expect_drain().await
+}
+
+/// A queue with one place, which is taken, so that it refuses what its other key brings.
+async fn full_queue(env: &TestEnv) -> Result<Queue> {
+    let arguments =
+        [("x-max-length", Value::Long(1)), ("x-overflow", Value::Text("reject-publish".to_owned()))];
+    let name = env.rig.scope.named("full");
+    let full = Queue::declare(env.rig.queue.url(), &name, QueueKind::Classic, &arguments).await?;
+    full.bind(env.name(), "filler").await?;
+    full.bind(env.name(), "nowhere").await?;
+    env.execute(
+        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, routing_key)
+             values ('order', '9', 'placed', '\"p4yl04d\"', 'filler')",
+    )
+    .await?;
+    let taken = async || Ok((full.depth().await? == 1).then_some(()));
+    eventually("the queue to be full", LIMIT, taken).await?;
+    Ok(full)
+}
+
+#[tokio::test]
+async fn a_retry_into_a_queue_that_refuses_for_ever_is_called_back() -> Result<()> {
+    let env = setup("called back").await?;
+    let mut relay = env.start_relay().await?;
+    write(&env, 1, 3, "nowhere").await?;
+    env.wait_states(&[("1", "parked"); 3]).await?;
+    let full = full_queue(&env).await?;
+    let (printed, _) = expect(&env.rig.admin, "quarantine retry --all --wait 1", 1).await?;
+    assert!(printed.ends_with("\n3 being sent\n"), "{printed}");
+    eventually("a refusal", LIMIT, async || {
+        let refused =
+            relay.metrics().await?.sum("postrider_events_retried_total", &[("reason", "nacked")])?;
+        Ok((refused > 0.0).then_some(()))
+    })
+    .await?;
+    relay.wait_log("RabbitMQ refuses events of this route", LIMIT).await?;
+    let (printed, _) = expect(&env.rig.admin, "quarantine park --aggregate order/1", 0).await?;
+    assert!(printed.starts_with("request 2: park 3 events, with 1 aggregate\n"), "{printed}");
+    assert!(printed.ends_with("\n3 parked\n"), "{printed}");
+    let (printed, _) = expect(&env.rig.admin, "quarantine park --all", 0).await?;
+    assert_eq!(printed, "nothing to park: no such event is released\n");
+    // It is parked as before: what follows goes behind.
+    write(&env, 1, 1, "order.late").await?;
+    let rows = env.wait_states(&[("1", "parked"); 4]).await?;
+
+    // And again; now the first is given up on its way.
+    expect(&env.rig.admin, "quarantine retry --all --wait 1", 1).await?;
+    let position = rows[0]["position"].as_str().context("a position")?;
+    let (_, said) = expect(&env.rig.admin, &format!("quarantine discard --position {position}"), 2).await?;
+    assert!(said.contains("discarding loses 1 event of 1 aggregate"), "{said}");
+    let words = format!("quarantine discard --position {position} --yes");
+    let (printed, _) = expect(&env.rig.admin, &words, 0).await?;
+    assert!(printed.ends_with("\n1 discarded\n"), "{printed}");
+    env.expect_empty_queue().await?;
+    // Never without a queue, which would end the retry. While both are bound, the one takes what the other refuses.
+    env.rig.queue.bind(env.name(), "nowhere").await?;
+    full.unbind(env.name(), "nowhere").await?;
+    let mut arrived = Vec::new();
+    while arrived.len() < 3 {
+        arrived.push(env.next_message().await?.headers["aggregate_seq"].clone());
+        arrived.dedup();
+    }
+    assert_eq!(arrived, [2, 3, 1].map(Value::Long));
+    env.wait_states(&[("1", "discarded"), ("1", "delivered"), ("1", "delivered"), ("1", "delivered")])
+        .await?;
+    relay.wait_metric("postrider_quarantine_events", &[], 0.0).await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    full.delete().await
+}
+
+#[tokio::test]
+async fn what_is_settled_is_deleted_when_it_is_old() -> Result<()> {
+    let env = setup("retention").await?;
+    let row = |index: u32, state: &str, days: u32| {
+        format!(
+            "('{}', '0/A0', {index}, '{state}', 'event', 'unrouted', '', 1, now(), now() - interval '{days} days')",
+            env.name()
+        )
+    };
+    let rows = [row(0, "delivered", 3), row(1, "discarded", 3), row(2, "delivered", 1), row(3, "parked", 3)];
+    env.execute(&format!(
+        "insert into postrider.quarantine (slot, commit_lsn, index, state, scope, reason, detail, attempts,
+               committed_at, changed_at) values {}",
+        rows.join(", ")
+    ))
+    .await?;
+    let mut keeps = RelayProcess::start(&env.rig.program.clone().set("quarantine.retention_days", "0"))?;
+    keeps.wait_ready(LIMIT).await?;
+    write(&env, 1, 1, "order.a").await?;
+    env.next_message().await?;
+    keeps.expect_drain().await?;
+    assert_eq!(env.rows().await?.len(), 4, "0 days are for ever");
+    let mut relay = RelayProcess::start(&env.rig.program.clone().set("quarantine.retention_days", "2"))?;
+    let left = env.wait_rows("the old ones deleted", |rows| rows.len() == 2).await?;
+    assert_eq!((&left[0]["index"], &left[1]["index"]), (&json!(2), &json!(3)));
+    relay.wait_log("longer ago than quarantine.retention_days", LIMIT).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_relay_that_ends_leaves_the_rest_to_the_next() -> Result<()> {
+    let env = setup("drained release").await?;
+    let mut relay = env.start_relay().await?;
+    write(&env, 40, 20, "nowhere").await?;
+    env.wait_rows("all of them", |rows| rows.len() == 800).await?;
+    relay.expect_drain().await?;
+    env.rig.queue.bind(env.name(), "nowhere").await?;
+    // The request waits in the log for a relay; this one is slow.
+    expect(&env.rig.admin, "quarantine retry --all --no-wait", 0).await?;
+    let consumer = Consumer::start(&env.rig.queue).await?;
+    let slow: Program = env.rig.program.clone().set("limits.events_per_second", "200");
+    let mut relay = RelayProcess::start(&slow)?;
+    consumer.wait_distinct(200, LIMIT).await?;
+    // An event of a parked aggregate goes behind its rows, also now.
+    write(&env, 1, 1, "order.late").await?;
+    relay.expect_drain().await?;
+    let rows = env.rows().await?;
+    let counts = count_states(&rows);
+    let delivered = counts["delivered"];
+    assert!((200..800).contains(&delivered), "it ended on the way: {counts:?}");
+    assert_eq!(consumer.distinct(), delivered, "what was confirmed is marked");
+    assert_eq!(counts.get("released").copied().unwrap_or(0) + delivered, rows.len(), "{counts:?}");
+
+    let mut relay = env.start_relay().await?;
+    consumer.wait_distinct(801, LIMIT).await?;
+    env.wait_rows("all delivered", |rows| states(rows).iter().all(|row| row.1 == "delivered")).await?;
+    env.wait_acknowledged().await?;
+    let deliveries = consumer.stop().await?;
+    assert_eq!(deliveries.len(), 801, "nothing twice");
+    for aggregate in 1..=40 {
+        let aggregate = aggregate.to_string();
+        let own = deliveries.iter().filter(|one| one.text("aggregate_id") == Some(&aggregate));
+        let seq: Vec<_> = own.map(|one| one.headers["aggregate_seq"].clone()).collect();
+        let late = (aggregate == "1").then_some(1);
+        assert_eq!(seq, (1..=20).chain(late).map(Value::Long).collect::<Vec<_>>(), "{aggregate}");
+    }
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn an_event_without_an_aggregate_stands_for_itself() -> Result<()> {
+    let env = setup("no aggregate").await?;
+    env.execute("alter table postrider.outbox alter column aggregate_id drop not null").await?;
+    let mut relay = env.start_relay().await?;
+    for _ in 0..2 {
+        env.execute(
+            "insert into postrider.outbox (aggregate_type, event_type, payload)
+                 values ('order', 'placed', '\"p4yl04d\"')",
+        )
+        .await?;
+    }
+    let rows = env.wait_states(&[("", "parked"), ("", "parked")]).await?;
+    for row in &rows {
+        assert_eq!((&row["reason"], &row["scope"]), (&json!("null_column"), &json!("key")), "not a follower");
+        assert_eq!((&row["aggregate_key"], &row["aggregate_type"]), (&json!(null), &json!(null)));
+        assert_eq!(row["outbox_row"]["aggregate_type"], "order", "{row}");
+    }
+    relay.wait_metric("postrider_quarantine_events", &[], 2.0).await?;
+    relay.expect_quarantined(2, 0).await?;
+    let position = rows[0]["position"].as_str().context("a position")?;
+    env.execute(&format!(
+        "update postrider.quarantine set routing_key = 'order.mended'
+             where commit_lsn::text || '/' || index = '{position}'"
+    ))
+    .await?;
+    env.retry(&format!("--position {position}")).await?;
+    let delivery = env.next_message().await?;
+    assert_eq!(delivery.message_id(), rows[0]["message_id"].as_str().context("an id")?);
+    assert_eq!((delivery.text("postrider_position"), &*delivery.body), (Some(position), &b"\"p4yl04d\""[..]));
+    env.wait_states(&[("", "delivered"), ("", "parked")]).await?;
+    env.expect_empty_queue().await?;
+    relay.expect_drain().await
+}

@@ -1,0 +1,7 @@
+//! Commands that read or delete rows of the outbox table: backfill, recover, replay and prune.
+
+mod backfill;
+mod prune;
+mod recover;
+mod replay;
+mod server_moves;

@@ -1,0 +1,303 @@
+//! Old rows of the outbox: deleted once they are delivered, and never before.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use serde_json::{Value, json};
+use testenv::consumer::{Consumer, Delivery};
+use testenv::relay::Program;
+use testenv::writer::Load;
+use testenv::{Postgres, PostgresOptions, Scope, eventually};
+
+use crate::support::{LIMIT, MARKER, RelayProcess, TestEnv, expect};
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql/outbox_partitioned.sql");
+const PRUNE: &str = "prune --older-than 7d --yes";
+
+impl TestEnv {
+    /// Writes an event of this time, an SQL expression, for an exchange; returns its id.
+    async fn write_at(&self, occurred_at: &str, exchange: &str) -> Result<String> {
+        self.text(&format!(
+            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at, exchange)
+             values ('order', gen_random_uuid(), 'placed', '{{\"note\": \"{MARKER}\"}}', {occurred_at}, '{exchange}')
+             returning id::text"
+        ))
+        .await
+    }
+
+    /// One that happened a month ago.
+    async fn write_old(&self) -> Result<String> {
+        self.write_at("now() - interval '30 days'", self.name()).await
+    }
+
+    /// The ids in the outbox.
+    async fn outbox(&self) -> Result<Vec<String>> {
+        let rows = self.sql.query("select id::text from postrider.outbox", &[]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+
+    /// Waits until the slot keeps on record that it has passed all that is written now, which the server brings about
+    /// with each checkpoint.
+    async fn wait_recorded(&self) -> Result<()> {
+        self.wait_acknowledged().await?;
+        let now = self.text("select pg_current_xact_id()::xid::text").await?;
+        let recorded = format!(
+            "select (age(catalog_xmin) < age('{now}'::xid))::text from pg_replication_slots where slot_name = '{}'",
+            self.name()
+        );
+        for _ in 0..LIMIT.as_secs() {
+            self.execute("checkpoint").await?;
+            let look = async || Ok((self.text(&recorded).await? == "true").then_some(()));
+            if eventually("the slot's record", Duration::from_secs(1), look).await.is_ok() {
+                return Ok(());
+            }
+        }
+        bail!("wait for the slot's record: it has no newer catalog_xmin than before {now}");
+    }
+
+    /// Prunes until nothing is left in the outbox, as the relay catches up.
+    async fn wait_pruned(&self, program: &Program) -> Result<()> {
+        eventually("an empty outbox", LIMIT, async || {
+            expect(program, PRUNE, 0).await?;
+            Ok(self.outbox().await?.is_empty().then_some(()))
+        })
+        .await
+    }
+}
+
+#[tokio::test]
+async fn with_the_broker_away_only_what_is_delivered_is_deleted() -> Result<()> {
+    let env = TestEnv::new("prune away").await?;
+    let admin = &env.rig.admin;
+    let mut relay = env.start_relay().await?;
+    for _ in 0..3 {
+        let id = env.write_old().await?;
+        env.wait_message(&id).await?;
+    }
+    env.wait_recorded().await?;
+    relay.expect_drain().await?;
+
+    // Nothing happens without the word.
+    let (printed, _) = expect(admin, "prune --older-than 7d --dry-run", 0).await?;
+    assert_eq!(printed, "postrider.outbox: would delete 3 rows\n");
+    let (printed, said) = expect(admin, "prune --older-than 7d", 2).await?;
+    assert!(printed.is_empty() && said.contains("would delete 3 rows") && said.contains("--yes"), "{said}");
+    let (printed, _) = expect(admin, "prune --older-than 31d --yes", 0).await?;
+    assert_eq!(printed, "postrider.outbox: deleted 0 rows\n");
+    assert_eq!(env.outbox().await?.len(), 3);
+
+    let nowhere = env.rig.program.clone().set("rabbitmq.url", "amqp://guest:guest@127.0.0.1:1/%2f");
+    let mut away = RelayProcess::start(&nowhere)?;
+    away.wait_reason("broker", LIMIT).await?;
+    let waiting = [env.write_old().await?, env.write_old().await?];
+    let (printed, _) = expect(admin, &format!("{PRUNE} --json"), 0).await?;
+    let pruned: Value = serde_json::from_str(&printed)?;
+    let table = "postrider.outbox";
+    assert_eq!(
+        pruned,
+        json!([{ "table": table, "rows": 3, "partitions": [], "waiting": 2, "quarantined": 0 }])
+    );
+    let left = env.outbox().await?;
+    assert!(left.len() == 2 && waiting.iter().all(|id| left.contains(id)), "{left:?}");
+    drop(away);
+
+    let mut relay = env.start_relay().await?;
+    env.wait_messages(&waiting).await?;
+    env.wait_pruned(admin).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn under_load_every_event_is_delivered_or_has_its_row() -> Result<()> {
+    const AT_ONCE: &str = "prune --older-than 0s --yes";
+    let env = TestEnv::new("prune load").await?;
+    let consumer = Consumer::start(&env.rig.queue).await?;
+    let mut relay = env.start_relay().await?;
+    let mut writer = env.rig.write(&Load { transactions_per_second: Some(200.0), ..Load::default() });
+    for _ in 0..3 {
+        writer.wait_events(300, LIMIT).await?;
+        expect(&env.rig.admin, AT_ONCE, 0).await?;
+    }
+    // Without a relay what comes now waits, that of savepoints too.
+    relay.expect_drain().await?;
+    writer.wait_events(300, LIMIT).await?;
+    expect(&env.rig.admin, AT_ONCE, 0).await?;
+    let written = writer.stop().await?.events;
+    let left: HashSet<String> = env.outbox().await?.into_iter().collect();
+    let truth = env.rig.truth().await?;
+    let gone: Vec<_> = truth.events().filter(|event| !left.contains(&event.id)).collect();
+    assert!(!gone.is_empty() && left.len() >= 300, "{} of {written} rows are left", left.len());
+    // No relay runs that could deliver the others.
+    eventually("each event whose row is gone", LIMIT, async || {
+        let arrived = consumer.deliveries();
+        let arrived: HashSet<&str> = arrived.iter().map(Delivery::message_id).collect();
+        Ok(gone.iter().all(|event| arrived.contains(event.id.as_str())).then_some(()))
+    })
+    .await?;
+
+    let mut relay = env.start_relay().await?;
+    env.rig.expect_clean(consumer, LIMIT).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn what_is_in_quarantine_stays() -> Result<()> {
+    let env = TestEnv::new("prune quarantine").await?;
+    let mut relay = env.start_relay().await?;
+    let poison = env.write_at("now() - interval '30 days'", &env.rig.scope.named("missing")).await?;
+    env.wait_rows("the event in quarantine", |rows| rows.len() == 1).await?;
+    let delivered = env.write_old().await?;
+    env.wait_message(&delivered).await?;
+    env.wait_recorded().await?;
+    let (printed, _) = expect(&env.rig.admin, PRUNE, 0).await?;
+    assert_eq!(
+        printed,
+        "postrider.outbox: deleted 1 rows; 1 as old stay while their events are in quarantine\n"
+    );
+    assert_eq!(env.outbox().await?, [poison]);
+    expect(&env.rig.admin, "quarantine discard --all --yes", 0).await?;
+    env.wait_pruned(&env.rig.admin).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn without_a_slot_or_an_age_nothing_is_deleted() -> Result<()> {
+    let env = TestEnv::new("prune refused").await?;
+    let admin = &env.rig.admin;
+    env.write_old().await?;
+    let (_, said) = expect(&admin.clone().set("outbox.occurred_at", "happened"), PRUNE, 1).await?;
+    for part in ["\"happened\"", "outbox.occurred_at", "cure: alter system set track_commit_timestamp = on"] {
+        assert!(said.contains(part), "expect {part:?} in {said}");
+    }
+    expect(admin, "slot drop --yes", 0).await?;
+    for words in [PRUNE, "prune --older-than 7d --dry-run"] {
+        let (_, said) = expect(admin, words, 1).await?;
+        assert!(said.contains("nothing was deleted") && said.contains("does not exist"), "{said}");
+    }
+    assert_eq!(env.outbox().await?.len(), 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn rows_without_a_time_are_as_old_as_their_commit() -> Result<()> {
+    let settings = vec![("track_commit_timestamp".to_owned(), "on".to_owned())];
+    let server =
+        Postgres::start(PostgresOptions { fsync: false, settings, ..PostgresOptions::default() }).await?;
+    let env = TestEnv::on_server(&server, "prune commits").await?;
+    let admin = env.rig.admin.clone().set("outbox.occurred_at", "");
+    let mut relay = env.start_relay().await?;
+    let id = env.write_old().await?;
+    env.wait_message(&id).await?;
+    env.wait_recorded().await?;
+    expect(&admin, PRUNE, 0).await?;
+    assert_eq!(env.outbox().await?, [id], "it was committed just now");
+    expect(&admin, "prune --older-than 0s --yes", 0).await?;
+    assert!(env.outbox().await?.is_empty());
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_relay_prunes_on_schedule_once_it_may() -> Result<()> {
+    let mut env = TestEnv::new("prune schedule").await?;
+    env.rig.program = env.rig.program.clone().set("prune.older_than", "7d").set("prune.every_s", "1");
+    let mut relay = env.start_relay().await?;
+    let old = env.write_old().await?;
+    let young = env.write_event().await?;
+    env.wait_messages([&old, &young]).await?;
+    // A right that is missing is a warning, and no more.
+    let grant = "grant select, update, delete on postrider.outbox to postrider_relay";
+    relay.wait_log(grant, LIMIT).await?;
+    relay.wait_ready(LIMIT).await?;
+    env.execute(grant).await?;
+    let pruned = eventually("the old row to be deleted", LIMIT, async || {
+        Ok((env.outbox().await? == [young.as_str()]).then_some(()))
+    });
+    pruned.await.with_context(|| relay.log_text())?;
+    relay.wait_log("deleted rows of the outbox older than prune.older_than", LIMIT).await?;
+    relay.expect_drain().await
+}
+
+/// An outbox of `sql/outbox_partitioned.sql`, and all that `init` adds.
+async fn partitioned(test: &str) -> Result<TestEnv> {
+    let env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
+    let script = std::fs::read_to_string(SCRIPT).context("read the script")?;
+    for _ in 0..2 {
+        env.execute(&script).await?;
+    }
+    env.rig.admin.expect(&["init"]).await?;
+    env.rig.grant().await?;
+    Ok(env)
+}
+
+impl TestEnv {
+    /// Creates partitions ahead at this time; their names.
+    async fn create_ahead(&self, days: u32, clock: &str) -> Result<String> {
+        self.text(&format!(
+            "select coalesce(string_agg(p, ' '), '') from postrider.create_outbox_partitions({days}, '{clock}') p"
+        ))
+        .await
+    }
+
+    /// Drops a partition that is a week old at this time; its name and its events.
+    async fn drop_behind(&self, clock: &str) -> Result<String> {
+        self.text(&format!(
+            "select coalesce(dropped || ' ' || events, 'none')
+             from postrider.drop_outbox_partition('7 days', '{}', '{clock}')",
+            self.name()
+        ))
+        .await
+    }
+}
+
+#[tokio::test]
+async fn partitions_come_before_midnight_and_go_after_it() -> Result<()> {
+    let env = partitioned("prune partitions").await?;
+    assert_eq!(env.create_ahead(1, "2020-01-31 23:59:59Z").await?, "outbox_20200131 outbox_20200201");
+    assert_eq!(env.create_ahead(1, "2020-02-01 01:00:00+01").await?, "outbox_20200202");
+    let mut relay = env.start_relay().await?;
+    let name = env.name();
+    let before = env.write_at("'2020-01-31 23:59:59.999999Z'", name).await?;
+    let after = env.write_at("'2020-02-01 00:00:00Z'", name).await?;
+    let stray = env.write_at("'2019-12-01 00:00:00Z'", name).await?;
+    let homes = "select string_agg(tableoid::regclass::text, ' ' order by occurred_at) from postrider.outbox";
+    assert_eq!(
+        env.text(homes).await?,
+        "postrider.outbox_default postrider.outbox_20200131 postrider.outbox_20200201"
+    );
+    env.wait_messages([&before, &after, &stray]).await?;
+    env.wait_recorded().await?;
+    assert_eq!(env.create_ahead(0, "2019-12-01 12:00Z").await?, "", "the default partition has that day");
+
+    assert_eq!(env.drop_behind("2020-02-07 23:59:59.999Z").await?, "none");
+    assert_eq!(env.drop_behind("2020-02-08 00:00:00Z").await?, "postrider.outbox_20200131 1");
+    assert_eq!(env.drop_behind("2020-02-08 23:59:59Z").await?, "none");
+
+    // One that is not delivered, or in quarantine, keeps its day.
+    relay.expect_drain().await?;
+    let missing = env.write_at("'2020-02-01 10:00Z'", &env.rig.scope.named("missing")).await?;
+    assert_eq!(env.drop_behind("2020-02-09 12:00Z").await?, "none");
+    let mut relay = env.start_relay().await?;
+    env.wait_rows("the event in quarantine", |rows| rows.len() == 1).await?;
+    env.wait_recorded().await?;
+    assert_eq!(env.drop_behind("2020-02-09 12:00Z").await?, "none");
+
+    // The rest of its day is deleted by rows; an empty day goes as a whole, and what will be needed comes.
+    let (printed, _) = expect(&env.rig.admin, PRUNE, 0).await?;
+    let expected =
+        "postrider.outbox: deleted 2 rows, with the partitions postrider.outbox_20200202; 1 as old";
+    assert!(printed.starts_with(expected), "{printed}");
+    assert_eq!(env.outbox().await?, [missing]);
+    assert_eq!(env.create_ahead(7, "now").await?, "", "they are there");
+    expect(&env.rig.admin, "quarantine discard --all --yes", 0).await?;
+    env.wait_recorded().await?;
+    let (printed, _) = expect(&env.rig.admin, PRUNE, 0).await?;
+    assert_eq!(printed, "postrider.outbox: deleted 1 rows, with the partitions postrider.outbox_20200201\n");
+
+    // A row may go in the transaction that inserts it, here too.
+    let brief = "insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('order', '1', 'brief')";
+    env.execute(&format!("begin; {brief}; delete from postrider.outbox; commit")).await?;
+    assert_eq!(env.next_message().await?.routing_key, "order.brief");
+    relay.expect_drain().await?;
+    env.expect_delivery().await
+}

@@ -1,0 +1,9 @@
+//! Slots, publications, schema changes and the contents of the replication stream.
+
+mod encodings;
+mod partitions;
+mod publication_changes;
+mod publication_checks;
+mod slots;
+mod table_changes;
+mod transactions;

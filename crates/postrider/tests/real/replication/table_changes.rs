@@ -1,0 +1,172 @@
+//! An outbox table that is altered while applications write into it, and columns that Postgres makes itself.
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::consumer::Consumer;
+use testenv::writer::Load;
+
+use crate::support::{LIMIT, TestEnv, Version, expect};
+
+/// What can be done to a table that stays an outbox; at the end it is as it was.
+const ALTERATIONS: [&str; 42] = [
+    "add column note text",
+    "add column priority integer not null default 7",
+    "add column day date generated always as (date '2026-01-01' + event_version) stored",
+    "alter column note set default 'none'",
+    "alter column note type varchar(99)",
+    "alter column note drop default",
+    "alter column note type jsonb using to_jsonb(note)",
+    "rename column note to remark",
+    "alter column priority type bigint",
+    "alter column priority drop not null",
+    "alter column priority set not null",
+    "add constraint priority_positive check (priority > 0) not valid",
+    "validate constraint priority_positive",
+    "rename constraint priority_positive to positive",
+    "drop constraint positive",
+    "add constraint by_number unique (id, priority)",
+    "replica identity using index by_number",
+    "replica identity full",
+    "replica identity nothing",
+    "replica identity default",
+    "drop constraint by_number",
+    "drop constraint outbox_pkey",
+    "add primary key (id)",
+    "alter column day drop expression",
+    "drop column day, drop column remark, drop column priority",
+    // Columns that events are made from.
+    "alter column aggregate_id type varchar(99)",
+    "alter column aggregate_id type text",
+    "alter column event_version type bigint",
+    "alter column event_version type integer",
+    "alter column payload type jsonb",
+    "alter column payload type json",
+    "alter column payload set storage external",
+    "alter column event_type set default 'placed'",
+    "alter column event_type drop default",
+    "drop column causation_id",
+    "add column causation_id text",
+    "set (fillfactor = 70)",
+    "reset (fillfactor)",
+    "set logged",
+    "enable row level security",
+    "disable row level security",
+    "set without cluster",
+];
+
+/// The same of what is no `alter table` of one line; `{}` is the table.
+const OTHERS: [&str; 5] = [
+    "alter table {} rename column correlation_id to aside; alter table {} rename column aside to correlation_id",
+    "create index on {} (event_type)",
+    "alter table {} rename to aside; alter table postrider.aside rename to outbox",
+    "alter table {} set schema public; alter table public.outbox set schema postrider",
+    "drop index postrider.outbox_event_type_idx",
+];
+
+#[tokio::test]
+async fn a_table_that_is_altered_under_load_loses_nothing() -> Result<()> {
+    under_load(Version::Installed).await
+}
+
+#[tokio::test]
+async fn a_table_that_is_altered_under_load_loses_nothing_on_18() -> Result<()> {
+    under_load(Version::V18).await
+}
+
+async fn under_load(version: Version) -> Result<()> {
+    let env = TestEnv::on_version(version, "ddl").await?;
+    let mut relay = env.start_relay().await?;
+    let consumer = Consumer::start(&env.rig.queue).await?;
+    let load = Load { transactions_per_second: Some(200.0), ..Load::default() };
+    let mut writer = env.rig.write(&load);
+    let alterations = ALTERATIONS.iter().map(|words| format!("alter table postrider.outbox {words}"));
+    let others = OTHERS.iter().map(|statement| statement.replace("{}", "postrider.outbox"));
+    let all: Vec<String> = alterations.chain(others).collect();
+    for statement in &all {
+        // Between two transactions: several statements at once are one.
+        env.execute(statement).await?;
+        writer.wait_events(2, LIMIT).await?;
+    }
+    for (number, statement) in all.iter().enumerate() {
+        // Inside one, between its events.
+        let [before, after] = [1, 2].map(|seq| event(number, seq));
+        env.execute(&format!("begin; {before}; {statement}; {after}; commit")).await?;
+        writer.wait_events(2, LIMIT).await?;
+    }
+    let written = writer.stop().await?;
+    println!("{} alterations during {} transactions", 2 * all.len(), written.transactions);
+    let verdict = env.rig.expect_clean(consumer, LIMIT).await;
+    verdict.with_context(|| format!("the log:\n{}", relay.log_text()))?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await
+}
+
+/// An event of an aggregate that no writer has, with its line in the shop's ledger.
+fn event(number: usize, seq: u32) -> String {
+    format!(
+        "with event as (
+           insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, aggregate_seq)
+           values ('alteration', '{number}', 'made', '{{\"n\":  {seq}}}', {seq})
+           returning id, aggregate_type, aggregate_id, aggregate_seq, payload)
+         insert into shop.ledger (id, aggregate_type, aggregate_id, aggregate_seq, payload)
+         select id, aggregate_type, aggregate_id, aggregate_seq, payload::text from event"
+    )
+}
+
+#[tokio::test]
+async fn a_table_under_another_name_is_no_outbox() -> Result<()> {
+    let env = TestEnv::new("renamed").await?;
+    let mut relay = env.start_relay().await?;
+    let insert = "(aggregate_type, aggregate_id, event_type) values ('order', '42', 'placed')";
+    env.execute(&format!(
+        "begin; alter table postrider.outbox rename to aside; insert into postrider.aside {insert};
+             alter table postrider.aside rename to outbox; insert into postrider.outbox {insert}; commit"
+    ))
+    .await?;
+    let delivery = env.next_message().await?;
+    assert_eq!(delivery.position().map(|position| position.index), Some(1));
+    relay.wait_metric("postrider_events_ignored_total", &[("op", "other_table")], 1.0).await?;
+    relay.wait_log("table=\"postrider.aside\"", LIMIT).await?;
+    env.expect_empty_queue().await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_generated_column_is_sent_by_18_only_and_the_relay_says_so() -> Result<()> {
+    let fixes = [
+        (Version::Installed, "alter table postrider.outbox alter column event_type drop expression"),
+        (Version::V18, "alter publication {p} set (publish_generated_columns = stored)"),
+    ];
+    for (version, fix) in fixes {
+        let env = TestEnv::on_version(version, "generated").await?;
+        env.execute(
+            "alter table postrider.outbox drop column event_type,
+                   add column event_type text generated always as (payload ->> 'type') stored",
+        )
+        .await?;
+        let (_, said) = expect(&env.rig.program, "run", 1).await?;
+        let (found, _) = expect(&env.rig.program, "doctor", 1).await?;
+        let fix = fix.replace("{p}", env.name());
+        ensure!(found.contains("is generated and is not sent") && found.contains(&fix), "{found}");
+        ensure!(
+            said.contains("\"event_type\" of the table postrider.outbox is generated and is not sent"),
+            "{said}"
+        );
+        ensure!(said.contains(&format!("cure: {fix}\n")), "{said}");
+
+        env.execute(&fix).await?;
+        let mut relay = env.start_relay().await?;
+        let (column, value) = match version {
+            Version::Installed => (", event_type", ", 'placed'"),
+            Version::V18 => ("", ""),
+        };
+        env.execute(&format!(
+            "insert into postrider.outbox (aggregate_type, aggregate_id, payload{column})
+                 values ('order', '42', '{{\"type\": \"placed\"}}'{value})"
+        ))
+        .await?;
+        let delivery = env.next_message().await?;
+        assert_eq!(delivery.properties.message_type.as_deref(), Some("placed"));
+        relay.expect_drain().await?;
+    }
+    Ok(())
+}

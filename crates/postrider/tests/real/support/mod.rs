@@ -1,0 +1,16 @@
+//! Fixtures and helpers shared by the tests of this binary.
+
+mod docs;
+mod env;
+mod fatal_error;
+pub(crate) mod languages;
+mod process;
+mod quarantine;
+
+pub(crate) use docs::Section;
+pub(crate) use env::{TestEnv, Version};
+pub(crate) use fatal_error::{FatalError, expect_fatal_error, wait_blocking_error, wait_fatal_error};
+pub(crate) use process::{
+    BINARY, LIMIT, MARKER, RelayProcess, SECRETS, assert_no_secrets, command, expect, observe_for, postrider,
+};
+pub(crate) use quarantine::{Row, count_states, states};
