@@ -3,7 +3,7 @@
 use crate::command::{Asked, Command};
 use crate::decode::{DecodeError, Decoded, decode};
 use crate::lsn::Position;
-use crate::mapping::{Mapped, Mapping, Refused, Settings};
+use crate::mapping::{Mapped, Mapping, Settings, UnmappableRow};
 use crate::relation::{Described, Relation, RelationName, Relations};
 
 /// What one change comes to.
@@ -12,7 +12,7 @@ pub enum Change {
     /// An event, ready to publish.
     Event(Mapped),
     /// An event that cannot become a message: outstanding all the same.
-    Refused(Refused),
+    Refused(UnmappableRow),
     /// An operator asks for something.
     Command(Command),
     /// An operator asks the relay of this slot to send an event again.
@@ -120,13 +120,13 @@ impl Mapper {
     }
 
     /// The rows that follow were committed at this time, in microseconds since the Unix epoch.
-    pub fn committed(&mut self, unix_us: i64) {
-        self.mapping.committed(unix_us);
+    pub fn set_commit_time(&mut self, unix_us: i64) {
+        self.mapping.set_commit_time(unix_us);
     }
 
     /// Ids that are made from positions begin with these from now on.
-    pub fn originate(&mut self, system_identifier: &str, timeline: u32) {
-        self.mapping.originate(system_identifier, timeline);
+    pub fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
+        self.mapping.set_server_identity(system_identifier, timeline);
     }
 
     /// Reads one logical message of the open transaction, a [`crate::Frame::Message`]; None if it is no event.
@@ -195,7 +195,7 @@ impl Mapper {
     }
 }
 
-fn event(mapped: Result<Mapped, Refused>) -> Change {
+fn event(mapped: Result<Mapped, UnmappableRow>) -> Change {
     match mapped {
         Ok(mapped) => Change::Event(mapped),
         Err(refused) => Change::Refused(refused),

@@ -1,169 +1,97 @@
-//! The columns of an outbox table that become a message: their names, and anything kept by column.
+//! The standard columns of an outbox table. This is the only list of them.
 
-/// One `T` for each column the mapping knows. With the default `T` it says where each comes from;
-/// [`Columns::default`] has the columns of `postrider.outbox`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Columns<T = Source> {
-    /// The property `message_id`; required.
-    pub id: T,
-    /// Half of the aggregate's key; required.
-    pub aggregate_type: T,
-    /// The other half; required.
-    pub aggregate_id: T,
-    /// The property `type`; required.
-    pub event_type: T,
-    /// A header (int), and a placeholder of the routing key.
-    pub event_version: T,
-    /// The body; the column is required, NULL is an empty body.
-    pub payload: T,
-    /// The row's own headers, a flat JSON object.
-    pub headers: T,
-    /// The property `timestamp` and the header `occurred_at`.
-    pub occurred_at: T,
-    /// A header (long).
-    pub aggregate_seq: T,
-    /// The property `correlation_id`.
-    pub correlation_id: T,
-    /// A header.
-    pub causation_id: T,
-    /// A header.
-    pub traceparent: T,
-    /// Overrides the routing key for one event.
-    pub routing_key: T,
-    /// Overrides the exchange for one event.
-    pub exchange: T,
-    /// Overrides the content type for one event.
-    pub content_type: T,
-}
+use serde::Deserialize;
 
-impl<T> Columns<T> {
-    /// The same columns with what `f` makes of each, asked in declaration order.
-    pub fn map<'a, U>(&'a self, mut f: impl FnMut(&'a T) -> U) -> Columns<U> {
-        Columns {
-            id: f(&self.id),
-            aggregate_type: f(&self.aggregate_type),
-            aggregate_id: f(&self.aggregate_id),
-            event_type: f(&self.event_type),
-            event_version: f(&self.event_version),
-            payload: f(&self.payload),
-            headers: f(&self.headers),
-            occurred_at: f(&self.occurred_at),
-            aggregate_seq: f(&self.aggregate_seq),
-            correlation_id: f(&self.correlation_id),
-            causation_id: f(&self.causation_id),
-            traceparent: f(&self.traceparent),
-            routing_key: f(&self.routing_key),
-            exchange: f(&self.exchange),
-            content_type: f(&self.content_type),
+/// Generates [`Columns`] and [`Role`] from a list of field, variant and description.
+macro_rules! columns {
+    ($($field:ident $role:ident $description:literal,)*) => {
+        /// One `T` for each standard column. The default value maps the columns of `postrider.outbox`.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+        pub struct Columns<T = Source> {
+            $(#[doc = $description] pub $field: T,)*
         }
-    }
+
+        /// Identifies a standard column by its purpose, whatever a table calls it.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Role {
+            $(#[doc = $description] $role,)*
+        }
+
+        impl<T> Columns<T> {
+            /// Calls `f` for each role, in declaration order.
+            pub fn from_fn(mut f: impl FnMut(Role) -> T) -> Self {
+                Columns { $($field: f(Role::$role),)* }
+            }
+
+            /// Applies `f` to each value, in declaration order.
+            pub fn map<'a, U>(&'a self, mut f: impl FnMut(&'a T) -> U) -> Columns<U> {
+                Columns { $($field: f(&self.$field),)* }
+            }
+
+            /// Returns the value for `role`.
+            pub fn get(&self, role: Role) -> &T {
+                match role { $(Role::$role => &self.$field,)* }
+            }
+        }
+
+        impl Role {
+            /// Every role, in declaration order.
+            pub const ALL: [Role; [$(Role::$role),*].len()] = [$(Role::$role),*];
+
+            /// The column's name in `postrider.outbox`, which is also its configuration key and placeholder.
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Role::$role => stringify!($field),)* }
+            }
+
+            /// The column's description in the configuration reference.
+            pub const fn description(self) -> &'static str {
+                match self { $(Role::$role => $description,)* }
+            }
+        }
+    };
 }
 
-/// Names one of the columns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// [`Columns::id`]
-    Id,
-    /// [`Columns::aggregate_type`]
-    AggregateType,
-    /// [`Columns::aggregate_id`]
-    AggregateId,
-    /// [`Columns::event_type`]
-    EventType,
-    /// [`Columns::event_version`]
-    EventVersion,
-    /// [`Columns::payload`]
-    Payload,
-    /// [`Columns::headers`]
-    Headers,
-    /// [`Columns::occurred_at`]
-    OccurredAt,
-    /// [`Columns::aggregate_seq`]
-    AggregateSeq,
-    /// [`Columns::correlation_id`]
-    CorrelationId,
-    /// [`Columns::causation_id`]
-    CausationId,
-    /// [`Columns::traceparent`]
-    Traceparent,
-    /// [`Columns::routing_key`]
-    RoutingKey,
-    /// [`Columns::exchange`]
-    Exchange,
-    /// [`Columns::content_type`]
-    ContentType,
+columns! {
+    id Id "Column with the event id. If set to an empty string, ids are generated as `<system id>/<timeline>/<position>`.",
+    aggregate_type AggregateType "Column with the aggregate's type, such as `order`.",
+    aggregate_id AggregateId "Column with the aggregate's id. Events with the same aggregate type and id are delivered in order.",
+    event_type EventType "Column with the event type.",
+    event_version EventVersion "Optional integer column with the version of the event type. An optional column must exist if you configure another name for it.",
+    payload Payload "Column with the payload.",
+    headers Headers "Optional column with message headers as a flat JSON object.",
+    occurred_at OccurredAt "Optional column with the time of the event: `timestamptz`, or `timestamp` or `date` in UTC.",
+    aggregate_seq AggregateSeq "Optional integer column with the event's sequence number in its aggregate.",
+    correlation_id CorrelationId "Optional column with the correlation id.",
+    causation_id CausationId "Optional column with the id of the message that caused the event.",
+    traceparent Traceparent "Optional column with the W3C trace context.",
+    routing_key RoutingKey "Optional column that overrides the routing key for one event.",
+    exchange Exchange "Optional column that overrides the exchange for one event.",
+    content_type ContentType "Optional column that overrides the content type for one event.",
 }
 
 impl Role {
-    /// Every role, in declaration order.
-    pub const ALL: [Role; 15] = [
-        Role::Id,
-        Role::AggregateType,
-        Role::AggregateId,
-        Role::EventType,
-        Role::EventVersion,
-        Role::Payload,
-        Role::Headers,
-        Role::OccurredAt,
-        Role::AggregateSeq,
-        Role::CorrelationId,
-        Role::CausationId,
-        Role::Traceparent,
-        Role::RoutingKey,
-        Role::Exchange,
-        Role::ContentType,
-    ];
-
-    /// The word for it: the name of the column in `postrider.outbox`.
-    pub fn as_str(self) -> &'static str {
-        NAMES.get(self)
+    /// The inverse of [`Role::as_str`].
+    pub fn named(name: &str) -> Option<Role> {
+        Role::ALL.into_iter().find(|role| role.as_str() == name)
     }
 
-    /// The role of this word.
-    pub fn named(word: &str) -> Option<Role> {
-        Role::ALL.into_iter().find(|role| role.as_str() == word)
-    }
-
-    /// Whether there is no event without it.
+    /// Whether every event needs this column.
     pub fn is_required(self) -> bool {
         matches!(self, Role::Id | Role::AggregateType | Role::AggregateId | Role::EventType | Role::Payload)
-    }
-}
-
-impl<T> Columns<T> {
-    /// The one of this role.
-    pub fn get(&self, role: Role) -> &T {
-        match role {
-            Role::Id => &self.id,
-            Role::AggregateType => &self.aggregate_type,
-            Role::AggregateId => &self.aggregate_id,
-            Role::EventType => &self.event_type,
-            Role::EventVersion => &self.event_version,
-            Role::Payload => &self.payload,
-            Role::Headers => &self.headers,
-            Role::OccurredAt => &self.occurred_at,
-            Role::AggregateSeq => &self.aggregate_seq,
-            Role::CorrelationId => &self.correlation_id,
-            Role::CausationId => &self.causation_id,
-            Role::Traceparent => &self.traceparent,
-            Role::RoutingKey => &self.routing_key,
-            Role::Exchange => &self.exchange,
-            Role::ContentType => &self.content_type,
-        }
     }
 }
 
 /// Where the value of a role comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// The column's name in the table; empty where the table has none for it.
+    /// The column's name, or an empty string if the table has no column for the role.
     pub column: Box<str>,
-    /// In place of NULL, and where the table has no such column.
+    /// The value to use if the column is NULL or missing.
     pub default: Option<Box<str>>,
 }
 
 impl Source {
-    /// This column, without a default.
+    /// A column without a default value.
     pub fn column(name: &str) -> Source {
         Source { column: name.into(), default: None }
     }
@@ -171,24 +99,6 @@ impl Source {
 
 impl Default for Columns<Source> {
     fn default() -> Self {
-        NAMES.map(|name| Source::column(name))
+        Columns::from_fn(|role| Source::column(role.as_str()))
     }
 }
-
-const NAMES: Columns<&str> = Columns {
-    id: "id",
-    aggregate_type: "aggregate_type",
-    aggregate_id: "aggregate_id",
-    event_type: "event_type",
-    event_version: "event_version",
-    payload: "payload",
-    headers: "headers",
-    occurred_at: "occurred_at",
-    aggregate_seq: "aggregate_seq",
-    correlation_id: "correlation_id",
-    causation_id: "causation_id",
-    traceparent: "traceparent",
-    routing_key: "routing_key",
-    exchange: "exchange",
-    content_type: "content_type",
-};

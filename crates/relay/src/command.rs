@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::decode::{RelationMessage, Value};
 use crate::lsn::Position;
-use crate::quarantine::{ParkedKey, Request};
+use crate::quarantine::{AggregateHash, Request};
 use crate::replay::Replay;
 
 /// One request that was understood.
@@ -16,7 +16,7 @@ pub struct Command {
     /// The slot whose relay is asked.
     pub slot: String,
     /// What is asked.
-    pub verb: Verb,
+    pub verb: OperatorAction,
     /// Of which rows.
     pub request: Request,
 }
@@ -32,7 +32,7 @@ pub(crate) enum Asked {
 
 /// What can be asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum OperatorAction {
     /// Send the rows again.
     Retry,
     /// Give the rows up.
@@ -41,13 +41,13 @@ pub enum Verb {
     Park,
 }
 
-impl Verb {
+impl OperatorAction {
     /// The word in the table.
     pub fn as_str(self) -> &'static str {
         match self {
-            Verb::Retry => "retry",
-            Verb::Discard => "discard",
-            Verb::Park => "park",
+            OperatorAction::Retry => "retry",
+            OperatorAction::Discard => "discard",
+            OperatorAction::Park => "park",
         }
     }
 }
@@ -92,9 +92,9 @@ impl CommandLayout {
         };
         let id = text(self.id, "id")?.parse().map_err(|_| "its id is no number".to_owned())?;
         let verb = match text(self.verb, "verb")? {
-            "retry" => Verb::Retry,
-            "discard" => Verb::Discard,
-            "park" => Verb::Park,
+            "retry" => OperatorAction::Retry,
+            "discard" => OperatorAction::Discard,
+            "park" => OperatorAction::Park,
             "replay" => {
                 // The error would show a part of the row.
                 let replay = serde_json::from_str(text(self.argument, "argument")?);
@@ -130,12 +130,12 @@ impl CommandLayout {
     }
 }
 
-fn key(digits: &str) -> Option<ParkedKey> {
+fn key(digits: &str) -> Option<AggregateHash> {
     let (pairs, odd) = digits.as_bytes().as_chunks::<2>();
     let nibble = |digit: u8| char::from(digit).to_digit(16);
     let byte = |&[high, low]: &[u8; 2]| u8::try_from(nibble(high)? << 4 | nibble(low)?).ok();
     let bytes: Vec<u8> = pairs.iter().map(byte).collect::<Option<_>>()?;
-    if odd.is_empty() { bytes.try_into().ok().map(ParkedKey) } else { None }
+    if odd.is_empty() { bytes.try_into().ok().map(AggregateHash) } else { None }
 }
 
 #[cfg(test)]
@@ -161,10 +161,10 @@ mod tests {
         let argument = r#"{"slot": "p", "positions": ["0/16B3748/3"],
             "aggregates": ["000102030405060708090a0b0c0d0eFF"]}"#;
         let command = read("retry", argument).unwrap();
-        assert_eq!((&*command.slot, command.verb), ("p", Verb::Retry));
+        assert_eq!((&*command.slot, command.verb), ("p", OperatorAction::Retry));
         let Request { position, id, by, aggregates, positions } = command.request;
         assert_eq!((position, id, &*by), (POSITION, 7, "ada"));
-        assert_eq!(aggregates, [ParkedKey([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 255])]);
+        assert_eq!(aggregates, [AggregateHash([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 255])]);
         assert_eq!(positions, [Position { commit_lsn: Lsn(0x16B_3748), index: 3 }]);
     }
 

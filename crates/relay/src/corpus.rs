@@ -9,7 +9,7 @@ use crate::decode::{Decoded, decode};
 use crate::header_value::HeaderValue;
 use crate::key::AggregateKey;
 use crate::lsn::{Lsn, Position};
-use crate::mapping::{Mapped, Refused, Settings};
+use crate::mapping::{Mapped, Settings, UnmappableRow};
 use crate::relation::RelationName;
 
 const DEFAULT: &[u8] = include_bytes!("../corpus/default.bin");
@@ -184,8 +184,8 @@ fn outcome(event: &Mapped) -> String {
     line
 }
 
-fn refusal(refused: &Refused) -> String {
-    let Refused { reason, detail, aggregate, .. } = refused;
+fn refusal(refused: &UnmappableRow) -> String {
+    let UnmappableRow { reason, detail, aggregate, .. } = refused;
     let aggregate = aggregate.as_ref().map_or("itself".to_owned(), key);
     format!("refused, of {aggregate}: {reason}, {}", short(detail))
 }

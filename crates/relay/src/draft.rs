@@ -17,7 +17,7 @@ use crate::table::Table;
 
 /// A message of which parts may be missing: what the table holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Draft {
+pub struct StoredMessage {
     /// The exchange; the empty one is the default exchange.
     pub exchange: Option<Arc<str>>,
     /// The routing key.
@@ -43,12 +43,12 @@ pub struct Draft {
     /// of strings and nulls.
     pub row: Option<Box<str>>,
     /// What the event's further routes send after it, in order.
-    pub further: Vec<Draft>,
+    pub further: Vec<StoredMessage>,
 }
 
-impl From<&Message> for Draft {
-    fn from(message: &Message) -> Draft {
-        Draft {
+impl From<&Message> for StoredMessage {
+    fn from(message: &Message) -> StoredMessage {
+        StoredMessage {
             exchange: Some(Arc::clone(&message.exchange)),
             routing_key: Some(message.routing_key().into()),
             message_id: Some(message.message_id().into()),
@@ -72,7 +72,7 @@ pub(crate) fn owned<'a>(
     headers.map(|(name, value)| (name.into(), value.owned())).collect()
 }
 
-impl Draft {
+impl StoredMessage {
     /// The message, if nothing that it needs is missing and AMQP can carry it (the header table is measured
     /// when the broker has told its `frame_max`); else why not.
     pub fn complete(self, position: Position, message_bytes_max: usize) -> Result<Message, Refusal> {
@@ -125,7 +125,7 @@ impl Draft {
             }
         });
         let bad = self.bad_headers.iter().map(|(name, raw)| 32 + name.len() + raw.len()).sum::<usize>();
-        let further = self.further.iter().map(Draft::memory_bytes).sum::<usize>();
+        let further = self.further.iter().map(StoredMessage::memory_bytes).sum::<usize>();
         let body = self.body.as_ref().map_or(0, Bytes::len);
         size_of::<Self>() + texts + bad + headers.sum::<usize>() + body + further
     }
@@ -139,17 +139,17 @@ mod tests {
     #[test]
     fn what_amqp_cannot_carry_is_no_message() {
         let text = || Some("x".into());
-        let whole = Draft {
+        let whole = StoredMessage {
             exchange: Some("x".into()),
             routing_key: text(),
             message_id: text(),
             event_type: text(),
             content_type: Some("x".into()),
             body: Some(Bytes::new()),
-            ..Draft::default()
+            ..StoredMessage::default()
         };
         let position = Position { commit_lsn: Lsn(1), index: 0 };
-        let check = |draft: Draft, expected: Result<(), (Reason, &str)>| {
+        let check = |draft: StoredMessage, expected: Result<(), (Reason, &str)>| {
             let made = draft.complete(position, 4);
             assert_eq!(made.as_ref().map(drop).map_err(|(reason, detail)| (*reason, &**detail)), expected);
         };
@@ -157,27 +157,27 @@ mod tests {
         let long = || Some("k".repeat(256).into());
         let short_string = |detail| Err((Reason::ShortString, detail));
         check(
-            Draft { routing_key: long(), ..whole.clone() },
+            StoredMessage { routing_key: long(), ..whole.clone() },
             short_string("the routing key has 256 bytes, at most 255 can be carried"),
         );
         check(
-            Draft { correlation_id: long(), ..whole.clone() },
+            StoredMessage { correlation_id: long(), ..whole.clone() },
             short_string("the correlation id has 256 bytes, at most 255 can be carried"),
         );
         let header = (Arc::from("h".repeat(256)), HeaderValue::Bool(true));
         let refused = Err((Reason::BadHeader, "a header's name has 256 bytes"));
-        check(Draft { headers: vec![header], ..whole.clone() }, refused);
+        check(StoredMessage { headers: vec![header], ..whole.clone() }, refused);
         let refused = Err((
             Reason::NullColumn,
             "the quarantined message has no type: discard it and replay the event, if its row is still in the outbox",
         ));
-        check(Draft { event_type: None, ..whole.clone() }, refused);
+        check(StoredMessage { event_type: None, ..whole.clone() }, refused);
         let refused = Err((
             Reason::NullColumn,
             "the quarantined message has no body: discard it and replay the event, if its row is still in the outbox",
         ));
-        check(Draft { body: None, ..whole.clone() }, refused);
+        check(StoredMessage { body: None, ..whole.clone() }, refused);
         let refused = Err((Reason::MessageTooLarge, "the body has 5 bytes, at most 4 can be carried"));
-        check(Draft { body: Some(Bytes::from_static(b"12345")), ..whole }, refused);
+        check(StoredMessage { body: Some(Bytes::from_static(b"12345")), ..whole }, refused);
     }
 }

@@ -10,7 +10,7 @@ use crate::ledger::Watermark;
 use crate::lsn::Position;
 use crate::message::Window;
 use crate::outcome::Outcome;
-use crate::quarantine::{Work, WorkId};
+use crate::quarantine::{Job, JobId};
 use crate::reason::Reason;
 use crate::report::CheckId;
 
@@ -19,9 +19,9 @@ use crate::report::CheckId;
 pub enum Effect {
     /// Publish this window on a free lane.
     Publish(Window),
-    /// Do this on the quarantine table, and answer with [`Relay::quarantined`].
-    Quarantine(WorkId, Arc<Work>),
-    /// Check slot and publication, and answer with [`Relay::checked`].
+    /// Do this on the quarantine table, and answer with [`Relay::on_job_result`].
+    Quarantine(JobId, Arc<Job>),
+    /// Check slot and publication, and answer with [`Relay::on_slot_check`].
     Check(CheckId),
     /// Acknowledge this position.
     Report(Watermark),
@@ -29,7 +29,7 @@ pub enum Effect {
     LeavePostgres,
     /// Events were confirmed.
     Delivered(Delivered),
-    /// What became of events, in their order as far as they came together; only while [`Relay::watch`] is on.
+    /// What became of events, in their order as far as they came together; only while [`Relay::report_outcomes`] is on.
     Outcomes(Vec<Outcome>),
     /// Something for the log.
     Notice(Notice),

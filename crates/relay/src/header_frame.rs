@@ -45,7 +45,7 @@ fn header(name: &str, value_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::draft::Draft;
+    use crate::draft::StoredMessage;
     use crate::header_value::HeaderValue;
     use bytes::Bytes;
     use proptest::prelude::*;
@@ -105,7 +105,7 @@ mod tests {
             optional in any::<Option<u64>>(),
             headers in proptest::collection::vec(("[a-zé]{0,100}", value()), 0..5),
         ) {
-            let draft = Draft {
+            let draft = StoredMessage {
                 exchange: Some("e".into()),
                 routing_key: Some("r".into()),
                 message_id: Some(texts[0].clone().into()),
@@ -115,7 +115,7 @@ mod tests {
                 timestamp_s: optional,
                 headers: headers.into_iter().map(|(name, value)| (name.into(), value)).collect(),
                 body: Some(Bytes::from_static(b"body")),
-                ..Draft::default()
+                ..StoredMessage::default()
             };
             let message = draft.complete(Position { commit_lsn: Lsn(commit_lsn), index }, 4).unwrap();
             prop_assert_eq!(message.header_frame_bytes(), frame(&message).len());

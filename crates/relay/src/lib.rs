@@ -1,7 +1,7 @@
 //! The pure core of Postrider: it decides, and does nothing else.
 //!
 //! Frames of the replication stream go in ([`Frame`]), messages for the broker come out
-//! ([`Window`]), the broker's word goes in ([`Answer`]), and positions that may be acknowledged
+//! ([`Window`]), the broker's word goes in ([`PublishResult`]), and positions that may be acknowledged
 //! come out ([`Watermark`]). There is no IO, no clock and no randomness here that is not an argument.
 
 mod aggregate;
@@ -9,6 +9,7 @@ mod body;
 mod change;
 mod columns;
 mod command;
+mod compat;
 #[cfg(test)]
 mod corpus;
 mod decode;
@@ -54,7 +55,7 @@ mod works;
 
 pub use change::{Change, Ignored, Mapper};
 pub use columns::{Columns, Role, Source};
-pub use command::{Command, Verb};
+pub use command::{Command, OperatorAction};
 pub use decode::DecodeError;
 pub use effect::{Delivered, Effect, Notice};
 pub use extra::{Extra, ExtraError, ExtraPlace};
@@ -67,17 +68,20 @@ pub use ledger::{ProtocolError, Watermark};
 pub use limits::APP_ID;
 pub use lsn::{Lsn, LsnError, Position, PositionError};
 pub use mapping::{
-    Format, Further, HeaderKind, HeaderTemplate, HeaderTemplateError, Mapped, PAYLOAD, Refused,
-    Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, known_names,
+    ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Mapped, PAYLOAD,
+    Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, UnmappableRow, known_names,
 };
-pub use message::{Answer, Broker, BrokerLimits, Message, Verdict, Window, WindowEnd, WindowId};
-pub use outcome::{Fate, Outcome};
+pub use message::{Broker, BrokerLimits, Message, PublishResult, Verdict, Window, WindowEnd, WindowId};
+pub use outcome::{Outcome, OutcomeKind};
 pub use reason::Reason;
 pub use relation::RelationName;
 pub use relay::{Now, Relay};
-pub use report::{CheckId, Checked};
+pub use report::{CheckId, CheckOutcome};
 pub use retry::Backoff;
 pub use settings::{QuarantineScope, Settings, Unrouted};
-pub use snapshot::{Counters, Snapshot, Trouble};
+pub use snapshot::{Counters, NotReadyReason, Snapshot};
 pub use template::{Template, TemplateError};
 pub use timestamp::{rfc3339, rfc3339_us};
+
+#[expect(deprecated, reason = "re-exports the deprecated names")]
+pub use compat::{Answer, Checked, Fate, Further, Refused, Trouble, Verb};

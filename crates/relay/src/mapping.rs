@@ -19,7 +19,7 @@ use std::cell::RefCell;
 
 use crate::columns::Role;
 use crate::decode::Value;
-use crate::draft::Draft;
+use crate::draft::StoredMessage;
 use crate::header_value::HeaderValue;
 use crate::headers::{
     AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, CAUSATION_ID, EVENT_VERSION, Headers, OCCURRED_AT,
@@ -44,7 +44,7 @@ use shape::{Properties, Shaping};
 pub use envelope::Format;
 pub(crate) use further::Part;
 pub use names::{PAYLOAD, TYPE_NAME, known_names};
-pub use settings::{Further, Settings, TableRoute};
+pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
 
 /// An event that became a message.
@@ -57,12 +57,12 @@ pub struct Mapped {
     /// The names of the row's headers that were left out because they are ours; mostly empty.
     pub dropped_headers: Vec<Box<str>>,
     /// What further routes make of it, the next one last.
-    pub further: Vec<Result<Message, Refused>>,
+    pub further: Vec<Result<Message, UnmappableRow>>,
 }
 
 /// An event that cannot become a message as it stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct UnmappableRow {
     /// Why.
     pub reason: Reason,
     /// What exactly, for logs: names and sizes, never a value.
@@ -70,9 +70,9 @@ pub struct Refused {
     /// The aggregate it belongs to; without one it stands for itself.
     pub aggregate: Option<AggregateKey>,
     /// What could be made of it.
-    pub draft: Box<Draft>,
+    pub draft: Box<StoredMessage>,
     /// What further routes make of it, the next one last.
-    pub further: Vec<Result<Message, Refused>>,
+    pub further: Vec<Result<Message, UnmappableRow>>,
 }
 
 /// So much of [`Scratch`] stays for the next message.
@@ -170,18 +170,18 @@ impl Mapping {
     }
 
     /// Ids that are made from positions begin with this from now on.
-    pub(crate) fn originate(&mut self, system_identifier: &str, timeline: u32) {
+    pub(crate) fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
         self.origin = format!("{system_identifier}/{timeline}").into();
         for route in &mut self.further {
-            route.mapping.originate(system_identifier, timeline);
+            route.mapping.set_server_identity(system_identifier, timeline);
         }
     }
 
     /// The rows that follow were committed at this time, in microseconds since the Unix epoch.
-    pub(crate) fn committed(&mut self, unix_us: i64) {
+    pub(crate) fn set_commit_time(&mut self, unix_us: i64) {
         self.committed_us = unix_us;
         for route in &mut self.further {
-            route.mapping.committed(unix_us);
+            route.mapping.set_commit_time(unix_us);
         }
     }
 
@@ -191,7 +191,7 @@ impl Mapping {
         layout: &Layout,
         values: &[Value<'_>],
         position: Position,
-    ) -> Result<Mapped, Refused> {
+    ) -> Result<Mapped, UnmappableRow> {
         layout.with_row(values, |row| {
             if self.further.is_empty() {
                 self.map_alone(row, &layout.table, position)
@@ -201,9 +201,14 @@ impl Mapping {
         })
     }
 
-    fn map_alone(&self, row: &Row<'_>, table: &RelationName, position: Position) -> Result<Mapped, Refused> {
+    fn map_alone(
+        &self,
+        row: &Row<'_>,
+        table: &RelationName,
+        position: Position,
+    ) -> Result<Mapped, UnmappableRow> {
         let made = row.id.is_unnamed().then(|| format!("{}/{position}", self.origin));
-        let refused = |(reason, detail), aggregate| Refused {
+        let refused = |(reason, detail), aggregate| UnmappableRow {
             reason,
             detail,
             aggregate,

@@ -196,7 +196,7 @@ pub struct WindowId(pub u64);
 /// Messages that go out together on one channel and are settled together.
 #[derive(Clone, Debug)]
 pub struct Window {
-    /// Its name in the [`Answer`].
+    /// Its name in the [`PublishResult`].
     pub id: WindowId,
     /// The messages, in the order in which they are published; never empty. The relay keeps its own
     /// handle on each, so a lost window loses nothing.
@@ -205,7 +205,7 @@ pub struct Window {
 
 /// What the broker said about a window: cumulative, one verdict for each message in order.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct PublishResult {
     /// The window this answers.
     pub window: WindowId,
     /// One verdict for each message of the window, in order.

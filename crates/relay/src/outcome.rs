@@ -12,7 +12,7 @@ use crate::reason::Reason;
 #[cfg(doc)]
 use crate::{Counters, Relay};
 
-/// What became of one event, told while [`Relay::watch`] is on.
+/// What became of one event, told while [`Relay::report_outcomes`] is on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// Where the event stands.
@@ -26,12 +26,12 @@ pub struct Outcome {
     /// When its transaction was committed, microseconds since the Unix epoch.
     pub committed_us: i64,
     /// What became of it.
-    pub fate: Fate,
+    pub fate: OutcomeKind,
 }
 
 /// What became of an event; each is counted in [`Counters`] as well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum OutcomeKind {
     /// Confirmed by the broker and routed to a queue.
     Delivered,
     /// No queue took it, and that counts as delivered.
@@ -44,18 +44,18 @@ pub enum Fate {
     Quarantined(Reason),
 }
 
-impl Fate {
-    /// Every word that [`Fate::words`] has.
+impl OutcomeKind {
+    /// Every word that [`OutcomeKind::words`] has.
     pub const WORDS: [&str; 5] = ["delivered", "unrouted", "retried", "held", "quarantined"];
 
     /// The word for it, and why.
     pub fn words(self) -> (&'static str, Option<Reason>) {
         match self {
-            Fate::Delivered => ("delivered", None),
-            Fate::Unrouted => ("unrouted", None),
-            Fate::Retried(reason) => ("retried", Some(reason)),
-            Fate::Held(reason) => ("held", Some(reason)),
-            Fate::Quarantined(reason) => ("quarantined", Some(reason)),
+            OutcomeKind::Delivered => ("delivered", None),
+            OutcomeKind::Unrouted => ("unrouted", None),
+            OutcomeKind::Retried(reason) => ("retried", Some(reason)),
+            OutcomeKind::Held(reason) => ("held", Some(reason)),
+            OutcomeKind::Quarantined(reason) => ("quarantined", Some(reason)),
         }
     }
 }
@@ -69,7 +69,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// This became of an event. Without a key its aggregate is what its headers say.
-    pub(crate) fn see(&mut self, pending: &Pending, key: Option<&AggregateKey>, fate: Fate) {
+    pub(crate) fn see(&mut self, pending: &Pending, key: Option<&AggregateKey>, fate: OutcomeKind) {
         if self.on {
             self.outcomes.push(Outcome::of(pending, key, fate));
         }
@@ -92,7 +92,7 @@ impl Watch {
 }
 
 impl Outcome {
-    fn of(pending: &Pending, key: Option<&AggregateKey>, fate: Fate) -> Outcome {
+    fn of(pending: &Pending, key: Option<&AggregateKey>, fate: OutcomeKind) -> Outcome {
         let (message_id, event_type) = match &pending.content {
             Content::Message(message) => (Some(message.message_id()), Some(message.event_type())),
             Content::Refused(draft) => (draft.message_id.as_deref(), draft.event_type.as_deref()),

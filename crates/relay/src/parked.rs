@@ -8,7 +8,7 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::key::AggregateKey;
 use crate::lsn::{Lsn, Position};
-use crate::quarantine::{ParkedAggregate, ParkedKey, PositionPage};
+use crate::quarantine::{AggregateHash, ParkedAggregate, PositionPage};
 
 /// Positions in a page.
 pub(crate) const POSITIONS: usize = 4096;
@@ -17,7 +17,7 @@ pub(crate) const POSITIONS: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct Parked {
     opened: bool,
-    keys: HashMap<ParkedKey, Entry>,
+    keys: HashMap<AggregateHash, Entry>,
     /// Positions of rows that the slot sends again, the next ones.
     stored: VecDeque<Position>,
     /// The last of the pages read so far.
@@ -104,27 +104,27 @@ impl Parked {
     /// Whether an event of the aggregate at this position goes to the table.
     pub(crate) fn parks(&self, key: Option<&AggregateKey>, position: Position) -> bool {
         let Some(key) = key.filter(|_| !self.keys.is_empty()) else { return false };
-        self.keys.get(&ParkedKey::of(key)).is_some_and(|entry| position >= entry.first())
+        self.keys.get(&AggregateHash::of(key)).is_some_and(|entry| position >= entry.first())
     }
 
     /// From this position on the aggregate's events go to the table.
-    pub(crate) fn park(&mut self, key: ParkedKey, first: Position) {
+    pub(crate) fn park(&mut self, key: AggregateHash, first: Position) {
         self.keys.entry(key).or_insert(Entry::new(first, false));
     }
 
     /// Whether rows of the aggregate are being sent from the table.
-    pub(crate) fn is_releasing(&self, key: ParkedKey) -> bool {
+    pub(crate) fn is_releasing(&self, key: AggregateHash) -> bool {
         self.keys.get(&key).is_some_and(|entry| entry.is_releasing())
     }
 
-    pub(crate) fn set_releasing(&mut self, key: ParkedKey, releasing: bool) {
+    pub(crate) fn set_releasing(&mut self, key: AggregateHash, releasing: bool) {
         if let Some(entry) = self.keys.get_mut(&key) {
             *entry = Entry::new(entry.first(), releasing);
         }
     }
 
     /// Nothing of the aggregate is undelivered: its events flow.
-    pub(crate) fn unpark(&mut self, key: ParkedKey) {
+    pub(crate) fn unpark(&mut self, key: AggregateHash) {
         self.keys.remove(&key);
         if self.keys.is_empty() {
             self.keys.shrink_to_fit();
@@ -139,7 +139,7 @@ impl Parked {
     /// What is held in memory, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         // One byte of control for each place of the map, and the positions of a page.
-        self.keys.capacity() * (size_of::<(ParkedKey, Entry)>() + 1)
+        self.keys.capacity() * (size_of::<(AggregateHash, Entry)>() + 1)
             + self.stored.capacity() * size_of::<Position>()
     }
 }
@@ -160,7 +160,7 @@ mod tests {
             let one = |n: u64| {
                 let mut key = [0; 16];
                 key[..8].copy_from_slice(&n.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes());
-                ParkedAggregate { key: ParkedKey(key), first: at(n, 1), releasing: false }
+                ParkedAggregate { key: AggregateHash(key), first: at(n, 1), releasing: false }
             };
             let all: Vec<_> = (0..parked).map(one).collect();
             known.open(&all, parked, PositionPage { positions: Vec::new(), complete: true });

@@ -3,9 +3,9 @@
 use crate::key::AggregateKey;
 use crate::ledger::Ticket;
 use crate::lsn::Position;
-use crate::mapping::{Part, Refused};
+use crate::mapping::{Part, UnmappableRow};
 use crate::message::Message;
-use crate::quarantine::{Draft, ParkedKey, Released, Scope};
+use crate::quarantine::{AggregateHash, RowToRetry, Scope, StoredMessage};
 use crate::reason::Reason;
 
 /// Of a further message in the table.
@@ -48,7 +48,7 @@ pub(crate) enum Content {
     /// A complete message.
     Message(Message),
     /// What could be made of a row that is none.
-    Refused(Box<Draft>),
+    Refused(Box<StoredMessage>),
 }
 
 /// Who waits for it.
@@ -57,7 +57,7 @@ pub(crate) enum Debt {
     /// The slot.
     Ticket(Ticket),
     /// A released row of the quarantine.
-    Row(Scope, Option<ParkedKey>),
+    Row(Scope, Option<AggregateHash>),
     /// Nobody: it is a canary.
     Nobody,
 }
@@ -94,7 +94,7 @@ impl Pending {
     /// An event of the stream that did not.
     pub(crate) fn refused(
         position: Position,
-        mut refused: Refused,
+        mut refused: UnmappableRow,
         ticket: Ticket,
         committed_us: i64,
     ) -> Pending {
@@ -105,20 +105,20 @@ impl Pending {
     }
 
     /// An event from the table.
-    pub(crate) fn released(row: Released, message_bytes_max: usize) -> Pending {
-        let Released { position, scope, aggregate, committed_us, mut draft, fault } = row;
+    pub(crate) fn released(row: RowToRetry, message_bytes_max: usize) -> Pending {
+        let RowToRetry { position, scope, aggregate, committed_us, mut draft, fault } = row;
         let debt = Debt::Row(scope, aggregate);
         let further = std::mem::take(&mut draft.further);
-        let complete = |draft: Draft| {
+        let complete = |draft: StoredMessage| {
             let made = draft.complete(position, message_bytes_max);
-            made.map_err(|(reason, detail)| Refused::again(reason, detail))
+            made.map_err(|(reason, detail)| UnmappableRow::again(reason, detail))
         };
-        let fault = fault.map(|detail| Refused::again(Reason::BadHeader, detail));
+        let fault = fault.map(|detail| UnmappableRow::again(Reason::BadHeader, detail));
         let (content, poison) = Content::of(fault.map_or_else(|| complete(draft), Err));
         let pending = Pending { poison, ..Pending::new(position, content, debt, committed_us) };
         // Sent without it, it would be another event.
-        let whole = |draft: Draft| match draft.body {
-            None => Err(Refused::again(Reason::MessageTooLarge, NO_BODY.to_owned())),
+        let whole = |draft: StoredMessage| match draft.body {
+            None => Err(UnmappableRow::again(Reason::MessageTooLarge, NO_BODY.to_owned())),
             Some(_) => complete(draft),
         };
         pending.followed_by(further.into_iter().rev().map(whole).collect())
@@ -186,15 +186,15 @@ impl Pending {
     }
 
     /// What the quarantine keeps.
-    pub(crate) fn draft(&self) -> Draft {
+    pub(crate) fn draft(&self) -> StoredMessage {
         let further = self.further.iter().rev().map(|part| match part {
-            Ok(message) => Draft::from(message),
+            Ok(message) => StoredMessage::from(message),
             Err(refused) => (*refused.draft).clone(),
         });
         let further = further.collect();
         match &self.content {
-            Content::Message(message) => Draft { further, ..Draft::from(message) },
-            Content::Refused(draft) => Draft { further, ..(**draft).clone() },
+            Content::Message(message) => StoredMessage { further, ..StoredMessage::from(message) },
+            Content::Refused(draft) => StoredMessage { further, ..(**draft).clone() },
         }
     }
 }
@@ -204,17 +204,17 @@ impl Content {
     fn of(part: Part) -> (Content, Option<Box<Poison>>) {
         match part {
             Ok(message) => (Content::Message(message), None),
-            Err(Refused { reason, detail, draft, .. }) => {
+            Err(UnmappableRow { reason, detail, draft, .. }) => {
                 (Content::Refused(draft), Some(Box::new(Poison { reason, detail })))
             }
         }
     }
 }
 
-impl Refused {
+impl UnmappableRow {
     /// What stands in the quarantine is still no message.
-    fn again(reason: Reason, detail: String) -> Refused {
-        Refused { reason, detail, aggregate: None, draft: Box::default(), further: Vec::new() }
+    fn again(reason: Reason, detail: String) -> UnmappableRow {
+        UnmappableRow { reason, detail, aggregate: None, draft: Box::default(), further: Vec::new() }
     }
 }
 
@@ -224,7 +224,7 @@ pub(crate) struct Condemned {
     pub(crate) pending: Pending,
     pub(crate) aggregate: Option<AggregateKey>,
     /// The aggregate by whose order it is sent one day; `None` where it stands for itself.
-    pub(crate) key: Option<ParkedKey>,
+    pub(crate) key: Option<AggregateHash>,
     pub(crate) scope: Scope,
     pub(crate) poison: Poison,
 }

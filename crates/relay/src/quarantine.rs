@@ -1,6 +1,6 @@
 //! The quarantine as data: what the core asks of the table, and what comes back.
 //!
-//! Invariants: one [`Work`] is one transaction, and one is under way at a time, in the order in which the
+//! Invariants: one [`Job`] is one transaction, and one is under way at a time, in the order in which the
 //! core asked; each may be done twice without harm, so that one whose end was not seen is simply done again.
 
 use std::time::Duration;
@@ -11,15 +11,20 @@ use crate::key::AggregateKey;
 use crate::lsn::Position;
 use crate::reason::Reason;
 
-pub use crate::draft::Draft;
+pub use crate::draft::StoredMessage;
+
+#[expect(deprecated, reason = "re-exports the deprecated names")]
+pub use crate::compat::{Done, Draft, Parking, PutBack, Released, Work};
+// The deprecated names of tuple structs are re-exports, because a type alias is not a constructor.
+pub use {AggregateHash as ParkedKey, JobId as WorkId};
 
 /// Names one piece of work; unique for the life of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WorkId(pub u64);
+pub struct JobId(pub u64);
 
 /// One transaction on the quarantine table.
 #[derive(Clone, Debug)]
-pub enum Work {
+pub enum Job {
     /// A session begins: what is parked, and the first page of positions that the slot will send again.
     /// It must wait for whatever the session before is still writing.
     Open {
@@ -34,7 +39,7 @@ pub enum Work {
         positions: usize,
     },
     /// Insert these rows; one that is there already stays as it is.
-    Store(Vec<Parking>),
+    Store(Vec<NewRow>),
     /// Mark rows `released` that were parked before the request and are not its own doing.
     Release(Request),
     /// Mark rows `discarded` that are parked or released and were stored before the request. None of them is on
@@ -46,7 +51,7 @@ pub enum Work {
     /// Read released rows, lowest positions first, but of no aggregate that is `busy`, and no row that is.
     Page {
         /// Aggregates whose rows are on their way.
-        busy: Vec<ParkedKey>,
+        busy: Vec<AggregateHash>,
         /// Rows of no aggregate that are on their way, or that stand for themselves.
         busy_rows: Vec<Position>,
         /// At most so many rows.
@@ -58,7 +63,7 @@ pub enum Work {
     Delivered(Vec<Position>),
     /// A released row has failed: it is parked again, and with it, under [`Scope::Key`], every other
     /// released row of its aggregate.
-    PutBack(PutBack),
+    PutBack(FailedRetry),
     /// Delete rows that are delivered or discarded, and requests, once they are old enough and the slot cannot
     /// send them again.
     Prune {
@@ -69,10 +74,10 @@ pub enum Work {
     },
 }
 
-/// What became of a [`Work`]; the variants follow it one by one.
+/// What became of a [`Job`]; the variants follow it one by one.
 #[derive(Clone, Debug)]
-pub enum Done {
-    /// For [`Work::Open`].
+pub enum JobResult {
+    /// For [`Job::Open`].
     Opened {
         /// Every aggregate with a row of [`Scope::Key`] that is parked or released.
         parked: Vec<ParkedAggregate>,
@@ -83,51 +88,51 @@ pub enum Done {
         /// Positions at or above the slot's, of rows in any state.
         page: PositionPage,
     },
-    /// For [`Work::Positions`].
+    /// For [`Job::Positions`].
     Positions(PositionPage),
-    /// For [`Work::Store`].
+    /// For [`Job::Store`].
     Stored {
         /// Rows that were not there before.
         new: u64,
     },
-    /// For [`Work::Release`].
+    /// For [`Job::Release`].
     Released {
         /// Rows that are released now.
         rows: u64,
         /// Their aggregates, as far as rows of [`Scope::Key`] are concerned.
-        aggregates: Vec<ParkedKey>,
+        aggregates: Vec<AggregateHash>,
     },
-    /// For [`Work::Discard`].
+    /// For [`Job::Discard`].
     Discarded {
         /// Rows that are discarded now.
         rows: u64,
         /// Their aggregates in which nothing is parked or released any more.
-        free: Vec<ParkedKey>,
+        free: Vec<AggregateHash>,
     },
-    /// For [`Work::Park`].
+    /// For [`Job::Park`].
     Parked {
         /// Rows that are parked now.
         rows: u64,
         /// Their aggregates, and those named, in which nothing is released.
-        aggregates: Vec<ParkedKey>,
+        aggregates: Vec<AggregateHash>,
     },
-    /// For [`Work::Page`].
+    /// For [`Job::Page`].
     Page {
         /// The rows, by position.
-        rows: Vec<Released>,
+        rows: Vec<RowToRetry>,
         /// Whether others are released beside these and the busy ones.
         more: bool,
     },
-    /// For [`Work::Delivered`].
+    /// For [`Job::Delivered`].
     Delivered {
         /// Rows that are delivered now.
         rows: u64,
         /// Their aggregates in which nothing is parked or released any more.
-        free: Vec<ParkedKey>,
+        free: Vec<AggregateHash>,
     },
-    /// For [`Work::PutBack`].
+    /// For [`Job::PutBack`].
     PutBack,
-    /// For [`Work::Prune`].
+    /// For [`Job::Prune`].
     Pruned {
         /// Rows deleted.
         rows: u64,
@@ -151,7 +156,7 @@ pub struct PositionPage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParkedAggregate {
     /// Its name in the table.
-    pub key: ParkedKey,
+    pub key: AggregateHash,
     /// The lowest undelivered position.
     pub first: Position,
     /// Whether rows of it are released.
@@ -160,7 +165,7 @@ pub struct ParkedAggregate {
 
 /// One event for the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parking {
+pub struct NewRow {
     /// Where the event stands.
     pub position: Position,
     /// What is parked with it.
@@ -178,29 +183,29 @@ pub struct Parking {
     /// When its transaction was committed, microseconds since the Unix epoch.
     pub committed_us: i64,
     /// The message, or what could be made of it.
-    pub draft: Draft,
+    pub draft: StoredMessage,
 }
 
 /// A row that is to be sent from the table.
 #[derive(Clone, Debug)]
-pub struct Released {
+pub struct RowToRetry {
     /// Where the event stands.
     pub position: Position,
     /// What was parked with it.
     pub scope: Scope,
     /// The aggregate; `None` where the row does not tell.
-    pub aggregate: Option<ParkedKey>,
+    pub aggregate: Option<AggregateHash>,
     /// When its transaction was committed, microseconds since the Unix epoch.
     pub committed_us: i64,
     /// The message as it stands in the table.
-    pub draft: Draft,
+    pub draft: StoredMessage,
     /// What an edit has made of it that cannot be read, in words; the rest of the draft is then void.
     pub fault: Option<String>,
 }
 
 /// A released row that has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PutBack {
+pub struct FailedRetry {
     /// The row.
     pub position: Position,
     /// Why.
@@ -221,7 +226,7 @@ pub struct Request {
     /// Who asks.
     pub by: String,
     /// Every row of these aggregates.
-    pub aggregates: Vec<ParkedKey>,
+    pub aggregates: Vec<AggregateHash>,
     /// These rows.
     pub positions: Vec<Position>,
 }
@@ -248,9 +253,9 @@ impl Scope {
 /// Names an aggregate in 16 bytes, however long its type and id are: the first half of the SHA-256 of the
 /// type, a NUL, and the id, in UTF-8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ParkedKey(pub [u8; 16]);
+pub struct AggregateHash(pub [u8; 16]);
 
-impl ParkedKey {
+impl AggregateHash {
     /// The aggregate's name in the table.
     pub fn of(key: &AggregateKey) -> Self {
         let digest: [u8; 32] = Sha256::digest(key.as_bytes()).into();

@@ -22,15 +22,15 @@ use crate::exchanges::Exchanges;
 use crate::frame::Frame;
 use crate::hold::Hold;
 use crate::ledger::{Ledger, ProtocolError};
-use crate::message::{Answer, Broker, Verdict, WindowEnd};
-use crate::outcome::{Fate, Watch};
+use crate::message::{Broker, PublishResult, Verdict, WindowEnd};
+use crate::outcome::{OutcomeKind, Watch};
 use crate::pace::Pace;
 use crate::parked::Parked;
 use crate::pending::Pending;
-use crate::quarantine::{Done, WorkId};
+use crate::quarantine::{JobId, JobResult};
 use crate::reason::Reason;
 use crate::releases::Releases;
-use crate::report::{CheckId, Checked, Due, Reached, Reports};
+use crate::report::{CheckId, CheckOutcome, Due, Reached, Reports};
 use crate::routes::Routes;
 use crate::settings::{QuarantineScope, Settings};
 use crate::snapshot::{Counters, Snapshot};
@@ -127,12 +127,12 @@ impl Relay {
     }
 
     /// What the next session reads: the cluster and its timeline, with which ids begin that are made from positions.
-    pub fn originate(&mut self, system_identifier: &str, timeline: u32) {
-        self.mapper.originate(system_identifier, timeline);
+    pub fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
+        self.mapper.set_server_identity(system_identifier, timeline);
     }
 
     /// A new Postgres session: all that is outstanding, queues and windows are void, the slot sends them again.
-    pub fn session(&mut self, now: Now) {
+    pub fn on_session_start(&mut self, now: Now) {
         self.mapper.reset();
         self.ledger.clear();
         self.aggregates = Aggregates::default();
@@ -153,12 +153,12 @@ impl Relay {
     }
 
     /// Takes one frame of the stream.
-    pub fn ingest(&mut self, now: Now, frame: Frame) -> Result<(), ProtocolError> {
+    pub fn on_frame(&mut self, now: Now, frame: Frame) -> Result<(), ProtocolError> {
         match frame {
             Frame::Begin { commit_lsn, committed_us } => {
                 self.ledger.begin(now.mono, commit_lsn, committed_us)?;
                 self.transaction = Transaction { committed_us, ..Transaction::default() };
-                self.mapper.committed(committed_us);
+                self.mapper.set_commit_time(committed_us);
             }
             Frame::Skip(rows) => {
                 self.transaction.index = self.transaction.index.saturating_add(rows);
@@ -181,7 +181,7 @@ impl Relay {
     }
 
     /// The broker's state. `Down` returns the events of open windows to the heads of their queues.
-    pub fn broker(&mut self, now: Now, broker: Broker) {
+    pub fn on_broker_state(&mut self, now: Now, broker: Broker) {
         if matches!((self.broker, broker), (Broker::Down, Broker::Ready(_))) {
             // It may have come back with other queues.
             self.routes.recheck(now.mono);
@@ -200,7 +200,7 @@ impl Relay {
     }
 
     /// The broker's word on a window; for a window of an ended session or connection it settles nothing.
-    pub fn answer(&mut self, now: Now, answer: &Answer) {
+    pub fn on_publish_result(&mut self, now: Now, answer: &PublishResult) {
         let Some(mut open) = self.windows.remove(answer.window) else {
             self.counters.dead_answers += 1;
             return;
@@ -245,9 +245,9 @@ impl Relay {
         }
     }
 
-    /// What became of a piece of work on the quarantine table; without a [`Done`] its end was not seen, and it is
+    /// What became of a piece of work on the quarantine table; without a [`JobResult`] its end was not seen, and it is
     /// done again.
-    pub fn quarantined(&mut self, now: Now, id: WorkId, done: Option<Done>) {
+    pub fn on_job_result(&mut self, now: Now, id: JobId, done: Option<JobResult>) {
         if let Some(done) = done {
             return self.work_done(now, id, done);
         }
@@ -257,12 +257,12 @@ impl Relay {
     }
 
     /// Whether somebody wants to know what becomes of each event ([`Effect::Outcomes`]).
-    pub fn watch(&mut self, on: bool) {
+    pub fn report_outcomes(&mut self, on: bool) {
         self.watch.on = on;
     }
 
     /// What a check of slot and publication found.
-    pub fn checked(&mut self, now: Now, id: CheckId, checked: Checked) {
+    pub fn on_slot_check(&mut self, now: Now, id: CheckId, checked: CheckOutcome) {
         self.reports.checked(now.mono, id, checked);
     }
 
@@ -372,7 +372,7 @@ impl Relay {
     }
 
     fn retried(&mut self, id: AggregateId, pending: &Pending, reason: Reason) {
-        self.watch.see(pending, self.aggregates.key(id), Fate::Retried(reason));
+        self.watch.see(pending, self.aggregates.key(id), OutcomeKind::Retried(reason));
         *self.counters.retried.entry(reason).or_default() += 1;
     }
 

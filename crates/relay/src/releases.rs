@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::lsn::Position;
-use crate::quarantine::{ParkedKey, Scope, Work};
+use crate::quarantine::{AggregateHash, Job, Scope};
 
 /// Rows in a page, and the bytes of bodies behind which a page ends.
 const PAGE_ROWS: usize = 512;
@@ -19,7 +19,7 @@ pub(crate) struct Releases {
     /// Others may be released in the table.
     more: bool,
     /// Aggregates with rows on their way, and how many; a row is, until it is marked.
-    busy: BTreeMap<ParkedKey, usize>,
+    busy: BTreeMap<AggregateHash, usize>,
     /// Rows on their way that stand for themselves.
     rows: BTreeSet<Position>,
     loaded: usize,
@@ -32,12 +32,12 @@ pub(crate) struct Releases {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Delivery {
     pub(crate) position: Position,
-    pub(crate) aggregate: Option<ParkedKey>,
+    pub(crate) aggregate: Option<AggregateHash>,
     pub(crate) bytes: usize,
 }
 
 /// By which aggregate a row of the table is sent; without one it stands for itself.
-pub(crate) fn ordered_by(scope: Scope, aggregate: Option<ParkedKey>) -> Option<ParkedKey> {
+pub(crate) fn ordered_by(scope: Scope, aggregate: Option<AggregateHash>) -> Option<AggregateHash> {
     aggregate.filter(|_| scope == Scope::Key)
 }
 
@@ -48,9 +48,9 @@ impl Releases {
     }
 
     /// The next page, if there is room for one.
-    pub(crate) fn page(&self) -> Option<Work> {
+    pub(crate) fn page(&self) -> Option<Job> {
         let room = self.loaded <= PAGE_ROWS / 2 && self.bytes <= PAGE_BYTES / 2;
-        (self.more && room).then(|| Work::Page {
+        (self.more && room).then(|| Job::Page {
             busy: self.busy.keys().copied().collect(),
             busy_rows: self.rows.iter().copied().collect(),
             rows: PAGE_ROWS - self.loaded,
@@ -64,7 +64,7 @@ impl Releases {
     }
 
     /// A row is on its way; `bytes` is what it holds in memory.
-    pub(crate) fn load(&mut self, key: Option<ParkedKey>, position: Position, bytes: usize) {
+    pub(crate) fn load(&mut self, key: Option<AggregateHash>, position: Position, bytes: usize) {
         match key {
             Some(key) => *self.busy.entry(key).or_default() += 1,
             None => {
@@ -124,12 +124,12 @@ mod tests {
     #[test]
     fn an_aggregate_s_next_rows_are_looked_for_when_it_has_none_on_its_way() {
         let at = |lsn| Position { commit_lsn: Lsn(lsn), index: 0 };
-        let row = |lsn| Delivery { position: at(lsn), aggregate: Some(ParkedKey([7; 16])), bytes: 1 };
+        let row = |lsn| Delivery { position: at(lsn), aggregate: Some(AggregateHash([7; 16])), bytes: 1 };
         let mut releases = Releases::default();
         releases.expect();
         assert!(releases.page().is_some());
         for lsn in 1..=2 {
-            releases.load(Some(ParkedKey([7; 16])), at(lsn), 1);
+            releases.load(Some(AggregateHash([7; 16])), at(lsn), 1);
         }
         releases.read(false);
         releases.unload(row(1));

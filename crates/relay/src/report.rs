@@ -19,7 +19,7 @@ pub struct CheckId(u64);
 
 /// What a check found. A check that finds a reason to stop is the caller's to act upon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Checked {
+pub enum CheckOutcome {
     /// Slot and publication are the recorded ones, and the publication covers our tables.
     Sound,
     /// The server could not be asked.
@@ -121,17 +121,17 @@ impl Reports {
         }
     }
 
-    pub(crate) fn checked(&mut self, now: Duration, id: CheckId, checked: Checked) {
+    pub(crate) fn checked(&mut self, now: Duration, id: CheckId, checked: CheckOutcome) {
         let Some(check) = self.checking.take_if(|checking| checking.id == id) else { return };
         self.next_check = now + self.every;
         self.rested = now + HASTY.max(now.saturating_sub(check.began) * PAUSE_FACTOR).min(self.every);
         match checked {
-            Checked::Sound => self.due = self.due.max(check.reached),
-            Checked::Unreachable => {
+            CheckOutcome::Sound => self.due = self.due.max(check.reached),
+            CheckOutcome::Unreachable => {
                 self.rested = self.next_check;
                 self.leave |= self.rushing(now);
             }
-            Checked::ShuttingDown => self.leave = true,
+            CheckOutcome::ShuttingDown => self.leave = true,
         }
     }
 
@@ -203,13 +203,13 @@ mod tests {
     fn what_is_reached_during_a_check_waits_for_the_next() {
         let mut reports = Reports::new(SECOND);
         let first = check(&mut reports, START, reached(10, 0));
-        reports.checked(START, first, Checked::Sound);
+        reports.checked(START, first, CheckOutcome::Sound);
         assert_eq!(reports.poll(START, reached(20, 0), false), report(10));
         assert_eq!(reports.poll(START, reached(20, 0), false), None);
         let second = check(&mut reports, SECOND, reached(20, 0));
-        reports.checked(SECOND, first, Checked::Sound);
+        reports.checked(SECOND, first, CheckOutcome::Sound);
         assert_eq!(reports.poll(SECOND, reached(20, 0), false), None, "an old check's answer");
-        reports.checked(SECOND, second, Checked::Unreachable);
+        reports.checked(SECOND, second, CheckOutcome::Unreachable);
         assert_eq!(reports.poll(SECOND, reached(20, 0), false), None, "nobody was asked");
     }
 
@@ -218,20 +218,20 @@ mod tests {
         let mut reports = Reports::new(SECOND);
         let first = check(&mut reports, START, Reached::default());
         let answered = Duration::from_millis(2);
-        reports.checked(answered, first, Checked::Sound);
+        reports.checked(answered, first, CheckOutcome::Sound);
         assert_eq!(reports.poll(answered, reached(10, 5), false), None, "the pause");
         assert_eq!(reports.deadline(), Some(answered + HASTY));
         let second = check(&mut reports, answered + HASTY, reached(10, 5));
         // It takes long, so that the pause is long as well.
         let answered = answered + HASTY + Duration::from_millis(40);
-        reports.checked(answered, second, Checked::Sound);
+        reports.checked(answered, second, CheckOutcome::Sound);
         assert_eq!(reports.poll(answered, reached(20, 9), false), report(10));
         assert_eq!(reports.poll(answered, reached(20, 9), false), None);
         assert_eq!(reports.deadline(), Some(answered + Duration::from_millis(120)));
         // Whatever it took, the beat is kept.
         let third = check(&mut reports, answered + Duration::from_millis(120), reached(20, 9));
         let answered = answered + Duration::from_secs(4);
-        reports.checked(answered, third, Checked::Sound);
+        reports.checked(answered, third, CheckOutcome::Sound);
         assert_eq!(reports.poll(answered, reached(30, 12), false), report(20));
         assert_eq!(reports.poll(answered, reached(30, 12), false), None);
         assert_eq!(reports.deadline(), Some(answered + SECOND));
@@ -250,7 +250,7 @@ mod tests {
             }
             if let Some(Due::Check(id)) = reports.poll(now, reached, false) {
                 checks += 1;
-                reports.checked(now, id, Checked::Sound);
+                reports.checked(now, id, CheckOutcome::Sound);
             }
         }
         assert_eq!(checks, 10);
@@ -258,7 +258,7 @@ mod tests {
         let now = SECOND * 10;
         let same = Reached { events: 8, ..reached };
         let id = check(&mut reports, now, same);
-        reports.checked(now, id, Checked::Sound);
+        reports.checked(now, id, CheckOutcome::Sound);
         while let Some(due) = reports.poll(now, same, false) {
             assert!(matches!(due, Due::Report(_)), "{due:?}");
         }
@@ -270,7 +270,7 @@ mod tests {
     fn a_server_that_cannot_be_asked_is_asked_at_the_beat() {
         let mut reports = Reports::new(SECOND);
         let id = check(&mut reports, START, reached(10, 5));
-        reports.checked(START, id, Checked::Unreachable);
+        reports.checked(START, id, CheckOutcome::Unreachable);
         assert_eq!(reports.poll(HASTY * 2, reached(10, 5), false), None);
         assert_eq!(reports.deadline(), Some(SECOND));
     }
@@ -285,7 +285,7 @@ mod tests {
 
         let mut reports = Reports::new(SECOND);
         let id = check(&mut reports, START, reached(10, 0));
-        reports.checked(START, id, Checked::ShuttingDown);
+        reports.checked(START, id, CheckOutcome::ShuttingDown);
         assert_eq!(reports.poll(START, reached(10, 0), false), Some(Due::Leave));
     }
 
@@ -293,7 +293,7 @@ mod tests {
     fn a_drain_does_not_wait_for_the_interval() {
         let mut reports = Reports::new(SECOND);
         let id = check(&mut reports, START, Reached::default());
-        reports.checked(START, id, Checked::Sound);
+        reports.checked(START, id, CheckOutcome::Sound);
         assert_eq!(reports.poll(START, reached(10, 0), false), None);
         reports.hasten();
         check(&mut reports, START, reached(10, 0));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Exponential backoff with factor 2, a cap and jitter.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     /// The wait after the first failure.
     pub first: Duration,

@@ -43,7 +43,8 @@ pub struct Settings {
 }
 
 /// `quarantine.scope`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum QuarantineScope {
     /// The later events of its aggregate are parked behind it.
     Key,
@@ -54,7 +55,8 @@ pub enum QuarantineScope {
 }
 
 /// `quarantine.unrouted`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Unrouted {
     /// Quarantined, and the later events of its aggregate behind it.
     Key,

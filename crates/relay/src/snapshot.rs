@@ -81,7 +81,7 @@ pub struct Counters {
 
 /// Why the relay is not ready, as far as the core knows; in the order in which it is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum NotReadyReason {
     /// It is ending.
     Draining,
     /// No connection to the broker.
@@ -100,15 +100,15 @@ pub enum Trouble {
 
 impl Snapshot {
     /// Why the relay is not ready, if it is not.
-    pub fn trouble(&self, stalled_after: Duration) -> Option<Trouble> {
+    pub fn trouble(&self, stalled_after: Duration) -> Option<NotReadyReason> {
         let told = [
-            (self.draining, Trouble::Draining),
-            (self.broker == Broker::Down, Trouble::Broker),
-            (self.broker == Broker::Blocked, Trouble::Blocked),
-            (self.quarantine_away, Trouble::Quarantine),
-            (self.hold.is_some(), Trouble::Held),
-            (self.oldest.is_some_and(|age| age > stalled_after), Trouble::Stalled),
-            (self.saturated, Trouble::Saturated),
+            (self.draining, NotReadyReason::Draining),
+            (self.broker == Broker::Down, NotReadyReason::Broker),
+            (self.broker == Broker::Blocked, NotReadyReason::Blocked),
+            (self.quarantine_away, NotReadyReason::Quarantine),
+            (self.hold.is_some(), NotReadyReason::Held),
+            (self.oldest.is_some_and(|age| age > stalled_after), NotReadyReason::Stalled),
+            (self.saturated, NotReadyReason::Saturated),
         ];
         told.into_iter().find(|(holds, _)| *holds).map(|(_, trouble)| trouble)
     }

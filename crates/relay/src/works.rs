@@ -13,7 +13,7 @@ use crate::ledger::Ticket;
 use crate::lsn::Position;
 use crate::parked::{POSITIONS, Parked};
 use crate::pending::Condemned;
-use crate::quarantine::{ParkedKey, Parking, Work, WorkId};
+use crate::quarantine::{AggregateHash, Job, JobId, NewRow};
 use crate::releases::{Delivery, Releases};
 
 /// Rows of one transaction, and the bytes of bodies behind which it ends.
@@ -29,9 +29,9 @@ pub(crate) enum Item {
     /// An event to store.
     Row(Box<Condemned>),
     /// An operator's request; it owes the slot, and holds so many bytes.
-    Request(Work, Ticket, usize),
+    Request(Job, Ticket, usize),
     /// A released row that has failed, and those of its aggregate that are given up with it.
-    PutBack(Work, Vec<Delivery>),
+    PutBack(Job, Vec<Delivery>),
 }
 
 /// Who waits for the work under way.
@@ -45,8 +45,8 @@ pub(crate) enum Waiting {
 
 #[derive(Debug)]
 struct UnderWay {
-    id: WorkId,
-    work: Arc<Work>,
+    id: JobId,
+    work: Arc<Job>,
     waiting: Waiting,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct Works {
     items: VecDeque<Item>,
     under_way: Option<UnderWay>,
     /// Rows that wait to be stored, or are being stored, by aggregate.
-    rows: HashMap<ParkedKey, usize>,
+    rows: HashMap<AggregateHash, usize>,
     /// Failures in a row, and when the work is done again.
     failures: u32,
     again: Option<Duration>,
@@ -102,7 +102,7 @@ impl Works {
     }
 
     /// The next item takes rows away: which; told once. They must be taken back, and the item waits for that.
-    pub(crate) fn recall(&mut self) -> Option<&Work> {
+    pub(crate) fn recall(&mut self) -> Option<&Job> {
         let recalls = self.under_way.is_none() && !self.recalling;
         let work = self.items.front().filter(|_| recalls).and_then(taken_away)?;
         self.recalling = true;
@@ -121,16 +121,16 @@ impl Works {
         parked: &Parked,
         releases: &mut Releases,
         allowed: Allowed,
-    ) -> Option<(WorkId, Arc<Work>)> {
+    ) -> Option<(JobId, Arc<Job>)> {
         if let Some(under_way) = &mut self.under_way {
             self.again.take_if(|again| *again <= now)?;
             self.last += 1;
-            under_way.id = WorkId(self.last);
+            under_way.id = JobId(self.last);
             return Some((under_way.id, Arc::clone(&under_way.work)));
         }
         let (work, waiting) = self.next(now, parked, releases, allowed)?;
         self.last += 1;
-        let (id, work) = (WorkId(self.last), Arc::new(work));
+        let (id, work) = (JobId(self.last), Arc::new(work));
         self.under_way = Some(UnderWay { id, work: Arc::clone(&work), waiting });
         Some((id, work))
     }
@@ -141,13 +141,13 @@ impl Works {
         parked: &Parked,
         releases: &mut Releases,
         allowed: Allowed,
-    ) -> Option<(Work, Waiting)> {
+    ) -> Option<(Job, Waiting)> {
         let Allowed { reads, pages, recalled, retention } = allowed;
         if !parked.is_open() {
-            return reads.then_some((Work::Open { positions: POSITIONS }, Waiting::Nobody));
+            return reads.then_some((Job::Open { positions: POSITIONS }, Waiting::Nobody));
         }
         if let Some(after) = parked.wants_positions().filter(|_| reads) {
-            return Some((Work::Positions { after, positions: POSITIONS }, Waiting::Nobody));
+            return Some((Job::Positions { after, positions: POSITIONS }, Waiting::Nobody));
         }
         let taken_away = self.items.front().and_then(taken_away).is_some();
         // In turn, so that a steady stream of rows does not keep those of the table from being sent.
@@ -165,10 +165,10 @@ impl Works {
             }
         }
         let keep = retention.filter(|_| reads && self.items.is_empty() && self.prune_due <= now)?;
-        Some((Work::Prune { after: self.prune_after, keep }, Waiting::Nobody))
+        Some((Job::Prune { after: self.prune_after, keep }, Waiting::Nobody))
     }
 
-    fn item(&mut self, parked: &Parked, releases: &mut Releases) -> Option<(Work, Waiting)> {
+    fn item(&mut self, parked: &Parked, releases: &mut Releases) -> Option<(Job, Waiting)> {
         let settles = matches!(self.items.front()?, Item::PutBack(..) | Item::Request(..));
         // What was confirmed before is marked before, so that it is not parked, or given up, with the rest.
         if settles && let Some(first) = delivered(releases.take_delivered()) {
@@ -182,7 +182,7 @@ impl Works {
         }
     }
 
-    fn store(&mut self, first: Condemned, parked: &Parked) -> (Work, Waiting) {
+    fn store(&mut self, first: Condemned, parked: &Parked) -> (Job, Waiting) {
         let mut bytes = first.pending.bytes;
         let mut rows = vec![first];
         while rows.len() < STORE_ROWS
@@ -194,11 +194,11 @@ impl Works {
             rows.push(*row);
         }
         let parkings = rows.iter().map(|row| parking(row, parked)).collect();
-        (Work::Store(parkings), Waiting::Rows(rows))
+        (Job::Store(parkings), Waiting::Rows(rows))
     }
 
     /// The work is done: who waited for it. `None` for work that is not under way any more.
-    pub(crate) fn done(&mut self, id: WorkId) -> Option<(Arc<Work>, Waiting)> {
+    pub(crate) fn done(&mut self, id: JobId) -> Option<(Arc<Job>, Waiting)> {
         let under_way = self.under_way.take_if(|under_way| under_way.id == id && self.again.is_none())?;
         self.failures = 0;
         if let Waiting::Rows(rows) = &under_way.waiting {
@@ -215,9 +215,9 @@ impl Works {
     }
 
     /// The work's end was not seen; `wait` tells from the failures in a row when it is done again.
-    pub(crate) fn failed(&mut self, now: Duration, id: WorkId, wait: impl FnOnce(u32) -> Duration) {
+    pub(crate) fn failed(&mut self, now: Duration, id: JobId, wait: impl FnOnce(u32) -> Duration) {
         let is_prune =
-            |under_way: &mut UnderWay| under_way.id == id && matches!(*under_way.work, Work::Prune { .. });
+            |under_way: &mut UnderWay| under_way.id == id && matches!(*under_way.work, Job::Prune { .. });
         if self.under_way.take_if(is_prune).is_some() {
             // Nobody waits for it.
             self.pruned(now, None);
@@ -249,7 +249,7 @@ impl Works {
     }
 
     /// Whether an event of the aggregate waits to be stored.
-    pub(crate) fn stores(&self, key: ParkedKey) -> bool {
+    pub(crate) fn stores(&self, key: AggregateHash) -> bool {
         self.rows.contains_key(&key)
     }
 
@@ -260,21 +260,21 @@ impl Works {
 }
 
 /// The request, if it takes away rows that may be on their way.
-fn taken_away(item: &Item) -> Option<&Work> {
+fn taken_away(item: &Item) -> Option<&Job> {
     match item {
-        Item::Request(work @ (Work::Discard(_) | Work::Park(_)), ..) => Some(work),
+        Item::Request(work @ (Job::Discard(_) | Job::Park(_)), ..) => Some(work),
         Item::Request(..) | Item::Row(_) | Item::PutBack(..) => None,
     }
 }
 
-fn delivered(rows: Vec<Delivery>) -> Option<(Work, Waiting)> {
+fn delivered(rows: Vec<Delivery>) -> Option<(Job, Waiting)> {
     let positions: Vec<_> = rows.iter().map(|row| row.position).collect();
-    (!rows.is_empty()).then_some((Work::Delivered(positions), Waiting::Deliveries(rows)))
+    (!rows.is_empty()).then_some((Job::Delivered(positions), Waiting::Deliveries(rows)))
 }
 
-fn parking(row: &Condemned, parked: &Parked) -> Parking {
+fn parking(row: &Condemned, parked: &Parked) -> NewRow {
     let Condemned { pending, aggregate, key, scope, poison } = row;
-    Parking {
+    NewRow {
         position: pending.position,
         scope: *scope,
         released: key.is_some_and(|key| parked.is_releasing(key)),

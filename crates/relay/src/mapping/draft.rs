@@ -1,7 +1,7 @@
 //! From an outbox row that is no message to what the quarantine keeps of it.
 
 use crate::body::Body;
-use crate::draft::{Draft, owned};
+use crate::draft::{StoredMessage, owned};
 use crate::headers::Headers;
 use crate::lsn::Position;
 use crate::relation::RelationName;
@@ -21,7 +21,7 @@ impl Mapping {
         table: &RelationName,
         made_id: Option<&str>,
         position: Position,
-    ) -> Draft {
+    ) -> StoredMessage {
         let text = |cell: Cell<'_>| cell.text().ok().flatten().map(Box::<str>::from);
         let occurred_at = row.occurred_at.parse::<Timestamp>("timestamp").ok().flatten();
         let id = made_id.or_else(|| row.id.text().ok().flatten());
@@ -58,7 +58,7 @@ impl Mapping {
             self.shaping.properties(&event).unwrap_or_default();
         let mut routing_key = String::new();
         let routed = routable && self.address.routing_key(&event, &mut routing_key).is_ok();
-        Draft {
+        StoredMessage {
             exchange: self.address.exchange(&event).ok(),
             routing_key: Some(row.routing_key)
                 .filter(|_| self.address.asks_row)

@@ -89,7 +89,7 @@ mod tests {
         let row = [text("E-1"), text("Order"), text("4.2"), event_type, text("{}"), headers, x];
         let layout = layout(&settings, kind);
         let mut mapping = Mapping::new(settings);
-        mapping.originate("77", 3);
+        mapping.set_server_identity("77", 3);
         mapping.map(&layout, &row, POSITION).map_err(|refused| (refused.reason, refused.detail))
     }
 

@@ -8,10 +8,10 @@ use crate::message::Message;
 use crate::relation::RelationName;
 use crate::row::Row;
 
-use super::{Further, Mapped, Mapping, Refused};
+use super::{ExtraRoute, Mapped, Mapping, UnmappableRow};
 
 /// What a route makes of an event.
-pub(crate) type Part = Result<Message, Refused>;
+pub(crate) type Part = Result<Message, UnmappableRow>;
 
 /// A further route made ready for use.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct Route {
 }
 
 impl Route {
-    pub(super) fn new(further: &Further) -> Route {
+    pub(super) fn new(further: &ExtraRoute) -> Route {
         let mut mapping = Mapping::new(further.mapping.clone());
         mapping.address.asks_row = false;
         Route { events: further.events.clone(), instead: further.instead, mapping }
@@ -46,7 +46,7 @@ impl Mapping {
         row: &Row<'_>,
         table: &RelationName,
         position: Position,
-    ) -> Result<Mapped, Refused> {
+    ) -> Result<Mapped, UnmappableRow> {
         let mut routes = Vec::new();
         for route in self.further.iter().filter(|route| route.takes(row)) {
             routes.push(&route.mapping);
@@ -65,14 +65,14 @@ fn by(
     row: &Row<'_>,
     table: &RelationName,
     position: Position,
-) -> Result<Mapped, Refused> {
+) -> Result<Mapped, UnmappableRow> {
     let mut made = routes.into_iter().map(|route| route.map_alone(row, table, position));
     let first = made.next().expect("an event has a route");
     let mut further: Vec<Part> = made.map(|made| made.map(|mapped| mapped.message)).collect();
     further.reverse();
     match first {
         Ok(mapped) => Ok(Mapped { further, ..mapped }),
-        Err(refused) => Err(Refused { further, ..refused }),
+        Err(refused) => Err(UnmappableRow { further, ..refused }),
     }
 }
 

@@ -9,13 +9,13 @@ use serde_json::value::RawValue;
 
 use crate::columns::Role;
 use crate::decode::Value;
-use crate::draft::Draft;
+use crate::draft::StoredMessage;
 use crate::kind::Kind;
 use crate::lsn::Position;
 use crate::reason::Reason;
 use crate::relation::{Layout, RelationName};
 
-use super::{Mapped, Mapping, Refused};
+use super::{Mapped, Mapping, UnmappableRow};
 
 /// A member's value as a column would print it.
 struct Member {
@@ -30,16 +30,16 @@ impl Mapping {
     }
 
     /// Maps the content of one message. Without an id it has one made from its position.
-    pub(crate) fn map_message(&self, content: &[u8], position: Position) -> Result<Mapped, Refused> {
+    pub(crate) fn map_message(&self, content: &[u8], position: Position) -> Result<Mapped, UnmappableRow> {
         let members = match read(content) {
             Ok(members) => members,
             Err(why) => {
                 let body = Some(Bytes::copy_from_slice(content));
-                return Err(Refused {
+                return Err(UnmappableRow {
                     reason: Reason::BadValue,
                     detail: format!("the logical message {why}"),
                     aggregate: None,
-                    draft: Box::new(Draft { body, ..Draft::default() }),
+                    draft: Box::new(StoredMessage { body, ..StoredMessage::default() }),
                     further: Vec::new(),
                 });
             }
@@ -107,7 +107,7 @@ mod tests {
     fn map(content: &str) -> Result<Mapped, (Reason, String)> {
         let settings = Settings { message_prefix: Some("outbox".into()), ..Settings::default() };
         let mut mapping = Mapping::new(settings);
-        mapping.originate("77", 3);
+        mapping.set_server_identity("77", 3);
         assert!(mapping.is_event(b"outbox") && !mapping.is_event(b"outbox2"));
         let mapped = mapping.map_message(content.as_bytes(), POSITION);
         mapped.map_err(|refused| (refused.reason, refused.detail))

@@ -12,11 +12,11 @@ use crate::relation::{Layout, RelationName};
 use crate::replay::Replay;
 use crate::table::Table;
 
-use super::{Mapped, Mapping, Part, Refused};
+use super::{Mapped, Mapping, Part, UnmappableRow};
 
 impl Mapping {
     /// Maps a row that is sent again; its position is that of the request.
-    pub(crate) fn replay(&self, replay: &Replay, position: Position) -> Result<Mapped, Refused> {
+    pub(crate) fn replay(&self, replay: &Replay, position: Position) -> Result<Mapped, UnmappableRow> {
         let (schema, name) = &replay.table;
         let kind = |type_id: &u32| Kind::built_in(*type_id).unwrap_or(Kind::Text);
         let there = replay.columns.iter().map(|(name, type_id, _)| (name.as_bytes(), kind(type_id)));
@@ -55,7 +55,7 @@ impl Mapping {
         let exchange = exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
         message.with(exchange, headers.as_bytes()).map_err(|(reason, detail)| {
             let draft = Box::new(message.into());
-            Refused { reason, detail, aggregate: Some(aggregate.clone()), draft, further: Vec::new() }
+            UnmappableRow { reason, detail, aggregate: Some(aggregate.clone()), draft, further: Vec::new() }
         })
     }
 }

@@ -7,7 +7,20 @@ use crate::relation::RelationName;
 use crate::template::Template;
 
 use super::envelope::Format;
-use super::shape::Shape;
+use super::shape::{HeaderTemplate, Shape};
+
+/// Implements `Deserialize` for settings that are written as strings.
+macro_rules! deserialize_from_str {
+    ($($type:ty),*) => {$(
+        impl<'de> serde::Deserialize<'de> for $type {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    )*};
+}
+
+deserialize_from_str!(Template, HeaderTemplate, Extra);
 
 /// How rows become messages; [`Settings::default`] has the documented defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +55,7 @@ pub struct Settings {
     /// The largest body that the broker takes, in bytes.
     pub message_bytes_max: usize,
     /// Where events go as well, in order.
-    pub further: Vec<Further>,
+    pub further: Vec<ExtraRoute>,
 }
 
 /// Where the events of one table go.
@@ -58,7 +71,7 @@ pub struct TableRoute {
 
 /// A further route: events that it is for go there as well.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Further {
+pub struct ExtraRoute {
     /// Which events, as `AGGREGATE_TYPE.EVENT_TYPE`, in which `*` is any text; without one, all.
     pub events: Vec<Box<str>>,
     /// Its events go by no later route, and not as the settings around it say.

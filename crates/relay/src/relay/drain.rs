@@ -14,7 +14,7 @@ impl Relay {
 
     /// How many events some of their routes have delivered and others have not: a relay that starts anew sends all their
     /// messages again.
-    pub fn begun(&self) -> usize {
+    pub fn partly_delivered(&self) -> usize {
         self.aggregates.queued().filter(|(_, pending)| pending.begun).count()
     }
 
@@ -39,7 +39,7 @@ impl Relay {
     }
 
     /// The session has sent all that it can, and the open transaction has no end.
-    pub fn cut_off(&mut self) {
+    pub fn on_stream_cut(&mut self) {
         self.transaction.is_cut_off = true;
     }
 

@@ -3,14 +3,14 @@
 use super::Relay;
 use super::sentence::place;
 use crate::change::{Change, Ignored};
-use crate::command::{Command, Verb};
+use crate::command::{Command, OperatorAction};
 use crate::effect::Notice;
 use crate::key::AggregateKey;
 use crate::ledger::ProtocolError;
 use crate::lsn::Position;
-use crate::mapping::{Mapped, Refused};
+use crate::mapping::{Mapped, UnmappableRow};
 use crate::pending::{Condemned, Pending};
-use crate::quarantine::{ParkedKey, Work};
+use crate::quarantine::{AggregateHash, Job};
 use crate::reason::Reason;
 use crate::relation::RelationName;
 use crate::works::Item;
@@ -42,7 +42,13 @@ impl Relay {
                 let detail = format!("its row cannot be read: {error}");
                 let draft = Box::default();
                 let further = Vec::new();
-                Change::Refused(Refused { reason: Reason::BadValue, detail, aggregate: None, draft, further })
+                Change::Refused(UnmappableRow {
+                    reason: Reason::BadValue,
+                    detail,
+                    aggregate: None,
+                    draft,
+                    further,
+                })
             }
             Err(error) => return Err(ProtocolError::Malformed(error.to_string())),
         };
@@ -105,7 +111,7 @@ impl Relay {
             self.settle_debt(pending.debt, pending.position, pending.bytes);
         } else if self.parked.parks(aggregate.as_ref(), pending.position) {
             let poison = self.own_poison(&mut pending);
-            let (key, scope) = place(&poison, aggregate.as_ref().map(ParkedKey::of));
+            let (key, scope) = place(&poison, aggregate.as_ref().map(AggregateHash::of));
             let condemned = Condemned { pending, aggregate, key, scope, poison };
             self.works.push(Item::Row(Box::new(condemned)));
         } else {
@@ -122,14 +128,14 @@ impl Relay {
         }
         let ticket = self.ledger.issue()?;
         let bytes = size_of::<Item>()
-            + request.aggregates.len() * size_of::<ParkedKey>()
+            + request.aggregates.len() * size_of::<AggregateHash>()
             + request.positions.len() * size_of::<Position>();
         self.events += 1;
         self.bytes += bytes;
         let work = match verb {
-            Verb::Retry => Work::Release(request),
-            Verb::Discard => Work::Discard(request),
-            Verb::Park => Work::Park(request),
+            OperatorAction::Retry => Job::Release(request),
+            OperatorAction::Discard => Job::Discard(request),
+            OperatorAction::Park => Job::Park(request),
         };
         self.works.push(Item::Request(work, ticket, bytes));
         Ok(())

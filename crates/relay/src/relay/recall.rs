@@ -10,7 +10,7 @@ use super::Relay;
 use super::sentence::delivery;
 use crate::aggregate::AggregateId;
 use crate::lsn::Position;
-use crate::quarantine::{ParkedKey, Request, Work};
+use crate::quarantine::{AggregateHash, Job, Request};
 use crate::releases::Delivery;
 
 impl Relay {
@@ -21,8 +21,8 @@ impl Relay {
             let on_the_way = self.aggregates.queued().chain(self.windows.out());
             let rows: Vec<_> = on_the_way.filter_map(|(id, row)| Some((id, delivery(row)?))).collect();
             let ids = match work {
-                Work::Discard(request) => named(request, &rows),
-                Work::Park(request) => with_aggregates(request, &rows),
+                Job::Discard(request) => named(request, &rows),
+                Job::Park(request) => with_aggregates(request, &rows),
                 other => unreachable!("{other:?} takes nothing away"),
             };
             self.routes.leave(&ids);
@@ -48,7 +48,7 @@ impl Relay {
 
 /// Where the rows are that a request names.
 fn named(request: &Request, rows: &[(AggregateId, Delivery)]) -> BTreeSet<AggregateId> {
-    let keys: HashSet<ParkedKey> = request.aggregates.iter().copied().collect();
+    let keys: HashSet<AggregateHash> = request.aggregates.iter().copied().collect();
     let positions: HashSet<Position> = request.positions.iter().copied().collect();
     let meant = |row: &Delivery| {
         positions.contains(&row.position) || row.aggregate.is_some_and(|key| keys.contains(&key))

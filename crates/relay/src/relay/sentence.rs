@@ -12,9 +12,9 @@ use crate::effect::Notice;
 use crate::hold::HoldCause;
 use crate::key::AggregateKey;
 use crate::message::Broker;
-use crate::outcome::Fate;
+use crate::outcome::OutcomeKind;
 use crate::pending::{Condemned, Content, Debt, Pending, Poison};
-use crate::quarantine::{Done, ParkedKey, PutBack, Released, Scope, Work, WorkId};
+use crate::quarantine::{AggregateHash, FailedRetry, Job, JobId, JobResult, RowToRetry, Scope};
 use crate::reason::Reason;
 use crate::releases::{Delivery, ordered_by};
 use crate::settings::{QuarantineScope, Unrouted};
@@ -93,7 +93,7 @@ impl Relay {
             return 0;
         }
         let (aggregate, queue) = self.aggregates.take_queue(id);
-        let key = aggregate.as_ref().map(ParkedKey::of);
+        let key = aggregate.as_ref().map(AggregateHash::of);
         if let (Some(key), Some(head)) = (key, queue.front()) {
             self.parked.park(key, head.position);
         }
@@ -119,7 +119,7 @@ impl Relay {
         &mut self,
         pending: Pending,
         aggregate: Option<AggregateKey>,
-        key: Option<ParkedKey>,
+        key: Option<AggregateHash>,
         scope: Scope,
         poison: Poison,
     ) {
@@ -147,7 +147,7 @@ impl Relay {
         if news {
             self.hold.events += 1;
             *self.counters.held.entry(reason).or_default() += 1;
-            self.watch.see(self.aggregates.head(id), self.aggregates.key(id), Fate::Held(reason));
+            self.watch.see(self.aggregates.head(id), self.aggregates.key(id), OutcomeKind::Held(reason));
             self.tell(Notice::Held { position, reason, detail, cause });
         }
     }
@@ -158,25 +158,25 @@ impl Relay {
         let head = queue.front().expect("an aggregate on a list has a head");
         let (position, attempts) = (head.position, head.attempts);
         let Poison { reason, detail } = poison;
-        self.watch.see(head, None, Fate::Quarantined(reason));
-        let work = PutBack { position, reason, detail: detail.clone(), attempts };
+        self.watch.see(head, None, OutcomeKind::Quarantined(reason));
+        let work = FailedRetry { position, reason, detail: detail.clone(), attempts };
         let rows: Vec<_> = queue.iter().filter_map(delivery).collect();
-        self.works.push(Item::PutBack(Work::PutBack(work), rows));
+        self.works.push(Item::PutBack(Job::PutBack(work), rows));
         self.tell(Notice::PutBack { position, reason, detail });
     }
 
     /// A piece of work is done.
-    pub(super) fn work_done(&mut self, now: Now, id: WorkId, done: Done) {
+    pub(super) fn work_done(&mut self, now: Now, id: JobId, done: JobResult) {
         let Some((work, waiting)) = self.works.done(id) else { return };
         match (done, waiting) {
-            (Done::Opened { parked, undelivered, released, page }, _) => {
+            (JobResult::Opened { parked, undelivered, released, page }, _) => {
                 self.parked.open(&parked, undelivered, page);
                 if released {
                     self.releases.expect();
                 }
             }
-            (Done::Positions(page), _) => self.parked.turn(page),
-            (Done::Stored { new }, Waiting::Rows(rows)) => {
+            (JobResult::Positions(page), _) => self.parked.turn(page),
+            (JobResult::Stored { new }, Waiting::Rows(rows)) => {
                 self.parked.undelivered += new;
                 self.moved = now.mono;
                 if rows.iter().any(|row| row.key.is_some_and(|key| self.parked.is_releasing(key))) {
@@ -184,12 +184,12 @@ impl Relay {
                 }
                 for Condemned { pending, aggregate, poison, .. } in rows {
                     *self.counters.quarantined.entry(poison.reason).or_default() += 1;
-                    self.watch.see(&pending, aggregate.as_ref(), Fate::Quarantined(poison.reason));
+                    self.watch.see(&pending, aggregate.as_ref(), OutcomeKind::Quarantined(poison.reason));
                     self.release_room(pending.bytes);
                     self.settle_debt(pending.debt, pending.position, pending.bytes);
                 }
             }
-            (Done::Released { rows, aggregates }, Waiting::Request(ticket, bytes)) => {
+            (JobResult::Released { rows, aggregates }, Waiting::Request(ticket, bytes)) => {
                 for key in aggregates {
                     self.parked.set_releasing(key, true);
                 }
@@ -200,14 +200,14 @@ impl Relay {
                 self.ledger.pay(ticket);
                 self.followed(&work, rows);
             }
-            (Done::Discarded { rows, free }, Waiting::Request(ticket, bytes)) => {
+            (JobResult::Discarded { rows, free }, Waiting::Request(ticket, bytes)) => {
                 self.parked.undelivered = self.parked.undelivered.saturating_sub(rows);
                 self.unpark(&free);
                 self.release_room(bytes);
                 self.ledger.pay(ticket);
                 self.followed(&work, rows);
             }
-            (Done::Parked { rows, aggregates }, Waiting::Request(ticket, bytes)) => {
+            (JobResult::Parked { rows, aggregates }, Waiting::Request(ticket, bytes)) => {
                 for key in aggregates {
                     self.parked.set_releasing(key, false);
                 }
@@ -215,24 +215,24 @@ impl Relay {
                 self.ledger.pay(ticket);
                 self.followed(&work, rows);
             }
-            (Done::Pruned { rows, requests, next }, _) => {
+            (JobResult::Pruned { rows, requests, next }, _) => {
                 self.works.pruned(now.mono, next);
                 if rows + requests > 0 {
                     self.tell(Notice::Pruned { rows, requests });
                 }
             }
-            (Done::Page { rows, more }, _) => {
+            (JobResult::Page { rows, more }, _) => {
                 self.releases.read(more);
                 self.load(rows);
             }
-            (Done::Delivered { rows, free }, Waiting::Deliveries(deliveries)) => {
+            (JobResult::Delivered { rows, free }, Waiting::Deliveries(deliveries)) => {
                 self.parked.undelivered = self.parked.undelivered.saturating_sub(rows);
                 for delivery in deliveries {
                     self.releases.unload(delivery);
                 }
                 self.unpark(&free);
             }
-            (Done::PutBack, Waiting::Deliveries(given_up)) => {
+            (JobResult::PutBack, Waiting::Deliveries(given_up)) => {
                 // Only now: another request may have been followed before.
                 if let Some(key) = given_up.first().and_then(|row| row.aggregate) {
                     self.parked.set_releasing(key, false);
@@ -245,18 +245,18 @@ impl Relay {
         }
     }
 
-    fn followed(&mut self, work: &Arc<Work>, rows: u64) {
+    fn followed(&mut self, work: &Arc<Job>, rows: u64) {
         let (id, verb) = match &**work {
-            Work::Release(request) => (request.id, "retry"),
-            Work::Discard(request) => (request.id, "discard"),
-            Work::Park(request) => (request.id, "park"),
+            Job::Release(request) => (request.id, "retry"),
+            Job::Discard(request) => (request.id, "discard"),
+            Job::Park(request) => (request.id, "park"),
             _ => return,
         };
         self.tell(Notice::Followed { id, verb, rows });
     }
 
     /// Nothing of these aggregates is undelivered in the table; where nothing is on its way there, they flow.
-    fn unpark(&mut self, free: &[ParkedKey]) {
+    fn unpark(&mut self, free: &[AggregateHash]) {
         for &key in free {
             if !self.works.stores(key) {
                 self.parked.unpark(key);
@@ -265,8 +265,8 @@ impl Relay {
     }
 
     /// Rows of the table go to the broker, those of an aggregate in their order.
-    fn load(&mut self, rows: Vec<Released>) {
-        let mut groups: Vec<(Option<ParkedKey>, VecDeque<Pending>)> = Vec::new();
+    fn load(&mut self, rows: Vec<RowToRetry>) {
+        let mut groups: Vec<(Option<AggregateHash>, VecDeque<Pending>)> = Vec::new();
         for row in rows {
             let key = ordered_by(row.scope, row.aggregate);
             let position = row.position;
@@ -285,7 +285,7 @@ impl Relay {
 
 /// Where an event stands that is parked with its aggregate. One that is to be sent later stands alone, there as anywhere:
 /// it holds up nobody, and whoever retries the others does not send it early.
-pub(super) fn place(poison: &Poison, key: Option<ParkedKey>) -> (Option<ParkedKey>, Scope) {
+pub(super) fn place(poison: &Poison, key: Option<AggregateHash>) -> (Option<AggregateHash>, Scope) {
     if poison.reason == Reason::Scheduled { (None, Scope::Event) } else { (key, Scope::Key) }
 }
 

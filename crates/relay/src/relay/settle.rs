@@ -5,7 +5,7 @@ use crate::aggregate::{AggregateId, Next};
 use crate::effect::Notice;
 use crate::lsn::Position;
 use crate::message::{Verdict, WindowEnd};
-use crate::outcome::Fate;
+use crate::outcome::OutcomeKind;
 use crate::pending::{Debt, Pending, Poison};
 use crate::reason::Reason;
 use crate::releases::{Delivery, ordered_by};
@@ -34,7 +34,7 @@ impl Relay {
             self.tell(Notice::Released { position: pending.position });
         }
         if pending.is_last() {
-            self.watch.see(&pending, self.aggregates.key(id), Fate::Delivered);
+            self.watch.see(&pending, self.aggregates.key(id), OutcomeKind::Delivered);
         }
         self.pay(now, id, pending);
     }
@@ -169,7 +169,7 @@ impl Relay {
         }
         if used_up && reason == Reason::Unrouted && self.settings.unrouted == Unrouted::Accept {
             self.counters.unrouted += 1;
-            self.watch.see(&pending, self.aggregates.key(id), Fate::Unrouted);
+            self.watch.see(&pending, self.aggregates.key(id), OutcomeKind::Unrouted);
             return self.pay(now, id, pending);
         }
         if used_up {

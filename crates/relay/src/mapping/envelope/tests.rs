@@ -2,7 +2,7 @@ use super::*;
 use crate::columns::Columns;
 use crate::decode::Value;
 use crate::lsn::{Lsn, Position};
-use crate::mapping::{Mapped, Mapping, Refused, Settings};
+use crate::mapping::{Mapped, Mapping, Settings, UnmappableRow};
 use crate::relation::{Layout, Place, RelationName};
 
 const POSITION: Position = Position { commit_lsn: Lsn(1), index: 0 };
@@ -23,7 +23,7 @@ fn try_map(
     payload: (Kind, Value<'_>),
     tenant: (Kind, Value<'_>),
     content_type: Value<'_>,
-) -> Result<Mapped, Refused> {
+) -> Result<Mapped, UnmappableRow> {
     let extras: Vec<Extra> = extras.iter().map(|extra| extra.parse().unwrap()).collect();
     let place = |name: &str| Place {
         name: name.into(),
