@@ -7,7 +7,7 @@ use std::fmt;
 pub enum Error {
     /// Waiting does not help: the relay ends with exit 1 and prints what, why and the cure.
     #[error(transparent)]
-    Stop(Box<Stop>),
+    Stop(Box<FatalProblem>),
     /// The slot is in use by another session: wait until it is free (SQLSTATE 55006).
     #[error("use the slot: it is active for another session{}", pid.map(|p| format!(" (pid {p})")).unwrap_or_default())]
     Standby {
@@ -41,9 +41,9 @@ impl Error {
 /// How [`Error::is_session_over`] is told from other outages.
 pub(crate) const SESSION_OVER: &str = "the server has ended our session";
 
-impl From<Stop> for Error {
-    fn from(stop: Stop) -> Error {
-        Error::Stop(Box::new(stop))
+impl From<FatalProblem> for Error {
+    fn from(problem: FatalProblem) -> Error {
+        Error::Stop(Box::new(problem))
     }
 }
 
@@ -52,7 +52,7 @@ impl From<Stop> for Error {
 /// Displays as `what: why`, then one line `  cure: …` for each step: exactly one SQL statement or
 /// one `postrider` command, to be run in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stop {
+pub struct FatalProblem {
     /// Which rule is broken.
     pub reason: Reason,
     /// The object and its state, such as `the slot "postrider" does not exist`.
@@ -63,14 +63,14 @@ pub struct Stop {
     pub cure: Vec<String>,
 }
 
-impl fmt::Display for Stop {
+impl fmt::Display for FatalProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.what, self.why)?;
         self.cure.iter().try_for_each(|line| write!(f, "\n  cure: {line}"))
     }
 }
 
-impl std::error::Error for Stop {}
+impl std::error::Error for FatalProblem {}
 
 /// The rule that is broken (the stops of the relay's contract).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,79 +1,70 @@
-//! The Postgres side of Postrider: the slot stream, and the statements around it.
+//! The PostgreSQL side of Postrider: the replication stream and all SQL.
 //!
-//! [`Server`] says where and how; [`Admin`] asks and mends over SQL; [`SlotStream`] turns the slot into
-//! [`postrider_relay::Frame`]s and acknowledges nothing but a [`postrider_relay::Watermark`].
-//! Nothing here creates a slot but `init` and `slot create`: a slot made in silence hides a gap.
+//! [`Server`] holds the connection settings, and [`RelayTarget`] names a relay's slot, publication and tables.
+//! [`Admin`] is an SQL connection; each folder adds its operations to it. [`SlotStream`] reads the slot as
+//! [`postrider_relay::Frame`]s and acknowledges only a [`postrider_relay::Watermark`]. A slot is never created
+//! implicitly, because a recreated slot would hide the events that the old one had not delivered.
+//!
+//! Each folder depends only on those listed before it:
+//!
+//! | folder | purpose |
+//! | --- | --- |
+//! | `connect` | connection strings, TLS, login and error classification |
+//! | `preflight` | checks of the server, publication and slot |
+//! | `stream` | the replication protocol |
+//! | `quarantine` | the relay's reads and writes of undeliverable events |
+//! | `backfill` | sending outbox rows that the slot will never stream |
+//! | `setup` | `init` and slot management |
+//! | `operator` | queries behind the operator commands |
+//! | `prune` | deleting old outbox and inbox rows |
+//! | `doctor` | diagnostics with suggested fixes |
 
-mod admin;
-mod binding;
-mod bridge;
-mod canary;
-mod certificates;
-mod columns;
-mod creation;
+mod backfill;
+mod checkpoint;
+mod compat;
+mod connect;
 mod doctor;
-mod encoding;
 mod error;
-mod existing;
-mod failure;
-mod filter;
-mod identity;
-mod inbox;
-mod inbox_prune;
-mod inbox_rows;
-mod init;
-mod inspect;
-mod managed;
-mod mark;
-mod outbox_prune;
-mod parked;
-mod payload;
-mod progress;
-mod proof;
+mod operator;
+mod position;
+mod preflight;
+mod prune;
 mod quarantine;
-mod record;
-mod replay;
-mod request;
-mod rights;
-mod rows;
 mod schema;
-mod server;
-mod session;
-mod silence;
-mod slot;
+mod setup;
 mod stream;
-mod subject;
-mod tls;
-mod url;
-mod verdict;
-mod waiting;
-mod wire;
+mod target;
 
-pub use admin::Admin;
-pub use certificates::Certificates;
-pub use creation::Init;
-pub use doctor::{Cause, Severity, Symptom};
-pub use error::{Error, Reason, Stop};
-pub use existing::{Existing, ExistingRows, Sent};
-pub use filter::Filter;
-pub use inbox_prune::Prunable;
-pub use inbox_rows::{InboxFilter, InboxRecord, InboxRow};
-pub use init::Planned;
-pub use inspect::{Inspection, Mark, PublicationFacts, QuarantineFacts, Record, SlotFacts, TableFacts};
-pub use managed::Provider;
-pub use outbox_prune::{Pruned, Retention, Settled};
-pub use parked::{MessageRest, ParkedEvent, ParkedMessage, Tally, Undelivered};
-pub use payload::Payloads;
-pub use progress::{Blocker, Progress};
-pub use proof::Proof;
+pub use backfill::delivered_before::DeliveredBefore;
+pub use backfill::{Backfill, BackfillProgress, BackfillReader};
+pub use checkpoint::Checkpoint;
+pub use compat::*;
+pub use connect::admin::Admin;
+pub use connect::certificates::Certificates;
+pub use connect::server::Server;
+pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
+pub use connect::url::UrlError;
+pub use doctor::{Finding, FindingCode, Severity};
+pub use error::{Error, FatalProblem, Reason};
+pub use operator::filter::Filter;
+pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
+pub use operator::payload::Payloads;
+pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
+pub use operator::replay::{Replay, ReplayPlan};
+pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
+pub use preflight::cloud::Provider;
+pub use preflight::inspect::{
+    Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,
+};
+pub use prune::inbox::Prunable;
+pub use prune::old_rows::Retention;
+pub use prune::outbox::{DeliveredXid, Pruned};
 pub use quarantine::Quarantine;
-pub use replay::{Replay, Replayed};
-pub use request::{Advance, Asked, Ending, Outcome};
 pub use schema::{ROLES_SQL, SCHEMA_SQL};
-pub use server::Server;
-pub use session::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
-pub use slot::{AdvanceTo, Slot};
-pub use stream::SlotStream;
-pub use subject::{NameError, Subject, TableName, Uuids};
-pub use url::UrlError;
-pub use waiting::Waiting;
+pub use setup::init::Planned;
+pub use setup::slot::{AdvanceTo, Slot};
+pub use stream::create_slot::SlotOptions;
+pub use stream::progress::{Blocker, Progress};
+pub use stream::slot_stream::SlotStream;
+pub use stream::unsendable::UnsendableLock;
+pub use target::{NameError, RelayTarget, TableName, Uuids};

@@ -1,6 +1,6 @@
 //! The DDL of `sql/`, taken apart into statements.
 
-use crate::subject::{Subject, TableName, quoted};
+use crate::target::{RelayTarget, TableName, quoted};
 
 /// The schema and its tables, one statement after the other.
 pub const SCHEMA_SQL: &str = include_str!("../../../sql/schema.sql");
@@ -60,9 +60,9 @@ pub(crate) fn create_outbox(table: &TableName) -> String {
 }
 
 /// How an outbox table gets a column that it lacks, if it is ours to add.
-pub(crate) fn add_column(subject: &Subject, table: &TableName, column: &str) -> Option<String> {
+pub(crate) fn add_column(target: &RelayTarget, table: &TableName, column: &str) -> Option<String> {
     let kind = outbox_column(column).unwrap_or_else(|| "text".to_owned());
-    subject.may_add(column).then(|| format!("alter table {table} add column {} {kind}", quoted(column)))
+    target.may_add(column).then(|| format!("alter table {table} add column {} {kind}", quoted(column)))
 }
 
 /// What `postrider.outbox` says of its column of this name, as it can be added to a table with rows.

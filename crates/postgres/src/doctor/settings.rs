@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::vitals::{Skew, Vitals};
-use super::{Cause, Symptom, warning};
-use crate::managed;
+use super::server_facts::{ServerFacts, Skew};
+use super::{Finding, FindingCode, warning};
+use crate::preflight::cloud;
 
 /// Less does not matter to anybody who reads a log of two machines.
 const SKEW_MIN: Duration = Duration::from_secs(5);
 
-impl Vitals {
-    pub(super) fn settings(&self) -> Vec<Symptom> {
+impl ServerFacts {
+    pub(super) fn settings(&self) -> Vec<Finding> {
         [self.sender_timeout(), self.durability(), self.idle_timeout(), self.clock()]
             .into_iter()
             .flatten()
@@ -19,10 +19,10 @@ impl Vitals {
 
     /// The statements that change a setting at once.
     pub(super) fn set(&self, name: &str, value: &str) -> Vec<String> {
-        managed::set(self.provider, name, value)
+        cloud::set(self.provider, name, value)
     }
 
-    fn sender_timeout(&self) -> Option<Symptom> {
+    fn sender_timeout(&self) -> Option<Finding> {
         let (what, why) = match self.timeout_ms {
             0 => (
                 "wal_sender_timeout is off".to_owned(),
@@ -34,27 +34,27 @@ impl Vitals {
             ),
             _ => return None,
         };
-        Some(warning(Cause::SenderTimeout, what, why, self.set("wal_sender_timeout", "'60s'")))
+        Some(warning(FindingCode::SenderTimeout, what, why, self.set("wal_sender_timeout", "'60s'")))
     }
 
-    fn durability(&self) -> Option<Symptom> {
+    fn durability(&self) -> Option<Finding> {
         let settings = [("fsync", self.fsync), ("full_page_writes", self.full_page_writes)];
         let off: Vec<&str> = settings.iter().filter(|(_, on)| !on).map(|(name, _)| *name).collect();
         (!off.is_empty()).then(|| {
             let why = "a crash of the host may lose or damage what was committed, and the slot with it";
             let cure = off.iter().flat_map(|name| self.set(name, "on")).collect();
-            warning(Cause::NotDurable, format!("{} is off", off.join(" and ")), why, cure)
+            warning(FindingCode::NotDurable, format!("{} is off", off.join(" and ")), why, cure)
         })
     }
 
-    fn idle_timeout(&self) -> Option<Symptom> {
+    fn idle_timeout(&self) -> Option<Finding> {
         let timeout = self.idle_timeout.as_deref().filter(|timeout| *timeout != "0")?;
         let what = format!("idle_replication_slot_timeout is {timeout}");
         let why = "a slot that no relay reads for so long is lost";
-        Some(warning(Cause::IdleTimeout, what, why, self.set("idle_replication_slot_timeout", "0")))
+        Some(warning(FindingCode::IdleTimeout, what, why, self.set("idle_replication_slot_timeout", "0")))
     }
 
-    fn clock(&self) -> Option<Symptom> {
+    fn clock(&self) -> Option<Finding> {
         let (by, how) = match self.skew? {
             Skew::Ahead(by) => (by, "ahead of"),
             Skew::Behind(by) => (by, "behind"),
@@ -62,7 +62,7 @@ impl Vitals {
         (by >= SKEW_MIN).then(|| {
             let what = format!("the server's clock is {} s {how} this machine's", by.as_secs());
             let why = "ages and delays that the relay tells are wrong by that; let both follow the same time server";
-            warning(Cause::Clock, what, why, Vec::new())
+            warning(FindingCode::Clock, what, why, Vec::new())
         })
     }
 }

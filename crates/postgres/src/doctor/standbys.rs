@@ -1,23 +1,28 @@
 //! Whether a failover would leave the slot whole, and no event without its commit.
 
-use super::vitals::Vitals;
-use super::{Cause, Symptom, warning};
-use crate::inspect::Inspection;
-use crate::subject::{Subject, double_quoted};
+use super::server_facts::ServerFacts;
+use super::{Finding, FindingCode, warning};
+use crate::preflight::inspect::Inspection;
+use crate::target::{RelayTarget, double_quoted};
 
-impl Vitals {
-    pub(super) fn standbys(&self, version: u32, subject: &Subject, seen: &Inspection) -> Vec<Symptom> {
+impl ServerFacts {
+    pub(super) fn standbys(
+        &self,
+        version: u32,
+        target: &RelayTarget,
+        inspection: &Inspection,
+    ) -> Vec<Finding> {
         if self.standby_slots.is_empty() && self.synchronous.is_empty() {
             return Vec::new();
         }
         let waits = self.synchronized.as_deref().is_some_and(|slots| !slots.is_empty());
         let ahead = (!waits).then(|| self.ahead(version));
-        let failover = seen.slot.as_ref().and_then(|slot| slot.failover);
-        let behind = (failover == Some(false)).then(|| not_kept_up(subject, seen));
+        let failover = inspection.slot.as_ref().and_then(|slot| slot.failover);
+        let behind = (failover == Some(false)).then(|| not_kept_up(target, inspection));
         ahead.into_iter().chain(behind).collect()
     }
 
-    fn ahead(&self, version: u32) -> Symptom {
+    fn ahead(&self, version: u32) -> Finding {
         let why = if version >= 17 {
             "an event can be published whose commit a failover then loses; the setting names the slots of the standbys \
              that must have a commit first: of those that may take over, since the relay waits for each"
@@ -30,20 +35,20 @@ impl Vitals {
         } else {
             Vec::new()
         };
-        warning(Cause::AheadOfStandbys, "the slot may be ahead of the standbys".to_owned(), why, cure)
+        warning(FindingCode::AheadOfStandbys, "the slot may be ahead of the standbys".to_owned(), why, cure)
     }
 }
 
 /// Only a replication connection can alter it (PostgreSQL manual, "Streaming Replication Protocol").
-fn not_kept_up(subject: &Subject, seen: &Inspection) -> Symptom {
-    let slot = subject.slot();
+fn not_kept_up(target: &RelayTarget, inspection: &Inspection) -> Finding {
+    let slot = target.slot();
     let what = format!("the slot {slot} is not kept up on standbys");
     let why = "after a failover it does not exist, and what it had not delivered is lost to the relay; it can be altered \
                while no relay reads it, and the standbys need sync_replication_slots = on";
-    let database = seen.database.replace('\\', "\\\\").replace('\'', "\\'");
+    let database = inspection.database.replace('\\', "\\\\").replace('\'', "\\'");
     let command = format!(
         "psql \"dbname='{database}' replication=database\" -c 'ALTER_REPLICATION_SLOT {} (FAILOVER true)'",
         double_quoted(slot)
     );
-    warning(Cause::NotOnStandbys, what, why, vec![command])
+    warning(FindingCode::NotOnStandbys, what, why, vec![command])
 }

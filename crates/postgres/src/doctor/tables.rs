@@ -1,19 +1,19 @@
 //! The outbox tables: what events are made from, and what happens to their rows afterwards.
 
-use super::vitals::{Missing, Vitals};
-use super::{Cause, Severity, Symptom, note, warning};
+use super::server_facts::{Missing, ServerFacts};
+use super::{Finding, FindingCode, Severity, note, warning};
 use crate::error::Reason;
 use crate::schema;
-use crate::subject::{Subject, TableName, quoted};
+use crate::target::{RelayTarget, TableName, quoted};
 
-impl Vitals {
-    pub(super) fn tables(&self, subject: &Subject) -> Vec<Symptom> {
-        let missing = self.columns.iter().map(|missing| without_column(subject, missing));
+impl ServerFacts {
+    pub(super) fn tables(&self, target: &RelayTarget) -> Vec<Finding> {
+        let missing = self.columns.iter().map(|missing| without_column(target, missing));
         missing.chain(self.identities()).collect()
     }
 
     /// PostgreSQL manual, "Publication": an UPDATE or DELETE that is published needs to say which row it was.
-    fn identities(&self) -> impl Iterator<Item = Symptom> {
+    fn identities(&self) -> impl Iterator<Item = Finding> {
         self.identities.iter().filter_map(|identity| {
             let table = identity.table();
             if !identity.known && !identity.publications.is_empty() {
@@ -23,28 +23,28 @@ impl Vitals {
                 let why = "an UPDATE or DELETE of its rows fails; for the relay inserts are enough";
                 let cure =
                     names.iter().map(|name| format!("alter publication {name} set (publish = 'insert')"));
-                return Some(warning(Cause::NoReplicaIdentity, what, why, cure.collect()));
+                return Some(warning(FindingCode::NoReplicaIdentity, what, why, cure.collect()));
             }
             (identity.full && identity.publications.is_empty()).then(|| {
                 let what = format!("the table {table} has REPLICA IDENTITY FULL, and nobody needs it");
                 let why = "each UPDATE or DELETE writes the whole old row to the WAL, payload included";
                 let cure = vec![format!("alter table {table} replica identity default")];
-                note(Cause::FullReplicaIdentity, what, why, cure)
+                note(FindingCode::FullReplicaIdentity, what, why, cure)
             })
         })
     }
 }
 
-fn without_column(subject: &Subject, missing: &Missing) -> Symptom {
+fn without_column(target: &RelayTarget, missing: &Missing) -> Finding {
     let Missing { schema, table, column } = missing;
     let table = TableName { schema: schema.clone(), table: table.clone() };
-    Symptom {
+    Finding {
         severity: Severity::Error,
         ..warning(
-            Cause::Stop(Reason::MissingColumn),
+            FindingCode::Stop(Reason::MissingColumn),
             format!("the table {table} has no column {column}"),
             "no row of it can become a message: each goes to the quarantine",
-            schema::add_column(subject, &table, column).into_iter().collect(),
+            schema::add_column(target, &table, column).into_iter().collect(),
         )
     }
 }

@@ -11,8 +11,8 @@ use postrider_relay::quarantine::Done;
 use tokio_postgres::types::Type;
 
 use super::{Parameter, Transaction};
-use crate::columns;
 use crate::error::Error;
+use crate::position;
 
 /// Rows looked at in one transaction, and requests deleted in it.
 const ROWS: i64 = 500;
@@ -76,17 +76,17 @@ impl Transaction<'_> {
         keep_s: f64,
     ) -> Result<(u64, Option<Position>), Error> {
         // Nothing stands below the first position but index -1.
-        let (below, below_index) = after.map_or((0.into(), -1), columns::of);
+        let (below, below_index) = after.map_or((0.into(), -1), position::of);
         let from: [Parameter<'_>; 2] = [(&below, Type::PG_LSN), (&below_index, Type::INT8)];
         let (mut looked, mut last) = (0, None);
         self.each(LOOK, &[&from[..], &[(&ROWS, Type::INT8)]].concat(), |row| {
             looked += 1;
-            last = Some(columns::position(row, 0)?);
+            last = Some(position::position(row, 0)?);
             Ok(())
         })
         .await?;
         let Some(last) = last else { return Ok((0, None)) };
-        let (to, to_index) = columns::of(last);
+        let (to, to_index) = position::of(last);
         let range: [Parameter<'_>; 3] =
             [(&to, Type::PG_LSN), (&to_index, Type::INT8), (&keep_s, Type::FLOAT8)];
         let rows = self.execute(DELETE, &[&from[..], &range].concat()).await?;

@@ -8,8 +8,8 @@ use postrider_relay::quarantine::{Done, ParkedKey, Request};
 use tokio_postgres::types::Type;
 
 use super::{Parameter, Transaction};
-use crate::columns;
 use crate::error::Error;
+use crate::position;
 
 /// $2, $3 the request; $4, $5 the rows it names: the aggregates of those of scope `key`.
 const MEANT_BY_ROWS: &str = "
@@ -61,7 +61,7 @@ where u.waits is null";
 impl Transaction<'_> {
     /// Parked rows become `released`; a row of scope `key` means its aggregate.
     pub(super) async fn release(&self, request: &Request) -> Result<Done, Error> {
-        let (at, index) = columns::of(request.position);
+        let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
         let meant = self.meant(request, PARKED).await?;
         let rows = self.moved(PARKED, "released", request, &meant).await?;
@@ -77,11 +77,11 @@ impl Transaction<'_> {
 
     /// The aggregates that a request names, or of which it names a row in one of these states.
     async fn meant(&self, request: &Request, states: &str) -> Result<Vec<ParkedKey>, Error> {
-        let (at, index) = columns::of(request.position);
+        let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
         let mut meant = request.aggregates.clone();
         if !request.positions.is_empty() {
-            let (commit_lsns, indexes) = columns::of_all(&request.positions);
+            let (commit_lsns, indexes) = position::of_all(&request.positions);
             let named: [Parameter<'_>; 2] =
                 [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
             let statement = filled(MEANT_BY_ROWS, states, "");
@@ -104,7 +104,7 @@ impl Transaction<'_> {
         request: &Request,
         aggregates: &[ParkedKey],
     ) -> Result<u64, Error> {
-        let (at, index) = columns::of(request.position);
+        let (at, index) = position::of(request.position);
         let keys = bytes_of(aggregates);
         let this: [Parameter<'_>; 4] =
             [(&at, Type::PG_LSN), (&index, Type::INT8), (&request.id, Type::INT8), (&request.by, Type::TEXT)];
@@ -135,7 +135,7 @@ impl Transaction<'_> {
         rows: &[Position],
     ) -> Result<Vec<ParkedKey>, Error> {
         let keys = bytes_of(aggregates);
-        let (commit_lsns, indexes) = columns::of_all(rows);
+        let (commit_lsns, indexes) = position::of_all(rows);
         let parameters: [Parameter<'_>; 3] =
             [(&keys, Type::BYTEA_ARRAY), (&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
         self.keys(&WITHOUT.replace("{states}", states), &parameters).await

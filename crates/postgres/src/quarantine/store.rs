@@ -8,10 +8,10 @@ use postrider_relay::Position;
 use postrider_relay::quarantine::{ParkedKey, Parking};
 use tokio_postgres::types::Type;
 
-use super::letters::{Letters, is_of_data};
-use super::{PIPELINED, Transaction, further, headers};
-use crate::columns;
+use super::text_encoding::{TextEncoding, is_data_exception};
+use super::{PIPELINED, Transaction, headers, more_messages};
 use crate::error::Error;
+use crate::position;
 
 /// One statement holds at most so many rows.
 const ROWS: usize = 1000;
@@ -46,7 +46,7 @@ impl Transaction<'_> {
     /// Inserts the rows; how many were not there.
     pub(super) async fn store(&self, rows: &[Parking]) -> Result<u64, Error> {
         let mut new = 0;
-        if self.careful {
+        if self.row_by_row {
             self.batch("savepoint row").await?;
             for row in rows {
                 new += self.store_one(row).await?;
@@ -57,7 +57,7 @@ impl Transaction<'_> {
         let mut left = rows;
         while !left.is_empty() {
             let (now, later) = left.split_at(one_statement(left));
-            new += self.insert(now, Letters::Own).await?;
+            new += self.insert(now, TextEncoding::Utf8).await?;
             left = later;
         }
         Ok(new)
@@ -65,10 +65,10 @@ impl Transaction<'_> {
 
     /// In the better of the two ways that the database takes.
     async fn store_one(&self, row: &Parking) -> Result<u64, Error> {
-        match self.insert(std::slice::from_ref(row), Letters::Escaped).await {
-            Err(error) if is_of_data(&error) => {
+        match self.insert(std::slice::from_ref(row), TextEncoding::Escaped).await {
+            Err(error) if is_data_exception(&error) => {
                 self.batch("rollback to savepoint row").await?;
-                self.insert(std::slice::from_ref(row), Letters::Ascii).await
+                self.insert(std::slice::from_ref(row), TextEncoding::Ascii).await
             }
             done => done,
         }
@@ -76,17 +76,17 @@ impl Transaction<'_> {
 
     /// What is sent after a row's message.
     async fn add(&self, position: Position, further: &str) -> Result<(), Error> {
-        let (commit_lsn, index) = columns::of(position);
+        let (commit_lsn, index) = position::of(position);
         let parameters: [super::Parameter<'_>; 3] =
             [(&commit_lsn, Type::PG_LSN), (&index, Type::INT8), (&further, Type::TEXT)];
         self.execute(FURTHER, &parameters).await.map(drop)
     }
 
-    async fn insert(&self, rows: &[Parking], letters: Letters) -> Result<u64, Error> {
+    async fn insert(&self, rows: &[Parking], letters: TextEncoding) -> Result<u64, Error> {
         fn column<'a, T>(rows: &'a [Parking], value: impl FnMut(&'a Parking) -> T) -> Vec<T> {
             rows.iter().map(value).collect()
         }
-        let (commit_lsn, index) = columns::of_all(&column(rows, |row| row.position));
+        let (commit_lsn, index) = position::of_all(&column(rows, |row| row.position));
         let state = column(rows, |row| if row.released { "released" } else { "parked" });
         let scope = column(rows, |row| row.scope.as_str());
         let reason = column(rows, |row| row.reason.as_str());
@@ -99,7 +99,7 @@ impl Transaction<'_> {
                 "; ? is what the database's encoding has not, and is sent as it was"
             };
             // For people: that it is whole is worth no other column.
-            let said = if letters == Letters::Own { letters } else { Letters::Ascii };
+            let said = if letters == TextEncoding::Utf8 { letters } else { TextEncoding::Ascii };
             said.text(&words(&(row.detail.clone() + more + gone))).into_owned()
         });
         let attempts = column(rows, |row| i32::try_from(row.attempts).unwrap_or(i32::MAX));
@@ -152,7 +152,8 @@ impl Transaction<'_> {
             (&body, Type::BYTEA_ARRAY),
         ];
         let new = self.execute(STORE, &parameters).await?;
-        let further = |row: &Parking| Some((row.position, letters.json(further::write(&row.draft.further)?)));
+        let further =
+            |row: &Parking| Some((row.position, letters.json(more_messages::write(&row.draft.further)?)));
         let further: Vec<_> = rows.iter().filter_map(further).collect();
         for some in further.chunks(PIPELINED) {
             try_join_all(some.iter().map(|(position, further)| self.add(*position, further))).await?;

@@ -15,7 +15,7 @@ pub(super) struct Open {
 
 impl Open {
     /// Where the slot has passed it: a transaction is left out whose commit lies before the slot.
-    pub(super) fn past(self) -> Lsn {
+    pub(super) fn position_after_transaction(self) -> Lsn {
         Lsn(self.commit_lsn.0 + 1)
     }
 }

@@ -1,0 +1,206 @@
+//! Channel binding: a login by SCRAM that fails if anybody sits between us and the server (RFC 5802, section 6).
+//!
+//! Both sides prove the password over the hash of the certificate that the client was shown. tokio-postgres does that by
+//! itself if its stream tells the hash; pgwire-replication cannot, so [`log_in`] does it for it.
+
+use std::future::{Ready, ready};
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::BytesMut;
+use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256_PLUS, ScramSha256};
+use postgres_protocol::message::frontend;
+use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio_postgres::tls::{self, TlsConnect, TlsStream};
+
+/// The hash that both ends know: "tls-server-end-point" of RFC 5929, section 4. None for a certificate whose signature
+/// names no hash, such as Ed25519's.
+pub(crate) fn of_certificate(certificate: &[u8]) -> Option<Vec<u8>> {
+    Some(digest(hash_of(certificate)?, certificate).as_ref().to_owned())
+}
+
+/// The hash of the signature; SHA-256 in place of those that are broken.
+fn hash_of(certificate: &[u8]) -> Option<&'static Algorithm> {
+    const RSA: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 1];
+    const ECDSA: &[u8] = &[0x2A, 0x86, 0x48, 0xCE, 0x3D, 4];
+    // Certificate ::= SEQUENCE { tbsCertificate, signatureAlgorithm SEQUENCE { OBJECT IDENTIFIER, … }, … }
+    let (whole, _) = element(certificate)?;
+    let (_, behind) = element(whole)?;
+    let (algorithm, _) = element(behind)?;
+    let (identifier, _) = element(algorithm)?;
+    match (identifier.strip_prefix(RSA), identifier.strip_prefix(ECDSA)) {
+        (Some([4 | 5 | 11]), _) | (_, Some([1] | [3, 2])) => Some(&SHA256),
+        (Some([12]), _) | (_, Some([3, 3])) => Some(&SHA384),
+        (Some([13]), _) | (_, Some([3, 4])) => Some(&SHA512),
+        _ => None,
+    }
+}
+
+/// The content of the first element in DER, and what stands behind it.
+fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (&[_, first], rest) = der.split_first_chunk()?;
+    let (length, rest) = if first < 0x80 {
+        (usize::from(first), rest)
+    } else {
+        let (digits, rest) = rest.split_at_checked(usize::from(first & 0x7F))?;
+        let length = digits
+            .iter()
+            .try_fold(0_usize, |length, &digit| Some(length.checked_mul(256)? + usize::from(digit)));
+        (length?, rest)
+    };
+    rest.split_at_checked(length)
+}
+
+/// Hands tokio-postgres a stream that is encrypted already, or need not be, with the hash.
+pub(crate) struct Preconnected(pub(crate) Option<Vec<u8>>);
+
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsConnect<S> for Preconnected {
+    type Stream = PreconnectedStream<S>;
+    type Error = io::Error;
+    type Future = Ready<io::Result<PreconnectedStream<S>>>;
+
+    fn connect(self, wire: S) -> Self::Future {
+        ready(Ok(PreconnectedStream { wire, hash: self.0 }))
+    }
+}
+
+/// The stream, and the hash.
+pub(crate) struct PreconnectedStream<S> {
+    wire: S,
+    hash: Option<Vec<u8>>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for PreconnectedStream<S> {
+    fn channel_binding(&self) -> tls::ChannelBinding {
+        self.hash.clone().map_or_else(tls::ChannelBinding::none, tls::ChannelBinding::tls_server_end_point)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for PreconnectedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.wire).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for PreconnectedStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.wire).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.wire).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.wire).poll_shutdown(cx)
+    }
+}
+
+/// What a bound login takes.
+pub(crate) struct Login {
+    pub(crate) password: String,
+    pub(crate) hash: Vec<u8>,
+    /// Whether a server that cannot bind is refused.
+    pub(crate) required: bool,
+}
+
+/// Logs in at `server` for `client`, which has not said a word yet, and sees a server that lets it in without a question.
+/// Where the server asks for something else, that is left to the client.
+pub(crate) async fn log_in(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    server: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    login: Login,
+) -> io::Result<()> {
+    // The first message has no type (PostgreSQL manual, "Message Formats", StartupMessage).
+    let startup = read_sized(client).await?;
+    server.write_all(&startup).await?;
+    server.flush().await?;
+
+    let (kind, offer) = read_message(server).await?;
+    let binds = authentication(kind, &offer, 10).is_some_and(|names| {
+        names.split(|&byte| byte == 0).any(|name| name == SCRAM_SHA_256_PLUS.as_bytes())
+    });
+    if !binds {
+        let refusal = login.required && kind == b'R';
+        return if refusal {
+            Err(io::Error::other("the server does not bind the channel"))
+        } else {
+            pass(client, kind, &offer).await
+        };
+    }
+    let mut scram =
+        ScramSha256::new(login.password.as_bytes(), ChannelBinding::tls_server_end_point(login.hash));
+    let mut out = BytesMut::new();
+    frontend::sasl_initial_response(SCRAM_SHA_256_PLUS, scram.message(), &mut out)?;
+    server.write_all(&out).await?;
+    server.flush().await?;
+
+    let (kind, first) = read_message(server).await?;
+    let Some(said) = authentication(kind, &first, 11) else { return pass(client, kind, &first).await };
+    scram.update(said)?;
+    out.clear();
+    frontend::sasl_response(scram.message(), &mut out)?;
+    server.write_all(&out).await?;
+    server.flush().await?;
+
+    let (kind, last) = read_message(server).await?;
+    // A wrong password is refused here, in words that are the client's to read.
+    let Some(said) = authentication(kind, &last, 12) else { return pass(client, kind, &last).await };
+    scram.finish(said)
+}
+
+/// What is said in an authentication message of this code; the length stands before it.
+fn authentication(kind: u8, message: &[u8], code: u32) -> Option<&[u8]> {
+    message.get(4..)?.strip_prefix(&code.to_be_bytes()).filter(|_| kind == b'R')
+}
+
+async fn pass(client: &mut (impl AsyncWrite + Unpin), kind: u8, message: &[u8]) -> io::Result<()> {
+    client.write_u8(kind).await?;
+    client.write_all(message).await
+}
+
+async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, Vec<u8>)> {
+    Ok((stream.read_u8().await?, read_sized(stream).await?))
+}
+
+/// A message from its length on.
+async fn read_sized(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    /// No message of a login is near that.
+    const LENGTH_MAX: u32 = 64 * 1024;
+    let length = stream.read_u32().await?;
+    let rest = length.checked_sub(4).filter(|_| length <= LENGTH_MAX);
+    let rest = rest.ok_or_else(|| io::Error::other("a message of the login has an impossible length"))?;
+    let mut message = length.to_be_bytes().to_vec();
+    let read = stream.take(rest.into()).read_to_end(&mut message).await?;
+    if read < rest as usize { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(message) }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
+
+    use super::*;
+
+    #[test]
+    fn the_hash_is_that_of_the_signature() {
+        for (algorithm, length) in
+            [(&PKCS_ECDSA_P256_SHA256, Some(32)), (&PKCS_ECDSA_P384_SHA384, Some(48)), (&PKCS_ED25519, None)]
+        {
+            let key = KeyPair::generate_for(algorithm).expect("a key");
+            let certificate = CertificateParams::default().self_signed(&key).expect("a certificate");
+            let hash = of_certificate(certificate.der());
+            assert_eq!(hash.map(|hash| hash.len()), length, "{algorithm:?}");
+        }
+        for broken in
+            [&[][..], &[0x30], &[0x30, 0x84, 0xFF, 0xFF, 0xFF, 0xFF], &[0x30, 0x82, 1], &[0x30, 2, 0x30, 0]]
+        {
+            assert_eq!(of_certificate(broken), None);
+        }
+    }
+}

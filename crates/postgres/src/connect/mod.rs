@@ -1,0 +1,14 @@
+//! Connections to PostgreSQL: connection strings, TLS, login, session settings and error classification.
+
+pub(crate) mod admin;
+pub(crate) mod certificates;
+pub(crate) mod channel_binding;
+pub(crate) mod encoding;
+pub(crate) mod privileges;
+pub(crate) mod server;
+pub(crate) mod session_settings;
+pub(crate) mod socket;
+pub(crate) mod sqlstate;
+pub(crate) mod tls;
+pub(crate) mod tls_proxy;
+pub(crate) mod url;

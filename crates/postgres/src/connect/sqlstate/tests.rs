@@ -1,0 +1,95 @@
+use super::*;
+
+#[test]
+fn the_sqlstate_is_the_end_of_the_text() {
+    for (text, expected) in [
+        ("server error: x (SQLSTATE 42704)", Some(("server error: x", "42704"))),
+        ("x (SQLSTATE 1) (SQLSTATE 55006)", Some(("x (SQLSTATE 1)", "55006"))),
+        ("x (SQLSTATE 5500)", None),
+        ("x SQLSTATE 55006", None),
+    ] {
+        assert_eq!(split_sqlstate(text), expected, "{text}");
+    }
+}
+
+#[test]
+fn each_row_of_the_table_is_followed() {
+    let server = Server::parse("postgres://u:hunter2@h/d").expect("a good URL");
+    let refused = |operation, code: &str| refused("connect", operation, code, "m", &server);
+    for (row, (start, meaning, why)) in MEANINGS.iter().enumerate() {
+        let earlier = MEANINGS[..row].iter().find(|(other, ..)| start.starts_with(other));
+        assert!(!why.is_empty() && earlier.is_none(), "{start} is never reached: {earlier:?}");
+        let code = format!("{start:0<5}");
+        let is_stop = |error, expected| match error {
+            Error::Stop(problem) => {
+                assert!(!problem.cure.is_empty() && !problem.to_string().contains("hunter2"), "{problem}");
+                problem.reason == expected
+            }
+            Error::Outage(_) | Error::Standby { .. } => false,
+        };
+        let is_outage =
+            |error| matches!(error, Error::Outage(text) if text == format!("connect: m (SQLSTATE {code})"));
+        let (stream, ours, others) = (Operation::Replicate, Operation::Relay, Operation::Create);
+        let followed = match *meaning {
+            Meaning::Fatal(reason) => {
+                [stream, ours, others].iter().all(|&d| is_stop(refused(d, &code), reason))
+            }
+            Meaning::StopOverTables => {
+                is_stop(refused(ours, &code), Reason::NoSchema) && is_outage(refused(others, &code))
+            }
+            Meaning::StopOfStream(reason) => {
+                is_stop(refused(stream, &code), reason) && is_outage(refused(ours, &code))
+            }
+            Meaning::Standby => matches!(refused(stream, &code), Error::Standby { pid: None }),
+            Meaning::AskFirst | Meaning::Outage => {
+                is_outage(refused(stream, &code)) && !is_fatal(stream, &code)
+            }
+        };
+        assert!(followed, "{code} {meaning:?}");
+    }
+}
+
+#[test]
+fn a_role_without_login_is_told_so_in_any_language() {
+    let server = Server::parse("postgres://u:hunter2@h/d").expect("a good URL");
+    for (message, cure) in [
+        ("role \"u\" is not permitted to log in", "alter role u login"),
+        ("Rolle »u« hat keine Berechtigung zum Einloggen", "alter role u login"),
+        ("role \"u\" does not exist", "create role u"),
+        ("kein pg_hba.conf-Eintrag für Host »127.0.0.1«", "select pg_reload_conf()"),
+    ] {
+        let Error::Stop(problem) = refused("connect", Operation::Connect, "28000", message, &server) else {
+            panic!("{message} is a stop")
+        };
+        assert!(problem.cure[0].starts_with(cure), "{message}: {problem}");
+    }
+}
+
+#[test]
+fn who_is_another_user_of_the_system_is_told_so() {
+    let server = Server::parse("postgres://u:hunter2@/d?host=/var/run/postgresql").expect("a good URL");
+    let message = "Peer authentication failed for user \"u\"";
+    let Error::Stop(problem) = refused("connect", Operation::Connect, "28000", message, &server) else {
+        panic!("it is a stop")
+    };
+    assert!(problem.cure.is_empty() && problem.why.contains("run this as that user"), "{problem}");
+}
+
+#[test]
+fn what_waiting_cannot_heal_is_a_stop() {
+    for (code, expected) in [
+        ("28P01", Some(Reason::Password)),
+        ("28000", Some(Reason::Login)),
+        ("3D000", Some(Reason::NoDatabase)),
+        ("42501", Some(Reason::Rights)),
+        ("22P05", Some(Reason::Unsendable)),
+        ("54000", Some(Reason::Unsendable)),
+        ("25006", None),
+        ("57P03", None),
+        ("53300", None),
+        ("08006", None),
+        ("99999", None),
+    ] {
+        assert_eq!(stops(Operation::Replicate, code), expected, "{code}");
+    }
+}

@@ -1,0 +1,208 @@
+//! What only the doctor asks: one round trip, by the catalog alone, so that it takes no right but to log in.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::Deserialize;
+
+use crate::connect::admin::Admin;
+use crate::connect::privileges::{self, TablePrivilege};
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::preflight::cloud::{PROVIDER, Provider};
+use crate::target::{RelayTarget, TableName, literal};
+
+/// The answer.
+#[derive(Debug, Deserialize)]
+pub(super) struct ServerFacts {
+    pub(super) role: String,
+    pub(super) provider: Option<Provider>,
+    /// None if there is no schema `postrider`.
+    pub(super) uses_schema: Option<bool>,
+    pub(super) missing_privileges: Vec<TablePrivilege>,
+    /// Tables of the schema `postrider` of which the role sees only the rows that a policy lets it see.
+    pub(super) secured: Vec<String>,
+    /// How many connections the role may have at once; negative: any number.
+    pub(super) connections: i64,
+    pub(super) sees_transactions: bool,
+    pub(super) keep_mb: i64,
+    pub(super) timeout_ms: i64,
+    pub(super) synchronous: String,
+    pub(super) synchronized: Option<String>,
+    pub(super) idle_timeout: Option<String>,
+    pub(super) standby_slots: Vec<String>,
+    pub(super) fsync: bool,
+    pub(super) full_page_writes: bool,
+    /// Written since the last checkpoint began.
+    pub(super) wal_bytes: i64,
+    pub(super) wal_seconds: i64,
+    pub(super) transactions: Vec<Open>,
+    pub(super) prepared: Vec<Prepared>,
+    pub(super) columns: Vec<Missing>,
+    pub(super) identities: Vec<Identity>,
+    clock_us: i64,
+    /// How far the server's clock is ahead of ours, or behind it, for certain.
+    #[serde(skip)]
+    pub(super) skew: Option<Skew>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Open {
+    pub(super) pid: i32,
+    pub(super) user: Option<String>,
+    pub(super) application: Option<String>,
+    pub(super) state: Option<String>,
+    pub(super) seconds: i64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Prepared {
+    pub(super) gid: String,
+    pub(super) seconds: i64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Missing {
+    pub(super) schema: String,
+    pub(super) table: String,
+    pub(super) column: String,
+}
+
+/// How old rows of an outbox table are told to subscribers.
+#[derive(Debug, Deserialize)]
+pub(super) struct Identity {
+    schema: String,
+    table: String,
+    /// REPLICA IDENTITY FULL.
+    pub(super) full: bool,
+    /// There is one, of whatever kind.
+    pub(super) known: bool,
+    /// Publications that send updates or deletes of the table.
+    pub(super) publications: Vec<String>,
+}
+
+impl Identity {
+    pub(super) fn table(&self) -> TableName {
+        TableName { schema: self.schema.clone(), table: self.table.clone() }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Skew {
+    Ahead(Duration),
+    Behind(Duration),
+}
+
+impl Skew {
+    /// Told at a moment between these two of ours.
+    fn of(told: Duration, [before, after]: [Duration; 2]) -> Option<Self> {
+        let ahead = told.checked_sub(after).map(Self::Ahead);
+        ahead.or_else(|| before.checked_sub(told).map(Self::Behind))
+    }
+}
+
+impl Admin {
+    pub(super) async fn server_facts(
+        &self,
+        target: &RelayTarget,
+        columns: &[&str],
+    ) -> Result<ServerFacts, Error> {
+        let statement = statement(target, columns);
+        let ours = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let before = ours();
+        let rows = self.query("examine the server", Operation::Relay, &statement, &[]).await?;
+        let after = ours();
+        let text: &str = rows.first().map(|row| row.get(0)).unwrap_or_default();
+        let vitals: ServerFacts = serde_json::from_str(text)
+            .map_err(|e| Error::Outage(format!("examine the server: read its answer: {e}")))?;
+        let told = Duration::from_micros(u64::try_from(vitals.clock_us).unwrap_or_default());
+        Ok(ServerFacts { skew: Skew::of(told, [before, after]), ..vitals })
+    }
+}
+
+fn statement(target: &RelayTarget, columns: &[&str]) -> String {
+    let array = |words: Vec<String>| format!("array[{}]::text[]", words.join(", "));
+    let names = |name: fn(&TableName) -> &str| {
+        array(target.tables().iter().map(|table| literal(name(table))).collect())
+    };
+    let (schemas, tables) = (names(|table| &table.schema), names(|table| &table.table));
+    let columns = array(columns.iter().map(|column| literal(column)).collect());
+    let rights = privileges::rows();
+    // `to_regclass` answers only those who may use the schema, and a relay need not: the catalog does.
+    format!(
+        "
+with outbox as (
+  select r.oid, r.relreplident, t.schema, t.name
+  from unnest({schemas}, {tables}) t(schema, name), pg_namespace n, pg_class r
+  where n.nspname = t.schema and r.relnamespace = n.oid and r.relname = t.name)
+select jsonb_build_object(
+  'role', current_user,
+  'provider', {PROVIDER},
+  'uses_schema', (select has_schema_privilege(oid, 'usage') from pg_namespace where nspname = 'postrider'),
+  'missing_privileges', coalesce((
+    select jsonb_agg(jsonb_build_object('table', needed.name, 'right', needed.privilege))
+    from (values {rights}) needed(name, privilege)
+    join pg_namespace n on n.nspname = 'postrider'
+    join pg_class c on c.relnamespace = n.oid and c.relname = needed.name
+    where not has_table_privilege(c.oid, needed.privilege)), '[]'),
+  'secured', coalesce((
+    select jsonb_agg(c.relname order by c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
+    where n.nspname = 'postrider' and c.relname in ('relay', 'command', 'quarantine', 'existing')
+      and c.relrowsecurity and row_security_active(c.oid)), '[]'),
+  'connections', (select rolconnlimit from pg_roles where rolname = current_user),
+  'sees_transactions', pg_has_role('pg_read_all_stats', 'usage'),
+  'keep_mb', (select setting::bigint from pg_settings where name = 'max_slot_wal_keep_size'),
+  'timeout_ms', (select setting::bigint from pg_settings where name = 'wal_sender_timeout'),
+  'synchronous', current_setting('synchronous_standby_names'),
+  'synchronized', current_setting('synchronized_standby_slots', true),
+  'idle_timeout', current_setting('idle_replication_slot_timeout', true),
+  'standby_slots', coalesce((
+    select jsonb_agg(slot_name order by slot_name) from pg_replication_slots
+    where slot_type = 'physical' and not temporary), '[]'),
+  'fsync', current_setting('fsync')::boolean,
+  'full_page_writes', current_setting('full_page_writes')::boolean,
+  'wal_bytes', (select pg_wal_lsn_diff(pg_current_wal_lsn(), redo_lsn)::bigint from pg_control_checkpoint()),
+  'wal_seconds', (select extract(epoch from now() - checkpoint_time)::bigint from pg_control_checkpoint()),
+  'clock_us', (extract(epoch from clock_timestamp()) * 1000000)::bigint,
+  'transactions', coalesce((
+    select jsonb_agg(jsonb_build_object('pid', pid, 'user', usename, 'application', nullif(application_name, ''),
+      'state', state, 'seconds', extract(epoch from now() - xact_start)::bigint) order by xact_start)
+    from pg_stat_activity
+    where backend_xid is not null and pid <> pg_backend_pid() and xact_start < now() - interval '60 s'), '[]'),
+  'prepared', coalesce((
+    select jsonb_agg(jsonb_build_object('gid', gid, 'seconds', extract(epoch from now() - prepared)::bigint))
+    from pg_prepared_xacts where prepared < now() - interval '60 s'), '[]'),
+  'columns', coalesce((
+    select jsonb_agg(jsonb_build_object('schema', o.schema, 'table', o.name, 'column', c.name))
+    from outbox o, unnest({columns}) c(name)
+    where not exists (
+      select from pg_attribute a where a.attrelid = o.oid and a.attname = c.name and not a.attisdropped)), '[]'),
+  'identities', coalesce((
+    select jsonb_agg(jsonb_build_object('schema', o.schema, 'table', o.name, 'full', o.relreplident = 'f',
+      'known', o.relreplident = 'f' or exists (
+        select from pg_index i where i.indrelid = o.oid
+        and case o.relreplident when 'd' then i.indisprimary when 'i' then i.indisreplident else false end),
+      'publications', (
+        select coalesce(jsonb_agg(p.pubname order by p.pubname), '[]') from pg_publication p
+        where (p.pubupdate or p.pubdelete) and exists (
+          select from pg_publication_tables t
+          where t.pubname = p.pubname and t.schemaname = o.schema and t.tablename = o.name))))
+    from outbox o), '[]'))::text"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_answer_is_no_skew() {
+        let second = Duration::from_secs;
+        let ours = [second(10), second(20)];
+        for (told, expected) in
+            [(15, None), (27, Some(Skew::Ahead(second(7)))), (4, Some(Skew::Behind(second(6))))]
+        {
+            let skew = Skew::of(second(told), ours).filter(|skew| *skew != Skew::Ahead(Duration::ZERO));
+            assert_eq!(skew, expected, "{told}");
+        }
+    }
+}

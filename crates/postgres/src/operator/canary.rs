@@ -1,0 +1,13 @@
+//! A test event in the log: it touches no table, and needs no right on one.
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+
+impl Admin {
+    /// Commits a logical message with this prefix and content; returns once it is committed.
+    pub async fn emit_canary(&self, prefix: &str, content: &str) -> Result<(), Error> {
+        let statement = "select pg_logical_emit_message(true, $1, $2)::text";
+        self.query("commit a test event", Operation::Relay, statement, &[prefix, content]).await.map(drop)
+    }
+}

@@ -1,0 +1,9 @@
+//! Queries behind the operator commands `quarantine`, `replay` and `inbox`, and test events.
+
+pub(crate) mod canary;
+pub(crate) mod filter;
+pub(crate) mod inbox_rows;
+pub(crate) mod payload;
+pub(crate) mod quarantine_view;
+pub(crate) mod replay;
+pub(crate) mod requests;

@@ -1,0 +1,8 @@
+//! Checks that the server, publication and slot are safe to stream from, at startup and while the relay runs.
+
+pub(crate) mod checks;
+pub(crate) mod cloud;
+pub(crate) mod inspect;
+pub(crate) mod relay_row;
+pub(crate) mod run;
+pub(crate) mod slot_identity;

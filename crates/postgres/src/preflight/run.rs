@@ -1,0 +1,102 @@
+//! Runs the inspection query and the checks, and records the relay's progress after each successful check.
+
+use super::inspect::{self, Inspection};
+use super::relay_row;
+use crate::checkpoint;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, Reason, SESSION_OVER};
+use crate::target::RelayTarget;
+
+impl Admin {
+    /// Reads the state of the server, slot, publication and tables in one round trip. Writes nothing.
+    pub async fn inspect(&self, target: &RelayTarget) -> Result<Inspection, Error> {
+        match self.inspect_prepared(target).await {
+            // If `postrider.relay` is missing, everything else can still be reported.
+            Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
+                self.query_inspection(inspect::statement(self.0.version, false, target).as_str()).await
+            }
+            result => result,
+        }
+    }
+
+    /// Runs [`Self::inspect`], [`Inspection::check`] and [`Inspection::check_privileges`].
+    ///
+    /// A relay calls this before it connects (`walsender` is `None`) and periodically afterwards, with the pid
+    /// of its walsender, which must still hold the slot.
+    pub async fn check(&self, target: &RelayTarget, walsender: Option<i32>) -> Result<Inspection, Error> {
+        let inspection = self.inspect(target).await?;
+        if inspection.in_recovery {
+            return Err(Error::Outage(format!("{} is a standby now", self.endpoint())));
+        }
+        inspection.check(target)?;
+        inspection.check_privileges()?;
+        if let Some(ours) = walsender {
+            let holder = inspection.slot.as_ref().and_then(|slot| slot.active_pid);
+            if holder != Some(ours) {
+                return Err(Error::Outage(format!(
+                    "{SESSION_OVER}: the slot is {}",
+                    holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"))
+                )));
+            }
+            if inspection
+                .record
+                .as_ref()
+                .is_some_and(|record| relay_row::should_record_count(&inspection, record))
+            {
+                self.execute(
+                    "record the transactions decoded",
+                    Operation::Relay,
+                    relay_row::COUNTED,
+                    target.slot(),
+                )
+                .await?;
+            }
+            self.record_checkpoint(target, &inspection, false).await?;
+        }
+        Ok(inspection)
+    }
+
+    /// Stores a checkpoint if one is due. `last` marks the final check before shutdown.
+    pub(crate) async fn record_checkpoint(
+        &self,
+        target: &RelayTarget,
+        inspection: &Inspection,
+        last: bool,
+    ) -> Result<(), Error> {
+        let confirmed = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+        let row = inspection.record.as_ref().filter(|row| row.marks);
+        let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
+        let due =
+            self.0.checkpoints.due(confirmed, row.confirmed_xid.as_deref(), inspection.mark.as_ref(), last);
+        let Some(checkpoint) = due else { return Ok(()) };
+        let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
+        self.query("record a checkpoint", Operation::Relay, checkpoint::WRITE, &parameters).await.map(drop)
+    }
+
+    async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {
+        let text = inspect::statement(self.0.version, true, target);
+        let mut prepared = self.0.inspect.lock().await;
+        let statement = match &*prepared {
+            Some((cached, statement)) if *cached == text => statement.clone(),
+            _ => {
+                let prepare = self.0.client.prepare(&text);
+                let statement =
+                    self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, prepare).await?;
+                prepared.insert((text, statement)).1.clone()
+            }
+        };
+        drop(prepared);
+        self.query_inspection(&statement).await
+    }
+
+    async fn query_inspection<T: tokio_postgres::ToStatement + ?Sized>(
+        &self,
+        statement: &T,
+    ) -> Result<Inspection, Error> {
+        let query = self.0.client.query_one(statement, &[]);
+        let row = self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await?;
+        serde_json::from_str(row.get(0))
+            .map_err(|e| Error::Outage(format!("inspect: read the server's answer: {e}")))
+    }
+}

@@ -1,0 +1,161 @@
+//! Reading released rows: first which, by the sizes of their bodies, then those.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use postrider_relay::Position;
+use postrider_relay::quarantine::{Done, Draft, ParkedKey, Released, Scope};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::text_encoding::TextEncoding;
+use super::{Parameter, Transaction, headers, more_messages, store};
+use crate::error::Error;
+use crate::position::{self, RowError, position};
+
+/// $2 aggregates that are on their way, $3 how many. Where the table has no column `further`, that of `nothing` is meant.
+const SIZES: &str = "
+select q.*
+from (select null::json as further) nothing
+cross join lateral (
+  select commit_lsn, index, coalesce(octet_length(body), 0)::bigint + coalesce(octet_length(further::text), 0) as size
+  from postrider.quarantine
+  where slot = $1 and state = 'released'
+    and (scope <> 'key' or aggregate_key is null or aggregate_key <> all ($2))
+  order by commit_lsn, index limit $3) q
+order by commit_lsn, index";
+
+/// $2, $3 positions, in order; `nothing` as above.
+const ROWS: &str = "
+select q.*
+from unnest($2, $3) with ordinality n (commit_lsn, index, at)
+cross join (select null::json as further) nothing
+cross join lateral (
+  select commit_lsn, index, scope, aggregate_key, committed_at, exchange, routing_key, message_id, event_type,
+    correlation_id, content_type, timestamp_s, headers::text, body, outbox_row::text,
+    further::text
+  from postrider.quarantine
+  where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q
+order by n.at";
+
+impl Transaction<'_> {
+    /// The lowest released rows beside the busy ones: at most `rows`, and of bodies at most `bytes`, but one
+    /// row always.
+    pub(super) async fn page(
+        &self,
+        busy: &[ParkedKey],
+        busy_rows: &[Position],
+        rows: usize,
+        bytes: usize,
+    ) -> Result<Done, Error> {
+        let (chosen, more) = self.choose(busy, busy_rows, rows, bytes).await?;
+        let (commit_lsns, indexes) = position::of_all(&chosen);
+        let parameters: [Parameter<'_>; 2] =
+            [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
+        let mut rows = Vec::with_capacity(chosen.len());
+        self.each(ROWS, &parameters, |row| {
+            rows.push(released(row)?);
+            Ok(())
+        })
+        .await?;
+        Ok(Done::Page { rows, more })
+    }
+
+    /// The positions, and whether there are others.
+    async fn choose(
+        &self,
+        busy: &[ParkedKey],
+        busy_rows: &[Position],
+        rows: usize,
+        bytes: usize,
+    ) -> Result<(Vec<Position>, bool), Error> {
+        let busy: Vec<&[u8]> = busy.iter().map(|ParkedKey(bytes)| bytes.as_slice()).collect();
+        let busy_rows: HashSet<Position> = busy_rows.iter().copied().collect();
+        // The busy rows are left out here, so that the server goes along its index; one more than asked for
+        // tells whether there are more.
+        let limit = rows.saturating_add(busy_rows.len()).saturating_add(1);
+        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+        let parameters: [Parameter<'_>; 2] = [(&busy, Type::BYTEA_ARRAY), (&limit, Type::INT8)];
+        let (mut chosen, mut chosen_bytes, mut more) = (Vec::new(), 0, false);
+        self.each(SIZES, &parameters, |row| {
+            let at = position(row, 0)?;
+            if busy_rows.contains(&at) {
+                return Ok(());
+            }
+            let size = usize::try_from(row.try_get::<_, i64>(2)?)?;
+            more |= chosen.len() == rows || (!chosen.is_empty() && chosen_bytes + size > bytes);
+            if !more {
+                chosen.push(at);
+                chosen_bytes += size;
+            }
+            Ok(())
+        })
+        .await?;
+        Ok((chosen, more))
+    }
+}
+
+/// A row in the order of [`ROWS`].
+fn released(row: &Row) -> Result<Released, RowError> {
+    let scope = match row.try_get(2)? {
+        "key" => Scope::Key,
+        "event" => Scope::Event,
+        other => return Err(format!("{other:?} is no scope").into()),
+    };
+    let aggregate = match row.try_get::<_, Option<&[u8]>>(3)? {
+        Some(bytes) => Some(ParkedKey(bytes.try_into()?)),
+        None => None,
+    };
+    let (draft, fault) = match draft(row)? {
+        Ok(draft) => (draft, None),
+        Err(fault) => (Draft::default(), Some(fault)),
+    };
+    Ok(Released {
+        position: position(row, 0)?,
+        scope,
+        aggregate,
+        committed_us: store::unix_us(row.try_get::<_, SystemTime>(4)?),
+        draft,
+        fault,
+    })
+}
+
+/// The message, or what an operator's edit has made unreadable.
+fn draft(row: &Row) -> Result<Result<Draft, String>, RowError> {
+    let Ok(timestamp_s) = row.try_get::<_, Option<i64>>(11)?.map(u64::try_from).transpose() else {
+        return Ok(Err("timestamp_s is negative".to_owned()));
+    };
+    let (headers, mut texts) = match headers::read(row.try_get(12)?) {
+        Ok(headers) => headers,
+        Err(fault) => return Ok(Err(fault)),
+    };
+    // What the column cannot hold, unless somebody has put something else there.
+    texts.retain(|column, text| {
+        row.try_get::<_, Option<&str>>(&**column)
+            .is_ok_and(|there| there == Some(&*TextEncoding::Ascii.text(text)))
+    });
+    let text = |column: &str| match texts.get(column) {
+        Some(text) => Ok(Some(&**text)),
+        None => row.try_get::<_, Option<&str>>(column),
+    };
+    let further = match text("further")?.map_or_else(|| Ok(Vec::new()), more_messages::read) {
+        Ok(further) => further,
+        Err(fault) => return Ok(Err(fault)),
+    };
+    Ok(Ok(Draft {
+        exchange: text("exchange")?.map(Arc::from),
+        routing_key: text("routing_key")?.map(Box::from),
+        message_id: text("message_id")?.map(Box::from),
+        event_type: text("event_type")?.map(Box::from),
+        correlation_id: text("correlation_id")?.map(Box::from),
+        content_type: text("content_type")?.map(Arc::from),
+        timestamp_s,
+        headers,
+        bad_headers: Vec::new(),
+        body: row.try_get::<_, Option<&[u8]>>(13)?.map(Bytes::copy_from_slice),
+        row: text("outbox_row")?.map(Box::from),
+        further,
+    }))
+}

@@ -1,0 +1,5 @@
+//! `postrider init` and `postrider slot`: creates and manages the database objects.
+
+pub(crate) mod inbox;
+pub(crate) mod init;
+pub(crate) mod slot;
