@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use postrider_relay::{Columns, Frame, Lsn, Verb};
+use postrider_relay::{Columns, Frame, Lsn, OperatorAction};
 
 use crate::{
     Admin, Backfill, BackfillProgress, BackfillReader, Checkpoint, DeliveredBefore, DeliveredXid, Error,
@@ -131,7 +131,12 @@ impl Admin {
         self.wal_end().await
     }
     #[deprecated(note = "renamed to `submit`")]
-    pub async fn ask(&self, slot: &str, verb: Verb, filter: &Filter) -> Result<SubmittedRequest, Error> {
+    pub async fn ask(
+        &self,
+        slot: &str,
+        verb: OperatorAction,
+        filter: &Filter,
+    ) -> Result<SubmittedRequest, Error> {
         self.submit(slot, verb, filter).await
     }
     #[deprecated(note = "renamed to `request_progress`")]

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use postrider_relay::quarantine::ParkedKey;
+use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
@@ -61,7 +61,7 @@ impl Condition {
         }
         if !filter.aggregates.is_empty() {
             let keys = filter.aggregates.iter().flat_map(AggregateKey::readings);
-            let keys = keys.map(|key| ParkedKey::of(&key).0.to_vec());
+            let keys = keys.map(|key| AggregateHash::of(&key).0.to_vec());
             condition.and("q.aggregate_key = any({})", keys.collect::<Vec<_>>(), Type::BYTEA_ARRAY);
         }
         if !filter.reasons.is_empty() {

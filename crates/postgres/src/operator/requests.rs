@@ -3,7 +3,7 @@
 //! Invariants: a request is one transaction, chosen and written by one statement, so that it says what it means
 //! though the quarantine changes meanwhile; the row in `postrider.command` holds at most a thousand entries.
 
-use postrider_relay::{Lsn, Verb};
+use postrider_relay::{Lsn, OperatorAction};
 use serde::Deserialize;
 use tokio_postgres::types::{PgLsn, ToSql, Type};
 
@@ -26,7 +26,7 @@ pub struct SubmittedRequest {
     pub followers: u64,
     /// The aggregates that it names.
     pub aggregates: u64,
-    verb: Verb,
+    verb: OperatorAction,
     slot: String,
     /// The log's end when the rows were chosen: what is parked from behind it is not meant.
     chosen_lsn: PgLsn,
@@ -107,11 +107,11 @@ const SETTLED: &str = "
       or q.scope = 'key' and q.commit_lsn <= $3 and (q.aggregate_key in (select k.key from keys k)) is true)";
 
 /// The states of the events that a request moves, as a list in SQL.
-pub(crate) fn moved_by(verb: Verb) -> &'static str {
+pub(crate) fn moved_by(verb: OperatorAction) -> &'static str {
     match verb {
-        Verb::Retry => "'parked'",
-        Verb::Discard => "'parked', 'released'",
-        Verb::Park => "'released'",
+        OperatorAction::Retry => "'parked'",
+        OperatorAction::Discard => "'parked', 'released'",
+        OperatorAction::Park => "'released'",
     }
 }
 
@@ -143,14 +143,19 @@ impl Admin {
     }
 
     /// Asks the relay of this slot to follow `verb` for what the filter means and the verb moves.
-    pub async fn submit(&self, slot: &str, verb: Verb, filter: &Filter) -> Result<SubmittedRequest, Error> {
+    pub async fn submit(
+        &self,
+        slot: &str,
+        verb: OperatorAction,
+        filter: &Filter,
+    ) -> Result<SubmittedRequest, Error> {
         let mut condition = Condition::of(slot, filter);
         let states = moved_by(verb);
         condition.in_states(states);
         let whole = match verb {
-            Verb::Retry | Verb::Park => true,
+            OperatorAction::Retry | OperatorAction::Park => true,
             // Exactly what the filter means, and that is whole aggregates only if it asks for nothing else.
-            Verb::Discard => filter.is_by_aggregate(),
+            OperatorAction::Discard => filter.is_by_aggregate(),
         };
         let word = condition.add(verb.as_str(), Type::TEXT);
         let whole = condition.add(whole, Type::BOOL);
@@ -204,11 +209,11 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
     /// How far the relay is; looks only at what is undelivered.
     pub async fn request_progress(&self, asked: &SubmittedRequest) -> Result<RequestProgress, Error> {
         let (sent, untouched) = match asked.verb {
-            Verb::Retry => {
+            OperatorAction::Retry => {
                 ("u.state = 'released'", "u.state = 'parked' and (u.command_id = any($2)) is not true")
             }
-            Verb::Discard => ("false", "true"),
-            Verb::Park => ("false", "u.state = 'released'"),
+            OperatorAction::Discard => ("false", "true"),
+            OperatorAction::Park => ("false", "u.state = 'released'"),
         };
         let statement = format!(
             "{NAMED},
@@ -250,9 +255,9 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
         rows: u32,
     ) -> Result<Vec<EventResult>, Error> {
         let wanted = match asked.verb {
-            Verb::Retry => "delivered",
-            Verb::Discard => "discarded",
-            Verb::Park => "parked",
+            OperatorAction::Retry => "delivered",
+            OperatorAction::Discard => "discarded",
+            OperatorAction::Park => "parked",
         };
         let statement = format!(
             "{NAMED},

@@ -1,7 +1,7 @@
 //! What a session must know before its first event: what is parked, and what the slot will send again.
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::{Done, ParkedAggregate, PositionPage};
+use postrider_relay::quarantine::{JobResult, ParkedAggregate, PositionPage};
 use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Transaction, key};
@@ -32,7 +32,7 @@ order by commit_lsn, index limit $4";
 impl Transaction<'_> {
     /// [`postrider_relay::quarantine::Work::Open`]. The aggregates are read as they come: a million of them
     /// are held once.
-    pub(super) async fn open(&self, positions: usize) -> Result<Done, Error> {
+    pub(super) async fn open(&self, positions: usize) -> Result<JobResult, Error> {
         let mut parked = Vec::new();
         self.each(PARKED, &[], |row| {
             let releasing = row.try_get(3)?;
@@ -50,7 +50,7 @@ impl Transaction<'_> {
         // A transaction is sent again if its commit record is at or above the slot's position.
         // Rows of before the slot stand just below where it begins.
         let page = self.positions_above(self.confirmed.0.saturating_sub(1), -1, positions).await?;
-        Ok(Done::Opened { parked, undelivered, released, page })
+        Ok(JobResult::Opened { parked, undelivered, released, page })
     }
 
     /// The next page of positions.

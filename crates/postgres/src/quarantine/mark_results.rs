@@ -1,7 +1,7 @@
 //! What became of released rows: delivered, or failed and put back.
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::{Done, PutBack};
+use postrider_relay::quarantine::{FailedRetry, JobResult};
 use tokio_postgres::types::Type;
 
 use super::text_encoding::TextEncoding;
@@ -29,13 +29,13 @@ where slot = $1 and aggregate_key = $2 and state = 'released' and scope = 'key'"
 
 impl Transaction<'_> {
     /// Released rows become `delivered`.
-    pub(super) async fn delivered(&self, positions: &[Position]) -> Result<Done, Error> {
+    pub(super) async fn delivered(&self, positions: &[Position]) -> Result<JobResult, Error> {
         let rows = self.for_each(DELIVERED, positions, &[]).await?;
-        Ok(Done::Delivered { rows, free: self.free(&[], positions).await? })
+        Ok(JobResult::Delivered { rows, free: self.free(&[], positions).await? })
     }
 
     /// A released row, and with it those of its aggregate, are parked again.
-    pub(super) async fn put_back(&self, row: &PutBack) -> Result<(), Error> {
+    pub(super) async fn put_back(&self, row: &FailedRetry) -> Result<(), Error> {
         let (commit_lsn, index) = position::of(row.position);
         let attempts = i64::from(row.attempts);
         let letters = if self.row_by_row { TextEncoding::Ascii } else { TextEncoding::Utf8 };

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
-use postrider_relay::quarantine::{Done, ParkedKey, Work};
+use postrider_relay::quarantine::{AggregateHash, Job, JobResult};
 use postrider_relay::{Lsn, Position};
 use tokio::time::timeout;
 use tokio_postgres::types::{ToSql, Type};
@@ -71,7 +71,7 @@ impl Quarantine {
     /// table or a right is missing. Limits: ten minutes for what may concern every row ([`Work::Open`],
     /// [`Work::Release`], [`Work::Discard`], [`Work::Park`], [`Work::PutBack`]), 5 s for [`Work::Prune`], 30 s for
     /// the rest unless the server refuses a text in it, and 1 s more for each MiB that is stored.
-    pub async fn perform(&mut self, work: &Work) -> Result<Done, Error> {
+    pub async fn perform(&mut self, work: &Job) -> Result<JobResult, Error> {
         let (what, limit) = name_and_limit(work);
         let more = wire_time(work);
         let limit = limit + more;
@@ -93,11 +93,11 @@ impl Quarantine {
 
     async fn with_timeout(
         &self,
-        work: &Work,
+        work: &Job,
         what: &'static str,
         limits: [Duration; 2],
         row_by_row: bool,
-    ) -> Result<Done, Error> {
+    ) -> Result<JobResult, Error> {
         let [limit, _] = limits;
         timeout(limit, self.transaction(work, what, limits, row_by_row))
             .await
@@ -106,30 +106,30 @@ impl Quarantine {
 
     async fn transaction(
         &self,
-        work: &Work,
+        work: &Job,
         what: &'static str,
         limits: [Duration; 2],
         row_by_row: bool,
-    ) -> Result<Done, Error> {
+    ) -> Result<JobResult, Error> {
         let transaction = Transaction { row_by_row, ..self.begin(what, limits, is_durable(work)).await? };
         let done = match work {
-            Work::Open { positions } => transaction.open(*positions).await?,
-            Work::Positions { after, positions } => {
-                Done::Positions(transaction.positions(*after, *positions).await?)
+            Job::Open { positions } => transaction.open(*positions).await?,
+            Job::Positions { after, positions } => {
+                JobResult::Positions(transaction.positions(*after, *positions).await?)
             }
-            Work::Store(rows) => Done::Stored { new: transaction.store(rows).await? },
-            Work::Release(request) => transaction.release(request).await?,
-            Work::Discard(request) => transaction.discard(request).await?,
-            Work::Park(request) => transaction.park(request).await?,
-            Work::Page { busy, busy_rows, rows, bytes } => {
+            Job::Store(rows) => JobResult::Stored { new: transaction.store(rows).await? },
+            Job::Release(request) => transaction.release(request).await?,
+            Job::Discard(request) => transaction.discard(request).await?,
+            Job::Park(request) => transaction.park(request).await?,
+            Job::Page { busy, busy_rows, rows, bytes } => {
                 transaction.page(busy, busy_rows, *rows, *bytes).await?
             }
-            Work::Delivered(positions) => transaction.delivered(positions).await?,
-            Work::PutBack(row) => {
+            Job::Delivered(positions) => transaction.delivered(positions).await?,
+            Job::PutBack(row) => {
                 transaction.put_back(row).await?;
-                Done::PutBack
+                JobResult::PutBack
             }
-            Work::Prune { after, keep } => transaction.prune(*after, *keep).await?,
+            Job::Prune { after, keep } => transaction.prune(*after, *keep).await?,
         };
         transaction.commit().await?;
         Ok(done)
@@ -209,33 +209,33 @@ const SOME: Duration = Duration::from_secs(30);
 const ALL: Duration = Duration::from_secs(600);
 
 /// How long rows may take to be written down for the wire and sent; until they are there, the server takes us for idle.
-fn wire_time(work: &Work) -> Duration {
+fn wire_time(work: &Job) -> Duration {
     const BYTES_PER_MS: usize = 1 << 10;
-    let Work::Store(rows) = work else { return Duration::ZERO };
+    let Job::Store(rows) = work else { return Duration::ZERO };
     let bytes: usize = rows.iter().map(|row| row.draft.memory_bytes()).sum();
     Duration::from_millis((bytes / BYTES_PER_MS).try_into().unwrap_or(u64::MAX))
 }
 
 /// For the words of errors, and how long it may take.
-fn name_and_limit(work: &Work) -> (&'static str, Duration) {
+fn name_and_limit(work: &Job) -> (&'static str, Duration) {
     match work {
-        Work::Open { .. } => ("open the quarantine", ALL),
-        Work::Positions { .. } => ("read on in the quarantine", SOME),
-        Work::Store(_) => ("store in the quarantine", SOME),
-        Work::Release(_) => ("release from the quarantine", ALL),
-        Work::Discard(_) => ("discard from the quarantine", ALL),
-        Work::Park(_) => ("park again in the quarantine", ALL),
-        Work::Page { .. } => ("read what is released from the quarantine", SOME),
-        Work::Delivered(_) => ("mark what is delivered from the quarantine", SOME),
-        Work::PutBack(_) => ("put back into the quarantine", ALL),
-        Work::Prune { .. } => ("delete what was kept long enough from the quarantine", LITTLE),
+        Job::Open { .. } => ("open the quarantine", ALL),
+        Job::Positions { .. } => ("read on in the quarantine", SOME),
+        Job::Store(_) => ("store in the quarantine", SOME),
+        Job::Release(_) => ("release from the quarantine", ALL),
+        Job::Discard(_) => ("discard from the quarantine", ALL),
+        Job::Park(_) => ("park again in the quarantine", ALL),
+        Job::Page { .. } => ("read what is released from the quarantine", SOME),
+        Job::Delivered(_) => ("mark what is delivered from the quarantine", SOME),
+        Job::PutBack(_) => ("put back into the quarantine", ALL),
+        Job::Prune { .. } => ("delete what was kept long enough from the quarantine", LITTLE),
     }
 }
 
 /// Whether the commit waits for the disk, and for synchronous standbys. For a page that would be for nothing but its lock. What
 /// [`Work::Open`] and [`Work::Positions`] read pays the slot: a row that a standby may still lack must not.
-fn is_durable(work: &Work) -> bool {
-    !matches!(work, Work::Page { .. })
+fn is_durable(work: &Job) -> bool {
+    !matches!(work, Job::Page { .. })
 }
 
 /// An open transaction that holds the lock.
@@ -311,7 +311,7 @@ impl Transaction<'_> {
     }
 
     /// Runs a query that answers with aggregates.
-    async fn keys(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<ParkedKey>, Error> {
+    async fn keys(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<AggregateHash>, Error> {
         let mut keys = Vec::new();
         let take = |row: &Row| {
             keys.push(key(row, 0)?);
@@ -339,6 +339,6 @@ impl Transaction<'_> {
     }
 }
 
-fn key(row: &Row, column: usize) -> Result<ParkedKey, RowError> {
-    Ok(ParkedKey(row.try_get::<_, &[u8]>(column)?.try_into()?))
+fn key(row: &Row, column: usize) -> Result<AggregateHash, RowError> {
+    Ok(AggregateHash(row.try_get::<_, &[u8]>(column)?.try_into()?))
 }

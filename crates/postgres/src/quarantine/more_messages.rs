@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use postrider_relay::quarantine::Draft;
+use postrider_relay::quarantine::StoredMessage;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -36,7 +36,7 @@ struct Following {
 const BODIES_MAX: usize = 128 << 20;
 
 /// `None` where nothing follows. What is beyond [`BODIES_MAX`] has no body, and is not sent from the table.
-pub(super) fn write(further: &[Draft]) -> Option<String> {
+pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
     if further.is_empty() {
         return None;
     }
@@ -70,7 +70,7 @@ pub(super) fn write(further: &[Draft]) -> Option<String> {
 }
 
 /// An error says what an edit has made that is no list of messages, and shows no value.
-pub(super) fn read(json: &str) -> Result<Vec<Draft>, String> {
+pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
     let wrong = |what: &str| format!("further {what}");
     let messages: Vec<Following> =
         serde_json::from_str(json).map_err(|_| wrong("is no list of messages as it was"))?;
@@ -80,7 +80,7 @@ pub(super) fn read(json: &str) -> Result<Vec<Draft>, String> {
             (None, Some(digits)) => Some(bytes(&digits).ok_or_else(|| wrong("has a body that is no hex"))?),
             (None, None) => None,
         };
-        Ok(Draft {
+        Ok(StoredMessage {
             exchange: message.exchange.map(Into::into),
             routing_key: message.routing_key.map(Into::into),
             message_id: message.message_id.map(Into::into),
@@ -92,7 +92,7 @@ pub(super) fn read(json: &str) -> Result<Vec<Draft>, String> {
                 .map_err(|fault| wrong(&format!("has a message: {fault}")))?
                 .0,
             body,
-            ..Draft::default()
+            ..StoredMessage::default()
         })
     };
     messages.into_iter().map(draft).collect()

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use postrider_relay::Position;
-use postrider_relay::quarantine::{Done, Draft, ParkedKey, Released, Scope};
+use postrider_relay::quarantine::{AggregateHash, JobResult, RowToRetry, Scope, StoredMessage};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -45,11 +45,11 @@ impl Transaction<'_> {
     /// row always.
     pub(super) async fn page(
         &self,
-        busy: &[ParkedKey],
+        busy: &[AggregateHash],
         busy_rows: &[Position],
         rows: usize,
         bytes: usize,
-    ) -> Result<Done, Error> {
+    ) -> Result<JobResult, Error> {
         let (chosen, more) = self.choose(busy, busy_rows, rows, bytes).await?;
         let (commit_lsns, indexes) = position::of_all(&chosen);
         let parameters: [Parameter<'_>; 2] =
@@ -60,18 +60,18 @@ impl Transaction<'_> {
             Ok(())
         })
         .await?;
-        Ok(Done::Page { rows, more })
+        Ok(JobResult::Page { rows, more })
     }
 
     /// The positions, and whether there are others.
     async fn choose(
         &self,
-        busy: &[ParkedKey],
+        busy: &[AggregateHash],
         busy_rows: &[Position],
         rows: usize,
         bytes: usize,
     ) -> Result<(Vec<Position>, bool), Error> {
-        let busy: Vec<&[u8]> = busy.iter().map(|ParkedKey(bytes)| bytes.as_slice()).collect();
+        let busy: Vec<&[u8]> = busy.iter().map(|AggregateHash(bytes)| bytes.as_slice()).collect();
         let busy_rows: HashSet<Position> = busy_rows.iter().copied().collect();
         // The busy rows are left out here, so that the server goes along its index; one more than asked for
         // tells whether there are more.
@@ -98,21 +98,21 @@ impl Transaction<'_> {
 }
 
 /// A row in the order of [`ROWS`].
-fn released(row: &Row) -> Result<Released, RowError> {
+fn released(row: &Row) -> Result<RowToRetry, RowError> {
     let scope = match row.try_get(2)? {
         "key" => Scope::Key,
         "event" => Scope::Event,
         other => return Err(format!("{other:?} is no scope").into()),
     };
     let aggregate = match row.try_get::<_, Option<&[u8]>>(3)? {
-        Some(bytes) => Some(ParkedKey(bytes.try_into()?)),
+        Some(bytes) => Some(AggregateHash(bytes.try_into()?)),
         None => None,
     };
     let (draft, fault) = match draft(row)? {
         Ok(draft) => (draft, None),
-        Err(fault) => (Draft::default(), Some(fault)),
+        Err(fault) => (StoredMessage::default(), Some(fault)),
     };
-    Ok(Released {
+    Ok(RowToRetry {
         position: position(row, 0)?,
         scope,
         aggregate,
@@ -123,7 +123,7 @@ fn released(row: &Row) -> Result<Released, RowError> {
 }
 
 /// The message, or what an operator's edit has made unreadable.
-fn draft(row: &Row) -> Result<Result<Draft, String>, RowError> {
+fn draft(row: &Row) -> Result<Result<StoredMessage, String>, RowError> {
     let Ok(timestamp_s) = row.try_get::<_, Option<i64>>(11)?.map(u64::try_from).transpose() else {
         return Ok(Err("timestamp_s is negative".to_owned()));
     };
@@ -144,7 +144,7 @@ fn draft(row: &Row) -> Result<Result<Draft, String>, RowError> {
         Ok(further) => further,
         Err(fault) => return Ok(Err(fault)),
     };
-    Ok(Ok(Draft {
+    Ok(Ok(StoredMessage {
         exchange: text("exchange")?.map(Arc::from),
         routing_key: text("routing_key")?.map(Box::from),
         message_id: text("message_id")?.map(Box::from),

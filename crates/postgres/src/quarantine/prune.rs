@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::Done;
+use postrider_relay::quarantine::JobResult;
 use tokio_postgres::types::Type;
 
 use super::{Parameter, Transaction};
@@ -49,7 +49,7 @@ delete from postrider.command where ctid = any (array(
 impl Transaction<'_> {
     /// Deletes settled rows behind this position, and requests, that are older than `keep`; where the right to do so
     /// is missing, nothing.
-    pub(super) async fn prune(&self, after: Option<Position>, keep: Duration) -> Result<Done, Error> {
+    pub(super) async fn prune(&self, after: Option<Position>, keep: Duration) -> Result<JobResult, Error> {
         let (mut of_quarantine, mut of_command) = (false, false);
         self.each(RIGHTS, &[], |row| {
             (of_quarantine, of_command) = (row.try_get(0)?, row.try_get(1)?);
@@ -66,7 +66,7 @@ impl Transaction<'_> {
         if of_quarantine {
             (rows, next) = self.prune_rows(after, keep_s).await?;
         }
-        Ok(Done::Pruned { rows, requests, next })
+        Ok(JobResult::Pruned { rows, requests, next })
     }
 
     /// How many were deleted, and the last one looked at, if there may be others above.

@@ -4,7 +4,7 @@
 //! after a restart, it finds nothing to do.
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::{Done, ParkedKey, Request};
+use postrider_relay::quarantine::{AggregateHash, JobResult, Request};
 use tokio_postgres::types::Type;
 
 use super::{Parameter, Transaction};
@@ -60,23 +60,26 @@ where u.waits is null";
 
 impl Transaction<'_> {
     /// Parked rows become `released`; a row of scope `key` means its aggregate.
-    pub(super) async fn release(&self, request: &Request) -> Result<Done, Error> {
+    pub(super) async fn release(&self, request: &Request) -> Result<JobResult, Error> {
         let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
         let meant = self.meant(request, PARKED).await?;
         let rows = self.moved(PARKED, "released", request, &meant).await?;
-        Ok(Done::Released { rows, aggregates: self.keys(RELEASED, &this).await? })
+        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &this).await? })
     }
 
     /// Released rows become `parked`; a row of scope `key` means its aggregate.
-    pub(super) async fn park(&self, request: &Request) -> Result<Done, Error> {
+    pub(super) async fn park(&self, request: &Request) -> Result<JobResult, Error> {
         let meant = self.meant(request, BEING_SENT).await?;
         let rows = self.moved(BEING_SENT, "parked", request, &meant).await?;
-        Ok(Done::Parked { rows, aggregates: self.without(BEING_SENT, &meant, &request.positions).await? })
+        Ok(JobResult::Parked {
+            rows,
+            aggregates: self.without(BEING_SENT, &meant, &request.positions).await?,
+        })
     }
 
     /// The aggregates that a request names, or of which it names a row in one of these states.
-    async fn meant(&self, request: &Request, states: &str) -> Result<Vec<ParkedKey>, Error> {
+    async fn meant(&self, request: &Request, states: &str) -> Result<Vec<AggregateHash>, Error> {
         let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
         let mut meant = request.aggregates.clone();
@@ -91,9 +94,9 @@ impl Transaction<'_> {
     }
 
     /// Parked and released rows become `discarded`; a row means itself.
-    pub(super) async fn discard(&self, request: &Request) -> Result<Done, Error> {
+    pub(super) async fn discard(&self, request: &Request) -> Result<JobResult, Error> {
         let rows = self.moved(UNDELIVERED, "discarded", request, &request.aggregates).await?;
-        Ok(Done::Discarded { rows, free: self.free(&request.aggregates, &request.positions).await? })
+        Ok(JobResult::Discarded { rows, free: self.free(&request.aggregates, &request.positions).await? })
     }
 
     /// Moves the rows of the aggregates, and those that the request names one by one, to another state; how many.
@@ -102,7 +105,7 @@ impl Transaction<'_> {
         from: &str,
         to: &str,
         request: &Request,
-        aggregates: &[ParkedKey],
+        aggregates: &[AggregateHash],
     ) -> Result<u64, Error> {
         let (at, index) = position::of(request.position);
         let keys = bytes_of(aggregates);
@@ -121,9 +124,9 @@ impl Transaction<'_> {
     /// The aggregates in which nothing is undelivered.
     pub(super) async fn free(
         &self,
-        aggregates: &[ParkedKey],
+        aggregates: &[AggregateHash],
         rows: &[Position],
-    ) -> Result<Vec<ParkedKey>, Error> {
+    ) -> Result<Vec<AggregateHash>, Error> {
         self.without(UNDELIVERED, aggregates, rows).await
     }
 
@@ -131,9 +134,9 @@ impl Transaction<'_> {
     async fn without(
         &self,
         states: &str,
-        aggregates: &[ParkedKey],
+        aggregates: &[AggregateHash],
         rows: &[Position],
-    ) -> Result<Vec<ParkedKey>, Error> {
+    ) -> Result<Vec<AggregateHash>, Error> {
         let keys = bytes_of(aggregates);
         let (commit_lsns, indexes) = position::of_all(rows);
         let parameters: [Parameter<'_>; 3] =
@@ -161,6 +164,6 @@ fn filled(statement: &str, from: &str, to: &str) -> String {
         .replace("{movable by $4, $5}", &movable("$4, $5"))
 }
 
-fn bytes_of(keys: &[ParkedKey]) -> Vec<&[u8]> {
-    keys.iter().map(|ParkedKey(bytes)| bytes.as_slice()).collect()
+fn bytes_of(keys: &[AggregateHash]) -> Vec<&[u8]> {
+    keys.iter().map(|AggregateHash(bytes)| bytes.as_slice()).collect()
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use postrider_relay::Position;
-use postrider_relay::quarantine::{ParkedKey, Parking};
+use postrider_relay::quarantine::{AggregateHash, NewRow};
 use tokio_postgres::types::Type;
 
 use super::text_encoding::{TextEncoding, is_data_exception};
@@ -44,7 +44,7 @@ where slot = $1 and commit_lsn = $2 and index = $3 and further is null";
 
 impl Transaction<'_> {
     /// Inserts the rows; how many were not there.
-    pub(super) async fn store(&self, rows: &[Parking]) -> Result<u64, Error> {
+    pub(super) async fn store(&self, rows: &[NewRow]) -> Result<u64, Error> {
         let mut new = 0;
         if self.row_by_row {
             self.batch("savepoint row").await?;
@@ -64,7 +64,7 @@ impl Transaction<'_> {
     }
 
     /// In the better of the two ways that the database takes.
-    async fn store_one(&self, row: &Parking) -> Result<u64, Error> {
+    async fn store_one(&self, row: &NewRow) -> Result<u64, Error> {
         match self.insert(std::slice::from_ref(row), TextEncoding::Escaped).await {
             Err(error) if is_data_exception(&error) => {
                 self.batch("rollback to savepoint row").await?;
@@ -82,15 +82,15 @@ impl Transaction<'_> {
         self.execute(FURTHER, &parameters).await.map(drop)
     }
 
-    async fn insert(&self, rows: &[Parking], letters: TextEncoding) -> Result<u64, Error> {
-        fn column<'a, T>(rows: &'a [Parking], value: impl FnMut(&'a Parking) -> T) -> Vec<T> {
+    async fn insert(&self, rows: &[NewRow], letters: TextEncoding) -> Result<u64, Error> {
+        fn column<'a, T>(rows: &'a [NewRow], value: impl FnMut(&'a NewRow) -> T) -> Vec<T> {
             rows.iter().map(value).collect()
         }
         let (commit_lsn, index) = position::of_all(&column(rows, |row| row.position));
         let state = column(rows, |row| if row.released { "released" } else { "parked" });
         let scope = column(rows, |row| row.scope.as_str());
         let reason = column(rows, |row| row.reason.as_str());
-        let kept_row = |row: &'_ Parking| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
+        let kept_row = |row: &'_ NewRow| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
         let detail = column(rows, |row| {
             let more = if kept_row(row) { "" } else { "; the outbox's row is too large to stand here" };
             let gone = if letters.lost(row).is_empty() {
@@ -103,9 +103,11 @@ impl Transaction<'_> {
             said.text(&words(&(row.detail.clone() + more + gone))).into_owned()
         });
         let attempts = column(rows, |row| i32::try_from(row.attempts).unwrap_or(i32::MAX));
-        let aggregate_keys = column(rows, |row| row.aggregate.as_ref().map(ParkedKey::of));
-        let aggregate_key: Vec<_> =
-            aggregate_keys.iter().map(|key| key.as_ref().map(|ParkedKey(bytes)| bytes.as_slice())).collect();
+        let aggregate_keys = column(rows, |row| row.aggregate.as_ref().map(AggregateHash::of));
+        let aggregate_key: Vec<_> = aggregate_keys
+            .iter()
+            .map(|key| key.as_ref().map(|AggregateHash(bytes)| bytes.as_slice()))
+            .collect();
         let aggregate_type =
             column(rows, |row| row.aggregate.as_ref().map(|key| letters.text(key.parts().0)));
         let aggregate_id = column(rows, |row| row.aggregate.as_ref().map(|key| letters.text(key.parts().1)));
@@ -153,7 +155,7 @@ impl Transaction<'_> {
         ];
         let new = self.execute(STORE, &parameters).await?;
         let further =
-            |row: &Parking| Some((row.position, letters.json(more_messages::write(&row.draft.further)?)));
+            |row: &NewRow| Some((row.position, letters.json(more_messages::write(&row.draft.further)?)));
         let further: Vec<_> = rows.iter().filter_map(further).collect();
         for some in further.chunks(PIPELINED) {
             try_join_all(some.iter().map(|(position, further)| self.add(*position, further))).await?;
@@ -163,7 +165,7 @@ impl Transaction<'_> {
 }
 
 /// How many of the rows go into one statement; at least one.
-fn one_statement(rows: &[Parking]) -> usize {
+fn one_statement(rows: &[NewRow]) -> usize {
     let mut bytes = 0;
     let mut count = 0;
     for row in rows.iter().take(ROWS) {

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use postrider_relay::quarantine::Parking;
+use postrider_relay::quarantine::NewRow;
 
 use crate::connect::sqlstate;
 use crate::error::Error;
@@ -53,7 +53,7 @@ impl TextEncoding {
 
     /// The texts of the row's message that their columns do not hold as they are, by the columns' names: they stand among
     /// the headers too, which are JSON.
-    pub(super) fn lost(self, row: &Parking) -> BTreeMap<&'static str, &str> {
+    pub(super) fn lost(self, row: &NewRow) -> BTreeMap<&'static str, &str> {
         let draft = &row.draft;
         let texts = [
             ("exchange", draft.exchange.as_deref()),

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use postrider_postgres::{Quarantine, SlotStream};
 use postrider_relay::quarantine::{
-    Done, Draft, ParkedAggregate, ParkedKey, Parking, PositionPage, Released, Request, Scope, Work,
+    AggregateHash, Done, Draft, ParkedAggregate, Parking, PositionPage, Released, Request, Scope, Work,
 };
 use postrider_relay::{AggregateKey, HeaderValue, Lsn, Position, Reason};
 
@@ -56,7 +56,7 @@ impl Ward {
     }
 
     /// The rows moved, and the aggregates.
-    pub(super) async fn release(&mut self, request: &Request) -> Result<(u64, Vec<ParkedKey>)> {
+    pub(super) async fn release(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
         match self.quarantine.perform(&Work::Release(request.clone())).await? {
             Done::Released { rows, aggregates } => Ok((rows, sorted(aggregates))),
             other => bail!("released: {other:?}"),
@@ -64,7 +64,7 @@ impl Ward {
     }
 
     /// The rows moved, and the aggregates that are free.
-    pub(super) async fn discard(&mut self, request: &Request) -> Result<(u64, Vec<ParkedKey>)> {
+    pub(super) async fn discard(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
         match self.quarantine.perform(&Work::Discard(request.clone())).await? {
             Done::Discarded { rows, free } => Ok((rows, sorted(free))),
             other => bail!("discarded: {other:?}"),
@@ -72,7 +72,7 @@ impl Ward {
     }
 
     /// The rows moved, and the aggregates in which nothing is released.
-    pub(super) async fn park(&mut self, request: &Request) -> Result<(u64, Vec<ParkedKey>)> {
+    pub(super) async fn park(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
         match self.quarantine.perform(&Work::Park(request.clone())).await? {
             Done::Parked { rows, aggregates } => Ok((rows, sorted(aggregates))),
             other => bail!("parked: {other:?}"),
@@ -80,7 +80,7 @@ impl Ward {
     }
 
     /// The rows moved, and the aggregates that are free.
-    pub(super) async fn delivered(&mut self, positions: &[Position]) -> Result<(u64, Vec<ParkedKey>)> {
+    pub(super) async fn delivered(&mut self, positions: &[Position]) -> Result<(u64, Vec<AggregateHash>)> {
         match self.quarantine.perform(&Work::Delivered(positions.to_vec())).await? {
             Done::Delivered { rows, free } => Ok((rows, sorted(free))),
             other => bail!("delivered: {other:?}"),
@@ -127,16 +127,16 @@ pub(super) fn at(lsn: u64) -> Position {
     Position { commit_lsn: Lsn(lsn), index: 0 }
 }
 
-pub(super) fn key(id: &str) -> ParkedKey {
-    ParkedKey::of(&AggregateKey::new("t", id))
+pub(super) fn key(id: &str) -> AggregateHash {
+    AggregateHash::of(&AggregateKey::new("t", id))
 }
 
-pub(super) fn sorted(mut keys: Vec<ParkedKey>) -> Vec<ParkedKey> {
+pub(super) fn sorted(mut keys: Vec<AggregateHash>) -> Vec<AggregateHash> {
     keys.sort();
     keys
 }
 
-pub(super) fn keys(ids: &[&str]) -> Vec<ParkedKey> {
+pub(super) fn keys(ids: &[&str]) -> Vec<AggregateHash> {
     sorted(ids.iter().map(|id| key(id)).collect())
 }
 
