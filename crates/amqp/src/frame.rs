@@ -1,41 +1,42 @@
-//! The frames that the broker sends (AMQP 0-9-1 section 4.2.3).
+//! Splits the broker's byte stream into frames (AMQP 0-9-1, section 4.2.3) and replaces invalid UTF-8 in
+//! them.
 //!
-//! Invariant: what is not understood goes on as it is, and no frame is larger than both sides have agreed on.
+//! Unrecognised frames pass through unchanged, and a rewritten frame never exceeds the negotiated size.
 
 use std::collections::HashMap;
 use std::ops::Range;
 
-use crate::properties::{Cursor, Fault, mark, texts};
+use crate::properties::{Cursor, InvalidString, mark, short_strings};
 
 const METHOD: u8 = 1;
 const HEADER: u8 = 2;
-/// Type, channel and length before the payload.
+/// The size of the type, channel and length that precede the payload.
 const HEAD: usize = 7;
-/// The end mark behind it.
+/// The size of the end marker.
 const END: usize = 1;
-/// Section 4.2.3: as large as any frame may be before the two have agreed.
+/// The frame size limit before negotiation.
 const FRAME_MIN: usize = 4096;
 
-/// The frames of one connection, as their bytes come.
-pub(crate) struct Frames {
-    /// What the client accepts; none: whatever the broker offers.
+/// Incrementally rewrites the incoming frames of one connection.
+pub(crate) struct FrameFilter {
+    /// The frame size that the client requests; `None` accepts the broker's.
     accepted: Option<u32>,
     frame_max: usize,
-    /// The beginning of a frame that is looked at as a whole.
-    begun: Vec<u8>,
-    /// How much is still to come of one that goes through.
+    /// The bytes received so far of a frame that must be inspected whole.
+    partial: Vec<u8>,
+    /// The remaining bytes of a frame that is passed through.
     passing: usize,
-    /// What was no UTF-8 in a method, until the header of its message comes, on each channel.
-    routes: HashMap<u16, Vec<Fault>>,
+    /// Per channel, an invalid exchange name or routing key, kept until the message's content header arrives.
+    routes: HashMap<u16, Vec<InvalidString>>,
 }
 
-impl Frames {
+impl FrameFilter {
     pub(crate) fn new(accepted: Option<u32>) -> Self {
-        let (begun, routes) = (Vec::new(), HashMap::new());
-        Self { accepted, frame_max: FRAME_MIN, begun, passing: 0, routes }
+        let (partial, routes) = (Vec::new(), HashMap::new());
+        Self { accepted, frame_max: FRAME_MIN, partial, passing: 0, routes }
     }
 
-    /// Takes what came, and adds to `out` what can go on.
+    /// Consumes `bytes` and appends the output that is ready to `out`.
     pub(crate) fn pass(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) {
         while !bytes.is_empty() {
             if self.passing > 0 {
@@ -45,65 +46,65 @@ impl Frames {
                 bytes = rest;
                 continue;
             }
-            let wanted = if self.begun.len() < HEAD { HEAD } else { size(&self.begun) };
-            let (now, rest) = bytes.split_at((wanted - self.begun.len()).min(bytes.len()));
-            self.begun.extend_from_slice(now);
+            let wanted = if self.partial.len() < HEAD { HEAD } else { size(&self.partial) };
+            let (now, rest) = bytes.split_at((wanted - self.partial.len()).min(bytes.len()));
+            self.partial.extend_from_slice(now);
             bytes = rest;
-            if self.begun.len() < wanted {
+            if self.partial.len() < wanted {
                 return;
             }
-            if !matches!(self.begun[0], METHOD | HEADER) {
-                // A body, say. It can be large, and has no texts of ours.
-                self.passing = size(&self.begun) - self.begun.len();
-                out.append(&mut self.begun);
-            } else if self.begun.len() == size(&self.begun) {
-                self.whole();
-                out.append(&mut self.begun);
+            if !matches!(self.partial[0], METHOD | HEADER) {
+                // Body and heartbeat frames contain no short strings, so they need no buffering.
+                self.passing = size(&self.partial) - self.partial.len();
+                out.append(&mut self.partial);
+            } else if self.partial.len() == size(&self.partial) {
+                self.sanitize_frame();
+                out.append(&mut self.partial);
             }
         }
     }
 
-    /// Makes the texts of a whole frame UTF-8.
-    fn whole(&mut self) {
-        let channel = u16::from_be_bytes([self.begun[1], self.begun[2]]);
-        let payload = HEAD..self.begun.len() - END;
-        if self.begun[0] == METHOD {
-            match route(&self.begun[payload.clone()]) {
+    /// Replaces invalid UTF-8 in the buffered frame, which is complete.
+    fn sanitize_frame(&mut self) {
+        let channel = u16::from_be_bytes([self.partial[1], self.partial[2]]);
+        let payload = HEAD..self.partial.len() - END;
+        if self.partial[0] == METHOD {
+            match parse_method(&self.partial[payload.clone()]) {
                 Some(Method::Tune { frame_max }) => {
                     let offered = if frame_max == 0 { u32::MAX } else { frame_max };
                     let agreed = self.accepted.filter(|max| *max > 0).map_or(offered, |max| max.min(offered));
                     self.frame_max = usize::try_from(agreed).unwrap_or(usize::MAX).max(FRAME_MIN);
                 }
-                Some(Method::Content(texts)) => {
-                    // Of a message before it whose header never came.
+                Some(Method::Content(short_strings)) => {
+                    // Discard the entry of an earlier message whose header never arrived.
                     self.routes.remove(&channel);
-                    let faults = mend(&mut self.begun[payload], texts);
-                    if !faults.is_empty() {
-                        self.routes.insert(channel, faults);
+                    let invalid = replace_invalid(&mut self.partial[payload], short_strings);
+                    if !invalid.is_empty() {
+                        self.routes.insert(channel, invalid);
                     }
                 }
                 None => {}
             }
             return;
         }
-        let mut faults = self.routes.remove(&channel).unwrap_or_default();
-        let Some(texts) = texts(&self.begun[payload.clone()]) else { return };
-        faults.splice(0..0, mend(&mut self.begun[payload.clone()], texts));
-        if faults.is_empty() {
+        let mut invalid = self.routes.remove(&channel).unwrap_or_default();
+        let Some(short_strings) = short_strings(&self.partial[payload.clone()]) else { return };
+        invalid.splice(0..0, replace_invalid(&mut self.partial[payload.clone()], short_strings));
+        if invalid.is_empty() {
             return;
         }
-        let room = self.frame_max - HEAD - END;
-        if let Some(marked) = mark(&self.begun[payload], &faults, room) {
-            self.begun.truncate(3);
+        let size_max = self.frame_max - HEAD - END;
+        if let Some(marked) = mark(&self.partial[payload], &invalid, size_max) {
+            self.partial.truncate(3);
             let length = u32::try_from(marked.len()).unwrap_or(u32::MAX);
-            self.begun.extend_from_slice(&length.to_be_bytes());
-            self.begun.extend_from_slice(&marked);
-            self.begun.push(0xCE);
+            self.partial.extend_from_slice(&length.to_be_bytes());
+            self.partial.extend_from_slice(&marked);
+            self.partial.push(0xCE);
         }
     }
 }
 
-/// The size of the frame that begins so.
+/// Reads a frame's total size from its first seven bytes.
 fn size(head: &[u8]) -> usize {
     let length = u32::from_be_bytes([head[3], head[4], head[5], head[6]]);
     HEAD + usize::try_from(length).unwrap_or(usize::MAX - HEAD - END) + END
@@ -112,11 +113,11 @@ fn size(head: &[u8]) -> usize {
 enum Method {
     /// connection.tune
     Tune { frame_max: u32 },
-    /// One that a message follows, and the texts in it that are the publisher's.
+    /// A method followed by a message, with the locations of the strings that the publisher chose.
     Content(Vec<(&'static str, Range<usize>)>),
 }
 
-fn route(payload: &[u8]) -> Option<Method> {
+fn parse_method(payload: &[u8]) -> Option<Method> {
     let mut cursor = Cursor::new(payload);
     let (class, method) = (cursor.u16()?, cursor.u16()?);
     match (class, method) {
@@ -124,12 +125,12 @@ fn route(payload: &[u8]) -> Option<Method> {
             cursor.skip(2)?;
             return Some(Method::Tune { frame_max: cursor.u32()? });
         }
-        // basic.return: code and words before it
+        // basic.return: skip the reply code and text.
         (60, 50) => {
             cursor.skip(2)?;
             cursor.short()?;
         }
-        // basic.deliver: the consumer's tag, the delivery's, whether it comes again
+        // basic.deliver: skip the consumer tag, delivery tag and redelivered flag.
         (60, 60) => {
             cursor.short()?;
             cursor.skip(8 + 1)?;
@@ -141,15 +142,18 @@ fn route(payload: &[u8]) -> Option<Method> {
     Some(Method::Content(vec![("exchange", cursor.short()?), ("routing_key", cursor.short()?)]))
 }
 
-/// Puts a `?` for each byte that belongs to no character, and returns what stood there.
-fn mend(payload: &mut [u8], texts: Vec<(&'static str, Range<usize>)>) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    for (name, place) in texts {
-        let text = &mut payload[place];
+/// Replaces each invalid byte with `?` and returns the original strings.
+fn replace_invalid(
+    payload: &mut [u8],
+    short_strings: Vec<(&'static str, Range<usize>)>,
+) -> Vec<InvalidString> {
+    let mut invalid = Vec::new();
+    for (name, position) in short_strings {
+        let text = &mut payload[position];
         if std::str::from_utf8(text).is_ok() {
             continue;
         }
-        faults.push(Fault { name, bytes: text.to_vec() });
+        invalid.push(InvalidString { name, bytes: text.to_vec() });
         let mut at = 0;
         while let Err(error) = std::str::from_utf8(&text[at..]) {
             let from = at + error.valid_up_to();
@@ -158,7 +162,7 @@ fn mend(payload: &mut [u8], texts: Vec<(&'static str, Range<usize>)>) -> Vec<Fau
             at = to;
         }
     }
-    faults
+    invalid
 }
 
 #[cfg(test)]
@@ -188,7 +192,7 @@ mod tests {
         )
     }
 
-    /// With the properties of these flags.
+    /// Builds a content header frame.
     fn header(flags: u16, properties: &[u8]) -> Vec<u8> {
         frame(HEADER, &[&[0, 60, 0, 0][..], &7u64.to_be_bytes(), &flags.to_be_bytes(), properties].concat())
     }
@@ -199,7 +203,7 @@ mod tests {
 
     fn passed(frame_max: u32, frames: &[Vec<u8>], piece: usize) -> Vec<u8> {
         let tune = frame(METHOD, &[&[0, 10, 0, 30, 7, 255][..], &frame_max.to_be_bytes(), &[0, 60]].concat());
-        let (mut passing, mut out) = (Frames::new(None), Vec::new());
+        let (mut passing, mut out) = (FrameFilter::new(None), Vec::new());
         for bytes in [&tune[..], &frames.concat()].concat().chunks(piece) {
             passing.pass(bytes, &mut out);
         }
@@ -225,14 +229,14 @@ mod tests {
     const TYPE: u16 = 1 << 5;
 
     #[test]
-    fn what_is_utf_8_is_not_changed() {
+    fn valid_messages_are_unchanged() {
         let properties = [long(&entry(b"name", b"\xff")), short("é".as_bytes())].concat();
         let frames = [deliver(b"key"), header(HEADERS | MESSAGE_ID, &properties), body(b"\xff\xff")];
         check(&frames, &frames);
     }
 
     #[test]
-    fn what_is_not_is_named_in_a_header() {
+    fn invalid_strings_are_listed_in_a_header() {
         let expected = [long(&marked("message_id 452dff")), short(b"E-?")].concat();
         check(
             &[deliver(b"key"), header(MESSAGE_ID, &short(b"E-\xff")), body(b"\xff")],
@@ -241,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_beside_it_stays() {
+    fn other_properties_are_preserved() {
         let table = [entry(b"n\xe9", b"\xff"), entry(b"name", b"1")].concat();
         let given = [long(&table), short(b"E-1"), short(b"\xc3")].concat();
         let table = [entry(b"n?", b"\xff"), entry(b"name", b"1"), marked("header 6ee9, type c3")].concat();
@@ -251,18 +255,18 @@ mod tests {
     }
 
     #[test]
-    fn the_route_is_told_with_its_message_and_no_other() {
+    fn an_invalid_routing_key_marks_only_its_own_message() {
         let plain = header(MESSAGE_ID, &short(b"E-1"));
-        let told = [long(&marked("routing_key 6bff")), short(b"E-1")].concat();
-        let told = header(HEADERS | MESSAGE_ID, &told);
+        let annotated = [long(&marked("routing_key 6bff")), short(b"E-1")].concat();
+        let annotated = header(HEADERS | MESSAGE_ID, &annotated);
         check(
             &[deliver(b"k\xff"), plain.clone(), deliver(b"key"), plain.clone()],
-            &[deliver(b"k?"), told, deliver(b"key"), plain],
+            &[deliver(b"k?"), annotated, deliver(b"key"), plain],
         );
     }
 
     #[test]
-    fn no_frame_grows_over_what_was_agreed() {
+    fn frames_stay_within_the_negotiated_size() {
         let table = entry(b"large", &[b'x'; 4030]);
         let given = header(HEADERS | MESSAGE_ID, &[long(&table), short(b"E-\xff")].concat());
         let out = passed(8192, std::slice::from_ref(&given), 1000);
@@ -275,7 +279,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_go_through(bytes: Vec<u8>, kind in 1u8..4, start in 0usize..4, piece in 1usize..20) {
+        fn arbitrary_payloads_do_not_corrupt_the_next_frame(bytes: Vec<u8>, kind in 1u8..4, start in 0usize..4, piece in 1usize..20) {
             let starts: [&[u8]; 4] = [b"", &[0, 60, 0, 60], &[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[0, 60, 0, 71]];
             let next = body(b"next");
             let out = passed(4096, &[frame(kind, &[starts[start], &bytes].concat()), next.clone()], piece);

@@ -1,11 +1,11 @@
-//! lapin over a stream on which every text is UTF-8.
+//! Lets lapin receive messages whose properties are not valid UTF-8.
 //!
-//! AMQP 0-9-1 says that short strings are UTF-8 (section 4.2.5.3), and RabbitMQ hands on whatever bytes a publisher
-//! wrote into them. lapin cannot parse others: one message with an id of `\xff` ends the connection, and is delivered
-//! again to the next one. So what the broker sends passes through here. In a message whose texts are UTF-8 nothing is
-//! changed; of any other, each byte that belongs to no character is a `?`, and one more header, [`NOT_UTF8`], says
-//! which texts these are and what bytes they had.
+//! AMQP 0-9-1 requires UTF-8 in short strings (section 4.2.5.3), but RabbitMQ forwards whatever a publisher
+//! sent. lapin drops the connection on such a message, and the broker redelivers it to the next connection.
+//! This crate filters the incoming stream: it replaces each invalid byte with `?` and records the original
+//! bytes in the [`NOT_UTF8`] header. Valid messages are unchanged.
 
+mod copy;
 mod frame;
 mod properties;
 mod runtime;
@@ -21,14 +21,16 @@ use lapin::tcp::{AMQPUriTcpExt as _, AsyncTcpStream, OwnedTLSConfig};
 use lapin::uri::AMQPUri;
 use lapin::{Connection, ConnectionProperties};
 
+pub use copy::copy_properties;
 pub use properties::NOT_UTF8;
-use runtime::Streams;
+use runtime::FilterReactor;
 use stream::Utf8Stream;
 
-/// Connects to this URL, as [`Connection::connect_with_config`] does.
+/// Connects to `url` like [`Connection::connect_with_config`], with the UTF-8 filter.
 ///
 /// # Errors
-/// The broker cannot be reached, or does not let us in.
+///
+/// The broker is unreachable or refuses the login.
 pub async fn connect(
     url: &str,
     properties: ConnectionProperties,
@@ -39,16 +41,17 @@ pub async fn connect(
     open(uri, stream, properties).await
 }
 
-/// Logs in over a stream that is connected, and has its TLS already.
+/// Logs in over a connected stream, on which any TLS handshake is already complete.
 ///
 /// # Errors
-/// The broker does not let us in.
+///
+/// The broker refuses the login.
 pub async fn open<S>(uri: AMQPUri, stream: S, properties: ConnectionProperties) -> lapin::Result<Connection>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let tokio = async_rs::Tokio::current();
-    let runtime = Runtime::new(RuntimeParts::new(tokio.clone(), Streams::<S>::new(tokio)));
+    let runtime = Runtime::new(RuntimeParts::new(tokio.clone(), FilterReactor::<S>::new(tokio)));
     let frame_max = uri.query.frame_max;
     let ready = Mutex::new(Some(Utf8Stream::new(stream, frame_max)));
     let hand_over = async move |_, _| {
@@ -56,6 +59,6 @@ where
         let stream = stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
         Ok(AsyncTcpStream::Plain(stream))
     };
-    // It is large, and made once for each connection.
+    // The future is large, so it is boxed.
     Box::pin(Connection::connector(uri, runtime, hand_over, properties)).await
 }

@@ -1,18 +1,18 @@
-//! The properties of a message, in the payload of its header frame (AMQP 0-9-1 section 4.2.6.1).
+//! Finds the short strings in a content header (AMQP 0-9-1, section 4.2.6.1) and adds the [`NOT_UTF8`]
+//! header.
 
-use std::fmt::Write as _;
 use std::ops::Range;
 
-/// The header of a message of which a text was not UTF-8. Its value names each such text and has its bytes in
-/// hexadecimal digits: `message_id 452dff, routing_key ff`.
+/// The header added to a message that contained invalid UTF-8. It lists each affected field with its original
+/// bytes in hexadecimal: `message_id 452dff, routing_key ff`.
 pub const NOT_UTF8: &str = "postrider_not_utf8";
 
-/// The flags of the properties stand behind class, weight and the body's size.
+/// The offset of the property flags, which follow the class, weight and body size.
 const FLAGS: usize = 2 + 2 + 8;
-/// Which has a table: the headers.
+/// The flag of the `headers` property.
 const HEADERS: u16 = 1 << 13;
 
-/// From the first flag on; `s` a short string, `t` the table, a number so many bytes.
+/// The properties in flag order. `s` is a short string, `t` a table, and a number a fixed size in bytes.
 const PROPERTIES: [(&str, u8); 14] = [
     ("content_type", b's'),
     ("content_encoding", b's'),
@@ -30,23 +30,23 @@ const PROPERTIES: [(&str, u8); 14] = [
     ("cluster_id", b's'),
 ];
 
-/// Tables and arrays in each other: as deep as anybody has them, so that nothing overflows.
+/// The nesting limit for tables and arrays, which prevents a stack overflow.
 const DEPTH: u8 = 100;
 
-/// A text that is not UTF-8.
-pub(crate) struct Fault {
+/// A field that is not valid UTF-8, with its original bytes.
+pub(crate) struct InvalidString {
     pub(crate) name: &'static str,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Where the texts are that must be UTF-8; none if the payload is not understood.
-pub(crate) fn texts(payload: &[u8]) -> Option<Vec<(&'static str, Range<usize>)>> {
+/// Returns the name and location of every short string, or `None` if the payload is malformed.
+pub(crate) fn short_strings(payload: &[u8]) -> Option<Vec<(&'static str, Range<usize>)>> {
     let mut found = Vec::new();
     let mut cursor = Cursor::new(payload);
     cursor.skip(FLAGS)?;
     let flags = cursor.u16()?;
-    for (place, (name, kind)) in PROPERTIES.into_iter().enumerate() {
-        if flags & (1 << (15 - place)) == 0 {
+    for (position, (name, kind)) in PROPERTIES.into_iter().enumerate() {
+        if flags & (1 << (15 - position)) == 0 {
             continue;
         }
         match kind {
@@ -58,23 +58,18 @@ pub(crate) fn texts(payload: &[u8]) -> Option<Vec<(&'static str, Range<usize>)>>
     (cursor.at == payload.len()).then_some(found)
 }
 
-/// The payload with a header that tells what was not UTF-8, in no more than `room` bytes: where there is too little,
-/// without its own headers.
-pub(crate) fn mark(payload: &[u8], faults: &[Fault], room: usize) -> Option<Vec<u8>> {
-    let mut text = String::new();
-    for Fault { name, bytes } in faults {
-        let comma = if text.is_empty() { "" } else { ", " };
-        write!(text, "{comma}{name} ").expect("text takes text");
-        for byte in bytes {
-            write!(text, "{byte:02x}").expect("text takes text");
-        }
-    }
+/// Returns the payload with the [`NOT_UTF8`] header added. If the result would exceed `size_max` bytes, that
+/// header replaces the message's other headers.
+pub(crate) fn mark(payload: &[u8], invalid: &[InvalidString], size_max: usize) -> Option<Vec<u8>> {
+    let fields: Vec<_> =
+        invalid.iter().map(|field| format!("{} {}", field.name, hex::encode(&field.bytes))).collect();
+    let mut text = fields.join(", ");
     let table = table(payload)?;
     let own = payload.get(table.start + 4..table.end).unwrap_or_default();
     let before = &payload[..table.start];
-    let behind = &payload[table.end..];
+    let after = &payload[table.end..];
     let headers = [own, &entry(&text)].concat();
-    let free = room.checked_sub(before.len() + 4 + behind.len())?;
+    let free = size_max.checked_sub(before.len() + 4 + after.len())?;
     let headers = if headers.len() <= free {
         headers
     } else {
@@ -83,26 +78,26 @@ pub(crate) fn mark(payload: &[u8], faults: &[Fault], room: usize) -> Option<Vec<
         entry(&(text + why))
     };
     let length = u32::try_from(headers.len()).ok()?.to_be_bytes();
-    let mut marked = [before, &length, &headers, behind].concat();
+    let mut marked = [before, &length, &headers, after].concat();
     let flags = u16::from_be_bytes([payload[FLAGS], payload[FLAGS + 1]]) | HEADERS;
     marked[FLAGS..FLAGS + 2].copy_from_slice(&flags.to_be_bytes());
     Some(marked)
 }
 
-/// A header of our name with a long string.
+/// Encodes the [`NOT_UTF8`] table entry.
 fn entry(text: &str) -> Vec<u8> {
     let name = u8::try_from(NOT_UTF8.len()).expect("a short name");
     let length = u32::try_from(text.len()).expect("no longer than a frame");
     [&[name][..], NOT_UTF8.as_bytes(), b"S", &length.to_be_bytes(), text.as_bytes()].concat()
 }
 
-/// Where the table of the headers is, with its length; empty where it would be.
+/// Returns the location of the header table including its length prefix, or an empty range where it would be.
 fn table(payload: &[u8]) -> Option<Range<usize>> {
     let mut cursor = Cursor::new(payload);
     cursor.skip(FLAGS)?;
     let flags = cursor.u16()?;
-    for place in 0..2 {
-        if flags & (1 << (15 - place)) != 0 {
+    for position in 0..2 {
+        if flags & (1 << (15 - position)) != 0 {
             cursor.short()?;
         }
     }
@@ -113,7 +108,7 @@ fn table(payload: &[u8]) -> Option<Range<usize>> {
     Some(start..cursor.at)
 }
 
-/// A place in a payload. None: it ends before.
+/// A read position in a payload. Methods return `None` if the payload ends early.
 pub(crate) struct Cursor<'a> {
     payload: &'a [u8],
     at: usize,
@@ -148,19 +143,19 @@ impl<'a> Cursor<'a> {
         self.bytes().map(u32::from_be_bytes)
     }
 
-    /// A short string, without its length.
+    /// Reads a short string and returns the location of its content.
     pub(crate) fn short(&mut self) -> Option<Range<usize>> {
         let [size] = self.bytes()?;
         self.take(size.into())
     }
 
-    /// What has a length of four bytes, without it.
+    /// Reads a value with a 32-bit length prefix and returns the location of its content.
     fn long(&mut self) -> Option<Range<usize>> {
         let size = usize::try_from(self.u32()?).ok()?;
         self.take(size)
     }
 
-    /// The names in a table, and in the tables in it.
+    /// Calls `found` for every field name in a table, including nested tables.
     fn table(&mut self, depth: u8, found: &mut dyn FnMut(Range<usize>)) -> Option<()> {
         let depth = depth.checked_sub(1)?;
         let end = self.end()?;
@@ -180,13 +175,13 @@ impl<'a> Cursor<'a> {
         (self.at == end).then_some(())
     }
 
-    /// Behind the length: where what has it ends.
+    /// Reads a 32-bit length prefix and returns the offset at which the value ends.
     fn end(&mut self) -> Option<usize> {
         let size = usize::try_from(self.u32()?).ok()?;
         self.at.checked_add(size)
     }
 
-    /// With its type: <https://www.rabbitmq.com/amqp-0-9-1-errata>, section 3.
+    /// Reads a type tag and its value: <https://www.rabbitmq.com/amqp-0-9-1-errata>, section 3.
     fn value(&mut self, depth: u8, found: &mut dyn FnMut(Range<usize>)) -> Option<()> {
         let [kind] = self.bytes()?;
         match kind {

@@ -1,4 +1,4 @@
-//! What lapin wants of a runtime whose streams are ours.
+//! A lapin reactor whose stream type is [`Utf8Stream`].
 
 use std::fmt;
 use std::future::ready;
@@ -13,31 +13,31 @@ use futures_util::{AsyncRead, AsyncWrite, Stream};
 
 use crate::stream::Utf8Stream;
 
-/// tokio, but for the type of its streams. It makes none: lapin is handed the one that there is.
-pub(crate) struct Streams<S> {
+/// Delegates timers to Tokio. It cannot open sockets, because lapin is given an already connected stream.
+pub(crate) struct FilterReactor<S> {
     tokio: Tokio,
     streams: PhantomData<fn() -> S>,
 }
 
-impl<S> Streams<S> {
+impl<S> FilterReactor<S> {
     pub(crate) fn new(tokio: Tokio) -> Self {
         Self { tokio, streams: PhantomData }
     }
 }
 
-impl<S> Clone for Streams<S> {
+impl<S> Clone for FilterReactor<S> {
     fn clone(&self) -> Self {
         Self::new(self.tokio.clone())
     }
 }
 
-impl<S> fmt::Debug for Streams<S> {
+impl<S> fmt::Debug for FilterReactor<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.tokio.fmt(f)
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Reactor for Streams<S> {
+impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Reactor for FilterReactor<S> {
     type TcpStream = Utf8Stream<S>;
     type Sleep = <Tokio as Reactor>::Sleep;
 

@@ -1,4 +1,4 @@
-//! A stream to the broker: what is written goes through, what is read has its texts made UTF-8.
+//! A stream adapter that filters incoming frames and passes writes through unchanged.
 
 use std::io;
 use std::pin::Pin;
@@ -6,26 +6,26 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::{AsyncRead, AsyncWrite};
 
-use crate::frame::Frames;
+use crate::frame::FrameFilter;
 
-/// How much is read at once.
+/// The size of one read.
 const CHUNK: usize = 64 * 1024;
 
-/// A stream whose reader sees UTF-8 where AMQP demands it.
+/// A connection to the broker on which all incoming short strings are valid UTF-8.
 pub(crate) struct Utf8Stream<S> {
     inner: S,
-    frames: Frames,
+    frames: FrameFilter,
     chunk: Box<[u8]>,
-    /// What is ready to be read, and how much of it was.
+    /// Filtered bytes. The first `taken` have been returned to the reader.
     ready: Vec<u8>,
     taken: usize,
 }
 
 impl<S> Utf8Stream<S> {
-    /// Of frames no larger than that, if the client asks for less than the broker offers.
+    /// `frame_max` is the frame size that the client will request, if any.
     pub(crate) fn new(inner: S, frame_max: Option<u32>) -> Self {
         let chunk = vec![0; CHUNK].into_boxed_slice();
-        Self { inner, frames: Frames::new(frame_max), chunk, ready: Vec::new(), taken: 0 }
+        Self { inner, frames: FrameFilter::new(frame_max), chunk, ready: Vec::new(), taken: 0 }
     }
 }
 

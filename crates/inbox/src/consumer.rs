@@ -1,27 +1,25 @@
-//! The consumer loop: a queue, a database, and a handler that is called once for each message.
+//! A consumer loop that applies each message of a queue to a database once.
 //!
-//! Each message is claimed, handled and committed in one transaction, and acknowledged after that. Messages
-//! of one aggregate (`aggregate_type`, `aggregate_id`) are handled one after the other, in the order of their
-//! delivery; different ones side by side. What cannot be handled is published to the parking exchange,
-//! confirmed there, and only then acknowledged. Nothing is sent back to the queue to be tried again at once:
-//! what waits, waits here, and how often it was tried stands in the database, where a restart does not lose
-//! it.
+//! Each message is claimed, handled and committed in one transaction. Messages of one aggregate
+//! (`aggregate_type`, `aggregate_id`) are handled in delivery order, and different aggregates concurrently. A
+//! failed message is retried in this process rather than requeued, and its attempts are counted in the
+//! database so that they survive a restart. A message that cannot be handled is *parked*: published to a
+//! queue for an operator to inspect.
 //!
-//! Invariant: a message is acknowledged only when its work is committed (now or before), or its copy is
-//! parked.
+//! A message is acknowledged only after its transaction has committed or its parked copy is confirmed.
 //!
-//! lapin logs a returned message with its body (target `lapin::returned_messages`, WARN): whoever installs a
-//! log subscriber turns that target off.
+//! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
+mod compat;
 mod connect;
+mod counters;
 mod event;
 mod handle;
-mod lanes;
 mod parking;
 mod retry;
+mod scheduler;
 mod session;
-mod tally;
-mod work;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,65 +27,65 @@ use std::time::Duration;
 use tokio::select;
 use tokio::time::sleep;
 
+pub use compat::*;
 pub use connect::{BoxError, Connect, Database, Urls};
+pub use counters::{ConsumerMetrics, Counts};
 pub use event::Event;
 pub use handle::{Gap, GapAnswer, Handle, HandleError};
 pub use postrider_amqp::connect as connect_broker;
 pub use retry::Retry;
-pub use tally::{Counts, Tally};
 
 use crate::inbox::Inbox;
 use session::{End, Session};
 
-/// How long any single word of a peer may take.
-const PEER_LIMIT: Duration = Duration::from_secs(30);
+/// The timeout for a single request to the broker or the database.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// As good as for ever; a longer time cannot be added to a clock.
+/// The cap on configured durations. A longer one could overflow an `Instant`.
 const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// Giving back what waits renews the connection; more often than this would be a hot loop.
+/// Reaching the hold limit causes a reconnect, so a shorter limit would be a busy loop.
 const SHORTEST_HOLD: Duration = Duration::from_secs(1);
 
-/// How to consume. Where 0 would mean that nothing is ever done (`prefetch`, `workers`), it is taken for 1;
-/// `Duration::MAX` is as good as for ever.
+/// Consumer settings. A `prefetch` or `workers` of 0 is treated as 1, and `Duration::MAX` disables a limit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// The queue; it must be there.
+    /// The queue to consume, which must exist.
     pub queue: String,
-    /// Where to publish what cannot be handled: an exchange that must be there (the empty name is the default
-    /// exchange) and a routing key for which a queue is bound. Default: the default exchange.
+    /// The exchange to which parked messages are published. Default: the default exchange (an empty name).
     pub parking_exchange: String,
-    /// The routing key for it. Default: the queue's name and `.parked`.
+    /// The routing key of parked messages, for which a queue must be bound. Default: `<queue>.parked`.
     pub parking_key: String,
-    /// How many messages are here at once, those that wait included. Default: 64.
+    /// The maximum number of unacknowledged messages, including those waiting for a retry. Default: 64.
     pub prefetch: u16,
-    /// How many are handled at once, each on a connection of its own to the database. Default: 8.
+    /// The number of messages handled concurrently, each on its own database connection. Default: 8.
     pub workers: usize,
-    /// How often a message's work may fail before it is parked. Default: 8.
+    /// The number of failed attempts after which a message is parked. Default: 8.
     pub attempts: u32,
-    /// How long to wait between them. Default: [`Retry::default`].
+    /// The backoff between attempts. Default: [`Retry::default`].
     pub retry: Retry,
-    /// Whether to check `aggregate_seq`: a message is handled only after all before it. One that is parked is
-    /// then missing for those behind it; but if it was the first that was seen of its aggregate, the next one
-    /// is, unless [`Inbox::start_at_one`] says better, and the parked one is stale when it is sent back. A
-    /// message without an aggregate or without a number is not checked. Default: no.
+    /// Whether to handle a message only after all lower `aggregate_seq` numbers of its aggregate. Messages
+    /// without an aggregate or a number are not checked. Default: false.
+    ///
+    /// A parked message leaves a gap for its successors. The exception is the first message seen of an
+    /// aggregate: unless [`Inbox::start_at_one`] is set, the next one becomes the baseline, and the parked
+    /// one is stale when resent.
     pub check_sequence: bool,
-    /// How long a message waits for the missing ones before it; then [`Handle::gap`] is asked. Default: 30 s.
+    /// How long a message waits for missing predecessors before [`Handle::gap`] is called. Default: 30 s.
     pub early_wait: Duration,
     /// How long one message may take, from claim to commit. Default: 60 s.
     pub handle_limit: Duration,
-    /// How long a message may wait here before everything is given back to the queue by a new connection, once
-    /// what is being handled is done; at least a second. Together with `handle_limit` stay below the broker's
-    /// `consumer_timeout` (30 minutes), which would close the channel over and over, and nothing longer would
-    /// ever be done. Default: 15 minutes.
+    /// How long a message may wait unacknowledged. The consumer then finishes running handlers and
+    /// reconnects, which requeues all waiting messages. Keep the sum of this and `handle_limit` below the
+    /// broker's `consumer_timeout` (30 minutes). Minimum: 1 s. Default: 15 minutes.
     pub hold_limit: Duration,
-    /// How long to wait for what is being handled when it stops; and then for the broker to close.
-    /// Default: 10 s.
+    /// How long shutdown waits for running handlers, and then for the broker connection to close. Default: 10
+    /// s.
     pub drain_limit: Duration,
 }
 
 impl Settings {
-    /// The defaults, for this queue; parking is by the default exchange, in the queue `<queue>.parked`.
+    /// Returns the default settings for `queue`, which park messages in `<queue>.parked`.
     pub fn new(queue: impl Into<String>) -> Self {
         let queue = queue.into();
         Self {
@@ -106,8 +104,8 @@ impl Settings {
         }
     }
 
-    /// Without what would stand still, spin, or overflow a clock.
-    fn sane(self) -> Self {
+    /// Clamps values that would stall the consumer, cause a busy loop or overflow a clock.
+    fn clamped(self) -> Self {
         let bounded = |time: Duration| time.min(LONGEST);
         Self {
             prefetch: self.prefetch.max(1),
@@ -122,16 +120,16 @@ impl Settings {
     }
 }
 
-/// What sessions and their work share.
+/// State shared by all sessions and workers.
 struct Shared<C, H> {
     settings: Settings,
     inbox: Inbox,
     connect: C,
     handler: H,
-    tally: Arc<Tally>,
+    metrics: Arc<ConsumerMetrics>,
 }
 
-/// A consumer; [`run`](Self::run) is its life.
+/// A queue consumer. Call [`run`](Self::run) to start it.
 ///
 /// ```
 /// use postrider_inbox::Inbox;
@@ -150,7 +148,7 @@ struct Shared<C, H> {
 ///     }
 /// }
 ///
-/// /// Until `stop` ends: `tokio::signal::ctrl_c()`, say.
+/// /// Consumes until `stop` completes, for example on `tokio::signal::ctrl_c()`.
 /// async fn consume(urls: Urls, stop: impl Future<Output = ()>) {
 ///     let consumer = Consumer::new(Settings::new("reports"), Inbox::new("report-worker"), urls, Report);
 ///     consumer.run(stop).await;
@@ -183,33 +181,33 @@ struct Shared<C, H> {
 pub struct Consumer<C, H>(Arc<Shared<C, H>>);
 
 impl<C: Connect, H: Handle> Consumer<C, H> {
-    /// A consumer under this name in the inbox. What it counts goes to the `metrics` recorder that is installed by
-    /// then, labelled `consumer` and `queue`.
+    /// Creates a consumer. Its metrics, labelled `consumer` and `queue`, are registered with the `metrics`
+    /// recorder that is installed at this point.
     pub fn new(settings: Settings, inbox: Inbox, connect: C, handler: H) -> Self {
-        let settings = settings.sane();
-        let tally = Arc::new(Tally::new(inbox.consumer(), &settings.queue));
-        Self(Arc::new(Shared { settings, inbox, connect, handler, tally }))
+        let settings = settings.clamped();
+        let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
+        Self(Arc::new(Shared { settings, inbox, connect, handler, metrics }))
     }
 
-    /// What it counts, to be read by its own program.
-    pub fn tally(&self) -> Arc<Tally> {
-        Arc::clone(&self.0.tally)
+    /// Returns the consumer's counters.
+    pub fn metrics(&self) -> Arc<ConsumerMetrics> {
+        Arc::clone(&self.0.metrics)
     }
 
-    /// Consumes until `stop` ends, through any outage of its peers. Then it takes no more, waits for what is
-    /// being handled ([`Settings::drain_limit`]), acknowledges it and returns; what was waiting is delivered
-    /// again.
+    /// Consumes until `stop` completes, reconnecting after any outage. It then waits up to
+    /// [`Settings::drain_limit`] for running handlers and acknowledges their messages. The broker redelivers
+    /// the rest.
     ///
-    /// Dropping it instead loses nothing, but lapin then cancels the consumer, and a quorum queue may deliver
-    /// what was at work behind all others.
+    /// Dropping the future loses nothing, but lapin then cancels the consumer, and a quorum queue may requeue
+    /// its unacknowledged messages at the tail.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         tokio::pin!(stop);
-        let mut told = String::new();
+        let mut last_logged = String::new();
         let mut outages = 0;
         loop {
             let opened = select! {
                 biased;
-                // Who stops does not wait for a broker.
+                // Stopping cancels the connection attempt.
                 () = &mut stop => return,
                 opened = Session::open(Arc::clone(&self.0)) => opened,
             };
@@ -220,22 +218,22 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
                         return;
                     }
                     End::Renewed => {
-                        session.close(PEER_LIMIT).await;
+                        session.close(REQUEST_TIMEOUT).await;
                         continue;
                     }
                     End::Lost(outage) => {
-                        if session.was_useful() {
+                        if session.acknowledged_anything() {
                             outages = 0;
-                            told.clear();
+                            last_logged.clear();
                         }
                         outage
                     }
                 },
                 Err(outage) => outage,
             };
-            if told != outage {
+            if last_logged != outage {
                 tracing::warn!(queue = self.0.settings.queue, "consumer interrupted, reconnecting: {outage}");
-                told = outage;
+                last_logged = outage;
             }
             outages += 1;
             select! {

@@ -1,43 +1,42 @@
-//! What can go wrong, by what the caller does about it.
+//! The crate's error type.
 
-/// Why the inbox gave no verdict; fits "failed to …".
+/// Why an inbox call failed. The message completes "failed to …".
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The transaction is not READ COMMITTED (PR001): begin it so.
+    /// The transaction's isolation level is not READ COMMITTED (PR001).
     #[error("use the inbox: {0}")]
     NotReadCommitted(String),
-    /// Another worker has taken the message over, or it is done (PR002): what this worker did may have been
-    /// done twice.
+    /// Another worker has taken over or completed the message (PR002), so the effect may have happened twice.
     #[error("keep the message: {0}")]
     StaleFence(String),
-    /// The rows to be pruned still protect from duplicates (PR003).
+    /// The rows to prune are still needed to detect duplicates (PR003).
     #[error("prune the inbox: {0}")]
     InsideWindow(String),
-    /// An argument is missing or out of its range (PR004), or is text that the database cannot hold, such as a
-    /// NUL: no retry of this message will help.
+    /// An argument is missing, out of range (PR004), or text that the database cannot store, such as NUL.
+    /// Retrying will not help.
     #[error("use the inbox: {0}")]
     Argument(String),
-    /// The message is being handled in two phases, and was claimed in one (PR005).
+    /// A message under two-phase handling was claimed with the single-phase call (PR005).
     #[error("claim the message: {0}")]
     TwoPhase(String),
-    /// The database has no inbox, or this role may not use it: a person has to run `sql/inbox.sql`, or
-    /// `grant postrider_consumer`.
+    /// The database has no inbox, or the role may not use it. Run `postrider init --inbox` or grant
+    /// `postrider_consumer`.
     #[error("reach the inbox: {0}")]
     NotInstalled(String),
-    /// The server said a word that this version does not know.
-    #[error("understand the inbox: it said {0:?}")]
+    /// The database returned a verdict that this version does not know.
+    #[error("understand the inbox: unknown verdict {0:?}")]
     Unknown(String),
-    /// Anything else of Postgres: lost connections, timeouts.
+    /// Any other PostgreSQL error, such as a lost connection or a timeout.
     #[error("ask the inbox: {0}")]
     Postgres(#[source] tokio_postgres::Error),
-    /// The same, where sqlx was asked.
+    /// Any other error from sqlx.
     #[cfg(feature = "sqlx")]
     #[error("ask the inbox: {0}")]
     Sqlx(#[source] sqlx::Error),
 }
 
 impl Error {
-    /// What the server's answer is by its SQLSTATE, where that is of interest here.
+    /// Maps the SQLSTATEs that have their own variant.
     fn by_code<'a>(
         code: &str,
         message: &str,

@@ -1,6 +1,4 @@
-//! One phase: the claim in the consumer's own transaction.
-//!
-//! Invariant: [`Verdict::Process`] and the work it stands for become true with the same commit.
+//! Claims a message inside the consumer's transaction, so that the claim and the work commit atomically.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +8,7 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::error::Error;
 
-/// The claim: consumer, id, source, aggregate, number, whether it starts at one, hash.
+/// Parameters: consumer, message id, source, aggregate, sequence number, `start_at_one`, content hash.
 pub(crate) const CLAIM: &str = "select postrider.inbox_claim($1, $2, $3, null, $4, $5, $6, $7)";
 
 /// What to do with a message.
@@ -18,17 +16,17 @@ pub(crate) const CLAIM: &str = "select postrider.inbox_claim($1, $2, $3, null, $
 pub enum Verdict {
     /// Do the work in this transaction, commit, then acknowledge.
     Process,
-    /// It was completed before: acknowledge, nothing else.
+    /// The message was already handled. Acknowledge it.
     Duplicate,
     /// The same id was completed with other content: park it and raise an alarm. Nothing was written.
     Mismatch,
-    /// Its number is not above the last one handled of its aggregate: acknowledge.
+    /// The sequence number is not above the aggregate's last handled one. Acknowledge the message.
     Stale,
-    /// Numbers before it are missing: wait, resynchronise or park it. Nothing was written.
+    /// Earlier sequence numbers are missing. Wait, resynchronise or park the message. Nothing was written.
     Early,
 }
 
-/// A message as the inbox knows it.
+/// The identity of a message in the inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
     id: &'a str,
@@ -38,7 +36,7 @@ pub struct Message<'a> {
 }
 
 impl Verdict {
-    /// By the word of `inbox_claim`.
+    /// Parses the result of `inbox_claim`.
     pub(crate) fn parse(word: &str) -> Result<Self, Error> {
         match word {
             "process" => Ok(Self::Process),
@@ -52,28 +50,28 @@ impl Verdict {
 }
 
 impl<'a> Message<'a> {
-    /// A message by its id, 1 to 255 bytes: AMQP's `message_id`, or the key of the business (an order's
-    /// number) where the same thing can come under two ids.
+    /// Identifies a message by an id of 1 to 255 bytes. Use the AMQP `message_id`, or a business key such as
+    /// an order number if the same action can arrive under different ids.
     pub const fn new(id: &'a str) -> Self {
         Self { id, source: "", content_sha256: None, sequence: None }
     }
 
-    /// Tells apart senders whose ids could meet; the default is one of no name.
+    /// Distinguishes senders whose ids could collide. The default is the empty string.
     #[must_use]
     pub fn source(mut self, source: &'a str) -> Self {
         self.source = source;
         self
     }
 
-    /// Remembers a hash of the content, so that the same id with another content is seen
-    /// ([`Verdict::Mismatch`]).
+    /// Adds a hash of the content, so that an id reused for different content gives [`Verdict::Mismatch`].
     #[must_use]
     pub fn content(mut self, content: &[u8]) -> Self {
         self.content_sha256 = Some(content_sha256(content));
         self
     }
 
-    /// Its aggregate (1 to 1000 bytes), and its number in it: 1, 2, 3 and so on, without gaps.
+    /// Sets the aggregate (1 to 1000 bytes) and the message's sequence number, which counts from 1 without
+    /// gaps.
     #[must_use]
     pub fn sequence(mut self, aggregate: &'a str, seq: i64) -> Self {
         self.sequence = Some((aggregate, seq));
@@ -93,43 +91,43 @@ impl<'a> Message<'a> {
     }
 }
 
-/// The hash that the inbox keeps of a content: SHA-256, the same as `sha256(content)` in Postgres.
+/// Returns the content hash that the inbox stores, equal to `sha256(content)` in PostgreSQL.
 pub fn content_sha256(content: &[u8]) -> [u8; 32] {
     Sha256::digest(content).into()
 }
 
-/// Commits the transaction of a message's work, after which the message may be acknowledged.
+/// Commits a message's transaction, after which the message may be acknowledged.
 ///
-/// Postgres answers the COMMIT of a transaction in which a statement has failed with a ROLLBACK, and no error
-/// (manual page of COMMIT; `Transaction::commit` does not look). Work that has kept such an error to itself
-/// would be acknowledged and not be there, so a statement goes before, which such a transaction refuses. It is one
-/// that is also refused where there is no transaction, because the work has ended it by a statement of its own.
+/// PostgreSQL turns the COMMIT of a failed transaction into a ROLLBACK without an error, and
+/// `Transaction::commit` does not notice. A handler that ignored an SQL error would lose its message. This
+/// function first sets a savepoint, which fails if the transaction was aborted or has already ended.
 ///
 /// # Errors
-/// What Postgres says, with SQLSTATE 25P02 or 25P01 for such a transaction: the work has failed.
+///
+/// SQLSTATE 25P02 if the transaction was aborted, 25P01 if it has ended, or any error from the commit.
 pub async fn commit(transaction: Transaction<'_>) -> Result<(), tokio_postgres::Error> {
     transaction.batch_execute("savepoint postrider_commit").await?;
     transaction.commit().await
 }
 
-/// An error as the database is asked to hold it, and as any database can: no Postgres takes a NUL, and not every
-/// encoding has every character. A failure must be counted nevertheless.
-pub(crate) fn writings(error: &str) -> [String; 2] {
+/// Returns an error text without NULs, and an ASCII fallback for databases whose encoding lacks some of its
+/// characters. A failure must be counted even if its text cannot be stored.
+pub(crate) fn storable_texts(error: &str) -> [String; 2] {
     let error = error.replace('\0', " ");
     let ascii = error.replace(|c: char| !c.is_ascii(), "?");
     [error, ascii]
 }
 
-/// How often the work of a message has failed.
+/// A message's failure history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Failed {
     /// How many attempts have failed.
     pub attempts: i32,
-    /// When the first one did, by the database's clock.
+    /// The time of the first failure, on the database's clock.
     pub first_at: SystemTime,
 }
 
-/// The inbox of one consumer: two consumers of one message do not know of each other.
+/// The inbox of one consumer. Consumers with different names handle the same message independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inbox {
     consumer: String,
@@ -137,13 +135,14 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// The inbox of the consumer of this name, 1 to 255 bytes; all its processes share it.
+    /// Creates the inbox for a consumer name of 1 to 255 bytes. All processes of the consumer use the same
+    /// name.
     pub fn new(consumer: impl Into<String>) -> Self {
         Self { consumer: consumer.into(), start_at_one: false }
     }
 
-    /// Takes 1 for the first number of each aggregate. Without this it is the first that is seen, which suits
-    /// a consumer that joins late.
+    /// Requires each aggregate's sequence to start at 1. By default the first number seen is the baseline,
+    /// which suits a consumer that joins late.
     #[must_use]
     pub fn start_at_one(mut self) -> Self {
         self.start_at_one = true;
@@ -160,10 +159,10 @@ impl Inbox {
         self.start_at_one
     }
 
-    /// Whether messages could be claimed now: claims one that is none, and rolls it back. Each time another one: who
-    /// is frozen in the middle of it holds up nobody.
+    /// Checks that claims work by claiming a dummy id and rolling back. The id is random, so that a process
+    /// frozen during the check blocks no other.
     #[cfg(feature = "consumer")]
-    pub(crate) async fn look(&self, client: &mut Client) -> Result<(), Error> {
+    pub(crate) async fn check_ready(&self, client: &mut Client) -> Result<(), Error> {
         let level = tokio_postgres::IsolationLevel::ReadCommitted;
         let transaction = client.build_transaction().isolation_level(level).start().await?;
         let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
@@ -171,8 +170,8 @@ impl Inbox {
         Ok(transaction.rollback().await?)
     }
 
-    /// Claims a message: the first statement of the transaction, one round trip. A concurrent copy waits here
-    /// until the first one's transaction ends.
+    /// Claims a message in one round trip. This must be the transaction's first statement. A concurrent claim
+    /// of the same message waits until this transaction ends.
     pub async fn claim(&self, transaction: &Transaction<'_>, message: Message<'_>) -> Result<Verdict, Error> {
         let (aggregate, seq) = message.aggregate_and_seq();
         let verdict = transaction
@@ -192,15 +191,15 @@ impl Inbox {
         Verdict::parse(verdict.try_get(0)?)
     }
 
-    /// Remembers that the work failed, after its transaction was rolled back. None if the message is completed
-    /// after all, because the commit came through and its answer did not.
+    /// Records a failed attempt after its transaction was rolled back. Returns `None` if the message is in
+    /// fact completed, for example because only the reply to the commit was lost.
     pub async fn record_failure(
         &self,
         client: &Client,
         message: Message<'_>,
         error: &str,
     ) -> Result<Option<Failed>, Error> {
-        let [error, ascii] = writings(error);
+        let [error, ascii] = storable_texts(error);
         match self.record(client, message, &error).await {
             Err(Error::Argument(_)) if error != ascii => self.record(client, message, &ascii).await,
             recorded => recorded,
@@ -230,7 +229,7 @@ impl Inbox {
         })
     }
 
-    /// Goes on with an aggregate behind a gap: the next number to be handled is `seq`. Never goes back.
+    /// Skips a gap, making `seq` the aggregate's next expected number. The sequence never moves backwards.
     pub async fn resynchronise(
         &self,
         client: &Client,
@@ -252,12 +251,14 @@ impl Inbox {
         Ok(())
     }
 
-    /// Deletes at most `batch` of this consumer's completed rows that are older than that, by the consumer's
-    /// own activity: a pause counts for an hour at most. Returns how many; call it until it is 0.
+    /// Deletes up to `batch` of this consumer's completed rows older than `older_than` and returns their
+    /// number. Call it until it returns 0. A pause in the consumer's activity adds at most one hour to a
+    /// row's age.
     ///
     /// # Errors
-    /// [`Error::InsideWindow`] if `older_than` is shorter than the duplicate window (22 days, unless
-    /// `postrider.inbox_window` says otherwise).
+    ///
+    /// [`Error::InsideWindow`] if `older_than` is shorter than the duplicate window: 22 days, unless set in
+    /// `postrider.inbox_window`.
     pub async fn prune(&self, client: &Client, older_than: Duration, batch: i32) -> Result<i64, Error> {
         let pruned = client
             .query_typed_one(

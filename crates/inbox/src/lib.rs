@@ -1,9 +1,8 @@
-//! The inbox of Postrider: each message handled once, though it is delivered at least once.
+//! Postrider's inbox: handles each message once, although the broker may deliver it several times.
 //!
-//! A broker delivers again whatever was not acknowledged, so a consumer that crashes between its commit and
-//! its acknowledgement sees the message twice. The inbox is a table in the consumer's own database: the
-//! consumer claims the message in the transaction of its work, and the claim's verdict says whether there is
-//! anything to do. Work and claim commit together or not at all; that is all there is to it.
+//! A consumer that crashes between its commit and its acknowledgement receives the message again. The inbox is a
+//! table in the consumer's database that detects this. The consumer claims the message in the same transaction as
+//! its work, so both commit or neither does, and the claim's verdict says whether the work is still to be done.
 //!
 //! ```
 //! use postrider_inbox::{Inbox, Message, Verdict};
@@ -39,27 +38,23 @@
 //! # }
 //! ```
 //!
-//! The rules, and what each prevents:
+//! # Rules
 //!
-//! - *Claim first, in the work's transaction.* A check before it and a mark after it both have a gap in which
-//!   a crash loses or repeats the work.
-//! - *Acknowledge after the commit.* Before it, a crash loses the message.
-//! - *Commit by [`commit`]*, which tells when there is nothing to commit: a transaction in which a statement has
-//!   failed is rolled back by its COMMIT, without an error.
-//! - *READ COMMITTED only.* A concurrent copy waits for the first, then has to see what it did; under other
-//!   isolation levels it would fail instead ([`Error::NotReadCommitted`]).
-//! - *Effects outside the database need two phases* ([`TwoPhase`]): no transaction spans an e-mail, so after
-//!   a crash somebody has to ask whether it was sent.
-//! - *Content is hashed* ([`Message::content`]): the same id with another content is a bug of the sender, and
-//!   taking it for a duplicate would lose a message in silence. Without content there is no such check.
+//! - *Claim first, in the same transaction as the work.* Otherwise a crash can lose or repeat the work.
+//! - *Acknowledge after the commit.* Otherwise a crash loses the message.
+//! - *Commit with [`commit`].* A plain COMMIT of a failed transaction rolls back without an error.
+//! - *Use READ COMMITTED.* A concurrent copy waits for the first and must then see its result. Other isolation
+//!   levels give [`Error::NotReadCommitted`].
+//! - *Use [`TwoPhase`] for effects outside the database,* such as sending an email, which cannot be rolled back.
+//! - *Pass the body to [`Message::content`].* Otherwise a sender that reuses an id for different content has its
+//!   second message silently treated as a duplicate.
 //!
-//! With the feature `consumer` (on unless turned off) the [`consumer`] module runs the whole loop on lapin: claim,
-//! handle, commit, acknowledge; retry, park, wait for what is missing.
+//! [`INBOX_SQL`] creates the database objects. The consumer's login must be a member of `postrider_consumer`.
 //!
-//! With the feature `sqlx` (off unless turned on) the claim can be a part of a transaction of sqlx.
+//! # Features
 //!
-//! The objects in the database are made by [`INBOX_SQL`]; the consumer's login is a member of
-//! `postrider_consumer`, which can call the functions and do nothing else.
+//! - `consumer` (default): the [`consumer`] module, a complete consumer loop with retries and parking.
+//! - `sqlx`: claims inside an sqlx transaction.
 
 #[cfg(feature = "consumer")]
 pub mod consumer;
@@ -73,6 +68,5 @@ pub use error::Error;
 pub use inbox::{Failed, Inbox, Message, Verdict, commit, content_sha256};
 pub use two_phase::{Begun, Fence, TwoPhase};
 
-/// Makes the inbox in a database, or completes it: one script of several statements that an administrator
-/// runs.
+/// The idempotent SQL script that creates the inbox. Run it as an administrator.
 pub const INBOX_SQL: &str = include_str!("../../../sql/inbox.sql");

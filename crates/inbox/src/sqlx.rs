@@ -1,4 +1,4 @@
-//! The same in a transaction of sqlx: the claim, the commit, and the failure after a rollback.
+//! Claiming, committing and recording failures with sqlx.
 //!
 //! ```
 //! use postrider_inbox::{Inbox, Message, Verdict};
@@ -42,11 +42,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 
 use crate::error::Error;
-use crate::inbox::{CLAIM, Failed, Inbox, Message, Verdict, writings};
+use crate::inbox::{CLAIM, Failed, Inbox, Message, Verdict, storable_texts};
 
 impl Inbox {
-    /// [`Inbox::claim`] in a transaction of sqlx: the first statement of it. It is one round trip, or two where the
-    /// connection has not prepared it yet.
+    /// Like [`Inbox::claim`], in an sqlx transaction. The first call on a connection takes an extra round
+    /// trip to prepare the statement.
     pub async fn claim_sqlx(
         &self,
         transaction: &mut Transaction<'_, Postgres>,
@@ -67,14 +67,14 @@ impl Inbox {
         Verdict::parse(verdict.try_get(0)?)
     }
 
-    /// [`Inbox::record_failure`] by sqlx: after the work's transaction was rolled back, outside of any.
+    /// Like [`Inbox::record_failure`], with sqlx. Call it after the rollback, outside any transaction.
     pub async fn record_failure_sqlx(
         &self,
         connection: &mut PgConnection,
         message: Message<'_>,
         error: &str,
     ) -> Result<Option<Failed>, Error> {
-        let [error, ascii] = writings(error);
+        let [error, ascii] = storable_texts(error);
         match self.record_sqlx(connection, message, &error).await {
             Err(Error::Argument(_)) if error != ascii => self.record_sqlx(connection, message, &ascii).await,
             recorded => recorded,
@@ -88,7 +88,7 @@ impl Inbox {
         error: &str,
     ) -> Result<Option<Failed>, Error> {
         let (id, source) = message.id_and_source();
-        // Without a type for times, which are another feature of sqlx, of several.
+        // Reading the time as a number avoids depending on one of sqlx's date and time features.
         let failed = sqlx::query(
             "select attempts, extract(epoch from first_failed_at)::float8
              from postrider.inbox_record_failure($1, $2, $3, $4)",
@@ -109,10 +109,11 @@ impl Inbox {
     }
 }
 
-/// [`commit`](crate::commit) of a transaction of sqlx, whose own `commit` does not look either.
+/// Like [`commit`](crate::commit), for sqlx, which does not detect an aborted transaction either.
 ///
 /// # Errors
-/// What Postgres says, with SQLSTATE 25P02 for a transaction in which a statement has failed, 25P01 for one that the work has ended.
+///
+/// SQLSTATE 25P02 if the transaction was aborted, 25P01 if it has ended, or any error from the commit.
 pub async fn commit(mut transaction: Transaction<'_, Postgres>) -> Result<(), sqlx::Error> {
     transaction.execute("savepoint postrider_commit").await?;
     transaction.commit().await

@@ -1,6 +1,7 @@
-//! Two phases: for effects outside the database, which no transaction undoes.
+//! Two-phase handling, for effects outside the database that cannot be rolled back.
 //!
-//! Invariant: two workers never hold the same fence, and only the holder of the last one can complete.
+//! A worker leases a message and receives a unique fencing token. Only the latest token can complete the
+//! message.
 
 use std::time::Duration;
 
@@ -8,25 +9,25 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
 use crate::error::Error;
-use crate::inbox::{Inbox, Message, writings};
+use crate::inbox::{Inbox, Message, storable_texts};
 
 /// What to do with a message whose effect lies outside the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
     /// Do the work, then [`TwoPhase::complete`]; or [`TwoPhase::fail`] if it had no effect.
     Process(Fence),
-    /// It was completed before: acknowledge, nothing else.
+    /// The message was already handled. Acknowledge it.
     Duplicate,
     /// The same id came with other content: park it and raise an alarm. Nothing was written.
     Mismatch,
-    /// Another worker has it: come back later.
+    /// Another worker holds the lease. Try again later.
     InProgress,
-    /// A worker had it and was not heard of again. Ask the other system, by its idempotency key, or a person
-    /// whether the effect took place; then complete or fail it.
+    /// A lease expired without a result. Find out whether the effect happened, using the other system's
+    /// idempotency key or by asking an operator, then complete or fail the message.
     Reconcile(Fence),
 }
 
-/// The right to say what became of a message; void as soon as another worker takes the message over.
+/// A fencing token for reporting a message's outcome. It becomes invalid when another worker takes over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence {
     id: String,
@@ -35,7 +36,7 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Its number, which grows each time the message is handed out: for systems that take one.
+    /// The token's number, which increases with every lease. Pass it to systems that support fencing.
     pub fn number(&self) -> i64 {
         self.number
     }
@@ -91,21 +92,20 @@ pub struct TwoPhase {
 }
 
 impl TwoPhase {
-    /// Leases each message for so long: what is not completed by then is [`Begun::Reconcile`] for the next
-    /// worker.
+    /// Leases each message for `lease`. After that, the next worker gets [`Begun::Reconcile`].
     pub fn new(inbox: Inbox, lease: Duration) -> Self {
         Self { inbox, lease, owner: None }
     }
 
-    /// How operators shall know this worker; the default is its `application_name` and the server's process
-    /// id.
+    /// Sets the worker name shown to operators. The default is the `application_name` and the backend's
+    /// process id.
     #[must_use]
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = Some(owner.into());
         self
     }
 
-    /// Asks for the message. Its number in an aggregate is not looked at.
+    /// Tries to lease the message. Sequence numbers are not checked.
     pub async fn begin(&self, client: &Client, message: Message<'_>) -> Result<Begun, Error> {
         let (id, source) = message.id_and_source();
         let begun = client
@@ -135,55 +135,53 @@ impl TwoPhase {
         }
     }
 
-    /// The effect took place. Again with the same fence it changes nothing, so that it can be asked again
-    /// after a lost connection.
+    /// Records that the effect happened. The call is idempotent, so it can be repeated after a lost connection.
     ///
     /// # Errors
     /// [`Error::StaleFence`] if another worker has taken the message over.
     pub async fn complete(&self, client: &Client, fence: &Fence, outcome: Option<&str>) -> Result<(), Error> {
         let call = "select postrider.inbox_complete($1, $2, $3, $4, $5)";
-        self.tell(client, call, fence, (&outcome, Type::TEXT)).await.map(drop)
+        self.call_fenced(client, call, fence, (&outcome, Type::TEXT)).await.map(drop)
     }
 
-    /// The work failed and had no effect: the next worker that asks gets it. Returns how many attempts were
-    /// begun.
+    /// Records that the attempt had no effect and releases the lease. Returns the number of attempts so far.
     ///
     /// # Errors
     /// [`Error::StaleFence`] if another worker has taken the message over.
     pub async fn fail(&self, client: &Client, fence: &Fence, error: &str) -> Result<i32, Error> {
         let call = "select postrider.inbox_fail($1, $2, $3, $4, $5)";
-        let [error, ascii] = writings(error);
-        let begun = match self.tell(client, call, fence, (&error, Type::TEXT)).await {
+        let [error, ascii] = storable_texts(error);
+        let begun = match self.call_fenced(client, call, fence, (&error, Type::TEXT)).await {
             Err(Error::Argument(_)) if error != ascii => {
-                self.tell(client, call, fence, (&ascii, Type::TEXT)).await?
+                self.call_fenced(client, call, fence, (&ascii, Type::TEXT)).await?
             }
-            told => told?,
+            result => result?,
         };
         Ok(begun.try_get(0)?)
     }
 
-    /// The work takes longer: the lease begins anew.
+    /// Renews the lease.
     ///
     /// # Errors
     /// [`Error::StaleFence`] if another worker has taken the message over: stop.
     pub async fn extend(&self, client: &Client, fence: &Fence) -> Result<(), Error> {
         let call = "select postrider.inbox_extend($1, $2, $3, make_interval(secs => $4), $5)";
-        self.tell(client, call, fence, (&self.lease.as_secs_f64(), Type::FLOAT8)).await.map(drop)
+        self.call_fenced(client, call, fence, (&self.lease.as_secs_f64(), Type::FLOAT8)).await.map(drop)
     }
 
-    /// Calls what takes consumer, message, fence, something of its own, and source, in this order.
-    async fn tell(
+    /// Calls an SQL function whose parameters are the consumer, message id, fence, `argument` and source.
+    async fn call_fenced(
         &self,
         client: &Client,
         call: &str,
         fence: &Fence,
-        own: (&(dyn ToSql + Sync), Type),
+        argument: (&(dyn ToSql + Sync), Type),
     ) -> Result<Row, Error> {
         let arguments = [
             (&self.inbox.consumer() as &(dyn ToSql + Sync), Type::TEXT),
             (&fence.id, Type::TEXT),
             (&fence.number, Type::INT8),
-            own,
+            argument,
             (&fence.source, Type::TEXT),
         ];
         Ok(client.query_typed_one(call, &arguments).await?)

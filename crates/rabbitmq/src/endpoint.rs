@@ -1,4 +1,4 @@
-//! Where a broker is and how to log in: RabbitMQ's URI, with its query parameters.
+//! Parses an AMQP URL into a broker address, credentials and connection parameters.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,15 +9,16 @@ use percent_encoding::percent_decode_str;
 use postrider_credentials::{Password, Unusable};
 use url::Url;
 
-/// The largest frame we ask for, in bytes: RabbitMQ's own default. lapin's buffers are 32 frames each.
+/// The largest frame size to request, in bytes. This is RabbitMQ's default; each lapin buffer holds 32
+/// frames.
 const FRAME_MAX: u32 = 131_072;
-/// The smallest that lapin agrees to, and RabbitMQ from 4.1 on. AMQP 0-9-1 allows 4096 (section 4.2.1).
+/// The smallest frame size that lapin and RabbitMQ 4.1 accept, although AMQP 0-9-1 allows 4096.
 const FRAME_MIN: u32 = 8192;
-/// How long a connection attempt may take at each step, unless the URL says otherwise.
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+/// The default timeout for each step of connecting.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A broker's address and login, read from a URL (RabbitMQ manual, "RabbitMQ URI Specification" and "RabbitMQ
-/// URI Query Parameters"). Its text and debug form never show the password.
+/// A broker's address and credentials, as defined by the RabbitMQ URI specification. `Display` and `Debug`
+/// mask the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Endpoint {
     pub(crate) host: String,
@@ -30,50 +31,50 @@ pub struct Endpoint {
     pub(crate) heartbeat_s: Option<u16>,
     pub(crate) frame_max: u32,
     pub(crate) channel_max: u16,
-    pub(crate) connect_limit: Duration,
+    pub(crate) connect_timeout: Duration,
 }
 
-/// What `amqps` needs besides the address. The files are read at each attempt to connect.
+/// The TLS parameters of an `amqps` URL. The files are read again for every connection attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TlsFiles {
-    /// The authorities to trust, PEM; none: those of the system.
+    /// A PEM file of trusted certificate authorities; `None` uses the system's.
     pub(crate) cacertfile: Option<PathBuf>,
-    /// Our certificate chain and its key, PEM.
+    /// PEM files of the client certificate chain and its private key.
     pub(crate) identity: Option<(PathBuf, PathBuf)>,
-    /// The name the server's certificate must have, if it is not the host.
+    /// The name to verify in the server's certificate, if it differs from the host.
     pub(crate) server_name: Option<String>,
 }
 
-/// The URL is not one of a broker. The text never shows the password.
+/// An invalid broker URL. The message never contains the password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    /// It is not a URL.
+    /// The text is not a URL.
     #[error(
         "read the broker's URL: {0}; in a user or a password write / as %2F, @ as %40, : as %3A and # as %23"
     )]
     Syntax(#[from] url::ParseError),
-    /// It is one of something else.
+    /// The scheme is neither `amqp` nor `amqps`.
     #[error("read the broker's URL: its scheme is {0:?}, expected amqp or amqps")]
     Scheme(String),
-    /// A part of it cannot be used.
+    /// A component of the URL is invalid.
     #[error("read the broker's URL: its {part} {problem}")]
     Part {
-        /// Which part.
+        /// The component's name.
         part: &'static str,
         /// What is wrong with it.
         problem: &'static str,
     },
-    /// A query parameter that is not known here.
+    /// An unknown query parameter.
     #[error("read the broker's URL: parameter {0:?} is not known; known are {known}", known = PARAMETERS.join(", "))]
     Parameter(String),
-    /// A query parameter with a value that it cannot have.
+    /// A query parameter has an invalid value.
     #[error("read the broker's URL: parameter {name} is {value:?}, expected {expected}")]
     Value {
         /// The parameter.
         name: &'static str,
-        /// What it was given.
+        /// The value given.
         value: String,
-        /// What it takes.
+        /// A description of the valid values.
         expected: &'static str,
     },
 }
@@ -92,8 +93,8 @@ const PARAMETERS: [&str; 10] = [
 ];
 
 impl Endpoint {
-    /// Reads `amqp://user:password@host:port/vhost?parameter=value` (or `amqps`). All parts are optional:
-    /// `guest`, `guest`, `localhost`, 5672 or 5671; a missing or empty vhost is `/`.
+    /// Parses `amqp://user:password@host:port/vhost?parameter=value`, or the same with `amqps`. The defaults
+    /// are user and password `guest`, host `localhost`, port 5672 (5671 with TLS) and vhost `/`.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let url = Url::parse(text)?;
         let tls = match url.scheme() {
@@ -108,7 +109,7 @@ impl Endpoint {
             return Err(part("text", "holds a #, which has to be written %23"));
         }
         if url.path().contains('@') {
-            // Part of the password would be taken for a host, and told.
+            // An unescaped `/` in the password would make part of it the host name, which is logged.
             return Err(part(
                 "text",
                 "has an @ behind the first /: in a password write / as %2F and @ as %40",
@@ -130,7 +131,7 @@ impl Endpoint {
             heartbeat_s: None,
             frame_max: FRAME_MAX,
             channel_max: 0,
-            connect_limit: CONNECT_LIMIT,
+            connect_timeout: CONNECT_TIMEOUT,
         };
         if endpoint.vhost.len() > 255 {
             return Err(part("vhost", "is longer than 255 bytes"));
@@ -139,19 +140,19 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// Whether the URL itself holds a password.
+    /// Whether a password was given.
     pub fn has_password(&self) -> bool {
         self.password.is_some()
     }
 
-    /// The same endpoint with this password, or with the one that this file holds at each login.
+    /// Sets the password. A password file is read again at each login.
     #[must_use]
     pub fn with_password(mut self, password: Password) -> Self {
         self.password = Some(password);
         self
     }
 
-    /// Host and port, for words about it.
+    /// Returns `host:port` for messages.
     pub(crate) fn peer(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -170,8 +171,8 @@ impl Endpoint {
         if self.user.is_empty() { "guest" } else { &self.user }
     }
 
-    /// The password to log in with, which may be read from its file; a user other than guest without one has an empty
-    /// one.
+    /// Returns the password, reading its file if there is one. The default is `guest` for the user `guest`
+    /// and empty for other users.
     pub fn password(&self) -> Result<String, Unusable> {
         let default = if self.login() == "guest" { "guest" } else { "" };
         self.password.as_ref().map_or_else(|| Ok(default.to_owned()), Password::read)
@@ -217,7 +218,7 @@ impl Endpoint {
                 }
                 "connection_timeout" => {
                     let ms = value.parse().ok().filter(|ms| *ms > 0);
-                    self.connect_limit =
+                    self.connect_timeout =
                         Duration::from_millis(ms.ok_or_else(|| refused("milliseconds above 0"))?);
                 }
                 other => unreachable!("parameter {other} is listed and not read"),
@@ -308,12 +309,12 @@ mod tests {
             })
         );
         assert_eq!((endpoint.heartbeat_s, endpoint.frame_max, endpoint.channel_max), (Some(5), 8192, 20));
-        assert_eq!(endpoint.connect_limit, Duration::from_millis(1500));
+        assert_eq!(endpoint.connect_timeout, Duration::from_millis(1500));
         assert_eq!(parse("amqp://r/?heartbeat=5").tls, None);
     }
 
     #[test]
-    fn what_cannot_be_used_is_refused_without_the_password() {
+    fn invalid_urls_are_rejected_without_showing_the_password() {
         let check = |text: &str, expected: &str| {
             let error = Endpoint::parse(text).expect_err(text).to_string();
             assert!(error.contains(expected), "{text}: {error}");

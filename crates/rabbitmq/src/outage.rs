@@ -1,26 +1,26 @@
-//! Why there is no connection, in words for an operator.
+//! The error that describes why the broker is unavailable.
 
 use std::fmt;
 use std::time::Duration;
 
 use lapin::protocol::AMQPError;
 
-/// Why the broker cannot be used. Its text fits "failed to …", names the peer, and holds no secret.
+/// Why the broker cannot be used. The message completes "failed to …" and contains no secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Outage {
-    /// What kind, for metrics and for advice.
+    /// The category, used in metrics and to suggest a fix.
     pub kind: OutageKind,
-    /// The whole story in one line, with the broker's own words where it gave some.
+    /// A one-line description, including the broker's own message if it sent one.
     pub reason: String,
 }
 
-/// Kinds of outage, by what an operator would do.
+/// Categories of outage, grouped by the fix they need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OutageKind {
     /// No TCP connection: name not resolved, refused, no route.
     Unreachable,
-    /// TLS was not agreed on, or its files cannot be read.
+    /// The TLS handshake failed, or a certificate file is unreadable.
     Tls,
     /// The broker refused the login.
     Login,
@@ -30,14 +30,24 @@ pub enum OutageKind {
     Exchange,
     /// The broker did not answer in time.
     Silent,
-    /// The broker closed the connection and said why.
+    /// The broker sent `connection.close`.
     Closed,
     /// The connection broke.
     Broken,
 }
 
 impl OutageKind {
-    /// The word for metric labels.
+    /// Classifies the reply code with which the broker refused a login.
+    pub(crate) fn of_login(code: u16) -> Self {
+        match code {
+            403 => Self::Login,
+            // NOT_ALLOWED: the vhost is missing, or the user has no permissions in it.
+            530 => Self::Vhost,
+            _ => Self::Closed,
+        }
+    }
+
+    /// The value used in metric labels.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unreachable => "unreachable",
@@ -63,7 +73,7 @@ impl Outage {
         Self { kind, reason }
     }
 
-    /// `step` (as in "open channel") was not answered within `limit`.
+    /// The operation `step`, such as "open a channel", timed out after `limit`.
     pub(crate) fn silent(step: &str, limit: Duration) -> Self {
         Self::new(OutageKind::Silent, format!("{step}: no answer within {} s", limit.as_secs_f32()))
     }
@@ -75,22 +85,31 @@ impl Outage {
             lapin::ErrorKind::MissingHeartbeatError => OutageKind::Silent,
             _ => OutageKind::Broken,
         };
-        Self::new(kind, format!("keep the connection to {peer}: {}", words(error)))
+        Self::new(kind, format!("keep the connection to {peer}: {}", describe(error)))
     }
 }
 
-/// What the server said, if the error is its word.
-pub(crate) fn server_word(error: &lapin::Error) -> Option<&AMQPError> {
+/// Runs `work`, reporting a timeout as an outage of the operation `step`.
+pub(crate) async fn with_timeout<T>(
+    limit: Duration,
+    step: &str,
+    work: impl Future<Output = Result<T, Outage>>,
+) -> Result<T, Outage> {
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(Outage::silent(step, limit)))
+}
+
+/// Returns the broker's reply if the error came from the broker.
+pub(crate) fn server_error(error: &lapin::Error) -> Option<&AMQPError> {
     match error.kind() {
-        lapin::ErrorKind::ProtocolError(word) => Some(word),
+        lapin::ErrorKind::ProtocolError(reply) => Some(reply),
         _ => None,
     }
 }
 
-/// An error of lapin in few words: the server's code and text where it is the server's.
-pub(crate) fn words(error: &lapin::Error) -> String {
+/// Formats a lapin error, as reply code and text if it came from the broker.
+pub(crate) fn describe(error: &lapin::Error) -> String {
     match error.kind() {
-        lapin::ErrorKind::ProtocolError(word) => format!("{} {}", word.get_id(), word.get_message()),
+        lapin::ErrorKind::ProtocolError(reply) => format!("{} {}", reply.get_id(), reply.get_message()),
         lapin::ErrorKind::IOError(error) => error.to_string(),
         _ => error.to_string(),
     }

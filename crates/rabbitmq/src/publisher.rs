@@ -1,4 +1,11 @@
-//! The public face: a handle on the task that owns the connection.
+//! The publisher: a handle to the background task that owns the connection.
+
+mod channels;
+mod clock;
+pub(crate) mod event;
+mod session;
+mod supervisor;
+mod unconfirmed;
 
 use std::time::Duration;
 
@@ -6,43 +13,43 @@ use postrider_relay::Window;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-use crate::event::{Event, SessionNumber, State, Told};
 use crate::settings::Settings;
-use crate::supervisor;
+use event::{Event, SessionEvent, SessionNumber, State};
 
-/// Publishes windows over one supervised connection, which it brings back for ever.
+/// Publishes windows over one connection, reconnecting indefinitely.
 ///
-/// Dropping it ends the connection at once; [`close`](Self::close) closes it first, as AMQP wants it.
+/// Dropping the publisher aborts the connection; [`close`](Self::close) shuts it down cleanly.
 #[derive(Debug)]
 pub struct Publisher {
-    // Unbounded, and yet small: the relay has at most `lanes` windows out, and each is answered at most twice.
+    // Both channels stay small: at most `lanes` windows are in flight, each with at most two results.
     windows: UnboundedSender<(SessionNumber, Window)>,
-    events: UnboundedReceiver<Told>,
-    /// The session that the caller believes in; none while it was last told of an outage.
+    events: UnboundedReceiver<SessionEvent>,
+    /// The session last reported to the caller as ready; `None` during an outage.
     session: Option<SessionNumber>,
     task: JoinSet<()>,
 }
 
 impl Publisher {
-    /// Begins to connect; the first event says how that went.
+    /// Starts connecting in the background. The first event reports the outcome.
     ///
     /// # Panics
-    /// Outside a Tokio runtime, and without endpoints or lanes.
+    ///
+    /// If called outside a Tokio runtime, or if the settings have no endpoint or no lane.
     pub fn start(settings: Settings) -> Self {
         assert!(!settings.endpoints.is_empty(), "a publisher needs an endpoint");
         assert!(settings.lanes > 0, "a publisher needs a lane");
-        let (windows, handed) = unbounded_channel();
-        let (tell, events) = unbounded_channel();
+        let (windows, window_receiver) = unbounded_channel();
+        let (event_sender, events) = unbounded_channel();
         let mut task = JoinSet::new();
-        task.spawn(supervisor::supervise(settings, handed, tell));
+        task.spawn(supervisor::supervise(settings, window_receiver, event_sender));
         Self { windows, events, session: None, task }
     }
 
-    /// Hands a window to a free lane; never blocks. The caller has at most `lanes` windows out: one that is
-    /// one too many waits for a lane. While the last told state is [`State::Down`] the window is void.
+    /// Queues a window for the next free lane without blocking. The window is discarded if the last reported
+    /// state is [`State::Down`].
     pub fn publish(&mut self, window: Window) {
         if let Some(session) = self.session {
-            // The task lives as long as this handle; if it panicked, `next` says so.
+            // Sending fails only if the task panicked, which `next` reports.
             let _ = self.windows.send((session, window));
         }
     }
@@ -52,25 +59,25 @@ impl Publisher {
     /// # Panics
     /// If the task that owns the connection panicked.
     pub async fn next(&mut self) -> Event {
-        let Some(told) = self.events.recv().await else {
+        let Some(received) = self.events.recv().await else {
             match self.task.join_next().await {
                 Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                 end => panic!("the publisher's task ended by itself: {end:?}"),
             }
         };
-        match &told.event {
-            Event::State(State::Ready { .. }) => self.session = Some(told.session),
+        match &received.event {
+            Event::State(State::Ready { .. }) => self.session = Some(received.session),
             Event::State(State::Down(_)) => self.session = None,
             Event::State(State::Blocked { .. }) | Event::Answer(_) => {}
         }
-        told.event
+        received.event
     }
 
-    /// Takes leave of the broker, within `limit` even if that is blocked or frozen. Windows that are still
-    /// out are given up without an answer.
+    /// Closes the connection within `limit`, even if the broker is blocked or frozen. Windows in flight get
+    /// no result.
     pub async fn close(mut self, limit: Duration) {
         drop(self.windows);
-        // Dropping the set aborts what did not end in time.
+        // Dropping the `JoinSet` aborts the task if it is still running.
         let _ = tokio::time::timeout(limit, self.task.join_next()).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What a publisher is told at start.
+//! Connection and publishing settings.
 
 use std::time::Duration;
 
@@ -7,42 +7,42 @@ use crate::endpoint::Endpoint;
 /// How to reach the broker and how to publish; the defaults are those of the configuration file.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where the broker is; several are tried in turn. Never empty.
+    /// The broker's nodes, which are tried in turn. Must not be empty.
     pub endpoints: Vec<Endpoint>,
     /// The exchange that must exist; the empty name is the broker's default exchange.
     pub exchange: String,
     /// Its type, for the declaration: `topic`, `direct`, `fanout`, `headers`, or a plugin's.
     pub exchange_type: String,
-    /// Whether to declare the exchange (durable), or only to check that it is there.
+    /// Whether to declare the exchange as durable, or only check that it exists.
     pub declare: bool,
-    /// How many channels publish, each with at most one window open.
+    /// The number of publishing channels, each with at most one window in flight.
     pub lanes: usize,
-    /// From the hand-over of a window until its unanswered messages are given up.
+    /// How long to wait for the confirms of a window.
     pub confirm_timeout: Duration,
-    /// The heartbeat to agree on, in whole seconds, unless the URL names one; a silent broker is given up
-    /// after twice that long.
+    /// The heartbeat interval to request, in whole seconds, unless the URL sets one. The connection is
+    /// considered dead after two intervals without traffic.
     pub heartbeat: Duration,
     /// How long to wait between attempts to connect.
     pub backoff: Backoff,
     /// Seeds the jitter.
     pub seed: u64,
-    /// The name that the broker's management shows for the connection.
+    /// The connection name shown in the management UI.
     pub connection_name: String,
 }
 
-/// Delays between attempts to connect: doubled from `first` up to `max`, each spread by `jitter`.
+/// Exponential backoff between connection attempts, doubling from `first` up to `max`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     /// The first delay.
     pub first: Duration,
     /// The cap, before jitter.
     pub max: Duration,
-    /// The spread, as a share of the delay: 0.2 is up to a fifth more or less.
+    /// Random variation as a fraction of the delay: 0.2 means ±20%.
     pub jitter: f64,
 }
 
 impl Settings {
-    /// The defaults, for these endpoints.
+    /// Returns the default settings for these endpoints.
     pub fn new(endpoints: Vec<Endpoint>) -> Self {
         Self {
             endpoints,

@@ -1,4 +1,4 @@
-//! How to reach the peers.
+//! Opens the consumer's connections to RabbitMQ and PostgreSQL.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-/// Any error that can go to another thread.
+/// A boxed, thread-safe error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An error with what is behind it: Postgres' client only says `db error` itself.
-pub(super) fn words(error: &(dyn std::error::Error + 'static)) -> String {
+/// Formats an error with its sources. tokio-postgres's top-level message is only `db error`.
+pub(super) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -30,17 +30,17 @@ pub(super) fn words(error: &(dyn std::error::Error + 'static)) -> String {
     text
 }
 
-/// Makes connections, again and again.
+/// A connection factory, called at startup and for every reconnect.
 pub trait Connect: Send + Sync + 'static {
-    /// A connection to the broker, without auto-recovery. Made by [`connect_broker`](super::connect_broker), it has
-    /// messages parked of which a property is not UTF-8; one of lapin's own is ended by them, again and again.
+    /// Connects to the broker, without auto-recovery. Use [`connect_broker`](super::connect_broker): a plain
+    /// lapin connection fails repeatedly on a message with a non-UTF-8 property instead of parking it.
     fn broker(&self) -> impl Future<Output = Result<lapin::Connection, BoxError>> + Send;
 
-    /// A connection to the database: one for each message that is handled at the same time.
+    /// Connects to the database. Each concurrent worker uses its own connection.
     fn database(&self) -> impl Future<Output = Result<Database, BoxError>> + Send;
 }
 
-/// A connection to Postgres with the task that moves its bytes, which ends with it.
+/// A PostgreSQL client and the task that drives its connection.
 pub struct Database {
     pub(super) client: Client,
     /// Aborted on drop.
@@ -48,7 +48,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// What `tokio_postgres::connect` made.
+    /// Wraps the pair returned by `tokio_postgres::connect`.
     pub fn new<S, T>(client: Client, connection: tokio_postgres::Connection<S, T>) -> Self
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -56,23 +56,23 @@ impl Database {
     {
         let mut driver = JoinSet::new();
         driver.spawn(async move {
-            // The client's own calls answer with the error.
+            // Connection errors also surface in the client's calls.
             let _ = connection.await;
         });
         Self { client, _driver: driver }
     }
 }
 
-/// Both peers by URL. Not shown, for its passwords.
+/// Connects using two URLs. `Debug` hides them because they contain passwords.
 ///
-/// Whoever needs more, a client's certificate say, writes a [`Connect`] of its own.
+/// Implement [`Connect`] for other needs, such as client certificates.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Urls {
     /// `amqp://user:password@host:port/vhost`, or `amqps`.
     pub broker: String,
-    /// `postgres://user:password@host:port/database`. With `?sslmode=require` the connection is encrypted, and the
-    /// server's certificate verified, name included, by the authorities that the system trusts, or those in the
-    /// file that the environment names by `SSL_CERT_FILE`, as for `amqps`. Else it is not encrypted.
+    /// `postgres://user:password@host:port/database`. The connection is encrypted only with
+    /// `?sslmode=require`. As for `amqps`, the certificate and host name are then verified against the
+    /// system's authorities, or those in `SSL_CERT_FILE`.
     pub database: String,
 }
 
@@ -95,7 +95,7 @@ impl Connect for Urls {
             let (client, connection) = config.connect(NoTls).await?;
             return Ok(Database::new(client, connection));
         }
-        // Read anew: certificates are renewed while a consumer runs.
+        // Load the roots each time, because they may be renewed while the consumer runs.
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         encrypted(&config, roots).await
@@ -129,14 +129,14 @@ mod tests {
             (server.admin_url("nowhere"), "database \"nowhere\" does not exist"),
         ] {
             let refused = Urls { broker: String::new(), database }.database().await.err();
-            let refused = words(&*refused.context("it cannot be reached")?);
+            let refused = describe(&*refused.context("it cannot be reached")?);
             assert!(refused.contains(cause), "{refused}");
         }
         Ok(())
     }
 
     #[tokio::test]
-    async fn a_server_is_believed_by_its_certificate_only() -> Result<()> {
+    async fn the_server_certificate_is_verified() -> Result<()> {
         let options = PostgresOptions { fsync: false, tls: Tls::Required, ..PostgresOptions::default() };
         let server = Postgres::start(options).await?;
         let config: Config = (server.admin_url("postgres") + "?sslmode=require").parse()?;
@@ -147,7 +147,7 @@ mod tests {
         let query = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
         assert!(database.client.query_one(query, &[]).await?.get::<_, bool>(0));
 
-        // Of an authority that nobody here trusts.
+        // The system does not trust the test authority.
         let urls = |database: String| Urls { broker: String::new(), database };
         let refused = urls(server.admin_url("postgres") + "?sslmode=require").database().await.err();
         let refused = format!("{:?}", refused.context("it cannot be verified")?);

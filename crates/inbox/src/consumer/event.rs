@@ -7,10 +7,10 @@ use postrider_amqp::NOT_UTF8;
 
 use crate::inbox::Message;
 
-/// A message of Postrider's: the fields that it always has, and everything else.
+/// A delivered message, with Postrider's standard fields extracted.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
-    /// The event's id. A message without one cannot be told from another and is parked.
+    /// The event's id. A message without one cannot be deduplicated and is parked.
     pub message_id: String,
     /// The event's type; empty if the message has none.
     pub event_type: String,
@@ -20,11 +20,11 @@ pub struct Event {
     pub aggregate_id: Option<String>,
     /// The event's number in its aggregate, from 1.
     pub aggregate_seq: Option<i64>,
-    /// Where it was published.
+    /// The exchange to which the message was published.
     pub exchange: String,
-    /// With this routing key.
+    /// The routing key with which it was published.
     pub routing_key: String,
-    /// Whether the broker has delivered it before, to anybody.
+    /// Whether the broker has delivered the message before, to any consumer.
     pub redelivered: bool,
     /// All of its properties and headers.
     pub properties: BasicProperties,
@@ -37,12 +37,12 @@ impl Event {
         let properties = delivery.properties;
         let headers = properties.headers().as_ref();
         let header = |name| headers?.inner().get(name);
-        let number = |name| header(name).and_then(whole);
+        let number = |name| header(name).and_then(integer);
         let text = |name| match header(name)? {
             AMQPValue::LongString(text) => Some(String::from_utf8_lossy(text.as_bytes()).into_owned()),
             AMQPValue::ShortString(text) => Some(text.to_string()),
-            // An id that is a number at the sender's.
-            other => whole(other).map(|number| number.to_string()),
+            // Other publishers may send a numeric id.
+            other => integer(other).map(|number| number.to_string()),
         };
         Self {
             message_id: properties.message_id().as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -58,14 +58,15 @@ impl Event {
         }
     }
 
-    /// The name of its aggregate in the inbox: no two aggregates share one, whatever slashes they have.
+    /// Returns the aggregate's name in the inbox, `type/id`. Slashes in the type are escaped to keep names
+    /// unique.
     pub(super) fn aggregate(&self) -> Option<String> {
         let kind = self.aggregate_type.as_deref()?.replace('\\', "\\\\").replace('/', "\\/");
         Some(format!("{kind}/{}", self.aggregate_id.as_deref()?))
     }
 
-    /// Whether it has a number that is none.
-    pub(super) fn has_bad_number(&self) -> bool {
+    /// Whether the `aggregate_seq` header is present but not an integer.
+    pub(super) fn has_invalid_sequence(&self) -> bool {
         let headers = self.properties.headers().as_ref();
         self.aggregate_seq.is_none()
             && headers.is_some_and(|headers| {
@@ -73,8 +74,8 @@ impl Event {
             })
     }
 
-    /// Which of its texts are not UTF-8, with their bytes. What stands here in their place is not what was sent, so
-    /// that it cannot be handled.
+    /// Lists the properties that were not valid UTF-8. They were altered on receipt, so the message must not
+    /// be handled.
     pub(super) fn not_utf8(&self) -> Option<String> {
         match self.properties.headers().as_ref()?.inner().get(NOT_UTF8)? {
             AMQPValue::LongString(which) => Some(String::from_utf8_lossy(which.as_bytes()).into_owned()),
@@ -82,7 +83,7 @@ impl Event {
         }
     }
 
-    /// The message as the inbox knows it.
+    /// Returns the identity under which the message is claimed.
     pub(super) fn message<'a>(&'a self, sequence: Option<(&'a str, i64)>) -> Message<'a> {
         let message = Message::new(&self.message_id).content(&self.body);
         match sequence {
@@ -92,8 +93,8 @@ impl Event {
     }
 }
 
-/// A whole number; other senders' clients choose its kind by its size.
-fn whole(value: &AMQPValue) -> Option<i64> {
+/// Reads an integer of any width. Some clients choose the AMQP type by the value's size.
+fn integer(value: &AMQPValue) -> Option<i64> {
     match value {
         AMQPValue::LongLongInt(number) => Some(*number),
         AMQPValue::LongInt(number) => Some(i64::from(*number)),
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_one_in_whatever_kind_the_sender_has_chosen() {
+    fn sequence_numbers_may_have_any_integer_type() {
         for value in [
             AMQPValue::ShortShortInt(7),
             AMQPValue::ShortShortUInt(7),
@@ -135,13 +136,13 @@ mod tests {
             AMQPValue::LongLongInt(7),
         ] {
             let event = event(&[("aggregate_seq", value)]);
-            assert_eq!((event.aggregate_seq, event.has_bad_number()), (Some(7), false));
+            assert_eq!((event.aggregate_seq, event.has_invalid_sequence()), (Some(7), false));
         }
         for value in [AMQPValue::Double(7.0), AMQPValue::LongString("7".into()), AMQPValue::Boolean(true)] {
-            assert!(event(&[("aggregate_seq", value)]).has_bad_number());
+            assert!(event(&[("aggregate_seq", value)]).has_invalid_sequence());
         }
-        assert!(!event(&[("aggregate_seq", AMQPValue::Void)]).has_bad_number());
-        assert!(!event(&[]).has_bad_number());
+        assert!(!event(&[("aggregate_seq", AMQPValue::Void)]).has_invalid_sequence());
+        assert!(!event(&[]).has_invalid_sequence());
     }
 
     #[test]

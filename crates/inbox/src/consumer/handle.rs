@@ -1,68 +1,68 @@
-//! What the consumer loop calls: the work itself, and what to do about a gap.
+//! The handler trait that applications implement, and its errors.
 
 use tokio_postgres::Transaction;
 
 use super::connect::BoxError;
 use super::event::Event;
 
-/// The work of a consumer.
+/// The application's message handler.
 pub trait Handle: Send + Sync + 'static {
-    /// Does the work of one message in the transaction, which is committed if this is `Ok` and rolled back if
-    /// not. Whatever it does outside the transaction can be done again. It neither commits nor rolls back; and if
-    /// a statement of it has failed (outside a savepoint), so has the work, whatever is returned. The connection is
-    /// used again: what is set for the session and not for the transaction (`set` without `local`, temporary tables,
-    /// advisory locks of the session) is there for a later message as well.
+    /// Handles one message in `transaction`, which is committed on `Ok` and rolled back otherwise.
+    ///
+    /// The handler must not commit or roll back itself. A statement that fails outside a savepoint fails the
+    /// attempt, whatever the handler returns. Effects outside the transaction may be repeated. The connection
+    /// is reused, so session state (`set` without `local`, temporary tables, session advisory locks) carries
+    /// over to later messages.
     fn handle(
         &self,
         event: &Event,
         transaction: &Transaction<'_>,
     ) -> impl Future<Output = Result<(), HandleError>> + Send;
 
-    /// Messages before these have not come in time. [`GapAnswer::Park`] unless it says otherwise.
+    /// Decides what to do when earlier messages of an aggregate have not arrived in time. The default is
+    /// [`GapAnswer::Park`].
     fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
         let _ = gap;
         std::future::ready(GapAnswer::Park)
     }
 }
 
-/// A hole in the numbers of an aggregate.
+/// A gap in an aggregate's sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// The aggregate, `type/id`.
     pub aggregate: String,
-    /// The numbers that wait behind it, in order.
+    /// The sequence numbers waiting after the gap, in ascending order.
     pub waiting: Vec<i64>,
 }
 
 /// What to do about a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapAnswer {
-    /// Park what waits, in order.
+    /// Park the waiting messages in order.
     Park,
-    /// Go on with what waits: the hook has made up for what is missing, which will be stale if it still
-    /// comes.
+    /// Skip the gap and handle the waiting messages. Missing messages are stale if they arrive later.
     Resynchronise,
 }
 
-/// Why the work failed.
+/// Why a handler failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HandleError {
-    /// It may work next time: the message is tried again, [`Settings::attempts`](super::Settings) times in
-    /// all.
+    /// A temporary failure. The message gets up to [`Settings::attempts`](super::Settings) attempts.
     #[error("{0}")]
     Transient(#[source] BoxError),
-    /// It will never work: the message is parked at once.
+    /// A permanent failure. The message is parked immediately.
     #[error("{0}")]
     Poison(#[source] BoxError),
 }
 
 impl HandleError {
-    /// It may work next time.
+    /// Wraps an error that a retry may fix.
     pub fn transient(error: impl Into<BoxError>) -> Self {
         Self::Transient(error.into())
     }
 
-    /// It will never work.
+    /// Wraps an error that no retry will fix.
     pub fn poison(error: impl Into<BoxError>) -> Self {
         Self::Poison(error.into())
     }

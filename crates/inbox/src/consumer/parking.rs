@@ -1,7 +1,7 @@
-//! The parking exchange: what cannot be handled, with the reason beside it.
+//! Publishes messages that cannot be handled to the parking exchange, with the reason in their headers.
 //!
-//! Invariant: a message counts as parked only when the broker has confirmed it *and* not returned it. One is
-//! published at a time, because lapin hands a returned message to whichever confirm resolves next.
+//! A message counts as parked only if the broker confirmed it *and* did not return it. Messages are published
+//! one at a time, because lapin attaches a return to whichever confirm resolves next.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -14,9 +14,9 @@ use tokio::time::timeout;
 
 use super::connect::BoxError;
 use super::event::Event;
-use super::{PEER_LIMIT, Settings};
+use super::{REQUEST_TIMEOUT, Settings};
 
-/// Why a message is parked, and what is known of its past.
+/// The reason and failure history recorded on a parked message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parking {
     pub(super) reason: Reason,
@@ -26,7 +26,7 @@ pub(super) struct Parking {
 }
 
 impl Parking {
-    /// Of a message with texts that are not UTF-8.
+    /// Describes a message whose properties are not valid UTF-8.
     pub(super) fn bad_property(which: &str) -> Self {
         Self {
             reason: Reason::BadProperty,
@@ -39,7 +39,7 @@ impl Parking {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// It was never tried.
+    /// A property is not valid UTF-8, so the handler was never called.
     BadProperty,
     Mismatch,
     Poison,
@@ -59,12 +59,12 @@ impl Reason {
     }
 }
 
-/// Where to park; a refusal closes its channel, and it opens another.
-pub(super) struct Lot {
+/// Publishes parked messages on a dedicated channel, which is replaced after any failure.
+pub(super) struct ParkingPublisher {
     channel: Mutex<Option<Channel>>,
 }
 
-impl Lot {
+impl ParkingPublisher {
     pub(super) fn new() -> Self {
         Self { channel: Mutex::new(None) }
     }
@@ -78,12 +78,12 @@ impl Lot {
         event: &Event,
         parking: &Parking,
     ) -> Result<(), BoxError> {
-        let mut kept = self.channel.lock().await;
-        // Put back when all is well: a channel of which it is not known what it will say next is not used
-        // again.
-        let channel = match kept.take().filter(|channel| channel.status().connected()) {
+        let mut cached = self.channel.lock().await;
+        // The channel is kept only on success. After a failure, a late confirm could be taken for the next
+        // message's.
+        let channel = match cached.take().filter(|channel| channel.status().connected()) {
             Some(channel) => channel,
-            None => timeout(PEER_LIMIT, open(connection)).await??,
+            None => timeout(REQUEST_TIMEOUT, open(connection)).await??,
         };
         let publish = async {
             let exchange = ShortString::try_new(settings.parking_exchange.as_str())?;
@@ -99,9 +99,9 @@ impl Lot {
                 Confirmation::NotRequested => Err("the channel is not in confirm mode".into()),
             }
         };
-        let parked: Result<(), BoxError> = timeout(PEER_LIMIT, publish).await?;
+        let parked: Result<(), BoxError> = timeout(REQUEST_TIMEOUT, publish).await?;
         if parked.is_ok() {
-            *kept = Some(channel);
+            *cached = Some(channel);
         }
         parked
     }
@@ -113,8 +113,8 @@ async fn open(connection: &Connection) -> lapin::Result<Channel> {
     Ok(channel)
 }
 
-/// With as much of ours as there is room for in the frame: the broker would close the connection over a larger one,
-/// and again when the message comes back.
+/// Builds the parked copy's properties, dropping the error text or all parking headers if they do not fit in
+/// a frame. An oversized frame would close the connection on every redelivery.
 fn properties_within(
     frame_max: usize,
     settings: &Settings,
@@ -134,12 +134,13 @@ fn properties_within(
         message_id = event.message_id,
         "parked without the reason: its own headers fill the frame"
     );
-    let own = whole.headers().clone().unwrap_or_default().inner().clone();
-    let own: BTreeMap<_, _> = own.into_iter().filter(|(name, _)| !OURS.contains(&name.as_str())).collect();
-    whole.with_headers(own.into())
+    let original = whole.headers().clone().unwrap_or_default().inner().clone();
+    let original: BTreeMap<_, _> =
+        original.into_iter().filter(|(name, _)| !PARKING_HEADERS.contains(&name.as_str())).collect();
+    whole.with_headers(original.into())
 }
 
-/// The bytes of a content header frame (AMQP 0-9-1 sections 2.3.5 and 2.3.5.2), or a few more.
+/// Returns an upper bound on the size of a content header frame (AMQP 0-9-1, section 2.3.5.2).
 fn header_frame_bytes(properties: &BasicProperties) -> usize {
     const FRAME: usize = 7 + 1;
     const CLASS_WEIGHT_BODY_SIZE_FLAGS: usize = 2 + 2 + 8 + 2;
@@ -163,7 +164,7 @@ fn table_bytes(table: &FieldTable) -> usize {
     4 + table.inner().iter().map(|(name, value)| 1 + name.as_str().len() + value_bytes(value)).sum::<usize>()
 }
 
-/// With its type.
+/// The encoded size of a table value, including its type tag.
 fn value_bytes(value: &AMQPValue) -> usize {
     1 + match value {
         AMQPValue::Void => 0,
@@ -180,8 +181,8 @@ fn value_bytes(value: &AMQPValue) -> usize {
     }
 }
 
-/// The names of the headers that are ours.
-const OURS: [&str; 8] = [
+/// The headers added to a parked message.
+const PARKING_HEADERS: [&str; 8] = [
     "inbox_parked_reason",
     "inbox_parked_error",
     "inbox_parked_attempts",
@@ -192,9 +193,9 @@ const OURS: [&str; 8] = [
     "inbox_parked_routing_key",
 ];
 
-/// Its own, and ours: the same id, so that it can be sent back. Without an expiration, by which the broker would
-/// drop it where it waits for a person, without the header that would route more copies, and without the name of
-/// another user, for which the broker would refuse it: <https://www.rabbitmq.com/docs/validated-user-id>.
+/// Returns the original properties plus the parking headers. It omits `expiration`, which would delete the
+/// parked copy, `CC`, which would route extra copies, and `user_id`, which the broker accepts only from that
+/// user.
 fn properties(settings: &Settings, consumer: &str, event: &Event, parking: &Parking) -> BasicProperties {
     let text = |text: &str| AMQPValue::LongString(LongString::from(text));
     let mut headers = event.properties.headers().as_ref().map(FieldTable::inner).cloned().unwrap_or_default();
@@ -202,7 +203,7 @@ fn properties(settings: &Settings, consumer: &str, event: &Event, parking: &Park
     let since = parking.first_failed_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let values = [
         text(parking.reason.as_str()),
-        text(cut(&parking.error)),
+        text(truncate(&parking.error)),
         AMQPValue::LongInt(parking.attempts),
         AMQPValue::Timestamp(since),
         text(consumer),
@@ -210,42 +211,14 @@ fn properties(settings: &Settings, consumer: &str, event: &Event, parking: &Park
         text(&event.exchange),
         text(&event.routing_key),
     ];
-    for (name, value) in OURS.into_iter().zip(values) {
+    for (name, value) in PARKING_HEADERS.into_iter().zip(values) {
         headers.insert(ShortString::from(name), value);
     }
-    kept(&event.properties).with_headers(headers.into()).with_delivery_mode(2)
+    postrider_amqp::copy_properties(&event.properties).with_headers(headers.into()).with_delivery_mode(2)
 }
 
-/// A property can be set and not taken away.
-fn kept(own: &BasicProperties) -> BasicProperties {
-    type With = fn(BasicProperties, ShortString) -> BasicProperties;
-    let texts: [(&Option<ShortString>, With); 8] = [
-        (own.content_type(), BasicProperties::with_content_type),
-        (own.content_encoding(), BasicProperties::with_content_encoding),
-        (own.correlation_id(), BasicProperties::with_correlation_id),
-        (own.reply_to(), BasicProperties::with_reply_to),
-        (own.message_id(), BasicProperties::with_message_id),
-        (own.kind(), BasicProperties::with_type),
-        (own.app_id(), BasicProperties::with_app_id),
-        (own.cluster_id(), BasicProperties::with_cluster_id),
-    ];
-    let mut kept = BasicProperties::default();
-    for (text, with) in texts {
-        if let Some(text) = text {
-            kept = with(kept, text.clone());
-        }
-    }
-    if let Some(priority) = own.priority() {
-        kept = kept.with_priority(*priority);
-    }
-    if let Some(timestamp) = own.timestamp() {
-        kept = kept.with_timestamp(*timestamp);
-    }
-    kept
-}
-
-/// An error in a header: long ones would not fit into the frame.
-fn cut(text: &str) -> &str {
+/// Truncates an error message to about 1,000 bytes, so that it fits in the header frame.
+fn truncate(text: &str) -> &str {
     let end = text.char_indices().map(|(at, _)| at).find(|at| *at >= 1000);
     &text[..end.unwrap_or(text.len())]
 }
@@ -270,12 +243,12 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_keeps_what_is_its_own_and_nothing_that_would_lose_or_multiply_it() {
+    fn a_parked_copy_omits_only_expiration_user_id_and_cc() {
         let text = |text: &str| ShortString::from(text);
         let mut headers = FieldTable::default();
         headers.insert(text("aggregate_type"), AMQPValue::LongString("order".into()));
         headers.insert(text("CC"), AMQPValue::FieldArray(vec![AMQPValue::LongString("q".into())].into()));
-        let own = BasicProperties::default()
+        let original = BasicProperties::default()
             .with_content_type(text("a"))
             .with_content_encoding(text("b"))
             .with_priority(3)
@@ -288,7 +261,7 @@ mod tests {
             .with_cluster_id(text("i"))
             .with_delivery_mode(2);
         let with_more =
-            own.clone().with_headers(headers).with_expiration(text("60000")).with_user_id(text("shop"));
+            original.clone().with_headers(headers).with_expiration(text("60000")).with_user_id(text("shop"));
         let event = event(with_more);
         let parking = Parking {
             reason: Reason::Poison,
@@ -300,10 +273,11 @@ mod tests {
         let headers = parked.headers().clone().expect("headers");
         assert!(headers.contains_key("aggregate_type") && headers.contains_key("inbox_parked_reason"));
         assert!(!headers.contains_key("CC"));
-        assert_eq!(parked, own.with_headers(headers));
+        assert_eq!(parked, original.with_headers(headers));
     }
+
     #[test]
-    fn a_copy_has_as_much_of_ours_as_its_frame_has_room_for() {
+    fn parking_headers_shrink_to_fit_the_frame() {
         let mut headers = FieldTable::default();
         headers.insert(ShortString::from("large"), AMQPValue::LongString("x".repeat(4000).into()));
         let event = event(BasicProperties::default().with_headers(headers.clone()));

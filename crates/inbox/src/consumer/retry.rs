@@ -1,15 +1,15 @@
-//! Delays between attempts: doubled, capped, jittered.
+//! Exponential backoff with jitter.
 
 use std::time::Duration;
 
-/// Delays between attempts: doubled from `first` up to `max`, each spread by `jitter`.
+/// The delay between attempts, which doubles from `first` up to `max`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Retry {
-    /// After the first failure.
+    /// The delay after the first failure.
     pub first: Duration,
     /// The cap, before jitter.
     pub max: Duration,
-    /// The spread, as a share of the delay, from 0 to 1: 0.2 is up to a fifth more or less.
+    /// Random variation as a fraction of the delay, from 0 to 1: 0.2 means ±20%.
     pub jitter: f64,
 }
 
@@ -19,11 +19,11 @@ impl Default for Retry {
     }
 }
 
-/// No delay is shorter, whatever the settings say: it would be a hot loop.
+/// The minimum delay, which prevents a busy loop whatever the settings are.
 const SHORTEST: Duration = Duration::from_millis(10);
 
 impl Retry {
-    /// How long to wait after so many failures.
+    /// Returns the delay after `failures` consecutive failures.
     pub(super) fn delay(&self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).min(20);
         let delay = self.first.saturating_mul(1 << doublings).min(self.max);

@@ -1,7 +1,7 @@
-//! One connection to the broker: deliveries in, acknowledgements out.
+//! The event loop of one broker connection: receives deliveries, starts workers and sends acknowledgements.
 //!
-//! Invariant: what a session has not acknowledged is delivered again; so when it is lost, everything in it is
-//! dropped, transactions included.
+//! The broker redelivers whatever a session has not acknowledged, so a lost session simply drops its messages
+//! and rolls back its open transactions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,38 +16,35 @@ use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::connect::{BoxError, Connect, Database, words};
+use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
 use super::handle::Handle;
-use super::lanes::{Item, Key, Lanes};
-use super::parking::{Lot, Parking};
-use super::work::{Outcome, Place};
-use super::{PEER_LIMIT, Shared};
+use super::parking::{Parking, ParkingPublisher};
+use super::scheduler::{Delivery, Key, Scheduler};
+use super::worker::{Outcome, Worker};
+use super::{REQUEST_TIMEOUT, Shared};
 
 /// Why a session ended.
 pub(super) enum End {
-    /// It was told to.
+    /// The application asked the consumer to stop.
     Stopped,
-    /// What waited for too long is given back to the queue, where only the end of the connection leaves
-    /// everything in its place: a quorum queue puts at its tail what is refused, or left by a cancelled
-    /// consumer.
+    /// A message reached the hold limit. Closing the connection is the only way to requeue in order: a quorum
+    /// queue moves rejected messages, and those of a cancelled consumer, to its tail.
     Renewed,
     Lost(String),
 }
 
-/// A session that takes no more, and waits for what is at work: as long as [`Settings::drain_limit`] says if
-/// somebody waits for it, else for as long as work may take, so that what takes long is done at all.
-///
-/// [`Settings::drain_limit`]: super::Settings::drain_limit
-struct Leaving {
+/// The state of a session that starts no new work and waits for running handlers. A shutdown waits for
+/// `drain_limit`. A renewal waits for `handle_limit`, because a slow handler would otherwise never finish.
+struct Draining {
     end: End,
     until: Instant,
 }
 
-/// What a task of the session brings back.
-enum Done {
-    Worked { key: Key, item: Box<Item>, outcome: Outcome, database: Option<Database> },
-    Asked { key: Key, items: Vec<Item> },
+/// The result of a worker task.
+enum TaskResult {
+    Processed { key: Key, delivery: Box<Delivery>, outcome: Outcome, database: Option<Database> },
+    GapResolved { key: Key, deliveries: Vec<Delivery> },
 }
 
 pub(super) struct Session<C, H> {
@@ -56,20 +53,20 @@ pub(super) struct Session<C, H> {
     events: BoxStream<'static, lapin::Event>,
     channel: Channel,
     deliveries: lapin::Consumer,
-    lot: Arc<Lot>,
-    lanes: Lanes,
+    parking: Arc<ParkingPublisher>,
+    scheduler: Scheduler,
     idle: Vec<Database>,
-    tasks: JoinSet<Done>,
-    useful: bool,
+    tasks: JoinSet<TaskResult>,
+    acknowledged_anything: bool,
 }
 
 impl<C: Connect, H: Handle> Session<C, H> {
     pub(super) async fn open(shared: Arc<Shared<C, H>>) -> Result<Self, String> {
         let opening = async {
-            // Before anything is delivered: a quorum queue counts deliveries, and drops a message that has had too
-            // many. An outage of the database shall not use them up.
+            // Check the database before subscribing. A quorum queue drops a message after too many
+            // deliveries, and a database outage must not use them up.
             let mut database = shared.database().await?;
-            shared.inbox.look(&mut database.client).await?;
+            shared.inbox.check_ready(&mut database.client).await?;
             let connection = Arc::new(shared.connect.broker().await?);
             let events = connection.events_listener().boxed();
             let channel = connection.create_channel().await?;
@@ -83,42 +80,42 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 events,
                 channel,
                 deliveries,
-                lot: Arc::new(Lot::new()),
-                lanes: Lanes::default(),
+                parking: Arc::new(ParkingPublisher::new()),
+                scheduler: Scheduler::default(),
                 idle: vec![database],
                 tasks: JoinSet::new(),
-                useful: false,
+                acknowledged_anything: false,
             })
         };
-        match timeout(PEER_LIMIT, opening).await {
-            Ok(opened) => opened.map_err(|error| format!("open the session: {}", words(&*error))),
-            Err(_) => Err(format!("open the session: no answer within {PEER_LIMIT:?}")),
+        match timeout(REQUEST_TIMEOUT, opening).await {
+            Ok(opened) => opened.map_err(|error| format!("open the session: {}", describe(&*error))),
+            Err(_) => Err(format!("open the session: no answer within {REQUEST_TIMEOUT:?}")),
         }
     }
 
     /// Whether anything was acknowledged.
-    pub(super) fn was_useful(&self) -> bool {
-        self.useful
+    pub(super) fn acknowledged_anything(&self) -> bool {
+        self.acknowledged_anything
     }
 
     pub(super) async fn run(&mut self, mut stop: Pin<&mut impl Future<Output = ()>>) -> End {
-        self.shared.tally.connected(true);
-        let mut leaving: Option<Leaving> = None;
+        self.shared.metrics.connected(true);
+        let mut draining: Option<Draining> = None;
         loop {
-            let lost = match &mut leaving {
+            let lost = match &mut draining {
                 None => {
-                    self.begin();
-                    self.step(stop.as_mut(), &mut leaving).await.err()
+                    self.start_workers();
+                    self.step(stop.as_mut(), &mut draining).await.err()
                 }
-                Some(_) if self.tasks.is_empty() => return leaving.map_or(End::Stopped, |left| left.end),
-                Some(left) => self.drain(stop.as_mut(), left).await.err(),
+                Some(_) if self.tasks.is_empty() => return draining.map_or(End::Stopped, |state| state.end),
+                Some(state) => self.drain(stop.as_mut(), state).await.err(),
             };
-            self.shared.tally.at_work(self.tasks.len());
-            match (lost, &leaving) {
+            self.shared.metrics.set_in_progress(self.tasks.len());
+            match (lost, &draining) {
                 (None, _) => {}
-                // Who stops does not come back.
-                (Some(_), Some(Leaving { end: End::Stopped, .. })) => return End::Stopped,
-                (Some(outage), _) => return End::Lost(words(&*outage)),
+                // Do not reconnect during shutdown.
+                (Some(_), Some(Draining { end: End::Stopped, .. })) => return End::Stopped,
+                (Some(outage), _) => return End::Lost(describe(&*outage)),
             }
         }
     }
@@ -126,29 +123,29 @@ impl<C: Connect, H: Handle> Session<C, H> {
     async fn step(
         &mut self,
         stop: Pin<&mut impl Future<Output = ()>>,
-        leaving: &mut Option<Leaving>,
+        draining: &mut Option<Draining>,
     ) -> Result<(), BoxError> {
         let settings = &self.shared.settings;
-        let deadline = self.lanes.deadline(settings.early_wait);
-        let overdue = self.lanes.oldest().map(|since| since + settings.hold_limit);
-        let far = Instant::now() + PEER_LIMIT;
-        // With all workers at work, what is due waits for one of them.
+        let deadline = self.scheduler.deadline(settings.early_wait);
+        let overdue = self.scheduler.oldest().map(|since| since + settings.hold_limit);
+        let far = Instant::now() + REQUEST_TIMEOUT;
+        // While all workers are busy, a due retry must not wake the loop.
         let free = self.tasks.len() < settings.workers;
         select! {
             biased;
-            () = stop => *leaving = Some(self.stopped()),
-            // Before deliveries: what is done makes room.
+            () = stop => *draining = Some(self.stopped()),
+            // Finish work before accepting deliveries, to free workers.
             Some(done) = self.tasks.join_next() => self.settle(done?).await?,
-            event = self.events.next() => hear(event)?,
+            event = self.events.next() => check_event(event)?,
             () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
-                let until = Instant::now() + settings.handle_limit + PEER_LIMIT;
-                *leaving = Some(Leaving { end: End::Renewed, until });
+                let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
+                *draining = Some(Draining { end: End::Renewed, until });
             }
             delivery = self.deliveries.next() => {
                 let delivery = delivery.ok_or("the broker has cancelled the consumer")??;
                 let (tag, now) = (delivery.delivery_tag, Instant::now());
                 let event = Arc::new(Event::of(delivery));
-                self.lanes.push(Item {
+                self.scheduler.push(Delivery {
                     tag,
                     parking: event.not_utf8().as_deref().map(Parking::bad_property),
                     event,
@@ -158,58 +155,61 @@ impl<C: Connect, H: Handle> Session<C, H> {
                     outages: 0,
                 });
             }
-            // Something can begin.
+            // A retry or a gap is due.
             () = sleep_until(deadline.unwrap_or(far)), if free => {}
         }
         Ok(())
     }
 
-    fn stopped(&self) -> Leaving {
-        Leaving { end: End::Stopped, until: Instant::now() + self.shared.settings.drain_limit }
+    fn stopped(&self) -> Draining {
+        Draining { end: End::Stopped, until: Instant::now() + self.shared.settings.drain_limit }
     }
 
-    /// Waits for what is at work; no longer than that.
+    /// Waits for one running handler, or aborts all of them at the deadline.
     async fn drain(
         &mut self,
         stop: Pin<&mut impl Future<Output = ()>>,
-        leaving: &mut Leaving,
+        draining: &mut Draining,
     ) -> Result<(), BoxError> {
         select! {
             biased;
-            () = stop, if !matches!(leaving.end, End::Stopped) => *leaving = self.stopped(),
+            () = stop, if !matches!(draining.end, End::Stopped) => *draining = self.stopped(),
             Some(done) = self.tasks.join_next() => match done {
-                // By us, below: the session ends as it was to.
+                // The task was aborted at the deadline below.
                 Err(ended) if ended.is_cancelled() => {}
                 done => self.settle(done?).await?,
             },
-            event = self.events.next() => hear(event)?,
-            () = sleep_until(leaving.until) => self.tasks.abort_all(),
+            event = self.events.next() => check_event(event)?,
+            () = sleep_until(draining.until) => self.tasks.abort_all(),
         }
         Ok(())
     }
 
-    /// Takes leave of the broker, which may not listen (an alarm blocks whoever has parked).
+    /// Closes the connection. This needs a timeout, because a resource alarm blocks a connection that has
+    /// published.
     pub(super) async fn close(&mut self, limit: Duration) {
-        // Whatever it answers, the connection is dropped next.
+        // The result does not matter, because the connection is dropped next.
         let _ = timeout(limit, self.connection.close(200, ShortString::default())).await;
     }
 
-    /// Puts free workers to work.
-    fn begin(&mut self) {
+    /// Starts a worker for each due message, up to the concurrency limit.
+    fn start_workers(&mut self) {
         let now = Instant::now();
         while self.tasks.len() < self.shared.settings.workers {
-            let place = Place {
+            let worker = Worker {
                 shared: Arc::clone(&self.shared),
                 connection: Arc::clone(&self.connection),
-                lot: Arc::clone(&self.lot),
+                parking: Arc::clone(&self.parking),
             };
-            if let Some((key, items)) = self.lanes.next_gap(now, self.shared.settings.early_wait) {
-                self.tasks.spawn(async move { Done::Asked { key, items: place.close_gap(items).await } });
-            } else if let Some((key, item)) = self.lanes.next(now) {
+            if let Some((key, deliveries)) = self.scheduler.next_gap(now, self.shared.settings.early_wait) {
+                self.tasks.spawn(async move {
+                    TaskResult::GapResolved { key, deliveries: worker.close_gap(deliveries).await }
+                });
+            } else if let Some((key, delivery)) = self.scheduler.next(now) {
                 let database = self.idle.pop();
                 self.tasks.spawn(async move {
-                    let (item, outcome, database) = place.work(item, database).await;
-                    Done::Worked { key, item: Box::new(item), outcome, database }
+                    let (delivery, outcome, database) = worker.work(delivery, database).await;
+                    TaskResult::Processed { key, delivery: Box::new(delivery), outcome, database }
                 });
             } else {
                 return;
@@ -217,24 +217,24 @@ impl<C: Connect, H: Handle> Session<C, H> {
         }
     }
 
-    async fn settle(&mut self, done: Done) -> Result<(), BoxError> {
+    async fn settle(&mut self, done: TaskResult) -> Result<(), BoxError> {
         let now = Instant::now();
         match done {
-            Done::Asked { key, items } => self.lanes.give_back(&key, items),
-            Done::Worked { key, item, outcome, database } => {
+            TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
+            TaskResult::Processed { key, delivery, outcome, database } => {
                 self.idle.extend(database);
                 match outcome {
                     Outcome::Settled => {
-                        self.lanes.settled(&key, now);
-                        let ack = self.channel.basic_ack(item.tag, BasicAckOptions::default());
-                        timeout(PEER_LIMIT, ack).await??;
-                        self.useful = true;
+                        self.scheduler.settled(&key, now);
+                        let ack = self.channel.basic_ack(delivery.tag, BasicAckOptions::default());
+                        timeout(REQUEST_TIMEOUT, ack).await??;
+                        self.acknowledged_anything = true;
                     }
-                    Outcome::Again => self.lanes.give_back(&key, vec![*item]),
+                    Outcome::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
                     Outcome::Early => {
-                        if let Some(other) = self.lanes.hold(&key, *item, now) {
-                            // Two with one number: the other one has its turn by itself.
-                            self.lanes.give_back(&key, vec![other]);
+                        if let Some(other) = self.scheduler.hold(&key, *delivery, now) {
+                            // Two messages share a sequence number. Queue the displaced one for another try.
+                            self.scheduler.reschedule(&key, vec![other]);
                         }
                     }
                 }
@@ -246,16 +246,16 @@ impl<C: Connect, H: Handle> Session<C, H> {
 
 impl<C, H> Drop for Session<C, H> {
     fn drop(&mut self) {
-        // Its tasks end with it.
-        self.shared.tally.at_work(0);
-        self.shared.tally.connected(false);
+        // Dropping the session aborts its workers.
+        self.shared.metrics.set_in_progress(0);
+        self.shared.metrics.connected(false);
     }
 }
 
-/// What lapin tells of the connection.
-fn hear(event: Option<lapin::Event>) -> Result<(), BoxError> {
+/// Returns an error if a lapin event means that the connection is lost.
+fn check_event(event: Option<lapin::Event>) -> Result<(), BoxError> {
     match event {
-        // A refusal of the parking channel is told to whoever parks.
+        // An error on the parking channel is reported to the worker that published.
         Some(lapin::Event::Error(error)) if error.is_amqp_soft_error() => Ok(()),
         Some(lapin::Event::Error(error)) => Err(error.into()),
         Some(_) => Ok(()),

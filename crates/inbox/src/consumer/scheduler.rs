@@ -1,0 +1,170 @@
+//! Chooses the next message to handle, keeping each aggregate in order.
+//!
+//! Each aggregate has a FIFO queue and at most one message in progress. Messages that arrived ahead of their
+//! sequence number wait separately. Among aggregates, the oldest delivery goes first, so that none starves.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::event::Event;
+use super::parking::Parking;
+
+/// How often an early message is retried, in case another process has handled its predecessors.
+const EARLY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The unit of ordering: an aggregate, or the delivery tag of a message without one.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Key {
+    Aggregate(String),
+    Alone(u64),
+}
+
+/// An unacknowledged message and its retry state.
+#[derive(Clone, Debug)]
+pub(super) struct Delivery {
+    pub(super) tag: u64,
+    pub(super) event: Arc<Event>,
+    /// When the message was received.
+    pub(super) since: Instant,
+    /// The earliest time of the next attempt.
+    pub(super) not_before: Instant,
+    /// When a claim first returned `early`.
+    pub(super) early_since: Option<Instant>,
+    /// Set once the message has been given up and only needs to be parked.
+    pub(super) parking: Option<Parking>,
+    /// The number of consecutive tries that failed because of an outage.
+    pub(super) outages: u32,
+}
+
+#[derive(Debug, Default)]
+struct AggregateQueue {
+    busy: bool,
+    queue: VecDeque<Delivery>,
+    held: BTreeMap<i64, Delivery>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Scheduler(HashMap<Key, AggregateQueue>);
+
+impl Scheduler {
+    pub(super) fn push(&mut self, delivery: Delivery) {
+        let key = delivery.event.aggregate().map_or(Key::Alone(delivery.tag), Key::Aggregate);
+        self.0.entry(key).or_default().queue.push_back(delivery);
+    }
+
+    /// Takes the next message that is due. Its aggregate stays busy until the message is settled, rescheduled
+    /// or held.
+    pub(super) fn next(&mut self, now: Instant) -> Option<(Key, Delivery)> {
+        let ready = self.0.iter().filter_map(|(key, aggregate)| Some((aggregate.next(now)?.tag, key)));
+        let key = ready.min_by_key(|(tag, _)| *tag)?.1.clone();
+        let aggregate = self.aggregate(&key);
+        let delivery = aggregate.take_next(now)?;
+        aggregate.busy = true;
+        Some((key, delivery))
+    }
+
+    /// Takes the messages of an aggregate whose gap has lasted for `wait`. The aggregate stays busy until
+    /// they are rescheduled.
+    pub(super) fn next_gap(&mut self, now: Instant, wait: Duration) -> Option<(Key, Vec<Delivery>)> {
+        self.0.iter_mut().find_map(|(key, aggregate)| {
+            (aggregate.gap_at(wait)? <= now).then(|| {
+                aggregate.busy = true;
+                (key.clone(), std::mem::take(&mut aggregate.held).into_values().collect())
+            })
+        })
+    }
+
+    /// The next time at which a retry or a gap is due.
+    pub(super) fn deadline(&self, early_wait: Duration) -> Option<Instant> {
+        self.0.values().filter_map(|aggregate| aggregate.deadline(early_wait)).min()
+    }
+
+    /// When the oldest waiting message was received.
+    pub(super) fn oldest(&self) -> Option<Instant> {
+        self.0.values().filter_map(AggregateQueue::oldest).min()
+    }
+
+    /// Finishes the aggregate's current message. The first early message is retried at once, since it may now
+    /// be next.
+    pub(super) fn settled(&mut self, key: &Key, now: Instant) {
+        let aggregate = self.aggregate(key);
+        aggregate.busy = false;
+        if let Some(mut early) = aggregate.held.first_entry() {
+            early.get_mut().not_before = now;
+        }
+        if aggregate.queue.is_empty() && aggregate.held.is_empty() {
+            self.0.remove(key);
+        }
+    }
+
+    /// Puts messages back at the front of their aggregate's queue, in the given order.
+    pub(super) fn reschedule(&mut self, key: &Key, deliveries: Vec<Delivery>) {
+        let aggregate = self.aggregate(key);
+        aggregate.busy = false;
+        for delivery in deliveries.into_iter().rev() {
+            aggregate.queue.push_front(delivery);
+        }
+    }
+
+    /// Holds a message that arrived early. Returns the message previously held under the same sequence
+    /// number, if any.
+    pub(super) fn hold(&mut self, key: &Key, mut delivery: Delivery, now: Instant) -> Option<Delivery> {
+        let aggregate = self.aggregate(key);
+        aggregate.busy = false;
+        delivery.early_since.get_or_insert(now);
+        delivery.not_before = now + EARLY_RETRY_INTERVAL;
+        aggregate.held.insert(delivery.event.aggregate_seq.unwrap_or_default(), delivery)
+    }
+
+    fn aggregate(&mut self, key: &Key) -> &mut AggregateQueue {
+        self.0.get_mut(key).expect("an aggregate with an unsettled message has a queue")
+    }
+}
+
+impl AggregateQueue {
+    fn next(&self, now: Instant) -> Option<&Delivery> {
+        if self.busy {
+            return None;
+        }
+        self.next_held(now).or_else(|| self.queue.front().filter(|delivery| delivery.not_before <= now))
+    }
+
+    fn take_next(&mut self, now: Instant) -> Option<Delivery> {
+        self.next(now)?;
+        match self.next_held(now) {
+            Some(_) => self.held.pop_first().map(|(_, delivery)| delivery),
+            None => self.queue.pop_front(),
+        }
+    }
+
+    fn next_held(&self, now: Instant) -> Option<&Delivery> {
+        self.held
+            .first_key_value()
+            .map(|(_, delivery)| delivery)
+            .filter(|delivery| delivery.not_before <= now)
+    }
+
+    /// When the gap times out. It cannot while a queued message may still fill it.
+    fn gap_at(&self, wait: Duration) -> Option<Instant> {
+        let (first, delivery) = self.held.first_key_value()?;
+        let fills_gap = |delivery: &Delivery| delivery.event.aggregate_seq.is_some_and(|seq| seq < *first);
+        (!self.busy && !self.queue.iter().any(fills_gap))
+            .then(|| delivery.early_since.unwrap_or(delivery.since) + wait)
+    }
+
+    fn deadline(&self, early_wait: Duration) -> Option<Instant> {
+        if self.busy {
+            return None;
+        }
+        let retry = self.queue.front().map(|delivery| delivery.not_before);
+        let early = self.held.first_key_value().map(|(_, delivery)| delivery.not_before);
+        [retry, early, self.gap_at(early_wait)].into_iter().flatten().min()
+    }
+
+    fn oldest(&self) -> Option<Instant> {
+        self.queue.iter().chain(self.held.values()).map(|delivery| delivery.since).min()
+    }
+}

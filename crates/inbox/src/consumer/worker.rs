@@ -1,0 +1,322 @@
+//! Processes one message: claims, handles and commits it, or records the failure and retries or parks it.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use futures_util::FutureExt as _;
+use lapin::Connection;
+use tokio::time::{Instant, timeout};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, IsolationLevel};
+
+use super::connect::{BoxError, Connect, Database, describe};
+use super::event::Event;
+use super::handle::{Gap, GapAnswer, Handle, HandleError};
+use super::parking::{Parking, ParkingPublisher, Reason};
+use super::scheduler::Delivery;
+use super::{REQUEST_TIMEOUT, Shared};
+use crate::error::Error;
+use crate::inbox::{Verdict, commit};
+
+/// The context of one worker task.
+pub(super) struct Worker<C, H> {
+    pub(super) shared: Arc<Shared<C, H>>,
+    pub(super) connection: Arc<Connection>,
+    pub(super) parking: Arc<ParkingPublisher>,
+}
+
+/// What the session should do with a message next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// Acknowledge it.
+    Settled,
+    /// Retry it at its `not_before` time.
+    Retry,
+    /// Hold it until its predecessors have been handled.
+    Early,
+}
+
+/// How an attempt ended.
+enum AttemptResult {
+    Settled,
+    Early,
+    /// The handler failed, and a retry may succeed.
+    Failed(String),
+    /// No retry can succeed.
+    Permanent(Reason, String),
+    /// The database is unavailable. This does not count as an attempt.
+    Outage(String),
+}
+
+/// Overrides settings inherited from the role, the database or the URL. Timeouts are disabled because
+/// connections idle between messages, claims wait for concurrent copies, and `handle_limit` bounds the
+/// handler. The transaction defaults apply when a failure is recorded. `transaction_timeout` exists from
+/// PostgreSQL 17.
+const SESSION_SETTINGS: &str = "
+    set idle_session_timeout = 0;
+    set idle_in_transaction_session_timeout = 0;
+    set statement_timeout = 0;
+    set lock_timeout = 0;
+    set default_transaction_read_only = off;
+    set default_transaction_isolation = 'read committed';
+    set default_transaction_deferrable = off;
+    select set_config('transaction_timeout', '0', false) where current_setting('transaction_timeout', true) <> '0'";
+
+impl<C: Connect, H> Shared<C, H> {
+    /// Opens and configures a database connection.
+    pub(super) async fn database(&self) -> Result<Database, BoxError> {
+        let connecting = async {
+            let database = self.connect.database().await?;
+            database.client.batch_execute(SESSION_SETTINGS).await?;
+            // An abandoned statement holds the claim until it ends, so the server should notice a disconnect.
+            // Not every platform supports this setting.
+            let check_interval = "set client_connection_check_interval = '1s'";
+            if let Err(error) = database.client.batch_execute(check_interval).await {
+                tracing::debug!("failed to set client_connection_check_interval: {error}");
+            }
+            Ok(database)
+        };
+        timeout(REQUEST_TIMEOUT, connecting).await?
+    }
+}
+
+impl<C: Connect, H: Handle> Worker<C, H> {
+    /// Processes a message. Returns the database connection if it can be reused.
+    pub(super) async fn work(
+        self,
+        mut delivery: Delivery,
+        database: Option<Database>,
+    ) -> (Delivery, Outcome, Option<Database>) {
+        let mut kept = None;
+        let outcome = match self.step(&mut delivery, database, &mut kept).await {
+            Ok(outcome) => outcome,
+            Err(outage) => {
+                delivery.outages += 1;
+                delivery.not_before = Instant::now() + self.shared.settings.retry.delay(delivery.outages);
+                if delivery.outages == 1 {
+                    tracing::warn!(
+                        message_id = delivery.event.message_id,
+                        "message delayed by an outage: {}",
+                        describe(&*outage)
+                    );
+                }
+                Outcome::Retry
+            }
+        };
+        if outcome != Outcome::Retry {
+            delivery.outages = 0;
+        }
+        (delivery, outcome, kept)
+    }
+
+    /// Makes one attempt, or parks the message. An error means that a server is unavailable.
+    async fn step(
+        &self,
+        delivery: &mut Delivery,
+        database: Option<Database>,
+        kept: &mut Option<Database>,
+    ) -> Result<Outcome, BoxError> {
+        let settings = &self.shared.settings;
+        if delivery.parking.is_none() {
+            let mut database = match database {
+                Some(database) => database,
+                None => self.shared.database().await?,
+            };
+            let attempt = timeout(settings.handle_limit, self.attempt(&delivery.event, &mut database.client));
+            let result = if let Ok(result) = attempt.await {
+                result
+            } else {
+                // Dropping the old connection aborts its transaction.
+                database = self.shared.database().await?;
+                AttemptResult::Failed(format!("it was not handled within {:?}", settings.handle_limit))
+            };
+            let outcome = self.record_result(delivery, &database.client, result).await?;
+            *kept = Some(database);
+            if let Some(outcome) = outcome {
+                return Ok(outcome);
+            }
+        } else {
+            *kept = database;
+        }
+        let Some(parking) = &delivery.parking else { return Ok(Outcome::Retry) };
+        self.parking
+            .park(&self.connection, settings, self.shared.inbox.consumer(), &delivery.event, parking)
+            .await?;
+        self.shared.metrics.parked.increment();
+        let (id, reason) = (&delivery.event.message_id, parking.reason);
+        tracing::warn!(message_id = id, ?reason, "parked: {}", parking.error);
+        Ok(Outcome::Settled)
+    }
+
+    /// Records the result of an attempt. Returns `None` after marking the message for a retry or for parking.
+    async fn record_result(
+        &self,
+        delivery: &mut Delivery,
+        client: &Client,
+        result: AttemptResult,
+    ) -> Result<Option<Outcome>, BoxError> {
+        let (shared, event) = (&self.shared, Arc::clone(&delivery.event));
+        let (mut reason, error) = match result {
+            AttemptResult::Settled => return Ok(Some(Outcome::Settled)),
+            AttemptResult::Early => return Ok(Some(Outcome::Early)),
+            AttemptResult::Outage(error) => return Err(error.into()),
+            AttemptResult::Failed(error) | AttemptResult::Permanent(Reason::Poison, error)
+                if client.is_closed() =>
+            {
+                return Err(error.into());
+            }
+            AttemptResult::Failed(error) => (None, error),
+            AttemptResult::Permanent(reason, error) => (Some(reason), error),
+        };
+        let (mut attempts, mut first_failed_at) = (0, SystemTime::now());
+        if reason != Some(Reason::Mismatch) {
+            let recorded = shared.inbox.record_failure(client, event.message(None), &error);
+            match timeout(REQUEST_TIMEOUT, recorded).await? {
+                Ok(None) => return Ok(Some(Outcome::Settled)),
+                Ok(Some(failed)) => (attempts, first_failed_at) = (failed.attempts, failed.first_at),
+                // Attempts cannot be counted under this id, so retries would never end.
+                Err(Error::Argument(_) | Error::TwoPhase(_)) => {
+                    (attempts, reason) = (1, Some(reason.unwrap_or(Reason::Poison)));
+                }
+                Err(outage) => return Err(outage.into()),
+            }
+        }
+        let failures = u32::try_from(attempts).unwrap_or(0);
+        if reason.is_some() || failures >= shared.settings.attempts {
+            let reason = reason.unwrap_or(Reason::Exhausted);
+            delivery.parking = Some(Parking { reason, error, attempts, first_failed_at });
+        } else {
+            shared.metrics.retries.increment();
+            tracing::info!(
+                message_id = event.message_id,
+                failures,
+                "the handler failed and will be retried: {error}"
+            );
+            delivery.not_before = Instant::now() + shared.settings.retry.delay(failures);
+        }
+        Ok(None)
+    }
+
+    /// Claims, handles and commits, or rolls back.
+    async fn attempt(&self, event: &Event, client: &mut Client) -> AttemptResult {
+        let (shared, metrics) = (&self.shared, &self.shared.metrics);
+        let start = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start();
+        let transaction = match start.await {
+            Ok(transaction) => transaction,
+            Err(error) => return AttemptResult::Outage(describe(&error)),
+        };
+        if shared.settings.check_sequence && event.has_invalid_sequence() {
+            let error = "its aggregate_seq is not a whole number of 64 bits".to_owned();
+            return AttemptResult::Permanent(Reason::Poison, error);
+        }
+        let aggregate = event.aggregate().filter(|_| shared.settings.check_sequence);
+        let message = event.message(aggregate.as_deref().zip(event.aggregate_seq));
+        match shared.inbox.claim(&transaction, message).await {
+            Ok(Verdict::Process) => {}
+            Ok(Verdict::Duplicate) => {
+                metrics.duplicates.increment();
+                return AttemptResult::Settled;
+            }
+            Ok(Verdict::Stale) => {
+                metrics.stale.increment();
+                return AttemptResult::Settled;
+            }
+            Ok(Verdict::Early) => {
+                metrics.early.increment();
+                return AttemptResult::Early;
+            }
+            Ok(Verdict::Mismatch) => {
+                metrics.mismatches.increment();
+                let error = "its id was completed with other content".to_owned();
+                return AttemptResult::Permanent(Reason::Mismatch, error);
+            }
+            Err(error @ (Error::Argument(_) | Error::TwoPhase(_))) => {
+                return AttemptResult::Permanent(Reason::Poison, describe(&error));
+            }
+            Err(error) => return AttemptResult::Outage(describe(&error)),
+        }
+        let started = Instant::now();
+        // A panic fails only this message.
+        let handled = AssertUnwindSafe(shared.handler.handle(event, &transaction)).catch_unwind().await;
+        metrics.handler_took(started.elapsed());
+        let error = match handled {
+            Ok(Ok(())) => match commit(transaction).await {
+                Ok(()) => {
+                    metrics.handled.increment();
+                    return AttemptResult::Settled;
+                }
+                // The server refused the commit, for example because of a deferred constraint or an error
+                // that the handler ignored. After a connection error the outcome is unknown, and the next
+                // claim reveals it.
+                Err(error) if error.as_db_error().is_some() => HandleError::from(error),
+                Err(error) => return AttemptResult::Outage(describe(&error)),
+            },
+            Ok(Err(error)) => {
+                // A failed rollback means that the connection is gone, which also ends the transaction.
+                let _ = transaction.rollback().await;
+                error
+            }
+            Err(_) => HandleError::transient("the handler panicked"),
+        };
+        match error {
+            HandleError::Poison(error) => AttemptResult::Permanent(Reason::Poison, describe(&*error)),
+            HandleError::Transient(error) => {
+                let code = error.downcast_ref().and_then(tokio_postgres::Error::code);
+                if code == Some(&SqlState::UNIQUE_VIOLATION) {
+                    metrics.unique_violations.increment();
+                }
+                AttemptResult::Failed(describe(&*error))
+            }
+        }
+    }
+
+    /// Asks the handler about a gap, then marks the waiting messages for parking or skips the gap.
+    pub(super) async fn close_gap(self, mut deliveries: Vec<Delivery>) -> Vec<Delivery> {
+        let now = Instant::now();
+        if let Err(outage) = self.ask_about_gap(&mut deliveries).await {
+            tracing::warn!("the sequence gap remains: {}", describe(&*outage));
+            let later = now + self.shared.settings.retry.max;
+            for delivery in &mut deliveries {
+                delivery.not_before = later;
+            }
+        }
+        deliveries
+    }
+
+    async fn ask_about_gap(&self, deliveries: &mut [Delivery]) -> Result<(), BoxError> {
+        let waiting: Vec<i64> =
+            deliveries.iter().filter_map(|delivery| delivery.event.aggregate_seq).collect();
+        let aggregate =
+            deliveries.first().and_then(|delivery| delivery.event.aggregate()).unwrap_or_default();
+        let gap = Gap { aggregate, waiting };
+        let asked = AssertUnwindSafe(self.shared.handler.gap(&gap)).catch_unwind();
+        match timeout(self.shared.settings.handle_limit, asked)
+            .await?
+            .map_err(|_| "the gap handler panicked")?
+        {
+            GapAnswer::Park => {
+                let error = format!("messages of {} before it are missing", gap.aggregate);
+                for delivery in &mut *deliveries {
+                    delivery.parking = Some(Parking {
+                        reason: Reason::Early,
+                        error: error.clone(),
+                        attempts: 0,
+                        first_failed_at: SystemTime::now(),
+                    });
+                }
+            }
+            GapAnswer::Resynchronise => {
+                let first = gap.waiting.first().copied().unwrap_or(1);
+                let database = self.shared.database().await?;
+                let done = self.shared.inbox.resynchronise(&database.client, "", &gap.aggregate, first);
+                timeout(REQUEST_TIMEOUT, done).await??;
+            }
+        }
+        let now = Instant::now();
+        for delivery in deliveries {
+            (delivery.not_before, delivery.early_since) = (now, None);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,240 @@
+//! Opens the publisher's connection: authenticates, negotiates limits, opens the vhost and declares the
+//! exchange. Each step has its own timeout and kind of outage.
+
+use std::time::Duration;
+
+use lapin::uri::SASLMechanism;
+
+use super::decode::ServerFrame;
+use super::encode::{Frames, PROTOCOL_HEADER};
+use super::method;
+use super::socket::AmqpSocket;
+use super::transport::{connect, read_password};
+use crate::endpoint::Endpoint;
+use crate::outage::{Outage, OutageKind, with_timeout};
+use crate::settings::Settings;
+
+/// An open connection and its negotiated parameters.
+pub(crate) struct OpenConnection {
+    pub(crate) socket: AmqpSocket,
+    pub(crate) channel_max: u16,
+    /// `None` if heartbeats are disabled.
+    pub(crate) heartbeat: Option<Duration>,
+    pub(crate) peer: String,
+    /// The version that the broker announced.
+    pub(crate) version: Option<String>,
+}
+
+/// The parameters negotiated during the handshake.
+struct Negotiated {
+    version: Option<String>,
+    channel_max: u16,
+    /// 0 disables heartbeats.
+    heartbeat_s: u16,
+}
+
+/// Why an expected reply did not arrive.
+enum HandshakeError {
+    Closed { code: u16, text: String },
+    Lost(String),
+}
+
+impl OpenConnection {
+    /// Connects to the endpoint and declares the exchange, or checks that it exists.
+    pub(crate) async fn open(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
+        let mut login = Self::open_vhost(endpoint, settings).await?;
+        let step = if settings.declare {
+            format!("declare exchange {:?} as durable {}", settings.exchange, settings.exchange_type)
+        } else {
+            format!("find exchange {:?}", settings.exchange)
+        };
+        if settings.exchange.len() > 255 {
+            let reason = "declare the exchange: its name is longer than 255 bytes".to_owned();
+            return Err(Outage::new(OutageKind::Exchange, reason));
+        }
+        let ensuring = async {
+            let ensured = ensure_exchange(&mut login.socket, settings).await;
+            ensured.map_err(|error| error.outage(&step, |_| OutageKind::Exchange))
+        };
+        with_timeout(endpoint.connect_timeout, "declare or check the exchange", ensuring).await?;
+        Ok(login)
+    }
+
+    /// Connects, logs in and opens the vhost.
+    async fn open_vhost(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
+        let (peer, limit) = (endpoint.peer(), endpoint.connect_timeout);
+        let password = read_password(endpoint).await?;
+        let mut socket = AmqpSocket::new(connect(endpoint).await?);
+        let step = format!("log in to {peer} as {:?} on vhost {:?}", endpoint.login(), endpoint.vhost);
+        let negotiating = async {
+            let negotiated = open_vhost(&mut socket, endpoint, &password, settings).await;
+            negotiated.map_err(|error| error.outage(&step, OutageKind::of_login))
+        };
+        let Negotiated { version, channel_max, heartbeat_s } =
+            with_timeout(limit, &step, negotiating).await?;
+        tracing::debug!(
+            channel_max,
+            heartbeat_s,
+            frame_max = socket.frame_max,
+            "logged in to RabbitMQ at {peer}"
+        );
+        let heartbeat = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
+        Ok(Self { socket, channel_max, heartbeat, peer, version })
+    }
+}
+
+/// Connects and returns the negotiated maximum frame size in bytes.
+pub async fn agreed_frame_max(endpoint: &Endpoint, settings: &Settings) -> Result<usize, Outage> {
+    Ok(OpenConnection::open_vhost(endpoint, settings).await?.socket.frame_max)
+}
+
+/// Logs in and opens the vhost.
+async fn open_vhost(
+    socket: &mut AmqpSocket,
+    endpoint: &Endpoint,
+    password: &str,
+    settings: &Settings,
+) -> Result<Negotiated, HandshakeError> {
+    socket.out.bytes.extend_from_slice(&PROTOCOL_HEADER);
+    let (mechanism, response) = credentials(endpoint, password);
+    let start = wait_for(socket, |frame| match frame {
+        ServerFrame::Start { mechanisms, version } => {
+            Some((mechanisms.split(' ').any(|offered| offered == mechanism), version.map(str::to_owned)))
+        }
+        _ => None,
+    });
+    let (offered, version) = start.await?;
+    if !offered {
+        return Err(HandshakeError::Lost(format!("the broker does not offer the mechanism {mechanism}")));
+    }
+    socket.out.method(0, method::CONNECTION_START_OK, |out| {
+        out.length(|out| client_properties(out, settings));
+        out.short(mechanism);
+        out.long(&response);
+        out.short("en_US");
+    });
+    let tune = wait_for(socket, |frame| match frame {
+        ServerFrame::Tune { channel_max, frame_max, heartbeat_s } => {
+            Some((*channel_max, *frame_max, *heartbeat_s))
+        }
+        _ => None,
+    });
+    // Zero means no limit, so the other side's value applies.
+    let least =
+        |ours: u32, theirs: u32| if ours == 0 || theirs == 0 { ours.max(theirs) } else { ours.min(theirs) };
+    let (channel_max, frame_max, heartbeat_s) = tune.await?;
+    let agreed = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
+    let channel_max = agreed(least(endpoint.channel_max.into(), channel_max.into()));
+    let frame_max = least(endpoint.frame_max, frame_max);
+    let wanted = endpoint
+        .heartbeat_s
+        .unwrap_or_else(|| u16::try_from(settings.heartbeat.as_secs()).unwrap_or(u16::MAX));
+    let heartbeat_s = if wanted == 0 { 0 } else { agreed(least(wanted.into(), heartbeat_s.into())) };
+    socket.out.method(0, method::CONNECTION_TUNE_OK, |out| {
+        out.u16(channel_max);
+        out.u32(frame_max);
+        out.u16(heartbeat_s);
+    });
+    socket.out.method(0, method::CONNECTION_OPEN, |out| {
+        out.short(&endpoint.vhost);
+        out.short("");
+        out.u8(0);
+    });
+    // Both peers must accept 4,096 bytes whatever was negotiated (section 4.2.3).
+    socket.frame_max = usize::try_from(frame_max).unwrap_or(usize::MAX).max(socket.frame_max);
+    wait_for(socket, |frame| matches!(frame, ServerFrame::Opened).then_some(())).await?;
+    Ok(Negotiated {
+        version,
+        channel_max: if channel_max == 0 { u16::MAX } else { channel_max },
+        heartbeat_s,
+    })
+}
+
+/// Returns the SASL mechanism's name and its response (RFC 4616 for PLAIN).
+fn credentials(endpoint: &Endpoint, password: &str) -> (&'static str, Vec<u8>) {
+    let login = endpoint.login();
+    match endpoint.mechanism {
+        SASLMechanism::External => ("EXTERNAL", Vec::new()),
+        SASLMechanism::AMQPlain => {
+            let mut table = Frames::default();
+            for (name, value) in [("LOGIN", login), ("PASSWORD", password)] {
+                table.short(name);
+                table.text_value(value);
+            }
+            ("AMQPLAIN", table.bytes)
+        }
+        _ => ("PLAIN", [b"\0", login.as_bytes(), b"\0", password.as_bytes()].concat()),
+    }
+}
+
+/// Writes the properties shown in the management UI and the protocol extensions that the publisher supports.
+fn client_properties(out: &mut Frames, settings: &Settings) {
+    for (name, value) in [
+        ("connection_name", settings.connection_name.as_str()),
+        ("product", "postrider"),
+        ("version", env!("CARGO_PKG_VERSION")),
+    ] {
+        out.short(name);
+        out.text_value(value);
+    }
+    out.short("capabilities");
+    out.u8(b'F');
+    out.length(|out| {
+        for name in ["publisher_confirms", "basic.nack", "connection.blocked", "authentication_failure_close"]
+        {
+            out.short(name);
+            out.u8(b't');
+            out.u8(1);
+        }
+    });
+}
+
+/// Declares the exchange on a temporary channel. The default exchange always exists and cannot be declared.
+async fn ensure_exchange(socket: &mut AmqpSocket, settings: &Settings) -> Result<(), HandshakeError> {
+    if settings.exchange.is_empty() {
+        return Ok(());
+    }
+    socket.out.method(1, method::CHANNEL_OPEN, |out| out.short(""));
+    socket.out.method(1, method::EXCHANGE_DECLARE, |out| {
+        const PASSIVE: u8 = 1;
+        const DURABLE: u8 = 2;
+        out.u16(0);
+        out.short(&settings.exchange);
+        out.short(&settings.exchange_type);
+        out.u8(if settings.declare { DURABLE } else { DURABLE | PASSIVE });
+        out.u32(0);
+    });
+    wait_for(socket, |frame| matches!(frame, ServerFrame::Declared).then_some(())).await?;
+    socket.out.close(1);
+    wait_for(socket, |frame| matches!(frame, ServerFrame::ChannelCloseOk).then_some(())).await
+}
+
+/// Reads frames until `wanted` accepts one, or the broker closes the channel or the connection.
+async fn wait_for<T>(
+    socket: &mut AmqpSocket,
+    wanted: impl Fn(&ServerFrame<'_>) -> Option<T>,
+) -> Result<T, HandshakeError> {
+    loop {
+        while let Some((_, frame)) = socket.next().map_err(|error| HandshakeError::Lost(error.to_string()))? {
+            if let Some(found) = wanted(&frame) {
+                return Ok(found);
+            }
+            if let ServerFrame::Closed { code, text } | ServerFrame::ChannelClosed { code, text } = frame {
+                return Err(HandshakeError::Closed { code, text });
+            }
+        }
+        socket.drop_parsed();
+        socket.transfer().await.map_err(|error| HandshakeError::Lost(error.to_string()))?;
+    }
+}
+
+impl HandshakeError {
+    fn outage(self, step: &str, kind: impl Fn(u16) -> OutageKind) -> Outage {
+        match self {
+            HandshakeError::Closed { code, text } => {
+                Outage::new(kind(code), format!("{step}: {code} {text}"))
+            }
+            HandshakeError::Lost(why) => Outage::new(OutageKind::Broken, format!("{step}: {why}")),
+        }
+    }
+}

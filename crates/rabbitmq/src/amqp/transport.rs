@@ -1,0 +1,93 @@
+//! Everything that precedes the AMQP handshake: reading credentials, name resolution, TCP and TLS.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use rustls::ClientConfig;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+
+use super::socket::Duplex;
+use super::tls;
+use crate::endpoint::{Endpoint, TlsFiles};
+use crate::outage::{Outage, OutageKind, with_timeout};
+
+/// Opens a stream to the endpoint, with TLS if its scheme is `amqps`.
+pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Box<dyn Duplex>, Outage> {
+    let (stream, config) = connect_tcp(endpoint, |address| async move {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true).map(|()| stream)
+    })
+    .await?;
+    match config {
+        None => Ok(Box::new(stream)),
+        Some(config) => Ok(Box::new(start_tls(endpoint, config, stream).await?)),
+    }
+}
+
+/// Performs the TLS handshake on a connected socket.
+pub(crate) async fn start_tls(
+    endpoint: &Endpoint,
+    config: Arc<ClientConfig>,
+    stream: TcpStream,
+) -> Result<TlsStream<TcpStream>, Outage> {
+    let step = format!("agree on TLS with {}", endpoint.peer());
+    let handshake = async {
+        let name = endpoint.tls.as_ref().and_then(|files| files.server_name.as_ref());
+        let name = name.unwrap_or(&endpoint.host).clone();
+        let failed = |error: &dyn std::fmt::Display| Outage::new(OutageKind::Tls, format!("{step}: {error}"));
+        let name = rustls_pki_types::ServerName::try_from(name).map_err(|error| failed(&error))?;
+        let encrypted = tokio_rustls::TlsConnector::from(config).connect(name, stream).await;
+        encrypted.map_err(|error| failed(&error))
+    };
+    with_timeout(endpoint.connect_timeout, &step, handshake).await
+}
+
+/// Calls `connect` for each of the endpoint's addresses until one succeeds. Also returns the TLS configuration if
+/// the endpoint needs one.
+pub(crate) async fn connect_tcp<S, E: Display, F: Future<Output = Result<S, E>>>(
+    endpoint: &Endpoint,
+    connect: impl Fn(SocketAddr) -> F,
+) -> Result<(S, Option<Arc<rustls::ClientConfig>>), Outage> {
+    let (limit, step) = (endpoint.connect_timeout, format!("connect to {}", endpoint.peer()));
+    let addresses = with_timeout(limit, &step, resolve(endpoint)).await?;
+    let config = match &endpoint.tls {
+        Some(files) => Some(with_timeout(limit, &step, read_tls(files.clone())).await?),
+        None => None,
+    };
+    let unreachable = |why: &dyn Display| Outage::new(OutageKind::Unreachable, format!("{step}: {why}"));
+    let mut stream = Err(unreachable(&"it has no address"));
+    for address in addresses {
+        let attempt = async { connect(address).await.map_err(|error| unreachable(&error)) };
+        stream = with_timeout(limit, &step, attempt).await;
+        if stream.is_ok() {
+            break;
+        }
+    }
+    Ok((stream?, config))
+}
+
+async fn resolve(endpoint: &Endpoint) -> Result<Vec<SocketAddr>, Outage> {
+    let addresses = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port)).await;
+    addresses.map(Iterator::collect).map_err(|error| {
+        Outage::new(OutageKind::Unreachable, format!("find the address of {:?}: {error}", endpoint.host))
+    })
+}
+
+/// Returns the current password, reading its file if there is one.
+pub(crate) async fn read_password(endpoint: &Endpoint) -> Result<String, Outage> {
+    let endpoint = endpoint.clone();
+    let read =
+        tokio::task::spawn_blocking(move || endpoint.password().map_err(|error| error.to_string())).await;
+    let password = read.unwrap_or_else(|end| Err(end.to_string()));
+    password.map_err(|error| Outage::new(OutageKind::Login, format!("read the password {error}")))
+}
+
+async fn read_tls(files: TlsFiles) -> Result<Arc<rustls::ClientConfig>, Outage> {
+    let read = tokio::task::spawn_blocking(move || tls::client_config(&files)).await;
+    match read {
+        Ok(config) => config.map_err(|error| Outage::new(OutageKind::Tls, error.to_string())),
+        Err(end) => Err(Outage::new(OutageKind::Tls, format!("read the files for TLS: {end}"))),
+    }
+}

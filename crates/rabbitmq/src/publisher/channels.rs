@@ -1,0 +1,344 @@
+//! Manages the publishing channels: takes decoded server frames, writes client frames and produces publish
+//! results. It performs no I/O, and the time is passed in.
+//!
+//! A *lane* carries one window at a time on one channel. When a window stalls, it is *detached*: it keeps
+//! waiting on its channel while the lane opens a new one. There are never more detached windows than lanes,
+//! and never more channels than the broker allows. A window produces at most two results:
+//! [`WindowEnd::Stalled`] and a final one.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use postrider_relay::{PublishResult, Verdict, Window, WindowEnd};
+
+use super::unconfirmed::UnconfirmedBatch;
+use crate::amqp::decode::ServerFrame;
+use crate::amqp::encode::Frames;
+use crate::amqp::method;
+use crate::outage::{Outage, OutageKind};
+
+/// A window without progress for this long is detached from its lane.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shortest interval between replacing channels whose whole window was nacked. A channel remembers that a
+/// quorum queue is full until the queue shrinks. If the length limit is removed instead, the channel keeps
+/// nacking (seen with RabbitMQ 3.10).
+const REOPEN_INTERVAL: Duration = Duration::from_millis(500);
+/// How many channels per lane may wait for `channel.close-ok` before the publisher reconnects. A channel with
+/// an unconfirmed message for a quorum queue without a majority does not close until the majority returns
+/// (seen with RabbitMQ 3.10), so every probe of such a route would leak one.
+const CLOSING_PER_LANE: usize = 8;
+/// Encoding pauses when the write buffer holds this many bytes.
+const UNWRITTEN_MAX: usize = 256 * 1024;
+
+#[derive(Debug)]
+pub(crate) struct Channels {
+    count: usize,
+    channel_max: usize,
+    frame_max: usize,
+    /// The timeout for confirming a window and for opening a channel.
+    confirm_timeout: Duration,
+    by_number: BTreeMap<u16, Channel>,
+    free: Vec<u16>,
+    /// The number of lanes for which `channel.open` has yet to be sent.
+    without_channel: usize,
+    /// When lanes started waiting for a channel, or when a channel last opened.
+    opening_since: Duration,
+    /// When a channel was last replaced because its whole window was nacked.
+    reopened_at: Duration,
+    /// Windows that wait for a lane.
+    waiting: VecDeque<Window>,
+    /// Channels whose window is only partly encoded.
+    writing: VecDeque<u16>,
+    answers: VecDeque<PublishResult>,
+}
+
+#[derive(Debug)]
+struct Channel {
+    state: State,
+    /// The delivery tag of the next message. Tags start at 1 on each channel.
+    next_tag: u64,
+    /// The reply code of a `basic.return` whose content header has not arrived yet.
+    returning: Option<u16>,
+}
+
+#[derive(Debug)]
+enum State {
+    Opening,
+    Free,
+    InFlight(Box<UnconfirmedBatch>),
+    Closing,
+}
+
+impl Channels {
+    /// Creates `wanted` lanes, or as many as the broker allows. The first call to
+    /// [`check_timeouts`](Self::check_timeouts) opens their channels.
+    pub(crate) fn new(wanted: usize, channel_max: u16, frame_max: usize, confirm_timeout: Duration) -> Self {
+        let channel_max = usize::from(channel_max);
+        let count = wanted.min(channel_max);
+        if count < wanted {
+            tracing::warn!(
+                lanes = count,
+                channel_max,
+                "the broker allows fewer channels than rabbitmq.lanes: publishing on as many as it allows"
+            );
+        }
+        Self {
+            count,
+            channel_max,
+            frame_max,
+            confirm_timeout,
+            by_number: BTreeMap::new(),
+            free: Vec::new(),
+            without_channel: count,
+            opening_since: Duration::ZERO,
+            reopened_at: Duration::ZERO,
+            waiting: VecDeque::new(),
+            writing: VecDeque::new(),
+            answers: VecDeque::new(),
+        }
+    }
+
+    /// Whether every lane has an open channel.
+    pub(crate) fn are_open(&self) -> bool {
+        self.without_channel == 0
+            && !self.by_number.values().any(|channel| matches!(channel.state, State::Opening))
+    }
+
+    /// Queues a window for the next free lane.
+    pub(crate) fn publish(&mut self, window: Window) {
+        self.waiting.push_back(window);
+    }
+
+    /// Takes the next publish result.
+    pub(crate) fn answer(&mut self) -> Option<PublishResult> {
+        self.answers.pop_front()
+    }
+
+    /// Assigns queued windows to free lanes and encodes their messages. Must not be called while the
+    /// connection is blocked.
+    pub(crate) fn write(&mut self, now: Duration, out: &mut Frames) {
+        while !self.waiting.is_empty()
+            && let Some(number) = self.free.pop()
+        {
+            let window = self.waiting.pop_front().expect("a window waits");
+            let channel = self.by_number.get_mut(&number).expect("a free lane has its channel");
+            channel.state = State::InFlight(Box::new(UnconfirmedBatch::new(window, channel.next_tag, now)));
+            self.writing.push_back(number);
+        }
+        while out.bytes.len() < UNWRITTEN_MAX
+            && let Some(&number) = self.writing.front()
+        {
+            let frame_max = self.frame_max;
+            let batch = self.by_number.get_mut(&number).and_then(Channel::batch);
+            if batch.is_none_or(|batch| batch.write(out, number, frame_max, UNWRITTEN_MAX)) {
+                self.writing.pop_front();
+            }
+        }
+    }
+
+    /// Records that the socket accepted bytes, which counts as progress for windows that are still being
+    /// written.
+    pub(crate) fn on_write(&mut self, now: Duration) {
+        for number in &self.writing {
+            if let Some(batch) = self.by_number.get_mut(number).and_then(Channel::batch) {
+                batch.last_progress = now;
+            }
+        }
+    }
+
+    /// Handles a frame received on channel `number`, writing any reply to `out`.
+    pub(crate) fn on_frame(&mut self, now: Duration, number: u16, frame: ServerFrame<'_>, out: &mut Frames) {
+        let Some(channel) = self.by_number.get_mut(&number) else { return };
+        match frame {
+            ServerFrame::ConfirmSelectOk if matches!(channel.state, State::Opening) => {
+                channel.state = State::Free;
+                self.free.push(number);
+                self.opening_since = now;
+            }
+            ServerFrame::Ack { tag, multiple } => {
+                self.on_confirm(now, number, (tag, multiple), Verdict::Confirmed, out);
+            }
+            ServerFrame::Nack { tag, multiple } => {
+                self.on_confirm(now, number, (tag, multiple), Verdict::Nacked, out);
+            }
+            ServerFrame::Returned { code } => channel.returning = Some(code),
+            ServerFrame::Properties { position } => {
+                if let Some(code) = channel.returning.take()
+                    && let Some(batch) = channel.batch()
+                {
+                    batch.on_return(now, code, position);
+                }
+            }
+            ServerFrame::ChannelClosed { code, text } => {
+                out.method(number, method::CHANNEL_CLOSE_OK, |_| {});
+                if matches!(channel.state, State::Closing) {
+                    // Both sides closed the channel at once. Its number stays in use until our close is
+                    // answered.
+                    return;
+                }
+                let channel = self.remove(number);
+                let is_lane = match channel.state {
+                    State::InFlight(batch) => {
+                        self.answers.push_back(batch.answer(WindowEnd::ChannelClosed { code, text }));
+                        !batch.detached
+                    }
+                    State::Opening | State::Free | State::Closing => true,
+                };
+                if is_lane {
+                    self.channel_lost(now);
+                }
+            }
+            ServerFrame::ChannelCloseOk if matches!(channel.state, State::Closing) => {
+                drop(self.remove(number));
+            }
+            // Other frames need no action on a channel.
+            _ => {}
+        }
+    }
+
+    fn on_confirm(
+        &mut self,
+        now: Duration,
+        number: u16,
+        (tag, multiple): (u64, bool),
+        verdict: Verdict,
+        out: &mut Frames,
+    ) {
+        let Some(batch) = self.by_number.get_mut(&number).and_then(Channel::batch) else { return };
+        batch.on_confirm(now, tag, multiple, verdict);
+        if !batch.is_complete() {
+            return;
+        }
+        self.answers.push_back(batch.answer(WindowEnd::Complete));
+        let (detached, refused) = (batch.detached, batch.all_nacked());
+        if detached {
+            self.close(number, out);
+        } else if refused && self.should_reopen(now) {
+            self.channel_lost(now);
+            self.close(number, out);
+        } else {
+            let channel = self.by_number.get_mut(&number).expect("the channel was found above");
+            if let State::InFlight(batch) = std::mem::replace(&mut channel.state, State::Free) {
+                channel.next_tag = batch.next_tag();
+            }
+            self.free.push(number);
+        }
+    }
+
+    /// Detaches stalled windows, ends overdue ones and opens missing channels. Returns an outage if the
+    /// connection must be replaced. Must not be called while the connection is blocked.
+    pub(crate) fn check_timeouts(&mut self, now: Duration, out: &mut Frames) -> Option<Outage> {
+        let detached_max = self.count.min((self.channel_max - self.count) / 2);
+        let batches = self.by_number.iter_mut();
+        let batches = batches.filter_map(|(number, channel)| Some((*number, channel.batch()?)));
+        let mut batches: Vec<_> = batches.collect();
+        batches.sort_by_key(|(_, batch)| batch.window);
+        let (mut detached, mut overdue, mut lost) = (0, Vec::new(), 0);
+        let mut silent = Vec::new();
+        for (number, batch) in batches {
+            detached += usize::from(batch.detached);
+            if now.saturating_sub(batch.since) > self.confirm_timeout {
+                self.answers.push_back(batch.answer(WindowEnd::Overdue));
+                lost += usize::from(!batch.detached);
+                overdue.push(number);
+            } else if !batch.detached && now.saturating_sub(batch.last_progress) >= STALL_TIMEOUT {
+                silent.push(batch);
+            }
+        }
+        for batch in silent {
+            if detached < detached_max {
+                self.answers.push_back(batch.answer(WindowEnd::Stalled));
+                batch.detached = true;
+                (detached, lost) = (detached + 1, lost + 1);
+            }
+        }
+        for number in overdue {
+            self.close(number, out);
+        }
+        for _ in 0..lost {
+            self.channel_lost(now);
+        }
+        self.open_channels(now, out)
+    }
+
+    /// Opens channels for lanes that have none. Channels that are still closing count against the broker's
+    /// limit.
+    fn open_channels(&mut self, now: Duration, out: &mut Frames) -> Option<Outage> {
+        let closing = self.closing();
+        if closing > CLOSING_PER_LANE * self.count {
+            let reason = format!("close {closing} channels: the broker has not closed them yet");
+            return Some(Outage::new(OutageKind::Silent, reason));
+        }
+        if !self.are_open() && now.saturating_sub(self.opening_since) > self.confirm_timeout {
+            return Some(Outage::silent("open a channel", self.confirm_timeout));
+        }
+        while self.without_channel > 0
+            && let Some(number) = (1..=u16::try_from(self.channel_max).unwrap_or(u16::MAX))
+                .find(|number| !self.by_number.contains_key(number))
+        {
+            self.without_channel -= 1;
+            out.method(number, method::CHANNEL_OPEN, |out| out.short(""));
+            out.method(number, method::CONFIRM_SELECT, |out| out.u8(0));
+            let channel = Channel { state: State::Opening, next_tag: 1, returning: None };
+            self.by_number.insert(number, channel);
+        }
+        None
+    }
+
+    /// Produces a final result for every window in flight after the connection was lost.
+    pub(crate) fn end(&mut self, end: &WindowEnd) {
+        for channel in std::mem::take(&mut self.by_number).into_values() {
+            if let State::InFlight(batch) = channel.state {
+                self.answers.push_back(batch.answer(end.clone()));
+            }
+        }
+    }
+
+    /// Records that a lane needs a new channel.
+    fn channel_lost(&mut self, now: Duration) {
+        if self.are_open() {
+            self.opening_since = now;
+        }
+        self.without_channel += 1;
+    }
+
+    /// Decides whether to replace a channel whose whole window was nacked.
+    fn should_reopen(&mut self, now: Duration) -> bool {
+        let should_reopen = self.closing() == 0 && now.saturating_sub(self.reopened_at) >= REOPEN_INTERVAL;
+        if should_reopen {
+            self.reopened_at = now;
+        }
+        should_reopen
+    }
+
+    fn closing(&self) -> usize {
+        self.by_number.values().filter(|channel| matches!(channel.state, State::Closing)).count()
+    }
+
+    /// Closes a channel. Confirms that still arrive on it are ignored.
+    fn close(&mut self, number: u16, out: &mut Frames) {
+        self.writing.retain(|writing| *writing != number);
+        if let Some(channel) = self.by_number.get_mut(&number) {
+            channel.state = State::Closing;
+            out.close(number);
+        }
+    }
+
+    fn remove(&mut self, number: u16) -> Channel {
+        self.writing.retain(|writing| *writing != number);
+        self.free.retain(|free| *free != number);
+        self.by_number.remove(&number).expect("the caller found the channel")
+    }
+}
+
+impl Channel {
+    fn batch(&mut self) -> Option<&mut UnconfirmedBatch> {
+        match &mut self.state {
+            State::InFlight(batch) => Some(batch),
+            State::Opening | State::Free | State::Closing => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,34 @@
+//! Distinguishes channel errors from connection errors in lapin.
+
+use lapin::ErrorKind;
+
+/// Whether the error may have closed only its channel and left the connection usable.
+pub(crate) fn is_channel_error(error: &lapin::Error) -> bool {
+    let own = matches!(
+        error.kind(),
+        ErrorKind::InvalidChannelState(..) | ErrorKind::InvalidChannel(_) | ErrorKind::FutureCompleted
+    );
+    own || error.is_amqp_soft_error()
+}
+
+#[cfg(test)]
+mod tests {
+    use lapin::protocol::AMQPError;
+
+    use super::*;
+
+    fn broker_error(code: u16) -> lapin::Error {
+        let error = AMQPError::from_id(code, "because".into());
+        ErrorKind::ProtocolError(error.expect("a code of AMQP 0-9-1")).into()
+    }
+
+    #[test]
+    fn soft_errors_close_only_the_channel() {
+        for code in [311, 403, 404, 405, 406] {
+            assert!(is_channel_error(&broker_error(code)), "{code}");
+        }
+        for error in [broker_error(320), broker_error(504), ErrorKind::MissingHeartbeatError.into()] {
+            assert!(!is_channel_error(&error), "{error}");
+        }
+    }
+}

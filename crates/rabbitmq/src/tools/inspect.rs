@@ -1,0 +1,193 @@
+//! Checks the exchange and the user's permissions for `doctor`, without changing the broker.
+//!
+//! The exchange is declared only if it already exists, and the test message is published in a transaction
+//! that is rolled back.
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use lapin::options::{BasicPublishOptions, ExchangeDeclareOptions};
+use lapin::protocol::AMQPError;
+use lapin::types::{FieldTable, ShortString};
+use lapin::{BasicProperties, Connection, ExchangeKind};
+use tokio::select;
+use tokio::time::timeout;
+
+use super::connection::LapinConnection;
+use crate::endpoint::Endpoint;
+use crate::outage::{Outage, OutageKind, describe, server_error, with_timeout};
+use crate::settings::Settings;
+
+/// The routing key of the test message.
+const ROUTING_KEY: &str = "postrider.doctor";
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for lapin to report why a channel was closed.
+const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of [`inspect`]. Strings are the broker's error messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Inspection {
+    /// The state of the configured exchange.
+    pub exchange: ExchangeFound,
+    /// Whether the user may publish to the exchange; `None` if it is missing.
+    pub write: Option<WriteFound>,
+    /// How many channels the broker allows on a connection.
+    pub channel_max: u16,
+}
+
+/// Whether a relay with the given settings can use the exchange.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ExchangeFound {
+    /// The exchange exists, and declaring it succeeds if the settings require that.
+    There,
+    /// It does not exist (404).
+    Missing(String),
+    /// It exists with another type, or is not durable, so the declaration is refused (406).
+    Different(String),
+    /// The user lacks the `configure` permission to declare it (403).
+    Refused(String),
+}
+
+/// Whether the user may publish.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WriteFound {
+    /// The user may publish to the exchange.
+    Allowed,
+    /// Topic permissions restrict the routing keys, and the test key was refused (403).
+    Topics(String),
+    /// The user lacks the `write` permission (403).
+    Refused(String),
+    /// A resource alarm blocks all publishers.
+    Blocked(String),
+}
+
+/// Connects, checks the exchange and the permissions, and disconnects.
+///
+/// # Errors
+///
+/// The connection failed or timed out.
+pub async fn inspect(endpoint: &Endpoint, settings: &Settings) -> Result<Inspection, Outage> {
+    let mut broker = LapinConnection::connect(endpoint, settings).await?;
+    let found =
+        with_timeout(endpoint.connect_timeout, "check the exchange", check_exchange(&mut broker, settings))
+            .await;
+    broker.close(CLOSE_TIMEOUT).await;
+    found
+}
+
+async fn check_exchange(broker: &mut LapinConnection, settings: &Settings) -> Result<Inspection, Outage> {
+    let channel_max = broker.connection.configuration().channel_max();
+    let passive = Settings { declare: false, ..settings.clone() };
+    if let Err(error) = declare_exchange(&broker.connection, &passive).await {
+        let exchange = ExchangeFound::Missing(refusal("find the exchange", &error)?.1);
+        return Ok(Inspection { exchange, write: None, channel_max });
+    }
+    // `try_write` reads errors from the event stream, so it must precede anything else that can be refused.
+    let write = try_write(&broker.connection, &mut broker.events, &settings.exchange).await?;
+    let exchange = match write {
+        // A blocked connection would not answer the declaration.
+        WriteFound::Blocked(_) => ExchangeFound::There,
+        WriteFound::Allowed | WriteFound::Topics(_) | WriteFound::Refused(_) => {
+            try_declare(&broker.connection, settings).await?
+        }
+    };
+    Ok(Inspection { exchange, write: Some(write), channel_max })
+}
+
+/// Declares the exchange, or checks that it exists. The default exchange always exists and cannot be declared.
+async fn declare_exchange(connection: &Connection, settings: &Settings) -> lapin::Result<()> {
+    if settings.exchange.is_empty() {
+        return Ok(());
+    }
+    let options = ExchangeDeclareOptions { durable: true, passive: !settings.declare, ..Default::default() };
+    let name = ShortString::from(settings.exchange.as_str());
+    let kind = ExchangeKind::Custom(settings.exchange_type.clone());
+    // A refusal closes the channel, so each declaration uses a new one.
+    let channel = connection.create_channel().await?;
+    channel.exchange_declare(name, kind, options, FieldTable::default()).await?;
+    channel.close(200, ShortString::default()).await
+}
+
+/// Redeclares the existing exchange as the relay would at startup.
+async fn try_declare(connection: &Connection, settings: &Settings) -> Result<ExchangeFound, Outage> {
+    if !settings.declare {
+        return Ok(ExchangeFound::There);
+    }
+    match declare_exchange(connection, settings).await {
+        Ok(()) => Ok(ExchangeFound::There),
+        Err(error) => Ok(match refusal("declare the exchange", &error)? {
+            (403, text) => ExchangeFound::Refused(text),
+            (_, text) => ExchangeFound::Different(text),
+        }),
+    }
+}
+
+/// Tests the `write` permission. RabbitMQ checks permissions at publish time, but routes a transactional
+/// message only on commit.
+async fn try_write(
+    connection: &Connection,
+    events: &mut BoxStream<'static, lapin::Event>,
+    exchange: &str,
+) -> Result<WriteFound, Outage> {
+    let name = ShortString::try_new(exchange)
+        .map_err(|_| Outage::new(OutageKind::Exchange, "name the exchange: over 255 bytes".to_owned()))?;
+    let publishing = async {
+        let channel = connection.create_channel().await?;
+        channel.tx_select().await?;
+        let options = BasicPublishOptions { mandatory: true, immediate: false };
+        channel.basic_publish(name, ROUTING_KEY.into(), options, &[], BasicProperties::default()).await?;
+        channel.tx_rollback().await?;
+        channel.close(200, ShortString::default()).await
+    };
+    let error = select! {
+        biased;
+        // A blocked connection would never answer the rollback.
+        Some(notification) = notification(events) => match notification {
+            Notification::Blocked(reason) => return Ok(WriteFound::Blocked(reason)),
+            Notification::Refused(error) => error,
+        },
+        published = publishing => match published {
+            Ok(()) => return Ok(WriteFound::Allowed),
+            // If the channel closed before the rollback was sent, the reason is only in the event stream.
+            Err(error) if server_error(&error).is_none() => match timeout(CLOSE_REASON_TIMEOUT, notification(events)).await {
+                Ok(Some(Notification::Refused(reply))) => reply,
+                Ok(Some(Notification::Blocked(_)) | None) | Err(_) => error,
+            },
+            Err(error) => error,
+        },
+    };
+    Ok(match refusal("publish to the exchange", &error)?.1 {
+        // RabbitMQ's message is "access to topic 'key' in exchange 'name' … refused".
+        text if text.contains("access to topic ") => WriteFound::Topics(text),
+        text => WriteFound::Refused(text),
+    })
+}
+
+/// A notification that the broker sends unprompted.
+enum Notification {
+    Blocked(String),
+    /// The broker closed a channel with this error.
+    Refused(lapin::Error),
+}
+
+async fn notification(events: &mut BoxStream<'static, lapin::Event>) -> Option<Notification> {
+    while let Some(event) = events.next().await {
+        match event {
+            lapin::Event::ConnectionBlocked(reason) => return Some(Notification::Blocked(reason)),
+            lapin::Event::Error(error) if server_error(&error).is_some() => {
+                return Some(Notification::Refused(error));
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Returns the reply code and message of a broker error. Any other error is an outage.
+fn refusal(step: &str, error: &lapin::Error) -> Result<(u16, String), Outage> {
+    match server_error(error).map(AMQPError::get_id) {
+        Some(code) => Ok((code, describe(error))),
+        None => Err(Outage::new(OutageKind::Broken, format!("{step}: {}", describe(error)))),
+    }
+}

@@ -1,0 +1,7 @@
+//! Integration tests against a real broker. Tests outside `faults` share one.
+
+mod faults;
+mod outages;
+mod parking;
+mod results;
+mod support;
