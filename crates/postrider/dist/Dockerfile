@@ -14,10 +14,10 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /usr/bin/postrider /usr/bin/postrider
 COPY sql /usr/share/postrider/sql
-# The network of a container is its own: its pages are seen where its port is published.
+# Listen on all of the container's interfaces, so that the port can be published.
 ENV POSTRIDER_HTTP_LISTEN=0.0.0.0:9465
 EXPOSE 9465
-# Whether the main loop turns, whatever Postgres and RabbitMQ do.
+# Checks only the main loop, not PostgreSQL or RabbitMQ.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10s --retries=3 CMD ["/usr/bin/postrider", "status", "--live"]
 ENTRYPOINT ["/usr/bin/postrider"]
 CMD ["run"]

@@ -3,7 +3,7 @@
 # then write an event, and look for it in the queue "events":
 #   docker compose --file crates/postrider/dist/compose.yaml exec postgres psql -U postgres shop -c \
 #     "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload) values ('order', '42', 'placed', '{}')"
-# The passwords are for this only, and so all ports are those of this machine alone.
+# The passwords are examples, so all ports are published on localhost only.
 
 name: postrider
 
@@ -29,7 +29,7 @@ services:
 
   rabbitmq:
     image: rabbitmq:4-management
-    # Without it the node's data would have another name after each start.
+    # RabbitMQ names its data directory after the host, so the name must be stable.
     hostname: rabbitmq
     volumes:
       - "./compose/rabbitmq.conf:/etc/rabbitmq/conf.d/20-postrider.conf:ro"
@@ -42,7 +42,7 @@ services:
       timeout: 10s
       retries: 30
 
-  # Schema, tables, publication and slot; it changes nothing that is there.
+  # Creates the schema, tables, publication and slot if they are missing.
   init:
     <<: *relay
     command: ["init"]

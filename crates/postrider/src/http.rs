@@ -1,7 +1,7 @@
-//! The pages for machines, `/livez`, `/readyz`, `/metrics`, `/status` and `/events`, and the one for people, `/`.
+//! The HTTP server: `/livez`, `/readyz`, `/metrics`, `/status`, `/events` and the status page at `/`.
 //!
-//! They read the board and never ask a peer, so they answer whatever state the peers are in. The
-//! address is bound before the slot is touched: a second relay by mistake ends there.
+//! Handlers only read the state that the main loop publishes, so they respond even when PostgreSQL or
+//! RabbitMQ is down.
 
 mod admission;
 mod connections;
@@ -18,43 +18,42 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Query, RawQuery, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::config::{Config, ConfigError, Http};
-use crate::http::health::{Board, NotReady};
+use crate::http::health::{HealthState, NotReady};
 use crate::http::metrics::Metrics;
 use crate::http::page::Page;
 use crate::http::status::Status;
+use crate::http_client;
 
 use admission::Admission;
-use connections::Patience;
+use connections::Timeouts;
 
-/// The pages; they answer until this is dropped.
+/// The running server. Dropping it stops the server.
 #[derive(Debug)]
-pub(crate) struct Pages(JoinSet<()>);
+pub(crate) struct HttpServer(JoinSet<()>);
 
-/// Binds `http.listen` and answers there; with an empty one there are no pages. A port in use is the
-/// configuration's fault: exit code 2.
+/// Serves on `http.listen`, unless that is empty. A port in use is a configuration error.
 pub(crate) async fn listen(
     config: &Config,
-    board: Arc<Board>,
+    health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     page: Page,
-) -> Result<Pages, ConfigError> {
-    let mut pages = Pages(JoinSet::new());
+) -> Result<HttpServer, ConfigError> {
+    let mut server = HttpServer(JoinSet::new());
     let admission = Admission::new(config.http.token_file.as_deref())?;
     if let Some(listener) = bind(&config.http.listen, admission.has_token()).await? {
         let (slot, page) = (config.postgres.slot.as_str().into(), Arc::new(page));
-        let source = Source { slot, board, metrics, page };
-        pages.0.spawn(connections::serve(listener, router(source), admission, Patience::default()));
+        let app = AppState { slot, health_state, metrics, page };
+        server.0.spawn(connections::serve(listener, router(app), admission, Timeouts::default()));
     }
-    Ok(pages)
+    Ok(server)
 }
 
 async fn bind(listen: &str, has_token: bool) -> Result<Option<TcpListener>, ConfigError> {
@@ -71,48 +70,47 @@ async fn bind(listen: &str, has_token: bool) -> Result<Option<TcpListener>, Conf
     tracing::info!("listening on http://{address}");
     if !address.ip().is_loopback() && !has_token {
         tracing::warn!(
-            "whoever reaches {address} can read the relay's state and metrics: set http.token_file, or listen on \
-             127.0.0.1 behind a proxy that asks for a login"
+            "anyone who can reach {address} can read the relay's state and metrics: set http.token_file, or listen on \
+             127.0.0.1 behind an authenticating proxy"
         );
     }
     Ok(Some(listener))
 }
 
-/// What the pages are made from.
+/// The state shared by the handlers.
 #[derive(Clone)]
-struct Source {
+struct AppState {
     slot: Arc<str>,
-    board: Arc<Board>,
+    health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     page: Arc<Page>,
 }
 
-fn router(source: Source) -> Router {
+fn router(app: AppState) -> Router {
     Router::new()
-        .route("/", get(people))
+        .route("/", get(status_page))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .route("/status", get(status))
-        .route("/events", get(passing))
-        .with_state(source)
+        .route("/events", get(event_stream))
+        .with_state(app)
 }
 
-/// For a browser.
-async fn people(State(source): State<Source>) -> Response {
-    source.page.answer(&source.board)
+async fn status_page(State(app): State<AppState>) -> Response {
+    app.page.response(&app.health_state)
 }
 
-/// 200 while the session loop turns, whatever the peers do.
-async fn livez(State(source): State<Source>) -> Response {
-    if source.board.turns() {
+/// 200 while the main loop is running, even if PostgreSQL or RabbitMQ is down.
+async fn livez(State(app): State<AppState>) -> Response {
+    if app.health_state.is_alive() {
         (StatusCode::OK, "ok\n").into_response()
     } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "the main loop stands still\n").into_response()
+        (StatusCode::SERVICE_UNAVAILABLE, "the main loop is not responding\n").into_response()
     }
 }
 
-/// `?standby=ok` takes a standby for ready: for those who only ask whether to send traffic elsewhere.
+/// `?standby=ok` counts a standby relay as ready, so that a rolling update can proceed.
 #[derive(Deserialize)]
 struct ReadyQuery {
     standby: Option<String>,
@@ -125,9 +123,9 @@ struct Ready {
     reason: Option<&'static str>,
 }
 
-/// 200 only while events flow.
-async fn readyz(State(source): State<Source>, Query(query): Query<ReadyQuery>) -> Response {
-    let reason = source.board.read().ready.err();
+/// 200 only while events are being delivered.
+async fn readyz(State(app): State<AppState>, Query(query): Query<ReadyQuery>) -> Response {
+    let reason = app.health_state.read().ready.err();
     let ready = match reason {
         None => true,
         Some(NotReady::Standby) => query.standby.as_deref() == Some("ok"),
@@ -137,52 +135,44 @@ async fn readyz(State(source): State<Source>, Query(query): Query<ReadyQuery>) -
     json(code, &Ready { ready, reason: reason.map(NotReady::as_str) })
 }
 
-async fn metrics(State(source): State<Source>) -> Response {
-    let page = source.metrics.render(&source.board.read());
+async fn metrics(State(app): State<AppState>) -> Response {
+    let page = app.metrics.render(&app.health_state.read());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page).into_response()
 }
 
-async fn status(State(source): State<Source>) -> Response {
-    json(StatusCode::OK, &Status::new(&source.slot, &source.board))
+async fn status(State(app): State<AppState>) -> Response {
+    json(StatusCode::OK, &Status::new(&app.slot, &app.health_state))
 }
 
-/// What becomes of each event, for as long as the reader stays.
-async fn passing(State(source): State<Source>, RawQuery(query): RawQuery) -> Response {
-    events::events(&source.board.events, &query.unwrap_or_default())
+/// Streams the outcome of each event until the client disconnects.
+async fn event_stream(State(app): State<AppState>, RawQuery(query): RawQuery) -> Response {
+    events::events(&app.health_state.events, &query.unwrap_or_default())
 }
 
 fn json(code: StatusCode, page: &impl Serialize) -> Response {
-    let mut text = serde_json::to_string(page).expect("a page has no maps with odd keys");
+    let mut text = serde_json::to_string(page).expect("all map keys are strings");
     text.push('\n');
     (code, [(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 
-/// How long a page may take to come.
-const FETCH_LIMIT: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks a relay for one of its pages, with the token that `http` names: the status code and the body.
+/// Fetches `path` from a running relay, using the configured token. Returns the status code and the body.
 pub(crate) async fn fetch(http: &Http, address: &str, path: &str) -> std::io::Result<(u16, String)> {
     let authorization = authorization(http)?;
     let exchange = async {
-        let mut stream = TcpStream::connect(address).await?;
-        // Version 1.0: the body ends with the connection.
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{authorization}\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
-        let body = answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());
-        code.zip(body).ok_or_else(|| std::io::Error::other("it does not speak HTTP"))
+        let response = http_client::get(address, path, &authorization).await?;
+        Ok((response.status.as_u16(), response.text().await?))
     };
-    let late = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
-    tokio::time::timeout(FETCH_LIMIT, exchange).await.map_err(late)?
+    let timed_out = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
+    tokio::time::timeout(FETCH_TIMEOUT, exchange).await.map_err(timed_out)?
 }
 
-/// The header line that goes with a request to a relay with this configuration; empty without a token.
-pub(crate) fn authorization(http: &Http) -> std::io::Result<String> {
-    let Some(path) = &http.token_file else { return Ok(String::new()) };
+/// The `Authorization` header for requests to a relay, if `http.token_file` is set.
+pub(crate) fn authorization(http: &Http) -> std::io::Result<HeaderMap> {
+    let Some(path) = &http.token_file else { return Ok(HeaderMap::new()) };
     let token = admission::read_token(path).map_err(|error| {
         std::io::Error::new(error.kind(), format!("read http.token_file {}: {error}", path.display()))
     })?;
-    Ok(format!("Authorization: Bearer {}\r\n", token.expose()))
+    http_client::authorization("Bearer", token.expose())
 }

@@ -1,3 +1,64 @@
-//! Outgoing HTTP requests.
+//! A minimal HTTP client on hyper: one GET request per connection. Callers apply their own timeouts.
 
 pub(crate) mod management;
+
+use std::io;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper::{HeaderMap, Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+/// The largest body that is read into memory.
+const BODY_BYTES_MAX: usize = 16 << 20;
+
+/// A response whose body has not been read yet. Dropping it closes the connection.
+#[derive(Debug)]
+pub(crate) struct Response {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    body: Incoming,
+    _connection: JoinSet<hyper::Result<()>>,
+}
+
+/// Requests `path` from `address` (`host:port`) and waits for the response headers.
+pub(crate) async fn get(address: &str, path: &str, headers: &HeaderMap) -> io::Result<Response> {
+    let request = Request::get(path).header(HOST, address).body(Empty::<Bytes>::new());
+    let mut request = request.map_err(io::Error::other)?;
+    request.headers_mut().extend(headers.clone());
+    let stream = TokioIo::new(TcpStream::connect(address).await?);
+    let (mut sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
+    let mut task = JoinSet::new();
+    task.spawn(connection);
+    let (head, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
+    Ok(Response { status: head.status, headers: head.headers, body, _connection: task })
+}
+
+/// Request headers that consist of `Authorization: scheme credentials`.
+pub(crate) fn authorization(scheme: &str, credentials: &str) -> io::Result<HeaderMap> {
+    let value = format!("{scheme} {credentials}").parse().map_err(io::Error::other)?;
+    Ok(HeaderMap::from_iter([(AUTHORIZATION, value)]))
+}
+
+impl Response {
+    /// Reads the whole body.
+    pub(crate) async fn bytes(self) -> io::Result<Bytes> {
+        let body = Limited::new(self.body, BODY_BYTES_MAX).collect().await;
+        Ok(body.map_err(io::Error::other)?.to_bytes())
+    }
+
+    /// Reads the whole body, replacing invalid UTF-8.
+    pub(crate) async fn text(self) -> io::Result<String> {
+        Ok(String::from_utf8_lossy(&self.bytes().await?).into_owned())
+    }
+
+    /// The next part of a streamed body, or `None` once the body or the connection has ended. Cancel safe.
+    pub(crate) async fn chunk(&mut self) -> Option<Bytes> {
+        self.body.frame().await?.ok()?.into_data().ok()
+    }
+}

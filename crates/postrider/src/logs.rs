@@ -1,7 +1,7 @@
-//! Log lines on stderr: what the operator reads. Never a payload, never a secret.
+//! Logging to stderr. The log never contains a payload or a secret.
 //!
-//! Libraries below us log at will, and at some levels they log messages with their bodies or
-//! statements with their parameters. [`ceiling`] keeps those levels off, whatever is configured.
+//! Some dependencies log message bodies or statement parameters at verbose levels. [`ceiling`] disables those
+//! levels regardless of `log.level`.
 
 pub(crate) mod recent;
 
@@ -20,7 +20,7 @@ use crate::config::{Log, LogFormat};
 use crate::logs::recent::Recent;
 use crate::output::progress::Stderr;
 
-/// From here on, everything that is logged goes to stderr; its warnings and errors are kept for a while as well, at any
+/// Installs the global subscriber. Returns the buffer of recent warnings and errors, which ignores
 /// `log.level`.
 pub(crate) fn init(log: &Log) -> Recent {
     let recent = Recent::default();
@@ -32,13 +32,13 @@ pub(crate) fn init(log: &Log) -> Recent {
     recent
 }
 
-/// Whether stderr is the journal's: systemd names its device and inode (systemd.exec(5), `$JOURNAL_STREAM`).
+/// Whether stderr is connected to the systemd journal; see `$JOURNAL_STREAM` in systemd.exec(5).
 fn is_journal() -> bool {
     let stderr = std::fs::metadata("/proc/self/fd/2").map(|file| format!("{}:{}", file.dev(), file.ino()));
     std::env::var("JOURNAL_STREAM").is_ok_and(|journal| stderr.is_ok_and(|stderr| stderr == journal))
 }
 
-/// Lines that begin with their priority, by which `journalctl -p` finds them (sd-daemon(3)).
+/// Prefixes each line with its syslog priority, so that `journalctl -p` can filter it; see sd-daemon(3).
 struct Journal;
 
 struct Line(&'static [u8]);
@@ -62,7 +62,7 @@ impl MakeWriter<'_> for Journal {
 
 impl Write for Line {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        // Each line is an entry of its own.
+        // The journal stores each line as a separate entry, so each needs the prefix.
         let lines = bytes.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [self.0, line]);
         Stderr.write_all(&lines.collect::<Vec<_>>().concat())?;
         Ok(bytes.len())
@@ -73,20 +73,20 @@ impl Write for Line {
     }
 }
 
-/// Whether `level` is a level, or a level and overrides by target.
+/// Validates `log.level`: a level, optionally with `target=level` overrides.
 pub(crate) fn check(level: &str) -> Result<(), String> {
     directives(level).map(|_| ())
 }
 
-/// `dated`: with the time, which the journal notes by itself.
-fn layer<S, W>(log: &Log, writer: W, dated: bool) -> impl Layer<S>
+/// Builds the formatting layer. The journal adds its own timestamps, so it does not need ours.
+fn layer<S, W>(log: &Log, writer: W, timestamps: bool) -> impl Layer<S>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     let lines = tracing_subscriber::fmt::layer().with_writer(writer);
     let lines = match log.format {
-        LogFormat::Text if !dated => lines.with_ansi(false).without_time().boxed(),
+        LogFormat::Text if !timestamps => lines.with_ansi(false).without_time().boxed(),
         LogFormat::Text => lines.with_ansi(console::colors_enabled_stderr()).boxed(),
         LogFormat::Json => {
             lines.json().flatten_event(true).with_current_span(false).with_span_list(false).boxed()
@@ -96,12 +96,11 @@ where
     lines.with_filter(wanted).with_filter(filter_fn(allowed))
 }
 
-/// Whether it may be logged at all.
 fn allowed(metadata: &Metadata<'_>) -> bool {
     *metadata.level() <= ceiling(metadata.target())
 }
 
-/// Libraries whose failures we report in our own words, once, where they are handled.
+/// Dependencies that are silenced by default because we log their errors where we handle them.
 const QUIET: [&str; 3] = ["lapin", "pgwire_replication", "async_rs"];
 
 fn directives(text: &str) -> Result<Targets, String> {
@@ -126,11 +125,11 @@ fn level_of(word: &str) -> Result<LevelFilter, String> {
         "info" => LevelFilter::INFO,
         "debug" => LevelFilter::DEBUG,
         "trace" => LevelFilter::TRACE,
-        _ => return Err(format!("{word:?} is no level")),
+        _ => return Err(format!("{word:?} is not a log level")),
     })
 }
 
-/// The most verbose level a target may have at all.
+/// The most verbose level at which `target` logs nothing sensitive.
 fn ceiling(target: &str) -> LevelFilter {
     const CEILINGS: [(&str, LevelFilter); 4] = [
         // A returned message, with its body.
@@ -174,30 +173,30 @@ mod tests {
         String::from_utf8(bytes).expect("UTF-8")
     }
 
-    fn everybody_speaks() {
+    fn log_from_every_target() {
         tracing::warn!(target: "lapin::returned_messages", "the body");
         tracing::trace!(target: "lapin::channels", "the frame");
         tracing::error!(target: "lapin::io_loop", "lapin failed");
         tracing::debug!(target: "tokio_postgres::query", "the parameters");
         tracing::warn!(target: "tokio_postgres::connection", "a notice");
         tracing::info!(target: "hyper", "a request");
-        tracing::info!(target: "postrider_postgres::slot", "our word");
+        tracing::info!(target: "postrider_postgres::slot", "our message");
         tracing::debug!(target: "postrider", "our detail");
     }
 
     #[test]
-    fn what_may_hold_a_payload_is_never_logged() {
+    fn levels_that_may_contain_payloads_are_never_logged() {
         for (level, expected) in [
             ("off", &[][..]),
-            ("info", &["a notice", "our word"][..]),
-            ("debug", &["a notice", "our word", "our detail"]),
-            ("lapin=warn, info", &["lapin failed", "a notice", "our word"]),
+            ("info", &["a notice", "our message"][..]),
+            ("debug", &["a notice", "our message", "our detail"]),
+            ("lapin=warn, info", &["lapin failed", "a notice", "our message"]),
             (
                 "trace,lapin=trace,lapin::returned_messages=trace,tokio_postgres=trace,hyper=info",
-                &["lapin failed", "a notice", "a request", "our word", "our detail"],
+                &["lapin failed", "a notice", "a request", "our message", "our detail"],
             ),
         ] {
-            let text = logged(LogFormat::Text, level, everybody_speaks);
+            let text = logged(LogFormat::Text, level, log_from_every_target);
             assert_eq!(text.lines().count(), expected.len(), "{level}: {text}");
             for line in expected {
                 assert!(text.contains(line), "{level}: {text}");
@@ -206,12 +205,12 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_learns_the_priority() {
+    fn journal_lines_start_with_their_priority() {
         let priority = |log: fn()| {
             let text = Arc::new(Mutex::new(Vec::new()));
-            let heard = Arc::clone(&text);
+            let recorded = Arc::clone(&text);
             let listen = filter_fn(move |metadata| {
-                heard.lock().expect("no writer panics").extend(Journal.make_writer_for(metadata).0);
+                recorded.lock().expect("no writer panics").extend(Journal.make_writer_for(metadata).0);
                 true
             });
             let layer = tracing_subscriber::fmt::layer().with_writer(std::io::sink).with_filter(listen);
@@ -219,7 +218,7 @@ mod tests {
             let text = text.lock().expect("no writer panics").clone();
             String::from_utf8(text).expect("ASCII")
         };
-        // Whoever listens anew is asked about the other places that log as well.
+        // A new subscriber is also asked about every other call site, so only the last priority counts.
         assert!(priority(|| tracing::warn!("a")).ends_with("<4>"));
         assert!(priority(|| tracing::error!("b")).ends_with("<3>"));
     }
@@ -239,13 +238,13 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_is_none_is_refused() {
+    fn an_invalid_level_is_rejected() {
         for (level, wrong) in [
-            ("verbose", "\"verbose\" is no level"),
-            ("", "\"\" is no level"),
+            ("verbose", "\"verbose\" is not a log level"),
+            ("", "\"\" is not a log level"),
             ("lapin=warn", "the level itself is missing"),
-            ("info,lapin", "\"lapin\" is no level"),
-            ("info,lapin=loud", "\"loud\" is no level"),
+            ("info,lapin", "\"lapin\" is not a log level"),
+            ("info,lapin=loud", "\"loud\" is not a log level"),
         ] {
             assert_eq!(check(level), Err(wrong.to_owned()));
         }

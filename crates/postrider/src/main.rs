@@ -1,6 +1,9 @@
-//! The relay binary: reads what is asked, and with which configuration, and does it.
+//! The `postrider` binary: parses the command line, loads the configuration and runs one command.
+//!
+//! `run` is the relay itself and `http` serves its state. `cli` declares the other commands, `commands`
+//! implements them and `output` formats what they print. All of them read `config`.
 
-// They panic when the reader is gone: `table::say` and `table::note` do not.
+// `println!` and `eprintln!` panic on a closed pipe. Use the functions in `output::table` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod cli;
@@ -24,13 +27,12 @@ use crate::cli::{Cli, Command};
 use crate::config::{ConfigError, Loaded, Sources};
 use crate::logs::recent::Recent;
 
-/// Every event is a handful of short texts that one thread makes and another frees: the C library's allocator
-/// took a third of the processor's time for that.
+/// Each event allocates several short strings. With the C library's allocator, that took a third of the CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // Before any connection is thought of: both clients take the provider from here.
+    // Both TLS clients use the default provider, so it must be installed before the first connection.
     let ring = rustls::crypto::ring::default_provider().install_default();
     assert!(ring.is_ok(), "the provider is installed once");
 
@@ -38,13 +40,13 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             match error.downcast_ref() {
-                // It says what, why and the cure.
+                // A fatal problem already includes its cause and its fix.
                 Some(Error::Stop(stop)) => output::table::note(&format!("postrider: {stop}")),
                 Some(Error::Standby { .. } | Error::Outage(_)) | None => {
                     output::table::note(&format!("postrider: failed to {error:#}"));
                 }
             }
-            // What is wrong with the words or the configuration is 2, what failed is 1.
+            // Usage and configuration errors exit with 2, all other failures with 1.
             ExitCode::from(if error.is::<ConfigError>() { 2 } else { 1 })
         }
     }
@@ -65,8 +67,7 @@ fn start(cli: Cli) -> anyhow::Result<ExitCode> {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    // One thread: the shell, the slot stream and the publisher hand events to each other, and a hop between
-    // threads costs more than what each does with one.
+    // Use one thread, because passing an event between threads costs more than processing it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(dispatch(cli.command, loaded, recent))
 }
@@ -75,7 +76,9 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
     match command {
         Command::Run => Box::pin(run::run(loaded, recent)).await,
         Command::Config { .. } => commands::config(&loaded),
-        Command::Completions { .. } | Command::Man { .. } => unreachable!("they need no configuration"),
+        Command::Completions { .. } | Command::Man { .. } => {
+            unreachable!("handled before the configuration is loaded")
+        }
         Command::Init(init) => Box::pin(commands::init(&loaded.config, &init)).await,
         Command::Recover(recover) => Box::pin(commands::recover(&loaded.config, &recover)).await,
         Command::Replay(replay) => commands::replay(&loaded.config, &replay).await,

@@ -1,4 +1,4 @@
-//! `postrider run`: everything is set up, the shell turns until SIGTERM or SIGINT, everything is closed.
+//! `postrider run`: starts the HTTP server and the background tasks, then runs the main loop.
 
 mod canary;
 mod log_messages;
@@ -6,7 +6,7 @@ pub(crate) mod main_loop;
 mod outbox_pruner;
 mod quarantine_counts;
 mod quarantine_worker;
-mod replication;
+pub(crate) mod source;
 mod systemd;
 
 use std::process::ExitCode;
@@ -18,28 +18,28 @@ use tracing::{error, info};
 use crate::config::Loaded;
 use crate::config::build;
 use crate::http;
-use crate::http::health::Board;
+use crate::http::health::HealthState;
 use crate::http::metrics::Metrics;
 use crate::http::page::Page;
 use crate::logs::recent::Recent;
-use crate::run::main_loop::{End, Shell};
-use crate::run::systemd::Service;
+use crate::run::main_loop::{Exit, MainLoop};
+use crate::run::source::replication::Replication;
+use crate::run::systemd::Notifier;
 use crate::signals::Signals;
 
-/// Runs the relay until SIGTERM or SIGINT, or until something that only a person can mend.
+/// Runs the relay until it receives a signal or meets a problem that needs an operator.
 pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
     let page = Page::new(&loaded, recent);
     let config = loaded.config;
     let server = build::server(&config)?;
-    let subject = build::subject(&config)?;
-    let publisher = build::publisher(&config)?;
-    let relay = build::relay(&config)?;
     let signals = Signals::listen().context("listen for signals")?;
-    let board = Arc::new(Board::new());
+    let health_state = Arc::new(HealthState::new());
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
-    // Before the slot is touched: a port in use is most likely another relay, or a wrong configuration.
-    let pages = http::listen(&config, Arc::clone(&board), Arc::clone(&metrics), page).await?;
-    let canary = canary::start(&config, &server, &board, &metrics)?;
+    let source = Replication::new(&config)?;
+    let main_loop = MainLoop::new(&config, source, Arc::clone(&health_state), Arc::clone(&metrics))?;
+    // Bind before touching the slot: a port in use usually means that a second relay was started by mistake.
+    let http_server = http::listen(&config, Arc::clone(&health_state), Arc::clone(&metrics), page).await?;
+    let canary = canary::start(&config, &server, &health_state, &metrics)?;
 
     info!(
         slot = config.postgres.slot,
@@ -48,25 +48,24 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
         "postrider {} starts",
         env!("CARGO_PKG_VERSION")
     );
-    let service = Service::follow(&board);
-    let shell = Shell::new(&config, server, subject, publisher, relay, board, metrics);
-    let end = Box::pin(shell.run(signals)).await;
-    service.end().await;
-    drop((pages, canary));
-    Ok(match end {
-        End::Drained { repeat: 0 } => {
+    let systemd = Notifier::start(&health_state);
+    let exit = Box::pin(main_loop.run(signals)).await;
+    systemd.finish().await;
+    drop((http_server, canary));
+    Ok(match exit {
+        Exit::Drained { unacknowledged: 0 } => {
             info!("drained: every delivered event is reported to the slot");
             ExitCode::SUCCESS
         }
-        End::Drained { repeat } => {
+        Exit::Drained { unacknowledged } => {
             info!(
-                events = repeat,
-                "stopped: so many delivered events were not reported to the slot and may be delivered again"
+                events = unacknowledged,
+                "stopped: some delivered events are not acknowledged and may be delivered again"
             );
             ExitCode::SUCCESS
         }
-        End::Stopped(stop) => {
-            error!("{stop}");
+        Exit::Fatal(problem) => {
+            error!("{problem}");
             ExitCode::FAILURE
         }
     })

@@ -1,8 +1,8 @@
-//! SIGTERM, SIGINT and SIGHUP, by which a relay is asked to end.
+//! The signals that ask the process to shut down.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The first to drain, the second to end at once. The terminal that a relay was started from sends SIGHUP when it closes.
+/// Listens for SIGTERM, SIGINT and SIGHUP. The last is sent when the controlling terminal closes.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -10,7 +10,7 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// From now on they do not end the process.
+    /// Installs the handlers. From then on these signals no longer kill the process.
     pub(crate) fn listen() -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -19,7 +19,7 @@ impl Signals {
         })
     }
 
-    /// The next of them, by name. Cancel safe.
+    /// Waits for a signal and returns its name. Cancel safe.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",

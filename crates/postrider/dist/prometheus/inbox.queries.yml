@@ -1,4 +1,4 @@
-# What an inbox says to Prometheus, for postgres_exporter (--extend.query-path) on the consumer's database.
+# Inbox metrics for postgres_exporter (--extend.query-path) on the consumer's database.
 # Its role needs: grant usage on schema postrider to …; grant select on postrider.inbox to …;
 
 postrider_inbox_open:

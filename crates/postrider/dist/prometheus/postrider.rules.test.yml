@@ -1,6 +1,6 @@
 # promtool test rules postrider.rules.test.yml
 #
-# Of each alert: the metrics that raise it, and beside them those that look alike and must not.
+# Each test has series that fire an alert, and similar series that must not.
 
 rule_files:
   - postrider.rules.yml
@@ -49,12 +49,12 @@ tests:
           - exp_labels: {severity: critical, slot: s}
             exp_annotations:
               summary: "No relay runs for slot s"
-              description: "A relay was seen within the last day, and none is now: events are not delivered, and the server keeps its log for the slot."
+              description: "A relay ran within the last day, but none is running now. Events are not delivered and WAL accumulates. Start a relay."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderabsent
       - {alertname: PostriderNotProgressing, eval_time: 20m, exp_alerts: []}
       - {alertname: PostriderStandbyMissing, eval_time: 20m, exp_alerts: []}
 
-  - name: the relay at work has lost the broker, another stands by
+  - name: the active relay has lost the broker, another stands by
     interval: 1m
     input_series:
       - {series: 'postrider_ready{slot="s", instance="a", reason="ready"}', values: "1x5 0x30"}
@@ -85,16 +85,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, slot: b}
             exp_annotations:
-              summary: "RabbitMQ takes no messages from slot b"
-              description: "The broker has blocked the connection: a memory or disk alarm."
+              summary: "RabbitMQ blocks publishing for slot b"
+              description: "The broker has blocked the connection because of a memory or disk alarm. Delivery resumes when the alarm clears."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderblocked
       - alertname: PostriderHeld
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: critical, slot: h}
             exp_annotations:
-              summary: "The relay of slot h holds its events"
-              description: "So many events in a row could not be delivered that something else must be wrong, or quarantine.scope is halt. Nothing is delivered until one event can be."
+              summary: "The relay of slot h has paused delivery"
+              description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderheld
       - {alertname: PostriderNotProgressing, eval_time: 15m, exp_alerts: []}
 
@@ -109,8 +109,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, slot: s}
             exp_annotations:
-              summary: "An event of slot s waits for 10m 0s"
-              description: "The oldest committed event that the broker has not confirmed is that old."
+              summary: "An event of slot s has been waiting for 10m 0s"
+              description: "The broker has not confirmed the oldest outstanding event. Run postrider tail to see why it is retried."
               runbook_url: file:///usr/share/doc/postrider/README.md#postridereventslate
 
   - name: a slot keeps more and more, until Postgres would end it
@@ -132,7 +132,7 @@ tests:
           - exp_labels: {severity: warning, slot: s}
             exp_annotations:
               summary: "Postgres keeps 16GiB of WAL for slot s"
-              description: "Its disk fills for as long as this grows."
+              description: "The disk will fill up if this continues. Run postrider doctor to find out what holds the slot back."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotretainswal
       - {alertname: PostriderSlotNotReserved, eval_time: 10m, exp_alerts: []}
       - alertname: PostriderSlotNotReserved
@@ -149,7 +149,7 @@ tests:
           - exp_labels: {severity: critical, slot: s, status: unreserved}
             exp_annotations:
               summary: "The WAL of slot s is unreserved"
-              description: "The slot keeps more than max_slot_wal_keep_size allows: the next checkpoint may end it."
+              description: "The slot keeps more than max_slot_wal_keep_size allows: the next checkpoint may invalidate it."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnotreserved
       - {alertname: PostriderSlotNearlyLost, eval_time: 15m, exp_alerts: []}
       - alertname: PostriderSlotNearlyLost
@@ -157,8 +157,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, slot: s}
             exp_annotations:
-              summary: "Slot s is soon lost"
-              description: "Of what max_slot_wal_keep_size allows, 10% are left. Then Postgres ends the slot."
+              summary: "Slot s is about to be invalidated"
+              description: "Only 10% of max_slot_wal_keep_size is left. Restore delivery or raise the limit."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnearlylost
 
   - name: one event is quarantined, and its followers say nothing new
@@ -173,8 +173,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, slot: s, reason: unrouted}
             exp_annotations:
-              summary: "Events of slot s go to the quarantine: unrouted"
-              description: "They could not be delivered, and wait for somebody to mend the cause and send them again; so do later events of their aggregates."
+              summary: "Events of slot s are being quarantined: unrouted"
+              description: "These events could not be delivered, and later events of their aggregates wait behind them. Fix the cause, then run postrider quarantine retry."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderquarantinegrows
       - {alertname: PostriderQuarantineGrows, eval_time: 30m, exp_alerts: []}
 
@@ -191,8 +191,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, slot: two}
             exp_annotations:
-              summary: "No relay stands by for slot two"
-              description: "One did for most of the last day. If the relay at work ends, nothing takes over."
+              summary: "No standby relay for slot two"
+              description: "A standby ran for most of the last day. If the active relay fails now, nothing takes over."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderstandbymissing
 
   - name: the canary does not come back
@@ -206,8 +206,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, slot: s}
             exp_annotations:
-              summary: "No test event of slot s has come back for 4m 5s"
-              description: "The canary commits an event every canary.every_s seconds, and receives it from a queue of its own. Whatever the other metrics say: the way from Postgres to a consumer is interrupted."
+              summary: "No test event of slot s has arrived for 4m 5s"
+              description: "The canary's test events no longer reach its queue, so the path from PostgreSQL to consumers is interrupted. Run postrider doctor."
               runbook_url: file:///usr/share/doc/postrider/README.md#postridercanarysilent
 
   - name: two processes of a consumer receive everything twice, and fail at every other message
@@ -225,14 +225,14 @@ tests:
           - exp_labels: {severity: warning, consumer: billing, queue: q}
             exp_annotations:
               summary: "billing receives many messages twice"
-              description: "300 duplicates in 15 minutes, more than a tenth of what it handled. None is handled twice, but something sends or redelivers again and again."
+              description: "300 duplicates in 15 minutes, more than a tenth of what it handled. None is handled twice, but something keeps resending or redelivering them."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxduplicates
       - alertname: PostriderInboxRetries
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, consumer: billing, queue: q}
             exp_annotations:
-              summary: "billing fails and tries again"
+              summary: "billing retries many messages"
               description: "150 attempts failed in 15 minutes, more than a tenth of what it handled."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxretries
       - {alertname: PostriderInboxFailed, eval_time: 15m, exp_alerts: []}
@@ -242,5 +242,5 @@ tests:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
               summary: "billing has 2 messages that it could not handle"
-              description: "Their last attempt has failed. They are tried again if their queue still has them, or wait where they were parked."
+              description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
               runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxfailed

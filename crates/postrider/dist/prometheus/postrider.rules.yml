@@ -1,7 +1,7 @@
-# Alerts for Postrider, for Prometheus (rule_files) and everything that reads its rules.
+# Prometheus alert rules for Postrider.
 #
-# Each is explained in the operator's manual, where runbook_url leads: as a package installs it. If your team reads it
-# elsewhere, replace what stands before the # (sed does). Thresholds are a start: yours are better.
+# runbook_url points to the manual that the Debian package installs. If you host it elsewhere, replace the part before
+# the #. Adjust the thresholds to your workload.
 # Tests: promtool test rules postrider.rules.test.yml
 
 groups:
@@ -16,7 +16,7 @@ groups:
           severity: critical
         annotations:
           summary: "No relay runs for slot {{ $labels.slot }}"
-          description: "A relay was seen within the last day, and none is now: events are not delivered, and the server keeps its log for the slot."
+          description: "A relay ran within the last day, but none is running now. Events are not delivered and WAL accumulates. Start a relay."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderabsent
 
       - alert: PostriderNotProgressing
@@ -37,8 +37,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "RabbitMQ takes no messages from slot {{ $labels.slot }}"
-          description: "The broker has blocked the connection: a memory or disk alarm."
+          summary: "RabbitMQ blocks publishing for slot {{ $labels.slot }}"
+          description: "The broker has blocked the connection because of a memory or disk alarm. Delivery resumes when the alarm clears."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderblocked
 
       - alert: PostriderHeld
@@ -47,8 +47,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The relay of slot {{ $labels.slot }} holds its events"
-          description: "So many events in a row could not be delivered that something else must be wrong, or quarantine.scope is halt. Nothing is delivered until one event can be."
+          summary: "The relay of slot {{ $labels.slot }} has paused delivery"
+          description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderheld
 
       - alert: PostriderEventsLate
@@ -57,8 +57,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "An event of slot {{ $labels.slot }} waits for {{ $value | humanizeDuration }}"
-          description: "The oldest committed event that the broker has not confirmed is that old."
+          summary: "An event of slot {{ $labels.slot }} has been waiting for {{ $value | humanizeDuration }}"
+          description: "The broker has not confirmed the oldest outstanding event. Run postrider tail to see why it is retried."
           runbook_url: file:///usr/share/doc/postrider/README.md#postridereventslate
 
       - alert: PostriderSlotRetainsWal
@@ -68,7 +68,7 @@ groups:
           severity: warning
         annotations:
           summary: "Postgres keeps {{ $value | humanize1024 }}B of WAL for slot {{ $labels.slot }}"
-          description: "Its disk fills for as long as this grows."
+          description: "The disk will fill up if this continues. Run postrider doctor to find out what holds the slot back."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotretainswal
 
       - alert: PostriderSlotNotReserved
@@ -78,7 +78,7 @@ groups:
           severity: '{{ if eq $labels.status "extended" }}warning{{ else }}critical{{ end }}'
         annotations:
           summary: "The WAL of slot {{ $labels.slot }} is {{ $labels.status }}"
-          description: "{{ if eq $labels.status `extended` }}The slot keeps more than max_wal_size.{{ else }}The slot keeps more than max_slot_wal_keep_size allows: the next checkpoint may end it.{{ end }}"
+          description: "{{ if eq $labels.status `extended` }}The slot keeps more than max_wal_size.{{ else }}The slot keeps more than max_slot_wal_keep_size allows: the next checkpoint may invalidate it.{{ end }}"
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnotreserved
 
       - alert: PostriderSlotNearlyLost
@@ -91,8 +91,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Slot {{ $labels.slot }} is soon lost"
-          description: "Of what max_slot_wal_keep_size allows, {{ $value | humanizePercentage }} are left. Then Postgres ends the slot."
+          summary: "Slot {{ $labels.slot }} is about to be invalidated"
+          description: "Only {{ $value | humanizePercentage }} of max_slot_wal_keep_size is left. Restore delivery or raise the limit."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnearlylost
 
       - alert: PostriderQuarantineGrows
@@ -100,8 +100,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Events of slot {{ $labels.slot }} go to the quarantine: {{ $labels.reason }}"
-          description: "They could not be delivered, and wait for somebody to mend the cause and send them again; so do later events of their aggregates."
+          summary: "Events of slot {{ $labels.slot }} are being quarantined: {{ $labels.reason }}"
+          description: "These events could not be delivered, and later events of their aggregates wait behind them. Fix the cause, then run postrider quarantine retry."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderquarantinegrows
 
       - alert: PostriderStandbyMissing
@@ -112,8 +112,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "No relay stands by for slot {{ $labels.slot }}"
-          description: "One did for most of the last day. If the relay at work ends, nothing takes over."
+          summary: "No standby relay for slot {{ $labels.slot }}"
+          description: "A standby ran for most of the last day. If the active relay fails now, nothing takes over."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderstandbymissing
 
       - alert: PostriderCanarySilent
@@ -121,11 +121,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No test event of slot {{ $labels.slot }} has come back for {{ $value | humanizeDuration }}"
-          description: "The canary commits an event every canary.every_s seconds, and receives it from a queue of its own. Whatever the other metrics say: the way from Postgres to a consumer is interrupted."
+          summary: "No test event of slot {{ $labels.slot }} has arrived for {{ $value | humanizeDuration }}"
+          description: "The canary's test events no longer reach its queue, so the path from PostgreSQL to consumers is interrupted. Run postrider doctor."
           runbook_url: file:///usr/share/doc/postrider/README.md#postridercanarysilent
 
-  # Of consumers that use the inbox: the crate postrider-inbox has these metrics.
+  # For consumers that use the postrider-inbox crate, which exports these metrics.
   - name: postrider-inbox
     rules:
       - alert: PostriderInboxDuplicates
@@ -138,7 +138,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.consumer }} receives many messages twice"
-          description: "{{ $value | humanize }} duplicates in 15 minutes, more than a tenth of what it handled. None is handled twice, but something sends or redelivers again and again."
+          description: "{{ $value | humanize }} duplicates in 15 minutes, more than a tenth of what it handled. None is handled twice, but something keeps resending or redelivering them."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxduplicates
 
       - alert: PostriderInboxRetries
@@ -150,11 +150,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.consumer }} fails and tries again"
+          summary: "{{ $labels.consumer }} retries many messages"
           description: "{{ $value | humanize }} attempts failed in 15 minutes, more than a tenth of what it handled."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxretries
 
-      # Of any consumer with an inbox, whatever its language: from its database, by inbox.queries.yml.
+      # For consumers in any language. inbox.queries.yml reads this metric from the consumer's database.
       - alert: PostriderInboxFailed
         expr: max by (consumer) (postrider_inbox_open_messages{status="failed"}) > 0
         for: 15m
@@ -162,5 +162,5 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.consumer }} has {{ $value }} messages that it could not handle"
-          description: "Their last attempt has failed. They are tried again if their queue still has them, or wait where they were parked."
+          description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
           runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxfailed

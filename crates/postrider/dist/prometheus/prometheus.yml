@@ -1,4 +1,4 @@
-# A Prometheus for the relays: reads their metrics, and warns by the rules beside this file.
+# Example Prometheus configuration that scrapes the relays and loads the alert rules.
 
 global:
   scrape_interval: 15s
@@ -15,7 +15,7 @@ scrape_configs:
       # http.listen of each relay; it has to be an address that Prometheus can reach.
       - targets: [postrider:9465]
 
-# Whom it tells:
+# To send alerts to Alertmanager:
 # alerting:
 #   alertmanagers:
 #     - static_configs:

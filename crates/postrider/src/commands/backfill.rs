@@ -1,4 +1,4 @@
-//! Sends the rows that come before all that the slot streams, by the whole relay, and ends.
+//! Runs the main loop on a pending backfill until every row is delivered or quarantined.
 
 use std::convert::Infallible;
 use std::process::ExitCode;
@@ -6,53 +6,47 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use postrider_postgres::{Admin, Sent, Subject};
+use postrider_postgres::{Admin, BackfillProgress, RelayTarget};
 
 use crate::config::Config;
-use crate::config::build;
-use crate::http::health::Board;
+use crate::http::health::HealthState;
 use crate::http::metrics::Metrics;
 use crate::output::progress::Progress;
 use crate::output::table::{note, say};
-use crate::run::main_loop::{End, Shell};
+use crate::run::main_loop::{Exit, MainLoop};
+use crate::run::source::backfill::BackfillSource;
 use crate::signals::Signals;
 
-/// Sends what is left of the list; exit code 1 if something still is.
-pub(super) async fn send(config: &Config, admin: &Admin, subject: &Subject) -> anyhow::Result<ExitCode> {
-    let Some(Sent { rows, sent }) = admin.inspect(subject).await?.existing() else {
+/// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
+pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
+    let Some(BackfillProgress { rows, sent }) = admin.inspect(target).await?.backfill() else {
         return Ok(ExitCode::SUCCESS);
     };
-    let board = Arc::new(Board::new());
+    let health_state = Arc::new(HealthState::new());
     if sent < rows {
         let signals = Signals::listen().context("listen for signals")?;
-        let shell = Shell::new(
-            config,
-            build::server(config)?,
-            subject.clone(),
-            build::publisher(config)?,
-            build::relay(config)?,
-            Arc::clone(&board),
-            Arc::new(Metrics::new(&config.postgres.slot)),
-        );
-        let end = tokio::select! {
-            end = Box::pin(shell.sending().run(signals)) => end,
-            never = follow(&board, rows - sent) => match never {},
+        let metrics = Arc::new(Metrics::new(&config.postgres.slot));
+        let main_loop =
+            MainLoop::new(config, BackfillSource::new(config)?, Arc::clone(&health_state), metrics)?;
+        let exit = tokio::select! {
+            exit = Box::pin(main_loop.run(signals)) => exit,
+            never = show_progress(&health_state, rows - sent) => match never {},
         };
-        if let End::Stopped(stop) = end {
-            return Err(postrider_postgres::Error::Stop(stop).into());
+        if let Exit::Fatal(problem) = exit {
+            return Err(postrider_postgres::Error::Stop(problem).into());
         }
     }
-    match admin.inspect(subject).await?.existing() {
+    match admin.inspect(target).await?.backfill() {
         Some(now) if !now.is_all() => {
             note(&format!(
-                "postrider: {} of {rows} existing rows are sent; the same command goes on with the rest",
+                "postrider: {} of {rows} existing rows are sent; run the same command again to send the rest",
                 now.sent
             ));
             Ok(ExitCode::FAILURE)
         }
         _ => {
-            admin.end_existing(subject).await?;
-            let quarantined = quarantined(&board);
+            admin.finish_backfill(target).await?;
+            let quarantined = quarantined(&health_state);
             if quarantined == 0 {
                 say(&format!("existing rows: {rows} sent\n"))?;
             } else {
@@ -66,21 +60,23 @@ pub(super) async fn send(config: &Config, admin: &Admin, subject: &Subject) -> a
     }
 }
 
-/// How many rows went to quarantine since this process began.
-fn quarantined(board: &Board) -> u64 {
-    board.read().relay.as_ref().map_or(0, |relay| relay.counters.quarantined.values().sum())
+/// The number of rows that this process has quarantined.
+fn quarantined(health_state: &HealthState) -> u64 {
+    health_state.read().relay.as_ref().map_or(0, |relay| relay.counters.quarantined.values().sum())
 }
 
-/// How often the sending is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How often the progress bar is updated.
+const PROGRESS_EVERY: Duration = Duration::from_millis(200);
 
-/// Shows how far the relay is, for as long as it runs.
-async fn follow(board: &Board, rows: u64) -> Infallible {
+async fn show_progress(health_state: &HealthState, rows: u64) -> Infallible {
     let mut progress = Progress::begin("existing rows sent", rows);
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let settled =
-            board.read().relay.as_ref().map_or(0, |relay| relay.counters.published + relay.counters.unrouted);
-        progress.reach((settled + quarantined(board)).min(rows));
+        tokio::time::sleep(PROGRESS_EVERY).await;
+        let delivered = health_state
+            .read()
+            .relay
+            .as_ref()
+            .map_or(0, |relay| relay.counters.published + relay.counters.unrouted);
+        progress.reach((delivered + quarantined(health_state)).min(rows));
     }
 }

@@ -1,7 +1,7 @@
-//! The connections to the pages: how many there may be, how slow each, and how much all of them may ask.
+//! Accepts HTTP connections and limits their number, rate and duration.
 //!
-//! Invariant: whoever connects, and however often, costs the relay a fixed share of its thread and a fixed piece
-//! of memory; and somebody new is always let in, at the expense of who has been quiet for longest.
+//! The server shares a thread with the relay, so clients may use only a bounded amount of CPU and memory. A
+//! new connection is always accepted, so that idle clients cannot lock out a health probe.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,66 +24,67 @@ use tokio_io_timeout::TimeoutStream;
 
 use super::admission::Admission;
 
-/// Open connections; the next one ends the one that has been quiet for longest.
+/// At this limit, a new connection evicts the one that has been idle longest.
 pub(super) const CONNECTIONS_MAX: usize = 64;
-/// All of a request but its body, which none may have; also the least that hyper reads at once.
+/// The maximum size of the request line and headers. This is also the smallest buffer that hyper allows.
 const HEAD_BYTES_MAX: usize = 8192;
-/// Between two answers, and between two connections, whoever they are for: a probe waits behind a flood for at most
-/// `CONNECTIONS_MAX` such pauses.
-const ANSWER_PAUSE: Duration = Duration::from_millis(4);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
+/// The minimum time between responses across all clients. During a flood, a probe waits for at most
+/// `CONNECTIONS_MAX` of these intervals.
+const RESPONSE_INTERVAL: Duration = Duration::from_millis(4);
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How slow a client may be.
+/// Timeouts for slow clients.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
-    /// From the connection, or from the last answer, to the end of the next request's headers.
+pub(super) struct Timeouts {
+    /// Time allowed for sending the request headers, counted from the connection or the previous response.
     pub(super) head: Duration,
-    /// How long it may take nothing of an answer.
-    pub(super) answer: Duration,
+    /// Time for which a write to the client may block.
+    pub(super) response: Duration,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
-        Self { head: Duration::from_secs(30), answer: Duration::from_secs(30) }
+        Self { head: Duration::from_secs(30), response: Duration::from_secs(30) }
     }
 }
 
-/// Answers on `listener` until it is dropped.
-pub(super) async fn serve(listener: TcpListener, router: Router, admission: Admission, patience: Patience) {
+/// Serves `listener` until the future is dropped.
+pub(super) async fn serve(listener: TcpListener, router: Router, admission: Admission, timeouts: Timeouts) {
     let router = TowerToHyperService::new(router);
-    let pages = Arc::new(Pages { router, admission, patience, pace: Pace::new(ANSWER_PAUSE) });
-    let pace = Pace::new(ACCEPT_PAUSE);
+    let handler =
+        Arc::new(Handler { router, admission, timeouts, throttle: Throttle::new(RESPONSE_INTERVAL) });
+    let throttle = Throttle::new(ACCEPT_INTERVAL);
     let mut tasks = JoinSet::new();
     let mut open: Vec<Connection> = Vec::new();
     loop {
-        pace.pass().await;
+        throttle.wait().await;
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                // The client has gone already, or there are no more file descriptors: the pause is what helps.
-                tracing::debug!(%error, "no HTTP connection");
+                // The client has disconnected or file descriptors ran out. The throttle prevents a busy loop.
+                tracing::debug!(%error, "failed to accept an HTTP connection");
                 continue;
             }
         };
         while tasks.try_join_next().is_some() {}
         open.retain(|connection| !connection.task.is_finished());
         if open.len() >= CONNECTIONS_MAX
-            && let Some(quietest) = (0..open.len()).min_by_key(|&at| open[at].activity.rank())
+            && let Some(longest_idle) = (0..open.len()).min_by_key(|&at| open[at].activity.rank())
         {
-            open.swap_remove(quietest).task.abort();
+            open.swap_remove(longest_idle).task.abort();
         }
         let activity = Arc::new(Activity::new());
-        let task = tasks.spawn(answer(stream, Arc::clone(&pages), Arc::clone(&activity)));
+        let task = tasks.spawn(serve_client(stream, Arc::clone(&handler), Arc::clone(&activity)));
         open.push(Connection { task, activity });
     }
 }
 
-/// One client, until it goes or breaks a limit.
-async fn answer(stream: TcpStream, pages: Arc<Pages>, activity: Arc<Activity>) {
+/// Serves one client until it disconnects or exceeds a limit.
+async fn serve_client(stream: TcpStream, handler: Arc<Handler>, activity: Arc<Activity>) {
     let mut stream = TimeoutStream::new(stream);
-    let Patience { head, answer } = pages.patience;
-    stream.set_write_timeout(Some(answer));
-    let service = service_fn(move |request| Arc::clone(&pages).answer(request, Arc::clone(&activity)));
+    let Timeouts { head, response } = handler.timeouts;
+    stream.set_write_timeout(Some(response));
+    let service = service_fn(move |request| Arc::clone(&handler).respond(request, Arc::clone(&activity)));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(head)
@@ -95,33 +96,33 @@ async fn answer(stream: TcpStream, pages: Arc<Pages>, activity: Arc<Activity>) {
     }
 }
 
-struct Pages {
+struct Handler {
     router: TowerToHyperService<Router>,
     admission: Admission,
-    patience: Patience,
-    pace: Pace,
+    timeouts: Timeouts,
+    throttle: Throttle,
 }
 
-impl Pages {
-    async fn answer(
+impl Handler {
+    async fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
         activity: Arc<Activity>,
     ) -> Result<Response<Body>, Infallible> {
-        let answering = Answering::begin(activity);
-        self.pace.pass().await;
+        let active = ActiveGuard::begin(activity);
+        self.throttle.wait().await;
         let mut response = match self.admission.refuse(&request).await {
             Some(refusal) => refusal,
             None => self.router.call(request.map(Body::new)).await?,
         };
-        // The wrapping below hides how long the body is.
+        // Wrapping the body below loses its length.
         if let Some(bytes) = response.body().size_hint().exact() {
             response.headers_mut().entry(CONTENT_LENGTH).or_insert(bytes.into());
         }
-        // It lasts as long as the body, which may be a stream.
+        // Move the guard into the body, so that a streaming response counts as active until it ends.
         Ok(response.map(|body| {
             Body::new(body.map_frame(move |frame| {
-                let _ = &answering;
+                let _ = &active;
                 frame
             }))
         }))
@@ -133,7 +134,7 @@ struct Connection {
     activity: Arc<Activity>,
 }
 
-/// What a connection does, and since when.
+/// Whether a connection is sending a response, and when that last changed.
 struct Activity(Mutex<(bool, Instant)>);
 
 impl Activity {
@@ -141,46 +142,46 @@ impl Activity {
         Self(Mutex::new((false, Instant::now())))
     }
 
-    fn set(&self, answering: bool) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (answering, Instant::now());
+    fn set(&self, active: bool) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (active, Instant::now());
     }
 
-    /// The least is the one to end first: idle before answering, long before short.
+    /// The connection with the lowest rank is evicted first: idle before active, then oldest first.
     fn rank(&self) -> (bool, Instant) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// From the request to the last byte of the answer, or to the end of the connection.
-struct Answering(Arc<Activity>);
+/// Marks a connection as active until the response is complete or the connection closes.
+struct ActiveGuard(Arc<Activity>);
 
-impl Answering {
+impl ActiveGuard {
     fn begin(activity: Arc<Activity>) -> Self {
         activity.set(true);
         Self(activity)
     }
 }
 
-impl Drop for Answering {
+impl Drop for ActiveGuard {
     fn drop(&mut self) {
         self.0.set(false);
     }
 }
 
-/// Lets one pass, then nobody for a while; who waits passes in the order of arrival.
-struct Pace {
-    pause: Duration,
+/// Enforces a minimum interval between callers, who proceed in order of arrival.
+struct Throttle {
+    interval: Duration,
     next: tokio::sync::Mutex<Instant>,
 }
 
-impl Pace {
-    fn new(pause: Duration) -> Self {
-        Self { pause, next: tokio::sync::Mutex::new(Instant::now()) }
+impl Throttle {
+    fn new(interval: Duration) -> Self {
+        Self { interval, next: tokio::sync::Mutex::new(Instant::now()) }
     }
 
-    async fn pass(&self) {
+    async fn wait(&self) {
         let mut next = self.next.lock().await;
         sleep_until(*next).await;
-        *next = Instant::now() + self.pause;
+        *next = Instant::now() + self.interval;
     }
 }

@@ -1,11 +1,11 @@
-//! Events as they pass, for those who watch: `/events`, and `postrider tail`, which reads it.
+//! The live stream of event outcomes behind `/events` and `postrider tail`. It never includes payloads.
 //!
-//! Invariants: while nobody watches nothing is made, and the main loop waits for no reader: each has a buffer of
-//! [`BUFFER_BYTES`], and what passes while that is full is lost to the reader and counted. No payload comes here.
+//! The main loop never waits for a reader. Each reader has a buffer of [`BUFFER_BYTES`], and outcomes that do
+//! not fit are dropped and counted. Without readers, no outcomes are produced.
 
 mod client;
 mod filter;
-mod page;
+mod handler;
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,60 +19,56 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 pub(crate) use client::Client;
 pub(crate) use filter::Filter;
-pub(crate) use page::events;
+pub(crate) use handler::events;
 
-/// So many may watch at once.
+/// The maximum number of concurrent readers.
 pub(crate) const READERS_MAX: usize = 4;
-/// What is kept for a reader until it is sent: it bounds memory, and with [`PACE`] what a reader costs the relay.
+/// The buffer size per reader. Together with [`CHUNK_INTERVAL`] it also bounds the CPU time spent on a reader.
 const BUFFER_BYTES: usize = 128 << 10;
-/// The shortest pause between two parts of the stream.
-const PACE: Duration = Duration::from_millis(100);
-/// After so long without an event an empty line is sent, by which both sides see that the other is there.
-const IDLE: Duration = Duration::from_secs(10);
-/// Longer texts are cut.
+/// The minimum time between two chunks of the response.
+const CHUNK_INTERVAL: Duration = Duration::from_millis(100);
+/// An empty line is sent after this much idle time, so that both sides can detect a dead connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer values are truncated.
 const TEXT_CHARS_MAX: usize = 1024;
 
 /// A line of the stream. Keys are only ever added.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Line<'a> {
-    /// What became of an event.
+    /// The outcome of an event.
     Event(Entry<'a>),
-    /// So many events have passed here that the reader was too slow for.
+    /// Outcomes were dropped at this point because the reader was too slow.
     Lost {
-        /// How many.
+        /// The number of dropped outcomes.
         lost: u64,
     },
 }
 
-/// What became of an event.
+/// The outcome of an event. Fields that could not be read from the row are null.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Entry<'a> {
-    /// When, in UTC (RFC 3339).
+    /// The time of the outcome, in UTC (RFC 3339).
     pub(crate) at: Cow<'a, str>,
-    /// Where the event stands in the log: the header `postrider_position`.
+    /// The event's position in the WAL, as in the `postrider_position` header.
     pub(crate) position: Cow<'a, str>,
-    /// Its id; null where the row does not tell, like the following.
     pub(crate) message_id: Option<Cow<'a, str>>,
-    /// The first half of its aggregate.
     pub(crate) aggregate_type: Option<Cow<'a, str>>,
-    /// The second half.
     pub(crate) aggregate_id: Option<Cow<'a, str>>,
-    /// Its type.
     pub(crate) event_type: Option<Cow<'a, str>>,
     /// `delivered`, `unrouted`, `retried`, `held` or `quarantined`.
     pub(crate) verdict: Cow<'a, str>,
-    /// Why, for the last three; as in the metrics.
+    /// Why the event was retried, held or quarantined. The metrics use the same labels.
     pub(crate) reason: Option<Cow<'a, str>>,
-    /// From the commit until then, in milliseconds.
+    /// Milliseconds from the commit to the outcome.
     pub(crate) delay_ms: u64,
 }
 
-/// Those who watch.
+/// Broadcasts outcomes to the connected readers.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     readers: Mutex<Vec<Arc<Reader>>>,
-    /// How many they are, for a main loop that takes no lock to see that there is none.
+    /// The length of `readers`, which the main loop can check without locking.
     count: AtomicUsize,
 }
 
@@ -80,7 +76,7 @@ pub(crate) struct Events {
 struct Reader {
     filter: Filter,
     buffer: Mutex<Buffer>,
-    news: Notify,
+    has_lines: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -90,35 +86,34 @@ struct Buffer {
 }
 
 impl Events {
-    /// Whether somebody watches.
-    pub(crate) fn are_watched(&self) -> bool {
+    pub(crate) fn has_readers(&self) -> bool {
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// This became of events, at this time in microseconds since the Unix epoch.
-    pub(crate) fn tell(&self, unix_us: i64, outcomes: &[Outcome]) {
+    /// Appends `outcomes` to the buffer of each reader whose filter matches. `unix_us` is the current time.
+    pub(crate) fn broadcast(&self, unix_us: i64, outcomes: &[Outcome]) {
         let at = rfc3339_us(unix_us).unwrap_or_default();
         for reader in lock(&self.readers).iter() {
             let mut buffer = lock(&reader.buffer);
-            for outcome in outcomes.iter().filter(|outcome| reader.filter.takes(outcome)) {
+            for outcome in outcomes.iter().filter(|outcome| reader.filter.matches(outcome)) {
                 buffer.add(&at, unix_us, outcome);
             }
             if !buffer.lines.is_empty() {
-                reader.news.notify_one();
+                reader.has_lines.notify_one();
             }
         }
     }
 
-    /// Begins to watch; `None` if too many do.
-    pub(crate) fn watch(self: &Arc<Self>, filter: Filter) -> Option<Watching> {
+    /// Adds a reader, or returns `None` if there are too many.
+    pub(crate) fn subscribe(self: &Arc<Self>, filter: Filter) -> Option<Subscription> {
         let mut readers = lock(&self.readers);
         if readers.len() >= READERS_MAX {
             return None;
         }
-        let reader = Arc::new(Reader { filter, buffer: Mutex::default(), news: Notify::new() });
+        let reader = Arc::new(Reader { filter, buffer: Mutex::default(), has_lines: Notify::new() });
         readers.push(Arc::clone(&reader));
         self.count.store(readers.len(), Ordering::Relaxed);
-        Some(Watching { events: Arc::clone(self), reader, next: Instant::now() })
+        Some(Subscription { events: Arc::clone(self), reader, next: Instant::now() })
     }
 }
 
@@ -134,10 +129,10 @@ impl Buffer {
         self.push(&Line::Event(Entry {
             at: at.into(),
             position: outcome.position.to_string().into(),
-            message_id: outcome.message_id.as_deref().map(cut),
-            aggregate_type: aggregate.map(|(kind, _)| cut(kind)),
-            aggregate_id: aggregate.map(|(_, id)| cut(id)),
-            event_type: outcome.event_type.as_deref().map(cut),
+            message_id: outcome.message_id.as_deref().map(truncate),
+            aggregate_type: aggregate.map(|(kind, _)| truncate(kind)),
+            aggregate_id: aggregate.map(|(_, id)| truncate(id)),
+            event_type: outcome.event_type.as_deref().map(truncate),
             verdict: verdict.into(),
             reason: reason.map(|reason| reason.as_str().into()),
             delay_ms: u64::try_from(delay_us / 1000).unwrap_or(0),
@@ -145,11 +140,11 @@ impl Buffer {
     }
 
     fn push(&mut self, line: &Line<'_>) {
-        serde_json::to_writer(&mut self.lines, line).expect("memory takes a line");
+        serde_json::to_writer(&mut self.lines, line).expect("writing to a Vec cannot fail");
         self.lines.push(b'\n');
     }
 
-    /// What there is for the reader; behind it, how much was lost.
+    /// Takes the buffered lines, followed by a [`Line::Lost`] if any were dropped.
     fn take(&mut self) -> Vec<u8> {
         if self.lost > 0 {
             let lost = std::mem::take(&mut self.lost);
@@ -159,34 +154,34 @@ impl Buffer {
     }
 }
 
-/// Somebody who watches, until this is dropped.
+/// A reader's handle. Dropping it removes the reader.
 #[derive(Debug)]
-pub(crate) struct Watching {
+pub(crate) struct Subscription {
     events: Arc<Events>,
     reader: Arc<Reader>,
     next: Instant,
 }
 
-impl Watching {
-    /// The next part of the stream: whole lines.
+impl Subscription {
+    /// Waits for the next chunk, which consists of complete lines.
     async fn next(&mut self) -> Vec<u8> {
         sleep_until(self.next).await;
-        // A permit may be left of what was taken already.
+        // Loop, because a notification may be left over from lines that were already taken.
         let lines = loop {
             let lines = lock(&self.reader.buffer).take();
             if !lines.is_empty() {
                 break lines;
             }
-            if timeout(IDLE, self.reader.news.notified()).await.is_err() {
+            if timeout(KEEPALIVE_INTERVAL, self.reader.has_lines.notified()).await.is_err() {
                 break b"\n".to_vec();
             }
         };
-        self.next = Instant::now() + PACE;
+        self.next = Instant::now() + CHUNK_INTERVAL;
         lines
     }
 }
 
-impl Drop for Watching {
+impl Drop for Subscription {
     fn drop(&mut self) {
         let mut readers = lock(&self.events.readers);
         readers.retain(|reader| !Arc::ptr_eq(reader, &self.reader));
@@ -194,12 +189,12 @@ impl Drop for Watching {
     }
 }
 
-/// What is behind a lock is whole even if somebody panicked.
+/// Ignores poisoning, because a panic cannot leave this data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn cut(text: &str) -> Cow<'_, str> {
+fn truncate(text: &str) -> Cow<'_, str> {
     match text.char_indices().nth(TEXT_CHARS_MAX) {
         None => text.into(),
         Some((end, _)) => format!("{}…", &text[..end]).into(),

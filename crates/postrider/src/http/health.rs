@@ -1,7 +1,6 @@
-//! How the relay is: published by the session loop, read by the pages for machines.
+//! The relay's health, published by the main loop and read by the HTTP handlers.
 //!
-//! Invariant: readers never make the loop wait, and a loop that stands still is seen, because each
-//! publication stamps the time of the turn that made it.
+//! Every iteration of the main loop records a heartbeat, so readers can detect that it hangs.
 
 mod rate;
 #[cfg(test)]
@@ -14,27 +13,27 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use postrider_postgres::Inspection;
-use postrider_relay::{Lsn, Snapshot, Trouble};
+use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
 
 use crate::http::events::Events;
 use crate::http::health::rate::Rate;
 
-/// The relay at one moment, as far as an operator asks.
+/// The state of the relay at one moment.
 #[derive(Clone, Debug)]
 pub(crate) struct Health {
-    /// Whether events flow, and if not, why.
+    /// Whether events are being delivered, and if not, why.
     pub(crate) ready: Result<(), NotReady>,
-    /// The same in words, with the way out where there is one; empty when all is well.
+    /// An explanation of `ready` for operators; empty when the relay is ready.
     pub(crate) detail: String,
-    /// What the core tells; `None` before it exists.
+    /// The state machine's figures; `None` before the first update.
     pub(crate) relay: Option<Snapshot>,
-    /// What the server tells about the slot; `None` until it was asked.
+    /// The slot's figures; `None` before the first check.
     pub(crate) slot: Option<SlotFigures>,
 }
 
 impl Health {
-    /// For how long the oldest outstanding transaction has been committed; `None` while nothing streams.
+    /// Time since the oldest outstanding transaction committed; `None` while the relay is not streaming.
     pub(crate) fn lag(&self) -> Option<Duration> {
         let relay = self.relay.as_ref()?;
         let streams = !matches!(self.ready, Err(NotReady::Starting | NotReady::Standby | NotReady::Postgres));
@@ -42,39 +41,39 @@ impl Health {
     }
 }
 
-/// Why the relay is not ready; the words are those of `/readyz`.
+/// Why the relay is not ready, as reported by `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotReady {
-    /// Nothing has been tried yet.
+    /// The first connection attempts have not finished.
     Starting,
     /// Another relay has the slot.
     Standby,
-    /// The slot does not stream.
+    /// PostgreSQL is unreachable or cannot stream the slot.
     Postgres,
     /// No connection to the broker.
     Broker,
-    /// The broker takes nothing (`connection.blocked`).
+    /// The broker has blocked publishing (`connection.blocked`).
     Blocked,
-    /// An event is held.
+    /// An undeliverable event is waiting because quarantining is paused.
     Held,
     /// An outstanding event is older than `http.stalled_after_ms`.
     Stalled,
-    /// A limit is full and nothing moves.
+    /// Reading has paused because waiting events fill an in-flight limit.
     Saturated,
-    /// The relay is ending.
+    /// The relay is shutting down.
     Draining,
 }
 
-/// The slot as `pg_replication_slots` has it, and how far the server's log is ahead of it.
+/// The slot's row in `pg_replication_slots`, and the server's WAL position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlotFigures {
-    /// Where the server writes (`pg_current_wal_lsn()`).
+    /// `pg_current_wal_lsn()`.
     pub(crate) wal_lsn: Lsn,
-    /// What has been acknowledged, as far as the server keeps it.
+    /// The position that the relay has acknowledged.
     pub(crate) confirmed_flush_lsn: Option<Lsn>,
-    /// From where on the log is kept for this slot.
+    /// The oldest WAL that the server retains for this slot.
     pub(crate) restart_lsn: Option<Lsn>,
-    /// How much may still be written before the slot is lost; `None` without `max_slot_wal_keep_size`.
+    /// WAL that can still be written before the slot is invalidated; `None` without `max_slot_wal_keep_size`.
     pub(crate) safe_bytes: Option<i64>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub(crate) wal_status: Option<String>,
@@ -94,7 +93,7 @@ impl NotReady {
         NotReady::Draining,
     ];
 
-    /// The word of `/readyz` and of the metric's label.
+    /// The name used in `/readyz` and as a metric label.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             NotReady::Starting => "starting",
@@ -110,27 +109,26 @@ impl NotReady {
     }
 }
 
-impl From<Trouble> for NotReady {
-    fn from(trouble: Trouble) -> Self {
+impl From<NotReadyReason> for NotReady {
+    fn from(trouble: NotReadyReason) -> Self {
         match trouble {
-            Trouble::Draining => NotReady::Draining,
-            Trouble::Broker => NotReady::Broker,
-            // Out of reach like the slot: the same server.
-            Trouble::Quarantine => NotReady::Postgres,
-            Trouble::Blocked => NotReady::Blocked,
-            Trouble::Held => NotReady::Held,
-            Trouble::Stalled => NotReady::Stalled,
-            Trouble::Saturated => NotReady::Saturated,
+            NotReadyReason::Draining => NotReady::Draining,
+            NotReadyReason::Broker => NotReady::Broker,
+            // The quarantine table is in the same database as the slot.
+            NotReadyReason::Quarantine => NotReady::Postgres,
+            NotReadyReason::Blocked => NotReady::Blocked,
+            NotReadyReason::Held => NotReady::Held,
+            NotReadyReason::Stalled => NotReady::Stalled,
+            NotReadyReason::Saturated => NotReady::Saturated,
         }
     }
 }
 
 impl SlotFigures {
-    /// As the server tells them.
-    pub(crate) fn of(seen: &Inspection) -> Self {
-        let slot = seen.slot.as_ref();
+    pub(crate) fn of(inspection: &Inspection) -> Self {
+        let slot = inspection.slot.as_ref();
         Self {
-            wal_lsn: seen.wal_lsn,
+            wal_lsn: inspection.wal_lsn,
             confirmed_flush_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
             restart_lsn: slot.and_then(|slot| slot.restart_lsn),
             safe_bytes: slot.and_then(|slot| slot.safe_wal_size),
@@ -138,47 +136,47 @@ impl SlotFigures {
         }
     }
 
-    /// How far the acknowledged position is behind the server's log, in bytes.
+    /// Bytes of WAL between the acknowledged position and the server's current one.
     pub(crate) fn lag_bytes(&self) -> Option<u64> {
         self.confirmed_flush_lsn.map(|lsn| self.wal_lsn.0.saturating_sub(lsn.0))
     }
 
-    /// How much log the server keeps for this slot, in bytes.
+    /// Bytes of WAL that the server retains for this slot.
     pub(crate) fn retained_bytes(&self) -> Option<u64> {
         self.restart_lsn.map(|lsn| self.wal_lsn.0.saturating_sub(lsn.0))
     }
 }
 
-/// What the loop learns of its peers now and then.
+/// Facts about PostgreSQL and RabbitMQ that change rarely.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Peers {
-    /// The version of Postgres; `None` until there was a session.
+    /// The PostgreSQL version; `None` before the first session.
     pub(crate) postgres: Option<String>,
-    /// The version of the broker; `None` until it was connected, or if it does not say.
+    /// The RabbitMQ version; `None` before the first connection or if the broker reports none.
     pub(crate) rabbitmq: Option<String>,
     /// The events in quarantine by reason; `None` until they were counted.
     pub(crate) quarantine: Option<BTreeMap<String, u64>>,
 }
 
-/// A loop whose last turn is older than this stands still.
-const STANDS_STILL: Duration = Duration::from_secs(10);
+/// The main loop counts as hung when its last heartbeat is older than this.
+const HUNG_AFTER: Duration = Duration::from_secs(10);
 
-/// Where the session loop writes how it is.
+/// The state that the main loop shares with the HTTP server, the canary and the systemd notifier.
 #[derive(Debug)]
-pub(crate) struct Board {
-    /// What becomes of each event, for those who watch.
+pub(crate) struct HealthState {
+    /// The live stream of event outcomes.
     pub(crate) events: Arc<Events>,
     health: watch::Sender<Health>,
     peers: Mutex<Peers>,
     published: Mutex<Rate>,
     started: Instant,
-    /// The last turn, and the last change of `ready`, in milliseconds after `started`.
-    turned_ms: AtomicU64,
+    /// The times of the last heartbeat and of the last change of readiness, in milliseconds after `started`.
+    heartbeat_ms: AtomicU64,
     since_ms: AtomicU64,
 }
 
-impl Board {
-    /// A board that says `starting`.
+impl HealthState {
+    /// The initial state is [`NotReady::Starting`].
     pub(crate) fn new() -> Self {
         let ready = Err(NotReady::Starting);
         let health = Health { ready, detail: String::new(), relay: None, slot: None };
@@ -188,15 +186,14 @@ impl Board {
             peers: Mutex::default(),
             published: Mutex::default(),
             started: Instant::now(),
-            turned_ms: AtomicU64::new(0),
+            heartbeat_ms: AtomicU64::new(0),
             since_ms: AtomicU64::new(0),
         }
     }
 
-    /// The loop has turned and this is how it is; also said where nothing changed, at least every few
-    /// seconds.
+    /// Replaces the current health and records a heartbeat.
     pub(crate) fn publish(&self, health: Health) {
-        self.turn();
+        self.heartbeat();
         if let Some(relay) = &health.relay {
             let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
             published.count(self.started.elapsed(), relay.counters.published);
@@ -207,48 +204,45 @@ impl Board {
         }
     }
 
-    /// The loop has turned, and is as it was.
-    pub(crate) fn turn(&self) {
-        self.turned_ms.store(self.elapsed_ms(), Ordering::Relaxed);
+    /// Records that the main loop is still running.
+    pub(crate) fn heartbeat(&self) {
+        self.heartbeat_ms.store(self.elapsed_ms(), Ordering::Relaxed);
     }
 
-    /// The last publication; the loop can publish only once the reference is dropped.
+    /// The current health. Drop the reference quickly, because it blocks [`Self::publish`].
     pub(crate) fn read(&self) -> watch::Ref<'_, Health> {
         self.health.borrow()
     }
 
-    /// Something was learned of a peer.
-    pub(crate) fn learn(&self, learn: impl FnOnce(&mut Peers)) {
-        learn(&mut self.peers.lock().unwrap_or_else(PoisonError::into_inner));
+    pub(crate) fn update_peers(&self, update_peers: impl FnOnce(&mut Peers)) {
+        update_peers(&mut self.peers.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// What is known of the peers.
     pub(crate) fn peers(&self) -> Peers {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Events published a second, over the last ten seconds.
+    /// Events published per second, averaged over the last ten seconds.
     pub(crate) fn published_per_second(&self) -> f64 {
         self.published.lock().unwrap_or_else(PoisonError::into_inner).per_second()
     }
 
-    /// Tells of each publication.
-    pub(crate) fn publications(&self) -> watch::Receiver<Health> {
+    /// Returns a receiver that is notified by every [`Self::publish`].
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Health> {
         self.health.subscribe()
     }
 
-    /// Whether the loop turns.
-    pub(crate) fn turns(&self) -> bool {
-        let turned = Duration::from_millis(self.turned_ms.load(Ordering::Relaxed));
-        self.started.elapsed().saturating_sub(turned) < STANDS_STILL
+    /// Whether the main loop has recorded a heartbeat recently.
+    pub(crate) fn is_alive(&self) -> bool {
+        let heartbeat = Duration::from_millis(self.heartbeat_ms.load(Ordering::Relaxed));
+        self.started.elapsed().saturating_sub(heartbeat) < HUNG_AFTER
     }
 
-    /// How long the process runs.
     pub(crate) fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// For how long the relay has been ready, or not ready for this reason.
+    /// Time since readiness, or the reason for not being ready, last changed.
     pub(crate) fn since(&self) -> Duration {
         self.started.elapsed().saturating_sub(Duration::from_millis(self.since_ms.load(Ordering::Relaxed)))
     }

@@ -1,7 +1,7 @@
-//! The metrics: one list of names, and the only place where a series is made.
+//! Prometheus metrics. This is the only file of the binary that registers series.
 //!
-//! Every series is there from the start, so that a rate has a zero to start from. Counters that the
-//! core keeps are taken over as they stand; only the histograms and the sessions are counted here.
+//! Every series exists from the start, so that `rate()` sees the first increment. Most values are copied from
+//! the current [`Health`] at each scrape. Only histograms and outages are accumulated here.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -24,7 +24,7 @@ use list::{
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
-/// The two peers.
+/// The server that a metric or a finding concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     Postgres,
@@ -40,35 +40,35 @@ impl Side {
     }
 }
 
-/// Why a connection ended or did not come about: the words [`Metrics::session`] is called with.
-fn session_reasons() -> impl Iterator<Item = (Side, &'static str)> {
+/// Every pair of labels that [`Metrics::count_outage`] is called with.
+fn outage_labels() -> impl Iterator<Item = (Side, &'static str)> {
     use OutageKind::{Broken, Closed, Exchange, Login, Silent, Tls, Unreachable, Vhost};
     let broker = [Unreachable, Tls, Login, Vhost, Exchange, Silent, Closed, Broken];
     let postgres = ["outage", "standby"].map(|reason| (Side::Postgres, reason));
     postgres.into_iter().chain(broker.map(|kind| (Side::Broker, kind.as_str())))
 }
 
-/// What `pg_replication_slots` has as `wal_status`.
+/// The values of `pg_replication_slots.wal_status`.
 const WAL_STATUSES: [&str; 4] = ["reserved", "extended", "unreserved", "lost"];
 
-/// The series, and the page they are read from.
+/// The registry behind `/metrics`.
 pub(crate) struct Metrics {
     recorder: PrometheusRecorder,
-    page: PrometheusHandle,
+    handle: PrometheusHandle,
     publish_seconds: Histogram,
     delivery_seconds: Histogram,
     canary_seconds: Histogram,
-    /// Since when a test event is awaited, if one is.
-    canary_awaited: Mutex<Option<Instant>>,
-    /// What the histograms have taken since their last upkeep.
-    taken: AtomicUsize,
+    /// When the wait for the next test event began; `None` while the canary is inactive.
+    canary_waiting_since: Mutex<Option<Instant>>,
+    /// Histogram samples recorded since the last upkeep.
+    buffered_samples: AtomicUsize,
 }
 
-/// A histogram keeps what it takes until its upkeep: after so many, that is done.
+/// The exporter buffers histogram samples until its upkeep runs. This bounds that buffer if nobody scrapes.
 const UPKEEP_EVERY: usize = 8192;
 
 impl Metrics {
-    /// Every series at zero, labelled with the slot.
+    /// Registers every series with the label `slot`.
     pub(crate) fn new(slot: &str) -> Self {
         let mut builder = PrometheusBuilder::new().add_global_label("slot", slot);
         for metric in METRICS {
@@ -78,72 +78,72 @@ impl Metrics {
             }
         }
         let recorder = builder.build_recorder();
-        let page = recorder.handle();
+        let handle = recorder.handle();
         let histogram = |metric| with_local_recorder(&recorder, || new_histogram(metric));
         let metrics = Self {
             publish_seconds: histogram(&PUBLISH_SECONDS),
             delivery_seconds: histogram(&DELIVERY_SECONDS),
             canary_seconds: histogram(&CANARY_SECONDS),
-            canary_awaited: Mutex::new(None),
-            taken: AtomicUsize::new(0),
+            canary_waiting_since: Mutex::new(None),
+            buffered_samples: AtomicUsize::new(0),
             recorder,
-            page,
+            handle,
         };
         metrics.describe();
         metrics.zero();
         metrics
     }
 
-    /// Events of one window were confirmed together.
+    /// Records the latencies of events that were confirmed together.
     pub(crate) fn delivered(&self, delivered: &Delivered) {
         let events = delivered.delivery.len();
         self.publish_seconds.record_many(delivered.publish, events);
         for delivery in &delivered.delivery {
             self.delivery_seconds.record(*delivery);
         }
-        self.took(events);
+        self.count_samples(events);
     }
 
-    /// A test event has arrived.
-    pub(crate) fn canary(&self, took: Duration) {
+    /// Records the latency of a test event.
+    pub(crate) fn canary(&self, latency: Duration) {
         *self.canary_since() = Some(Instant::now());
-        self.canary_seconds.record(took);
-        self.took(1);
+        self.canary_seconds.record(latency);
+        self.count_samples(1);
     }
 
-    /// From now on test events are awaited, or none is; if they were before, nothing changes.
-    pub(crate) fn await_canary(&self, awaited: bool) {
+    /// Starts or stops the canary's age gauge. Starting it again does not reset it.
+    pub(crate) fn set_canary_active(&self, active: bool) {
         let mut since = self.canary_since();
-        *since = awaited.then(|| since.unwrap_or_else(Instant::now));
+        *since = active.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    /// Whether test events are awaited.
-    pub(crate) fn canary_is_awaited(&self) -> bool {
+    /// Whether the canary's age gauge is running.
+    pub(crate) fn is_canary_active(&self) -> bool {
         self.canary_since().is_some()
     }
 
     fn canary_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.canary_awaited.lock().unwrap_or_else(PoisonError::into_inner)
+        self.canary_waiting_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The histograms have taken so many values.
-    fn took(&self, values: usize) {
-        if self.taken.fetch_add(values, Ordering::Relaxed) + values >= UPKEEP_EVERY {
-            self.taken.store(0, Ordering::Relaxed);
-            self.page.run_upkeep();
+    /// Counts histogram samples, and runs the upkeep when enough have accumulated.
+    fn count_samples(&self, values: usize) {
+        if self.buffered_samples.fetch_add(values, Ordering::Relaxed) + values >= UPKEEP_EVERY {
+            self.buffered_samples.store(0, Ordering::Relaxed);
+            self.handle.run_upkeep();
         }
     }
 
-    /// A connection ended or did not come about.
-    pub(crate) fn session(&self, side: Side, reason: &'static str) {
+    /// Counts a lost connection or a failure to connect.
+    pub(crate) fn count_outage(&self, side: Side, reason: &'static str) {
         let labels = [("side", side.as_str()), ("reason", reason)];
         self.with_counter(&SESSIONS, &labels, |counter| counter.increment(1));
     }
 
-    /// The page, with gauges and the core's counters as `health` has them.
+    /// Renders all metrics in the Prometheus text format, taking current values from `health`.
     pub(crate) fn render(&self, health: &Health) -> String {
         self.update(health);
-        self.page.render()
+        self.handle.render()
     }
 
     fn update(&self, health: &Health) {
@@ -188,8 +188,8 @@ impl Metrics {
                 }
             }
             for status in WAL_STATUSES {
-                let present = slot.wal_status.as_deref() == Some(status);
-                self.set(&SLOT_WAL_STATUS, &[("status", status)], f64::from(u8::from(present)));
+                let current = slot.wal_status.as_deref() == Some(status);
+                self.set(&SLOT_WAL_STATUS, &[("status", status)], f64::from(u8::from(current)));
             }
         }
     }
@@ -218,7 +218,7 @@ impl Metrics {
         for op in Ignored::WORDS {
             self.total(&IGNORED, &[("op", op)], 0);
         }
-        for (side, reason) in session_reasons() {
+        for (side, reason) in outage_labels() {
             self.total(&SESSIONS, &[("side", side.as_str()), ("reason", reason)], 0);
         }
         for metric in
@@ -229,12 +229,8 @@ impl Metrics {
         for status in WAL_STATUSES {
             self.set(&SLOT_WAL_STATUS, &[("status", status)], 0.0);
         }
-        // Unknown is not "nothing left".
+        // Zero would wrongly signal that the slot is about to be invalidated.
         self.set(&SLOT_SAFE_BYTES, &[], f64::INFINITY);
-        self.set(&READY, &[("reason", "ready")], 0.0);
-        for reason in NotReady::ALL {
-            self.set(&READY, &[("reason", reason.as_str())], 0.0);
-        }
     }
 
     fn total(&self, metric: &Metric, labels: &[(&'static str, &'static str)], total: u64) {
@@ -255,11 +251,11 @@ impl Metrics {
     }
 }
 
-/// The states and which of them is the present one.
+/// Each readiness state with its gauge value: 1 for the current state and 0 for the others.
 fn ready(health: &Health) -> impl Iterator<Item = (&'static str, f64)> {
-    let present = health.ready.map_or_else(NotReady::as_str, |()| "ready");
+    let current = health.ready.map_or_else(NotReady::as_str, |()| "ready");
     let states = NotReady::ALL.map(NotReady::as_str);
-    ["ready"].into_iter().chain(states).map(move |state| (state, if state == present { 1.0 } else { 0.0 }))
+    ["ready"].into_iter().chain(states).map(move |state| (state, if state == current { 1.0 } else { 0.0 }))
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]

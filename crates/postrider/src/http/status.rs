@@ -1,77 +1,73 @@
-//! What `/status` says, and `postrider status` reads: one JSON object with these keys.
+//! The JSON document served at `/status` and read by `postrider status`.
 
 use std::collections::BTreeMap;
 
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::http::health::{Board, NotReady, SlotFigures};
+use crate::http::health::{HealthState, NotReady, SlotFigures};
 
-/// The page. Keys are only ever added.
+/// The top-level object. For compatibility, keys may be added but not removed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Status {
     /// Postrider's version.
     pub(crate) version: String,
-    /// The slot it reads.
+    /// The name of the replication slot.
     pub(crate) slot: String,
-    /// Whether events flow.
+    /// Whether events are being delivered.
     pub(crate) ready: bool,
-    /// Why not, in the words of `/readyz`.
+    /// The reason from `/readyz` if the relay is not ready.
     pub(crate) reason: Option<String>,
-    /// The same for people; empty when all is well.
+    /// An explanation of `reason`; empty when the relay is ready.
     pub(crate) detail: String,
-    /// For how long it has been so, in seconds.
+    /// Seconds since `ready` or `reason` last changed.
     pub(crate) since_s: u64,
-    /// How long the process runs, in seconds.
+    /// Seconds since the process started.
     pub(crate) uptime_s: u64,
     /// `down`, `blocked` or `ready`.
     pub(crate) broker: Option<String>,
-    /// What is read and not yet delivered; null before the first session.
+    /// Null before the first session.
     #[serde(alias = "owed")]
     pub(crate) outstanding: Option<Outstanding>,
-    /// What is in quarantine, as the relay knows it; null before the first session.
+    /// Null before the first session.
     #[serde(default)]
     pub(crate) quarantine: Option<Quarantined>,
-    /// Positions, as Postgres prints them.
     pub(crate) lsn: Positions,
-    /// Distances of the slot, in bytes.
     pub(crate) slot_bytes: Distances,
-    /// For how long the oldest outstanding transaction has been committed, in seconds, by the clocks of both machines; 0
-    /// with nothing outstanding, null while nothing streams.
+    /// Seconds since the oldest outstanding transaction committed, which compares the clocks of two machines.
+    /// It is 0 if nothing is outstanding, and null while the relay is not streaming.
     #[serde(default)]
     pub(crate) lag_s: Option<f64>,
-    /// What has been counted since the start.
     pub(crate) events: Events,
-    /// Versions of the peers.
     #[serde(default)]
     pub(crate) versions: Versions,
 }
 
-/// Versions as the peers tell them; null until they did.
+/// Server versions; null until known.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Versions {
     pub(crate) postgres: Option<String>,
     pub(crate) rabbitmq: Option<String>,
 }
 
-/// What the relay has read, and what is neither confirmed nor in quarantine yet.
+/// Events that were read but are neither confirmed nor quarantined yet.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Outstanding {
     /// Events in memory.
     pub(crate) events: usize,
-    /// Their bytes.
+    /// The total size of those events.
     pub(crate) bytes: usize,
-    /// Aggregates they belong to.
+    /// The number of aggregates that they belong to.
     pub(crate) aggregates: usize,
-    /// Events among them that are held.
+    /// Events that wait because quarantining is paused.
     pub(crate) held: usize,
-    /// All that the relay holds of events and of the quarantine, in bytes.
+    /// Memory used by events and the quarantine index.
     #[serde(default)]
     pub(crate) memory_bytes: usize,
-    /// Routes that do not take events, which are tried one at a time.
+    /// Failing routes, which are probed with one event at a time.
     #[serde(default)]
     pub(crate) bad_routes: usize,
-    /// Windows at the broker.
+    /// Published windows that await confirms.
     pub(crate) windows: usize,
     /// The age of the oldest outstanding event, in seconds; null without any.
     pub(crate) oldest_s: Option<f64>,
@@ -79,41 +75,41 @@ pub(crate) struct Outstanding {
     pub(crate) unreported: u64,
 }
 
-/// What is in quarantine.
+/// The contents of the quarantine.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Quarantined {
     /// Events that are parked or being sent.
     pub(crate) events: u64,
-    /// Aggregates whose events go there.
+    /// Aggregates whose new events are quarantined too.
     pub(crate) aggregates: usize,
-    /// Its events by reason, a few seconds old; null until they were counted.
+    /// Events by reason, refreshed periodically; null before the first count.
     #[serde(default)]
     pub(crate) reasons: Option<BTreeMap<String, u64>>,
 }
 
-/// Positions in the log; null where unknown.
+/// WAL positions in PostgreSQL's notation; null if unknown.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Positions {
-    /// Up to here everything is confirmed or in quarantine.
+    /// Every event before this position is confirmed or quarantined.
     pub(crate) reached: Option<String>,
-    /// This was reported to Postgres.
+    /// The position last acknowledged to PostgreSQL.
     pub(crate) reported: Option<String>,
-    /// This the slot has stored.
+    /// The slot's `confirmed_flush_lsn`.
     pub(crate) confirmed_flush: Option<String>,
-    /// From here on the server keeps its log.
+    /// The slot's `restart_lsn`.
     pub(crate) restart: Option<String>,
-    /// Here the server writes.
+    /// The server's current WAL position.
     pub(crate) server: Option<String>,
 }
 
-/// Distances of the slot; null where unknown.
+/// Amounts of WAL in bytes; null if unknown.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Distances {
     /// From `confirmed_flush` to `server`.
     pub(crate) lag: Option<u64>,
     /// From `restart` to `server`.
     pub(crate) retained: Option<u64>,
-    /// What may still be written before the slot is lost; null also without such a limit.
+    /// WAL that can still be written before the slot is invalidated; null if there is no limit.
     pub(crate) safe: Option<i64>,
 }
 
@@ -122,28 +118,27 @@ pub(crate) struct Distances {
 pub(crate) struct Events {
     /// Confirmed and routed.
     pub(crate) published: u64,
-    /// The same a second, over the last ten seconds.
+    /// The rate of `published` over the last ten seconds.
     #[serde(default)]
     pub(crate) published_per_s: f64,
-    /// Tries that failed, by reason.
+    /// Failed publish attempts, by reason.
     pub(crate) retried: BTreeMap<String, u64>,
     /// Held, by reason.
     pub(crate) held: BTreeMap<String, u64>,
     /// Quarantined, by reason.
     #[serde(default)]
     pub(crate) quarantined: BTreeMap<String, u64>,
-    /// Accepted though no queue took them.
+    /// Returned by the broker and accepted because of `quarantine.unrouted = accept`.
     #[serde(default)]
     pub(crate) unrouted: u64,
-    /// What was no event, by kind.
+    /// Replication messages that were not events, by operation.
     pub(crate) ignored: BTreeMap<String, u64>,
 }
 
 impl Status {
-    /// The page as the board has it.
-    pub(crate) fn new(slot: &str, board: &Board) -> Self {
-        let health = board.read();
-        let peers = board.peers();
+    pub(crate) fn new(slot: &str, health_state: &HealthState) -> Self {
+        let health = health_state.read();
+        let peers = health_state.peers();
         let text = |lsn: Lsn| lsn.to_string();
         let relay = health.relay.as_ref();
         let figures = health.slot.as_ref();
@@ -153,8 +148,8 @@ impl Status {
             ready: health.ready.is_ok(),
             reason: health.ready.err().map(|reason| NotReady::as_str(reason).to_owned()),
             detail: health.detail.clone(),
-            since_s: board.since().as_secs(),
-            uptime_s: board.uptime().as_secs(),
+            since_s: health_state.since().as_secs(),
+            uptime_s: health_state.uptime().as_secs(),
             broker: relay.map(|relay| broker(relay.broker).to_owned()),
             outstanding: relay.map(|relay| Outstanding {
                 events: relay.in_flight_events,
@@ -188,7 +183,7 @@ impl Status {
             versions: Versions { postgres: peers.postgres, rabbitmq: peers.rabbitmq },
             events: relay.map_or_else(Events::default, |relay| Events {
                 published: relay.counters.published,
-                published_per_s: (board.published_per_second() * 10.0).round() / 10.0,
+                published_per_s: (health_state.published_per_second() * 10.0).round() / 10.0,
                 retried: by_reason(&relay.counters.retried),
                 held: by_reason(&relay.counters.held),
                 quarantined: by_reason(&relay.counters.quarantined),

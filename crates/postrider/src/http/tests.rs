@@ -1,28 +1,31 @@
-//! The pages by real connections, with clients that behave and clients that do not.
+//! Tests of the HTTP server over real connections, including malformed requests and slow clients.
 
 use std::path::PathBuf;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::*;
 use crate::config::Sources;
 use crate::http::health::Health;
 use crate::logs::recent::Recent;
 
-/// A server with these rules; it ends with the returned set.
-async fn server(http: &Http, board: &Arc<Board>, patience: Patience) -> (String, JoinSet<()>) {
+/// Starts a server, which stops when the returned set is dropped.
+async fn server(http: &Http, health_state: &Arc<HealthState>, timeouts: Timeouts) -> (String, JoinSet<()>) {
     let page = Page::new(&Sources::default().load().expect("the defaults"), Recent::default());
-    let source = Source {
+    let app = AppState {
         slot: "mine".into(),
-        board: Arc::clone(board),
+        health_state: Arc::clone(health_state),
         metrics: Arc::new(Metrics::new("mine")),
         page: Arc::new(page),
     };
-    // More than a socket's buffers take, however large the system makes them.
+    // This response is larger than any socket buffer.
     let large = Router::new().route("/large", get(|| async { vec![b'x'; 64 << 20] }));
     let admission = Admission::new(http.token_file.as_deref()).expect("read the token");
     let listener = bind(&http.listen, admission.has_token()).await.expect("bind").expect("it is on");
     let address = listener.local_addr().expect("bound").to_string();
     let mut server = JoinSet::new();
-    server.spawn(connections::serve(listener, router(source).merge(large), admission, patience));
+    server.spawn(connections::serve(listener, router(app).merge(large), admission, timeouts));
     (address, server)
 }
 
@@ -30,21 +33,21 @@ fn http() -> Http {
     Http { listen: "127.0.0.1:0".to_owned(), token_file: None, stalled_after: Duration::from_secs(60) }
 }
 
-/// Sends `request` as it is; what comes until the server closes.
-async fn say(address: &str, request: &str) -> String {
+/// Sends raw bytes and returns everything received until the server closes the connection.
+async fn send_raw(address: &str, request: &str) -> String {
     let mut stream = TcpStream::connect(address).await.expect("connect");
     stream.write_all(request.as_bytes()).await.expect("send");
-    let mut answer = Vec::new();
-    // A server that closes with something unread resets the connection; what it said before counts.
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    // A server that closes with unread input resets the connection. Keep what arrived before the reset.
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[tokio::test]
-async fn the_pages_say_how_the_board_is() {
-    let board = Arc::new(Board::new());
+async fn endpoints_report_the_published_health() {
+    let health_state = Arc::new(HealthState::new());
     let http = http();
-    let (address, _server) = server(&http, &board, Patience::default()).await;
+    let (address, _server) = server(&http, &health_state, Timeouts::default()).await;
     for (ready, path, code, body) in [
         (Err(NotReady::Starting), "/livez", 200, "ok\n"),
         (Err(NotReady::Starting), "/readyz", 503, "{\"ready\":false,\"reason\":\"starting\"}\n"),
@@ -54,9 +57,9 @@ async fn the_pages_say_how_the_board_is() {
         (Ok(()), "/readyz", 200, "{\"ready\":true}\n"),
         (Ok(()), "/livez", 200, "ok\n"),
     ] {
-        board.publish(Health { ready, detail: String::new(), relay: None, slot: None });
-        let answer = fetch(&http, &address, path).await.expect("fetch");
-        assert_eq!(answer, (code, body.to_owned()), "{path} while {ready:?}");
+        health_state.publish(Health { ready, detail: String::new(), relay: None, slot: None });
+        let response = fetch(&http, &address, path).await.expect("fetch");
+        assert_eq!(response, (code, body.to_owned()), "{path} while {ready:?}");
     }
     let (code, page) = fetch(&http, &address, "/metrics").await.expect("fetch");
     assert!(code == 200 && page.contains("postrider_ready{slot=\"mine\",reason=\"ready\"} 1\n"), "{page}");
@@ -73,46 +76,50 @@ async fn the_pages_say_how_the_board_is() {
 }
 
 #[tokio::test]
-async fn what_is_no_question_is_refused_in_words() {
-    let (address, _server) = server(&http(), &Arc::new(Board::new()), Patience::default()).await;
+async fn invalid_requests_are_rejected_with_a_reason() {
+    let (address, _server) = server(&http(), &Arc::new(HealthState::new()), Timeouts::default()).await;
     let close = "Host: a\r\nConnection: close\r\n";
-    for (request, code, words) in [
+    for (request, code, text) in [
         (format!("GET /nowhere HTTP/1.1\r\n{close}\r\n"), 404, "content-length: 0"),
         (format!("POST /status HTTP/1.1\r\n{close}\r\n"), 405, "allow: GET, HEAD"),
         (format!("DELETE /nowhere HTTP/1.1\r\n{close}\r\n"), 405, "GET or HEAD"),
         (
             format!("GET /livez HTTP/1.1\r\n{close}Content-Length: 5\r\n\r\nhello"),
             413,
-            "no page takes a body",
+            "must not have a body",
         ),
-        (format!("GET /livez HTTP/1.1\r\n{close}Content-Length: 99999999999\r\n\r\n"), 413, "no page takes"),
-        (format!("GET /livez HTTP/1.1\r\n{close}Transfer-Encoding: chunked\r\n\r\n"), 413, "no page takes"),
+        (
+            format!("GET /livez HTTP/1.1\r\n{close}Content-Length: 99999999999\r\n\r\n"),
+            413,
+            "not have a body",
+        ),
+        (format!("GET /livez HTTP/1.1\r\n{close}Transfer-Encoding: chunked\r\n\r\n"), 413, "not have a body"),
         (format!("GET /livez HTTP/1.1\r\n{close}A: {}\r\n\r\n", "a".repeat(20_000)), 431, ""),
         (format!("GET /{} HTTP/1.1\r\n{close}\r\n", "a".repeat(20_000)), 4, ""),
         (format!("GET /livez HTTP/1.1\r\n{}{close}\r\n", "A: a\r\n".repeat(200)), 431, ""),
         ("no HTTP at all\r\n\r\n".to_owned(), 400, ""),
         (format!("HEAD /livez HTTP/1.1\r\n{close}\r\n"), 200, "content-length: 3"),
     ] {
-        let answer = say(&address, &request).await;
+        let response = send_raw(&address, &request).await;
         let first = request.lines().next().unwrap_or_default();
         let expected = format!("HTTP/1.1 {code}");
-        assert!(answer.starts_with(&expected) && answer.contains(words), "{first:.60}: {answer}");
+        assert!(response.starts_with(&expected) && response.contains(text), "{first:.60}: {response}");
     }
 }
 
 #[tokio::test]
-async fn a_thousand_idle_connections_keep_nobody_out() {
+async fn idle_connections_do_not_lock_out_new_clients() {
     let http = http();
-    let (address, _server) = server(&http, &Arc::new(Board::new()), Patience::default()).await;
+    let (address, _server) = server(&http, &Arc::new(HealthState::new()), Timeouts::default()).await;
     let mut idle = Vec::new();
     for _ in 0..1000 {
         let mut stream = TcpStream::connect(&address).await.expect("connect");
-        // Half a request is as idle as none.
+        // An incomplete request counts as idle.
         stream.write_all(b"GET /livez HTTP/1.1\r\nHost: ").await.expect("begin a request");
         idle.push(stream);
     }
     assert_eq!(fetch(&http, &address, "/livez").await.expect("fetch").0, 200);
-    // The server has closed all but its share, the oldest first.
+    // The server has evicted the oldest connections above its limit.
     for stream in &mut idle[..1000 - connections::CONNECTIONS_MAX] {
         let end = stream.read(&mut [0; 1]).await;
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
@@ -120,32 +127,32 @@ async fn a_thousand_idle_connections_keep_nobody_out() {
 }
 
 #[tokio::test]
-async fn a_slow_client_is_left() {
-    let patience = Duration::from_millis(200);
-    let patience = Patience { head: patience, answer: patience };
-    let (address, _server) = server(&http(), &Arc::new(Board::new()), patience).await;
-    // Asks nothing; asks half; asks and goes on holding the connection: the server ends each.
+async fn slow_clients_are_disconnected() {
+    let timeouts = Duration::from_millis(200);
+    let timeouts = Timeouts { head: timeouts, response: timeouts };
+    let (address, _server) = server(&http(), &Arc::new(HealthState::new()), timeouts).await;
+    // The server times out a client that sends nothing, sends half a request, or idles after a response.
     for request in ["", "GET /livez HTTP/1.1\r\nHost: ", "GET /livez HTTP/1.1\r\nHost: a\r\n\r\n"] {
-        let answer = say(&address, request).await;
-        assert_eq!(answer.contains("ok\n"), request.ends_with("\r\n\r\n"), "{request}: {answer}");
+        let response = send_raw(&address, request).await;
+        assert_eq!(response.contains("ok\n"), request.ends_with("\r\n\r\n"), "{request}: {response}");
     }
-    // Asks, and does not read: once the server has gone, what is sent to it is refused.
+    // This client never reads its response. Its writes fail once the server has closed the connection.
     let mut stream = TcpStream::connect(&address).await.expect("connect");
     stream.write_all(b"GET /large HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("ask");
-    let left = async {
+    let closed = async {
         while stream.write_all(b" ").await.is_ok() {
-            tokio::time::sleep(patience.answer).await;
+            tokio::time::sleep(timeouts.response).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), left).await.expect("the server goes");
+    tokio::time::timeout(Duration::from_secs(60), closed).await.expect("the server closes the connection");
 }
 
 #[tokio::test]
-async fn a_token_is_wanted_where_a_file_names_one() {
+async fn a_configured_token_is_required() {
     let file = std::env::temp_dir().join(format!("postrider-token-{}", std::process::id()));
     std::fs::write(&file, "t0ken\n").expect("write the token");
     let with_token = Http { token_file: Some(file.clone()), ..http() };
-    let (address, _server) = server(&with_token, &Arc::new(Board::new()), Patience::default()).await;
+    let (address, _server) = server(&with_token, &Arc::new(HealthState::new()), Timeouts::default()).await;
     for (path, without) in
         [("/livez", 200), ("/readyz", 503), ("/metrics", 401), ("/", 401), ("/status", 401), ("/x", 401)]
     {
@@ -166,15 +173,15 @@ async fn a_token_is_wanted_where_a_file_names_one() {
         ("t0ken", 401),
     ] {
         let request = format!("GET /status HTTP/1.0\r\nAuthorization: {authorization}\r\n\r\n");
-        let answer = say(&address, &request).await;
-        assert!(answer.starts_with(&format!("HTTP/1.0 {code}")), "{authorization}: {answer}");
+        let response = send_raw(&address, &request).await;
+        assert!(response.starts_with(&format!("HTTP/1.0 {code}")), "{authorization}: {response}");
     }
-    for (token, words) in
+    for (token, text) in
         [("", "expected a token"), ("two words", "expected a token"), ("t\u{f6}ken", "expected")]
     {
         std::fs::write(&file, token).expect("write the token");
         let error = Admission::new(Some(&file)).err().expect("no token").to_string();
-        assert!(error.starts_with("read http.token_file /") && error.contains(words), "{error}");
+        assert!(error.starts_with("read http.token_file /") && error.contains(text), "{error}");
     }
     std::fs::remove_file(&file).expect("remove the token");
     let error = fetch(&with_token, &address, "/status").await.expect_err("no file").to_string();

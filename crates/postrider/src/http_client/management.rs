@@ -1,4 +1,4 @@
-//! RabbitMQ's management API, as far as `doctor` needs it: GET over plain HTTP (RabbitMQ manual, "Management HTTP API").
+//! A read-only client for RabbitMQ's management HTTP API, used by `doctor`.
 
 use std::time::SystemTime;
 
@@ -6,44 +6,38 @@ use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::header::{AUTHORIZATION, DATE, HOST};
-use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper::header::DATE;
+use hyper::{HeaderMap, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::de::DeserializeOwned;
-use tokio::net::TcpStream;
 use url::Url;
 
-/// The largest answer that is read.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-
-/// Where it is, and how to log in.
+/// The address of the API and the credentials for it.
 #[derive(Clone)]
 pub(crate) struct Management {
     host: String,
     port: u16,
-    /// What stands before `/api`.
+    /// The part of the path before `/api`.
     prefix: String,
     login: Option<(String, String)>,
 }
 
-/// The user may not ask for this (401).
+/// The API answered 401.
 #[derive(Debug, thiserror::Error)]
 #[error("ask the management API as {0:?}: 401, not allowed")]
 pub(crate) struct Unauthorized(String);
 
 impl Management {
-    /// Reads `http://user:password@host:port/prefix`.
+    /// Parses `http://user:password@host:port/prefix`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let url = Url::parse(text).map_err(|error| error.to_string())?;
         if url.scheme() != "http" {
             return Err(format!("its scheme is {:?}, expected http", url.scheme()));
         }
         if url.path().contains('@') {
-            // Part of the password would be taken for a host, and told.
+            // Otherwise part of the password would be parsed as the host and appear in error messages.
             return Err(
-                "an @ stands behind the first /: in a password write / as %2F and @ as %40".to_owned()
+                "there is an @ after the first /: in a password write / as %2F and @ as %40".to_owned()
             );
         }
         let host = url.host_str().ok_or("it has no host")?.to_owned();
@@ -53,23 +47,23 @@ impl Management {
         Ok(Self { host, port, prefix: url.path().trim_end_matches('/').to_owned(), login })
     }
 
-    /// With this login, unless it has one of its own.
+    /// Uses these credentials unless the URL had its own.
     pub(crate) fn or_login(mut self, user: &str, password: &str) -> Self {
         self.login.get_or_insert_with(|| (user.to_owned(), password.to_owned()));
         self
     }
 
-    /// The user that asks.
+    /// The user name sent with each request.
     pub(crate) fn user(&self) -> &str {
         self.login.as_ref().map_or("", |(user, _)| user)
     }
 
-    /// What stands at `/api/` and these parts; none if there is nothing (404).
+    /// Fetches the resource at `/api/` followed by the path segments `parts`. Returns `None` for 404.
     pub(crate) async fn get<T: DeserializeOwned>(&self, parts: &[&str]) -> anyhow::Result<Option<T>> {
         Ok(self.get_dated(parts).await?.map(|(found, _)| found))
     }
 
-    /// The same, and what the broker's clock said.
+    /// Like [`Self::get`], but also returns the broker's time from the `Date` header.
     pub(crate) async fn get_dated<T: DeserializeOwned>(
         &self,
         parts: &[&str],
@@ -91,32 +85,18 @@ impl Management {
     }
 
     async fn fetch(&self, path: &str) -> anyhow::Result<(StatusCode, Option<SystemTime>, Bytes)> {
-        let Self { host, port, login, .. } = self;
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let stream = TcpStream::connect((bare, *port)).await;
-        let stream = stream.with_context(|| format!("connect to {host}:{port}"))?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let mut request = Request::get(path).header(HOST, format!("{host}:{port}"));
-        if let Some((user, password)) = login {
-            let words = BASE64_STANDARD.encode(format!("{user}:{password}"));
-            request = request.header(AUTHORIZATION, format!("Basic {words}"));
-        }
-        let request = request.body(Empty::<Bytes>::new())?;
-        let answered = async {
-            let answer = sender.send_request(request).await?;
-            let status = answer.status();
-            let date = answer
-                .headers()
-                .get(DATE)
-                .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-            let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| anyhow::anyhow!("read the answer: {error}"))?;
-            drop(sender);
-            anyhow::Ok((status, date, body.to_bytes()))
+        let address = format!("{}:{}", self.host, self.port);
+        let headers = match &self.login {
+            Some((user, password)) => {
+                super::authorization("Basic", &BASE64_STANDARD.encode(format!("{user}:{password}")))?
+            }
+            None => HeaderMap::new(),
         };
-        // The connection is what reads and writes; its own error is the answer's as well.
-        let (answered, _) = tokio::join!(answered, connection);
-        answered
+        let response = super::get(&address, path, &headers).await;
+        let response = response.with_context(|| format!("connect to {address}"))?;
+        let date =
+            response.headers.get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        Ok((response.status, date, response.bytes().await.context("read the response")?))
     }
 }
 

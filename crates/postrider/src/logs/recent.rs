@@ -1,6 +1,4 @@
-//! The last warnings and errors of the log, for those who look at the relay and not at its log.
-//!
-//! Invariant: what is kept has a limit in number and length, and nothing is kept that may not stand in the log.
+//! Keeps the most recent warnings and errors for the status page. Their number and length are bounded.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,26 +12,25 @@ use tracing_subscriber::layer::Context;
 
 /// How many lines are kept.
 const LINES: usize = 10;
-/// Characters of each; a broker's words may be long.
+/// Longer lines are truncated to this many characters.
 const LENGTH_MAX: usize = 600;
 
-/// One line.
+/// A logged warning or error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     /// When it was logged, in seconds since the Unix epoch.
     pub(crate) unix_s: i64,
-    /// Worse than a warning.
     pub(crate) is_error: bool,
-    /// The words and fields as the log has them.
+    /// The message and its fields, formatted as in the log.
     pub(crate) text: String,
 }
 
-/// The last lines; clones share them.
+/// A `tracing` layer that stores the most recent lines. Clones share the buffer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recent(Arc<Mutex<VecDeque<Line>>>);
 
 impl Recent {
-    /// The last one first.
+    /// The stored lines, newest first.
     pub(crate) fn lines(&self) -> Vec<Line> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().cloned().collect()
     }

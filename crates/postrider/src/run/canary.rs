@@ -1,7 +1,7 @@
-//! The canary: while this relay has the slot, test events go round, from a commit to a queue, and their time is taken.
+//! The canary measures end-to-end latency: it commits a test event and waits for it in a queue of its own.
 //!
-//! Invariant: whatever goes wrong here is a warning and a metric: it has connections of its own, and the relay does
-//! not wait for it. At most one test event a minute is on its way that has not arrived.
+//! It uses separate connections, and its failures only produce a warning and a metric. While test events do
+//! not arrive, it sends at most one per minute.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,19 +14,19 @@ use tracing::{info, warn};
 
 use crate::config::build;
 use crate::config::{Config, ConfigError};
-use crate::http::health::{Board, NotReady};
+use crate::http::health::{HealthState, NotReady};
 use crate::http::metrics::Metrics;
 
-/// How often a relay without the slot looks whether it has it.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A test event that has not arrived for so long is not waited for.
+/// How often the canary checks whether this relay holds the slot.
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// A test event that has not arrived after this time is considered lost.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 
-/// Starts it, if it is wanted; it ends when this is dropped.
+/// Starts the canary if `canary.every_s` is set. Dropping the result stops it.
 pub(crate) fn start(
     config: &Config,
     server: &Server,
-    board: &Arc<Board>,
+    health_state: &Arc<HealthState>,
     metrics: &Arc<Metrics>,
 ) -> Result<JoinSet<()>, ConfigError> {
     let mut tasks = JoinSet::new();
@@ -38,10 +38,10 @@ pub(crate) fn start(
             every,
             server: server.clone(),
             broker,
-            board: Arc::clone(board),
+            health_state: Arc::clone(health_state),
             metrics: Arc::clone(metrics),
-            origin: Instant::now(),
-            life: format!("{:016x}", fastrand::u64(..)),
+            started: Instant::now(),
+            id_prefix: format!("{:016x}", fastrand::u64(..)),
         };
         tasks.spawn(canary.run());
     }
@@ -53,82 +53,83 @@ struct Canary {
     every: Duration,
     server: Server,
     broker: postrider_rabbitmq::Settings,
-    board: Arc<Board>,
+    health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
-    origin: Instant,
-    /// Tells this process' test events from those of others.
-    life: String,
+    started: Instant,
+    /// A random prefix that distinguishes this process's test events from those of other relays.
+    id_prefix: String,
 }
 
 impl Canary {
     async fn run(self) {
-        let mut told = None;
+        let mut logged_error = None;
         loop {
-            while !self.is_wanted() {
-                sleep(LOOK_EVERY).await;
+            while !self.is_active() {
+                sleep(POLL_EVERY).await;
             }
-            let Err(trouble) = self.go_round(&mut told).await else { continue };
-            if told.as_ref() != Some(&trouble) {
-                warn!("no test event goes round, retrying: failed to {trouble}");
-                told = Some(trouble);
+            let Err(error) = self.measure(&mut logged_error).await else { continue };
+            if logged_error.as_ref() != Some(&error) {
+                warn!("the canary cannot send test events, retrying: failed to {error}");
+                logged_error = Some(error);
             }
             sleep(self.every).await;
         }
     }
 
-    /// Whether this relay has the slot, or had it when Postgres went away: then silence is to be seen.
-    fn is_wanted(&self) -> bool {
-        let wanted = match self.board.read().ready {
+    /// Whether this relay holds the slot. The canary stays active during a PostgreSQL outage so that its age
+    /// metric shows the outage.
+    fn is_active(&self) -> bool {
+        let active = match self.health_state.read().ready {
             Err(NotReady::Standby | NotReady::Draining) => false,
-            Err(NotReady::Starting | NotReady::Postgres) => self.metrics.canary_is_awaited(),
+            Err(NotReady::Starting | NotReady::Postgres) => self.metrics.is_canary_active(),
             _ => true,
         };
-        self.metrics.await_canary(wanted);
-        wanted
+        self.metrics.set_canary_active(active);
+        active
     }
 
-    /// Sends test events and takes their time, until this relay has the slot no more. `told`: what the log has been told.
-    async fn go_round(&self, told: &mut Option<String>) -> Result<(), String> {
+    /// Sends test events and records their latency until this relay loses the slot.
+    async fn measure(&self, logged_error: &mut Option<String>) -> Result<(), String> {
         let mut queue =
             CanaryQueue::open(&self.broker, &self.name).await.map_err(|outage| outage.to_string())?;
         let admin = Admin::connect(&self.server).await.map_err(|error| error.to_string())?;
         let mut ticks = interval(self.every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut looks = interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut polls = interval(POLL_EVERY);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut sent: Option<Instant> = None;
         loop {
             tokio::select! {
-                id = queue.next() => {
-                    let id = id.map_err(|outage| outage.to_string())?;
-                    if let Some(took) = self.took(&id) {
-                        self.metrics.canary(took);
-                        sent = None;
-                        if told.take().is_some() {
-                            info!("test events go round again");
+                            id = queue.next() => {
+                                let id = id.map_err(|outage| outage.to_string())?;
+                                if let Some(latency) = self.latency(&id) {
+                                    self.metrics.canary(latency);
+                                    sent = None;
+                                    if logged_error.take().is_some() {
+            info!("the canary's test events arrive again");
+                                    }
+                                }
+                            }
+                            _ = ticks.tick() => {
+                                if sent.is_none_or(|at| at.elapsed() >= LOST_AFTER) {
+                                    sent = Some(Instant::now());
+                                    let id = format!("{}-{}", self.id_prefix, self.started.elapsed().as_micros());
+                                    admin.emit_canary(&self.name, &id).await.map_err(|error| error.to_string())?;
+                                }
+                            }
+                            _ = polls.tick() => {
+                                if !self.is_active() {
+                                    queue.close().await;
+                                    return Ok(());
+                                }
+                            }
                         }
-                    }
-                }
-                _ = ticks.tick() => {
-                    if sent.is_none_or(|at| at.elapsed() >= LOST_AFTER) {
-                        sent = Some(Instant::now());
-                        let id = format!("{}-{}", self.life, self.origin.elapsed().as_micros());
-                        admin.emit_canary(&self.name, &id).await.map_err(|error| error.to_string())?;
-                    }
-                }
-                _ = looks.tick() => {
-                    if !self.is_wanted() {
-                        queue.close().await;
-                        return Ok(());
-                    }
-                }
-            }
         }
     }
 
-    /// How long ago this test event was sent, if it was by us.
-    fn took(&self, id: &str) -> Option<Duration> {
-        let sent = id.strip_prefix(&self.life)?.strip_prefix('-')?.parse().ok()?;
-        self.origin.elapsed().checked_sub(Duration::from_micros(sent))
+    /// Time since the test event `id` was sent, or `None` if another process sent it.
+    fn latency(&self, id: &str) -> Option<Duration> {
+        let sent = id.strip_prefix(&self.id_prefix)?.strip_prefix('-')?.parse().ok()?;
+        self.started.elapsed().checked_sub(Duration::from_micros(sent))
     }
 }

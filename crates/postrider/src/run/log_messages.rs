@@ -1,4 +1,4 @@
-//! What the core wants told, in the words of the log; never with a payload.
+//! Log messages for the notices of the state machine. They never include a payload.
 
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{HoldCause, Notice, Reason};
@@ -7,8 +7,7 @@ use tracing::{info, warn};
 /// What an operator can do about a route without a queue.
 fn unrouted_hint(exchange: &str, routing_key: &str) -> String {
     if exchange.is_empty() && routing_key.is_empty() {
-        return "these events have neither an exchange nor a routing key: see where the configuration or their rows take \
-                them from"
+        return "these events have neither an exchange nor a routing key: check the configuration and the rows"
             .to_owned();
     }
     if exchange.is_empty() {
@@ -27,14 +26,14 @@ fn unrouted_hint(exchange: &str, routing_key: &str) -> String {
 }
 
 /// Writes one notice to the log.
-pub(crate) fn tell(notice: &Notice) {
+pub(crate) fn log_notice(notice: &Notice) {
     match notice {
         Notice::Quarantined { position, reason, detail, followers } => {
             warn!(%position, %reason, followers, "event quarantined: {detail}");
         }
         Notice::Held { position, reason, detail, cause } => {
-            let why = hold(*cause);
-            warn!(%position, %reason, "event held ({why}), its aggregate waits: {detail}");
+            let why = pause_cause(*cause);
+            warn!(%position, %reason, "event held, its aggregate waits because quarantining is paused ({why}): {detail}");
         }
         Notice::Resumed => info!("hold ended: an event was delivered"),
         Notice::Released { position } => info!(%position, "held event delivered"),
@@ -68,7 +67,7 @@ pub(crate) fn tell(notice: &Notice) {
                 (_, false) => warn!(
                     exchange,
                     routing_key,
-                    "the broker does not confirm events of this route (a queue without a majority, say); \
+                    "the broker does not confirm events of this route (for example, a quorum queue has no majority); \
                      they wait and are tried again"
                 ),
                 (_, true) => warn!(
@@ -83,8 +82,7 @@ pub(crate) fn tell(notice: &Notice) {
         }
         Notice::Pruned { rows, requests } => info!(
             events = rows,
-            requests,
-            "deleted what was delivered, discarded or followed longer ago than quarantine.retention_days"
+            requests, "deleted finished quarantine rows and requests older than quarantine.retention_days"
         ),
         Notice::BadCommand { position, why } => {
             warn!(%position, "ignored a row of postrider.command: {why}");
@@ -93,18 +91,17 @@ pub(crate) fn tell(notice: &Notice) {
             let columns = columns.join(", ");
             warn!(
                 columns,
-                "the outbox table has these columns no more: events are made without them, and go to quarantine \
-                 where they need them; give them their names again, or name the new ones in the section outbox of the \
-                 configuration"
+                "the outbox table no longer has these columns, and events that need them are quarantined; restore the \
+                 columns, or set their new names in the [outbox] section of the configuration"
             );
         }
         Notice::OtherTable { table } => warn!(
             table,
-            "the rows of this table are not sent: the publication covers it, but outbox.table does not name it; name it \
-             there as well and send what was passed over by `postrider replay`, or take the table out of the publication"
+            "the rows of this table are not sent: the publication covers it, but outbox.table does not name it; add it \
+             there and send the skipped rows with `postrider replay`, or remove the table from the publication"
         ),
         Notice::HeaderDropped { name } => {
-            warn!(name, "header left out of messages: the name is Postrider's own");
+            warn!(name, "header left out of messages: the name is reserved for Postrider");
         }
         Notice::UnknownMessage { letter } => {
             warn!(
@@ -115,15 +112,15 @@ pub(crate) fn tell(notice: &Notice) {
     }
 }
 
-/// What helps against an outage that waiting does not mend; behind the broker's own words.
-pub(crate) fn cure(outage: OutageKind) -> &'static str {
+/// Advice to append to the broker's error for outages that do not end by themselves.
+pub(crate) fn outage_hint(outage: OutageKind) -> &'static str {
     match outage {
         OutageKind::Login => {
             "; the user or the password is wrong: correct rabbitmq.url or rabbitmq.password_file, or change it at the broker \
-             (rabbitmqctl change_password); the password file is read again at each attempt, but a systemd service has a copy \
-             from its start: restart that"
+             (rabbitmqctl change_password); the password file is read again at each attempt, but a systemd service must \
+             be restarted because it reads a copy"
         }
-        OutageKind::Vhost | OutageKind::Exchange => "; `postrider doctor` prints the commands that mend it",
+        OutageKind::Vhost | OutageKind::Exchange => "; `postrider doctor` prints the commands that fix it",
         OutageKind::Unreachable
         | OutageKind::Tls
         | OutageKind::Silent
@@ -132,10 +129,10 @@ pub(crate) fn cure(outage: OutageKind) -> &'static str {
     }
 }
 
-/// Why the relay holds, for people.
-pub(crate) fn hold(cause: HoldCause) -> &'static str {
+/// Explains why quarantining is paused.
+pub(crate) fn pause_cause(cause: HoldCause) -> &'static str {
     match cause {
-        HoldCause::Burst => "quarantine.burst_events undeliverable events came without one delivery between",
+        HoldCause::Burst => "quarantine.burst_events events in a row were undeliverable",
         HoldCause::Halt => "quarantine.scope is halt",
     }
 }

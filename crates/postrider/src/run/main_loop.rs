@@ -1,389 +1,364 @@
-//! The one task around the core: it carries frames, windows, answers and reports, and decides nothing.
+//! The task that connects the [`Relay`] state machine to an event source, RabbitMQ and the quarantine table.
 //!
-//! Invariant: whatever waits here has an end: every turn of the loop serves signals first, then the broker,
-//! then Postgres, and the core's deadline wakes it.
+//! Each iteration executes the state machine's effects, then waits for one input or the next deadline. All
+//! decisions about events are made by the state machine.
 
-mod health;
+mod readiness;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use postrider_postgres::{Error, Reason, Server, Stop, Subject};
+use postrider_postgres::{Error, FatalProblem};
 use postrider_rabbitmq::{Event, Publisher, State};
-use postrider_relay::quarantine::{Done, WorkId};
-use postrider_relay::{Effect, Now, Relay, Settings};
-use tracing::{error, info, warn};
+use postrider_relay::quarantine::{JobId, JobResult};
+use postrider_relay::{Effect, Frame, Now, Relay};
+use tracing::{info, warn};
 
-use crate::config::Config;
-use crate::http::health::{Board, NotReady, SlotFigures};
+use super::log_messages;
+use super::outbox_pruner::OutboxPruner;
+use super::quarantine_counts::QuarantineCounts;
+use super::quarantine_worker::QuarantineWorker;
+use super::source::{EventSource, NoSession, SourceEvent};
+use crate::config::{Config, ConfigError, build};
+use crate::http::health::{HealthState, NotReady, SlotFigures};
 use crate::http::metrics::{Metrics, Side};
-use crate::run::log_messages;
-use crate::run::outbox_pruner::PruneLink;
-use crate::run::quarantine_counts::TallyLink;
-use crate::run::quarantine_worker::QuarantineLink;
-use crate::run::replication::{Loss, SlotLink, Turn};
 use crate::signals::Signals;
-use health::PUBLISH_EVERY;
+use readiness::PUBLISH_EVERY;
 
-/// How a run ended.
+/// The exit code after a second signal.
+const EXIT_INTERRUPTED: i32 = 130;
+/// The part of the drain timeout that is reserved for closing the connections.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Limits the frames read in one iteration, so that confirms are handled promptly.
+const FRAMES_PER_ITERATION: usize = 512;
+
+/// Why the main loop returned.
 #[derive(Debug)]
-pub(crate) enum End {
-    /// As asked; so many delivered events were not reported and will arrive again.
-    Drained { repeat: u64 },
-    /// Something that a person must mend.
-    Stopped(Box<Stop>),
+pub(crate) enum Exit {
+    /// A signal arrived or the source finished. Unacknowledged events may be delivered again.
+    Drained { unacknowledged: u64 },
+    /// A problem needs an operator.
+    Fatal(Box<FatalProblem>),
 }
 
-/// The transaction that comes next, which the server cannot send.
-struct Unsendable {
-    stop: Box<Stop>,
-    /// All that came before is settled, and the log has the cure.
-    is_told: bool,
+#[derive(PartialEq, Eq)]
+enum SessionState {
+    Starting,
+    Open,
+    /// Open, but no more frames will arrive; see [`SourceEvent::CutOff`].
+    CutOff,
+    Closed(NoSession),
 }
 
-/// The exit code of a relay that is told twice to end.
-const EXIT_AT_ONCE: i32 = 130;
-/// The share of the drain timeout that closing the connections may take.
-const CLOSE_LIMIT: Duration = Duration::from_millis(1500);
-/// Frames taken in one turn, so that answers are never far behind.
-const FRAMES_PER_TURN: usize = 512;
+impl SessionState {
+    fn is_open(&self) -> bool {
+        matches!(self, Self::Open | Self::CutOff)
+    }
+}
 
-/// The shell.
-pub(crate) struct Shell {
+/// Owns the state machine and everything that performs I/O for it.
+pub(crate) struct MainLoop<S> {
     relay: Relay,
+    source: S,
+    session: SessionState,
     publisher: Publisher,
     broker: Option<State>,
-    postgres: SlotLink,
-    quarantine: QuarantineLink,
-    /// Why the last work on the quarantine was not done.
-    quarantine_loss: Option<String>,
-    prune: PruneLink,
-    tally: TallyLink,
-    board: Arc<Board>,
+    quarantine: QuarantineWorker,
+    /// The error of the last quarantine job, if it failed.
+    quarantine_error: Option<String>,
+    quarantine_counts: QuarantineCounts,
+    pruner: OutboxPruner,
+    health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     stalled_after: Duration,
     drain_timeout: Duration,
-    streaming: bool,
-    unsendable: Option<Unsendable>,
-    loss: Option<Loss>,
+    /// Set once shutdown has begun.
+    drain_deadline: Option<Instant>,
     slot: Option<SlotFigures>,
+    /// The time and the readiness of the last health update.
     published: Option<(Instant, Result<(), NotReady>)>,
-    origin: Instant,
+    /// The zero point of the state machine's monotonic clock.
+    started: Instant,
 }
 
-impl Shell {
-    /// Nothing is connected yet; the broker's connection begins to come up.
+impl<S: EventSource> MainLoop<S> {
+    /// Starts connecting to RabbitMQ. The source is not polled before [`Self::run`].
     pub(crate) fn new(
         config: &Config,
-        server: Server,
-        subject: Subject,
-        publisher: postrider_rabbitmq::Settings,
-        relay: Settings,
-        board: Arc<Board>,
+        source: S,
+        health_state: Arc<HealthState>,
         metrics: Arc<Metrics>,
-    ) -> Self {
-        Self {
-            relay: Relay::new(relay),
+    ) -> Result<Self, ConfigError> {
+        let (server, target) = (build::server(config)?, build::subject(config)?);
+        let publisher = build::publisher(config)?;
+        Ok(Self {
+            relay: Relay::new(build::relay(config)?),
+            source,
+            session: SessionState::Starting,
             publisher: Publisher::start(publisher),
             broker: None,
-            quarantine: QuarantineLink::new(server.clone(), subject.clone()),
-            quarantine_loss: None,
-            prune: PruneLink::new(config, server.clone(), subject.clone()),
-            tally: TallyLink::new(server.clone(), subject.clone()),
-            postgres: SlotLink::new(server, subject, config.postgres.report_every),
-            board,
+            quarantine: QuarantineWorker::new(server.clone(), target.clone()),
+            quarantine_error: None,
+            quarantine_counts: QuarantineCounts::new(server.clone(), target.clone()),
+            pruner: OutboxPruner::new(config, server, target),
+            health_state,
             metrics,
             stalled_after: config.http.stalled_after,
             drain_timeout: config.limits.drain_timeout,
-            streaming: false,
-            unsendable: None,
-            loss: None,
+            drain_deadline: None,
             slot: None,
             published: None,
-            origin: Instant::now(),
-        }
+            started: Instant::now(),
+        })
     }
 
-    /// Sends the rows that come before all that the slot streams, and ends.
-    pub(crate) fn sending(mut self) -> Self {
-        self.postgres = self.postgres.sending();
-        self
-    }
-
-    /// Turns until a signal has been followed or something stops the relay.
-    pub(crate) async fn run(mut self, mut signals: Signals) -> End {
-        let mut ending: Option<Instant> = None;
+    /// Runs until a signal arrives, the source finishes or a fatal problem occurs.
+    pub(crate) async fn run(mut self, mut signals: Signals) -> Exit {
         loop {
-            self.act();
+            self.run_effects();
             self.publish_health();
-            if ending.is_none() && self.postgres.is_all_sent() {
-                ending = Some(Instant::now() + self.drain_timeout.saturating_sub(self.close_limit()));
-                self.relay.drain();
+            if self.drain_deadline.is_none() && self.source.is_finished() {
+                self.start_draining();
             }
-            let caught_up = self.unsendable.is_some() && self.relay.caught_up();
-            if let Some(end_by) = ending
-                && (caught_up || self.relay.drained() || Instant::now() >= end_by)
+            let caught_up = self.session == SessionState::CutOff && self.relay.caught_up();
+            if let Some(deadline) = self.drain_deadline
+                && (caught_up || self.relay.drained() || Instant::now() >= deadline)
             {
-                return Box::pin(self.close(end_by)).await;
+                return Box::pin(self.close(deadline)).await;
             }
-            if caught_up && self.postgres.is_passed() {
-                info!("the slot has been moved past what the server cannot send: reading on");
-                self.end_session();
-                self.postgres.read_on();
-            } else if let Some(next) = &mut self.unsendable
-                && !next.is_told
-                && caught_up
-                && self.postgres.settled()
-            {
-                next.is_told = true;
-                error!("the relay waits, and goes on once the cure is carried out: failed to {}", next.stop);
+            if caught_up && self.source.on_caught_up() {
+                self.end_session(SessionState::Starting);
             }
-            let deadline = self.deadline(ending);
-            let accepting = self.relay.accepting();
-            tokio::select! {
-                // In the order of urgency: signals, confirms, what may stop us, new events.
-                biased;
-                name = signals.next() => {
-                    if ending.is_some() {
-                        warn!(signal = name, "second signal received: exiting at once");
-                        std::process::exit(EXIT_AT_ONCE);
-                    }
-                    info!("{name} received: draining: reading has stopped, waiting for outstanding confirms");
-                    ending = Some(Instant::now() + self.drain_timeout.saturating_sub(self.close_limit()));
-                    self.relay.drain();
-                }
-                event = self.publisher.next() => self.broker_event(event),
-                (id, done) = self.quarantine.next() => {
-                    if let Some(stop) = self.quarantined(id, done) {
-                        return self.stop(stop).await;
-                    }
-                }
-                // Before the frames, which may always be there.
-                () = self.prune.next() => {}
-                reasons = self.tally.next() => self.board.learn(|peers| peers.quarantine = reasons),
-                turn = self.postgres.next(accepting) => match self.turn(turn) {
-                    // The slot will be moved behind what cannot be sent, and so behind all that came before it: that is
-                    // delivered first, or in quarantine, however long it takes. And the relay stays: started anew it
-                    // would only send again what came before in the same transaction. Who gets no session has sent nothing.
-                    Some(stop) if stop.reason == Reason::Unsendable && self.streaming => {
-                        warn!("all that came before is settled first: failed to {}", stop.what);
-                        self.unsendable = Some(Unsendable { stop, is_told: false });
-                        self.relay.cut_off();
-                    }
-                    Some(stop) => return self.stop(stop).await,
-                    None => {}
-                },
-                () = tokio::time::sleep_until(deadline.into()) => {}
+            if let Err(problem) = self.handle_next_input(&mut signals).await {
+                self.publish_final_health(&problem.what);
+                self.publisher.close(CLOSE_TIMEOUT).await;
+                return Exit::Fatal(problem);
             }
         }
     }
 
-    /// One turn at Postgres, and the frames that are there already. Something that stops the relay is returned.
-    fn turn(&mut self, turn: Turn) -> Option<Box<Stop>> {
-        let mut turn = turn;
-        // Frames that are there already have come at the same time.
+    async fn handle_next_input(&mut self, signals: &mut Signals) -> Result<(), Box<FatalProblem>> {
+        let deadlines = [self.relay.deadline().map(|mono| self.started + mono), self.drain_deadline];
+        let deadline = deadlines.into_iter().flatten().fold(Instant::now() + PUBLISH_EVERY, Instant::min);
+        tokio::select! {
+            // The source comes after the other inputs because under load it is always ready.
+            biased;
+            name = signals.next() => self.on_signal(name),
+            event = self.publisher.next() => self.on_broker_event(event),
+            (id, result) = self.quarantine.next() => self.on_job_result(id, result)?,
+            () = self.pruner.next() => {}
+            reasons = self.quarantine_counts.next() => self.health_state.update_peers(|peers| peers.quarantine = reasons),
+            event = self.source.next(self.relay.accepting()) => self.on_source_event(event)?,
+            () = tokio::time::sleep_until(deadline.into()) => {}
+        }
+        Ok(())
+    }
+
+    fn run_effects(&mut self) {
+        while let Some(effect) = self.relay.poll(self.now()) {
+            match effect {
+                Effect::Publish(window) => self.publisher.publish(window),
+                Effect::Quarantine(id, job) => self.quarantine.start(id, job),
+                Effect::Check(id) => self.source.check(id),
+                Effect::Report(watermark) => self.source.acknowledge(watermark),
+                Effect::LeavePostgres => self.disconnect("the server is shutting down"),
+                Effect::Delivered(delivered) => self.metrics.delivered(&delivered),
+                Effect::Outcomes(outcomes) => {
+                    self.health_state.events.broadcast(self.now().unix_us, &outcomes)
+                }
+                Effect::Notice(notice) => log_messages::log_notice(&notice),
+            }
+        }
+    }
+
+    fn on_signal(&mut self, name: &str) {
+        if self.drain_deadline.is_some() {
+            warn!(signal = name, "second signal received: exiting at once");
+            std::process::exit(EXIT_INTERRUPTED);
+        }
+        info!("{name} received: draining: reading has stopped, waiting for outstanding confirms");
+        self.start_draining();
+    }
+
+    fn on_source_event(&mut self, event: SourceEvent) -> Result<(), Box<FatalProblem>> {
+        match event {
+            SourceEvent::Frame(frame) => self.ingest(frame),
+            SourceEvent::Connected(session) => {
+                self.session = SessionState::Open;
+                self.quarantine.reset(Some(session.fence));
+                self.pruner.on_session_start();
+                self.relay.set_server_identity(&session.system_identifier, session.timeline);
+                self.relay.on_session_start(self.now());
+            }
+            SourceEvent::Checked(id, checked, inspection) => {
+                if let Some(inspection) = inspection {
+                    self.slot = Some(SlotFigures::of(&inspection));
+                    self.health_state.update_peers(|peers| peers.postgres = Some(inspection.server_version));
+                }
+                self.relay.on_slot_check(self.now(), id, checked);
+            }
+            SourceEvent::FenceChanged(fence) => {
+                if let Some(cancelled) = self.quarantine.reset(Some(fence)) {
+                    self.relay.on_job_result(self.now(), cancelled, None);
+                }
+            }
+            SourceEvent::CutOff => {
+                self.session = SessionState::CutOff;
+                self.relay.on_stream_cut();
+            }
+            SourceEvent::Disconnected(cause) => self.on_disconnected(cause),
+            SourceEvent::Fatal(problem) => return Err(problem),
+        }
+        Ok(())
+    }
+
+    /// Passes `first` and the frames buffered behind it to the state machine, reading the clock only once.
+    fn ingest(&mut self, first: Frame) {
         let now = self.now();
-        for _ in 0..FRAMES_PER_TURN {
-            match turn {
-                Turn::Frame(frame) => {
-                    if let Err(error) = self.relay.ingest(now, frame) {
-                        turn = self.postgres.leave(&error.to_string());
-                        continue;
-                    }
-                }
-                Turn::Connected { walsender_pid, endpoint, origin: (system_identifier, timeline) } => {
-                    self.loss = None;
-                    self.streaming = true;
-                    self.quarantine.begin(walsender_pid);
-                    self.prune.begin();
-                    self.relay.originate(&system_identifier, timeline);
-                    self.relay.session(self.now());
-                    info!(walsender_pid, "the replication slot streams from {endpoint}");
-                    return None;
-                }
-                Turn::Ended => {
-                    if let Some(id) = self.quarantine.outlive() {
-                        self.relay.quarantined(self.now(), id, None);
-                    }
-                    return None;
-                }
-                Turn::Lost(loss) => {
-                    self.lost(loss);
-                    return None;
-                }
-                Turn::Checked(id, checked, seen) => {
-                    if let Some(seen) = seen {
-                        self.slot = Some(SlotFigures::of(&seen));
-                        self.board.learn(|peers| peers.postgres = Some(seen.server_version));
-                    }
-                    self.relay.checked(self.now(), id, checked);
-                    return None;
-                }
-                Turn::Stop(stop) => return Some(stop),
+        let mut first = Some(first);
+        for _ in 0..FRAMES_PER_ITERATION {
+            let Some(frame) = first.take().or_else(|| self.source.try_next()) else { return };
+            if let Err(error) = self.relay.on_frame(now, frame) {
+                return self.disconnect(&error.to_string());
             }
             if !self.relay.accepting() {
-                return None;
-            }
-            turn = self.postgres.try_next()?;
-        }
-        None
-    }
-
-    /// What was outstanding is void: the next session streams it again.
-    fn end_session(&mut self) {
-        self.unsendable = None;
-        if self.streaming {
-            self.streaming = false;
-            self.quarantine.end();
-            self.prune.end();
-            self.tally.end();
-            self.relay.session(self.now());
-        }
-    }
-
-    /// There is no session, and the log says why.
-    fn lost(&mut self, loss: Loss) {
-        self.end_session();
-        if self.loss.as_ref() != Some(&loss) {
-            let reason = match &loss {
-                Loss::Standby { .. } => "standby",
-                Loss::Outage(_) => "outage",
-            };
-            self.metrics.session(Side::Postgres, reason);
-            match &loss {
-                Loss::Standby { pid } => {
-                    info!(pid, "standby: the replication slot is active for another session");
-                }
-                Loss::Outage(text) => warn!("lost the connection to Postgres, reconnecting: {text}"),
+                return;
             }
         }
-        self.loss = Some(loss);
     }
 
-    /// Work on the quarantine has ended. Something that stops the relay is returned.
-    fn quarantined(&mut self, id: WorkId, done: Result<Done, Error>) -> Option<Box<Stop>> {
-        match done {
-            Ok(done) => {
-                self.relay.watch(self.board.events.are_watched());
-                if self.quarantine_loss.take().is_some() {
+    fn disconnect(&mut self, why: &str) {
+        let cause = self.source.disconnect(why);
+        self.on_disconnected(cause);
+    }
+
+    /// Ends the session. A cause that repeats is logged and counted only once.
+    fn on_disconnected(&mut self, cause: NoSession) {
+        if matches!(&self.session, SessionState::Closed(previous) if *previous == cause) {
+            return;
+        }
+        match &cause {
+            NoSession::Standby { pid } => {
+                self.metrics.count_outage(Side::Postgres, "standby");
+                info!(pid, "standby: the replication slot is active for another session");
+            }
+            NoSession::Outage(why) => {
+                self.metrics.count_outage(Side::Postgres, "outage");
+                warn!("lost the connection to Postgres, reconnecting: {why}");
+            }
+        }
+        self.end_session(SessionState::Closed(cause));
+    }
+
+    /// Discards all outstanding events. The next session reads them again.
+    fn end_session(&mut self, next: SessionState) {
+        if std::mem::replace(&mut self.session, next).is_open() {
+            self.quarantine.reset(None);
+            self.pruner.on_session_end();
+            self.quarantine_counts.on_session_end();
+            self.relay.on_session_start(self.now());
+        }
+    }
+
+    fn on_job_result(
+        &mut self,
+        id: JobId,
+        result: Result<JobResult, Error>,
+    ) -> Result<(), Box<FatalProblem>> {
+        let result = match result {
+            Ok(result) => {
+                self.relay.report_outcomes(self.health_state.events.has_readers());
+                if self.quarantine_error.take().is_some() {
                     info!("the quarantine table answers again");
                 }
-                self.relay.quarantined(self.now(), id, Some(done));
+                Some(result)
             }
-            Err(Error::Stop(stop)) => return Some(stop),
+            Err(Error::Stop(problem)) => return Err(problem),
             Err(error) if error.is_session_over() => {
-                // It is done again if there is no other session.
-                self.relay.quarantined(self.now(), id, None);
-                self.postgres.is_over(error);
+                self.source.on_fenced(error);
+                None
             }
             Err(error) => {
                 let text = error.to_string();
-                if self.quarantine_loss.as_ref() != Some(&text) {
+                if self.quarantine_error.as_ref() != Some(&text) {
                     warn!("the quarantine table does not answer, retrying: {text}");
                 }
-                self.quarantine_loss = Some(text);
-                self.relay.quarantined(self.now(), id, None);
+                self.quarantine_error = Some(text);
+                None
             }
-        }
-        None
+        };
+        // The state machine retries a job that has no result.
+        self.relay.on_job_result(self.now(), id, result);
+        Ok(())
     }
 
-    fn broker_event(&mut self, event: Event) {
+    fn on_broker_event(&mut self, event: Event) {
         match event {
-            Event::Answer(answer) => {
-                // Whoever watches since the last turn sees this answer.
-                self.relay.watch(self.board.events.are_watched());
-                self.relay.answer(self.now(), &answer);
+            Event::Answer(result) => {
+                // A reader of `/events` may have connected while the loop was waiting.
+                self.relay.report_outcomes(self.health_state.events.has_readers());
+                self.relay.on_publish_result(self.now(), &result);
             }
             Event::State(state) => {
                 match &state {
                     State::Ready { limits, version } => {
-                        self.board.learn(|peers| peers.rabbitmq.clone_from(version));
+                        self.health_state.update_peers(|peers| peers.rabbitmq.clone_from(version));
                         info!(frame_max = limits.frame_max, "connected to RabbitMQ, publishing");
                     }
                     State::Blocked { reason } => {
                         warn!("RabbitMQ has blocked the connection (connection.blocked): {reason}");
                     }
                     State::Down(outage) => {
-                        self.metrics.session(Side::Broker, outage.kind.as_str());
-                        let cure = log_messages::cure(outage.kind);
-                        warn!("no connection to RabbitMQ, reconnecting: failed to {outage}{cure}");
+                        self.metrics.count_outage(Side::Broker, outage.kind.as_str());
+                        let hint = log_messages::outage_hint(outage.kind);
+                        warn!("no connection to RabbitMQ, reconnecting: failed to {outage}{hint}");
                     }
                 }
-                self.relay.broker(self.now(), state.broker());
+                self.relay.on_broker_state(self.now(), state.broker());
                 self.broker = Some(state);
             }
         }
     }
 
-    /// Does what the core wants done.
-    fn act(&mut self) {
-        while let Some(effect) = self.relay.poll(self.now()) {
-            match effect {
-                Effect::Publish(window) => self.publisher.publish(window),
-                Effect::Quarantine(id, work) => self.quarantine.start(id, work),
-                Effect::Check(id) => self.postgres.check(id),
-                Effect::Report(watermark) => self.postgres.report(watermark),
-                Effect::LeavePostgres => {
-                    if let Turn::Lost(loss) = self.postgres.leave("the server is shutting down") {
-                        self.lost(loss);
-                    }
-                }
-                Effect::Delivered(delivered) => self.metrics.delivered(&delivered),
-                Effect::Outcomes(outcomes) => self.board.events.tell(self.now().unix_us, &outcomes),
-                Effect::Notice(notice) => log_messages::tell(&notice),
-            }
-        }
+    fn start_draining(&mut self) {
+        self.drain_deadline = Some(Instant::now() + self.drain_timeout.saturating_sub(self.close_timeout()));
+        self.relay.drain();
     }
 
-    fn deadline(&self, ending: Option<Instant>) -> Instant {
-        let core = self.relay.deadline().map(|mono| self.origin + mono);
-        let turns = [core, ending, Some(Instant::now() + PUBLISH_EVERY)];
-        turns.into_iter().flatten().min().expect("one is always there")
-    }
-
-    /// The end as asked: the last report is sent and stored, the broker is left.
-    async fn close(mut self, end_by: Instant) -> End {
-        self.act();
-        self.publish_end("the relay is draining");
+    /// Sends the final acknowledgement and closes both connections.
+    async fn close(mut self, drain_deadline: Instant) -> Exit {
+        self.run_effects();
+        self.publish_final_health("the relay is draining");
         let snapshot = self.relay.snapshot(self.now());
-        let repeat = snapshot.unreported_events + self.relay.begun() as u64;
+        let unacknowledged = snapshot.unreported_events + self.relay.partly_delivered() as u64;
         if !self.relay.drained() {
-            let windows = snapshot.windows;
             warn!(
-                windows,
-                unreported = repeat,
+                windows = snapshot.windows,
+                unreported = unacknowledged,
                 "drain timeout: not all outstanding events were confirmed and reported"
             );
         }
-        let limit = self.close_limit() + end_by.saturating_duration_since(Instant::now());
+        let limit = self.close_timeout() + drain_deadline.saturating_duration_since(Instant::now());
         let last = snapshot.reported;
-        let (stands, ()) = tokio::join!(self.postgres.close(last, limit), self.publisher.close(limit));
-        match (last, stands) {
-            (Some(last), Some(stands)) if stands >= last.lsn() => {
-                info!(position = %stands, "Postgres has stored the slot's position");
+        let (stored, ()) = tokio::join!(self.source.close(last, limit), self.publisher.close(limit));
+        match (last, stored) {
+            (Some(last), Some(stored)) if stored >= last.lsn() => {
+                info!(position = %stored, "Postgres has stored the slot's position");
             }
             (Some(last), _) => {
-                warn!(position = %last.lsn(), "Postgres was not seen to store the last reported position");
+                warn!(position = %last.lsn(), "could not verify that Postgres stored the last acknowledged position");
             }
             (None, _) => {}
         }
-        End::Drained { repeat }
+        Exit::Drained { unacknowledged }
     }
 
-    /// What is left of the drain timeout for closing the connections.
-    fn close_limit(&self) -> Duration {
-        CLOSE_LIMIT.min(self.drain_timeout / 2)
-    }
-
-    async fn stop(self, stop: Box<Stop>) -> End {
-        self.publish_end(&stop.what);
-        self.publisher.close(CLOSE_LIMIT).await;
-        End::Stopped(stop)
+    fn close_timeout(&self) -> Duration {
+        CLOSE_TIMEOUT.min(self.drain_timeout / 2)
     }
 
     fn now(&self) -> Now {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Now { mono: self.origin.elapsed(), unix_us: i64::try_from(unix.as_micros()).unwrap_or(i64::MAX) }
+        Now { mono: self.started.elapsed(), unix_us: i64::try_from(unix.as_micros()).unwrap_or(i64::MAX) }
     }
 }

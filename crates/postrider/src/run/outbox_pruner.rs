@@ -1,80 +1,78 @@
-//! The relay's tie to the outbox's old rows, which it deletes on a schedule, on a connection of its own.
+//! Deletes old outbox rows on a schedule, using a separate connection.
 //!
-//! Invariant: only the relay that holds the slot prunes, and whatever goes wrong is a warning: nothing waits for it.
+//! Only the active relay prunes. A failure is logged and does not affect delivery.
 
-use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, Error, Pruned, Retention, Server, Subject};
+use futures_util::future::BoxFuture;
+use postrider_postgres::{Admin, Error, Pruned, RelayTarget, Retention, Server};
 use tracing::{debug, info, warn};
 
 use crate::config::Config;
 use crate::config::build;
 
-type Pending<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-/// The tie to old rows.
-pub(crate) struct PruneLink {
+/// Runs `prune` every `prune.every_s` while a session is open.
+pub(crate) struct OutboxPruner {
     server: Server,
-    subject: Subject,
-    /// None: rows stay for ever.
+    target: RelayTarget,
+    /// `None` keeps rows forever.
     retention: Option<Retention>,
     every: Duration,
     due: Instant,
-    /// The slot is ours.
-    session: bool,
-    doing: Option<Pending<Result<Vec<Pruned>, Error>>>,
+    has_session: bool,
+    running: Option<BoxFuture<'static, Result<Vec<Pruned>, Error>>>,
 }
 
-impl PruneLink {
-    /// The first time is when a session begins.
-    pub(crate) fn new(config: &Config, server: Server, subject: Subject) -> Self {
+impl OutboxPruner {
+    /// The first run is due as soon as a session starts.
+    pub(crate) fn new(config: &Config, server: Server, target: RelayTarget) -> Self {
         let retention = config.prune.older_than.map(|older_than| build::retention(config, older_than));
         let (every, due) = (config.prune.every, Instant::now());
-        Self { server, subject, retention, every, due, session: false, doing: None }
+        Self { server, target, retention, every, due, has_session: false, running: None }
     }
 
-    /// A session begins.
-    pub(crate) fn begin(&mut self) {
-        self.session = true;
+    pub(crate) fn on_session_start(&mut self) {
+        self.has_session = true;
     }
 
-    /// The session is over; what was under way begins anew with the next.
-    pub(crate) fn end(&mut self) {
-        (self.session, self.doing) = (false, None);
+    /// Cancels a run in progress. The next session starts it again.
+    pub(crate) fn on_session_end(&mut self) {
+        (self.has_session, self.running) = (false, None);
     }
 
-    /// Prunes if it is time, and tells the log. Cancel safe. Whoever waits looks again now and then: there is no timer.
+    /// Prunes if a run is due, and logs the result. Cancel safe.
+    ///
+    /// This sets no timer, because the main loop calls it again several times per second.
     pub(crate) async fn next(&mut self) {
-        let Some(retention) = self.retention.as_ref().filter(|_| self.session) else {
+        let Some(retention) = self.retention.as_ref().filter(|_| self.has_session) else {
             return std::future::pending().await;
         };
-        if self.doing.is_none() && Instant::now() < self.due {
+        if self.running.is_none() && Instant::now() < self.due {
             return std::future::pending().await;
         }
-        let doing = self.doing.get_or_insert_with(|| {
-            Box::pin(prune(self.server.clone(), self.subject.clone(), retention.clone()))
+        let running = self.running.get_or_insert_with(|| {
+            Box::pin(prune(self.server.clone(), self.target.clone(), retention.clone()))
         });
-        let done = doing.await;
-        (self.doing, self.due) = (None, Instant::now() + self.every);
-        match done {
-            Ok(tables) => tables.iter().for_each(tell),
-            Err(error) => warn!("old rows of the outbox stay, the next try is in prune.every_s: {error}"),
+        let result = running.await;
+        (self.running, self.due) = (None, Instant::now() + self.every);
+        match result {
+            Ok(tables) => tables.iter().for_each(log_result),
+            Err(error) => warn!("could not prune the outbox, retrying after prune.every_s: {error}"),
         }
     }
 }
 
-async fn prune(server: Server, subject: Subject, retention: Retention) -> Result<Vec<Pruned>, Error> {
+async fn prune(server: Server, target: RelayTarget, retention: Retention) -> Result<Vec<Pruned>, Error> {
     let admin = Admin::connect(&server).await?;
-    let settled = admin.outbox_settled(&subject).await?;
+    let delivered = admin.delivered_xid(&target).await?;
     let mut tables = Vec::new();
-    for table in subject.tables() {
-        tables.push(admin.outbox_prune(&subject, table, &retention, settled, false, &mut |_, _| {}).await?);
+    for table in target.tables() {
+        tables.push(admin.outbox_prune(&target, table, &retention, delivered, false, &mut |_, _| {}).await?);
     }
     Ok(tables)
 }
 
-fn tell(Pruned { table, rows, partitions, waiting, quarantined }: &Pruned) {
+fn log_result(Pruned { table, rows, partitions, waiting, quarantined }: &Pruned) {
     let partitions = partitions.len();
     if *rows > 0 || partitions > 0 {
         info!(

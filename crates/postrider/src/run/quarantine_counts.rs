@@ -1,52 +1,52 @@
-//! What is in quarantine, by reason: counted now and then on a connection of its own, for people.
+//! Counts quarantined events by reason for `/status` and the status page.
 //!
-//! Invariant: it is asked only while something is there, at most every few seconds, and nothing waits for the answer.
+//! The query uses a separate connection and runs only while the quarantine is not empty.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, Error, Server, Subject, Undelivered};
+use futures_util::future::BoxFuture;
+use postrider_postgres::{Admin, Error, RelayTarget, Server, Undelivered};
 use tracing::debug;
 
-/// How many events there are of each reason.
+/// Number of events per reason.
 pub(crate) type Reasons = BTreeMap<String, u64>;
 
-type Pending<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+/// The interval between counts while the total changes.
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// The interval between counts while it does not.
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// The shortest pause between two counts, and the longest while something is there.
-const PAUSE: Duration = Duration::from_secs(2);
-const EVERY: Duration = Duration::from_secs(60);
-
-/// The tie to the counts.
-pub(crate) struct TallyLink {
+/// Schedules and runs the count.
+pub(crate) struct QuarantineCounts {
     server: Server,
-    subject: Subject,
-    /// Undelivered events as the core knows them; None without a session.
+    target: RelayTarget,
+    /// The total according to the state machine; `None` without a session.
     events: Option<u64>,
-    /// How many of them there were when they were last counted, and when that was.
+    /// The total at the last count, and the time of that count.
     counted: Option<(u64, Instant)>,
-    doing: Option<(u64, Pending<Result<Undelivered, Error>>)>,
+    running: Option<(u64, BoxFuture<'static, Result<Undelivered, Error>>)>,
 }
 
-impl TallyLink {
-    pub(crate) fn new(server: Server, subject: Subject) -> Self {
-        Self { server, subject, events: None, counted: None, doing: None }
+impl QuarantineCounts {
+    pub(crate) fn new(server: Server, target: RelayTarget) -> Self {
+        Self { server, target, events: None, counted: None, running: None }
     }
 
-    /// So many events are in quarantine.
-    pub(crate) fn expect(&mut self, events: u64) {
+    /// Sets the current number of quarantined events.
+    pub(crate) fn set_total(&mut self, events: u64) {
         self.events = Some(events);
     }
 
-    /// The session is over.
-    pub(crate) fn end(&mut self) {
-        (self.events, self.counted, self.doing) = (None, None, None);
+    pub(crate) fn on_session_end(&mut self) {
+        (self.events, self.counted, self.running) = (None, None, None);
     }
 
-    /// The next count; None if it cannot be had. Cancel safe. Whoever waits looks again now and then: there is no timer.
+    /// Waits for the next count, which is `None` if the query failed. Cancel safe.
+    ///
+    /// This sets no timer, because the main loop calls it again several times per second.
     pub(crate) async fn next(&mut self) -> Option<Reasons> {
-        if self.doing.is_none() {
+        if self.running.is_none() {
             let Some(events) = self.events.filter(|events| self.is_due(*events)) else {
                 return std::future::pending().await;
             };
@@ -54,14 +54,15 @@ impl TallyLink {
                 self.counted = Some((0, Instant::now()));
                 return Some(Reasons::new());
             }
-            let (server, subject) = (self.server.clone(), self.subject.clone());
-            let count = async move { Admin::connect(&server).await?.undelivered(subject.slot()).await };
-            self.doing = Some((events, Box::pin(count)));
+            let (server, target) = (self.server.clone(), self.target.clone());
+            let count = async move { Admin::connect(&server).await?.undelivered(target.slot()).await };
+            self.running = Some((events, Box::pin(count)));
         }
-        let (events, count) = self.doing.as_mut().expect("it was just begun");
-        let (events, done) = (*events, count.await);
-        (self.doing, self.counted) = (None, Some((events, Instant::now())));
-        done.inspect_err(|error| debug!("the quarantine was not counted by reason: {error}"))
+        let (events, count) = self.running.as_mut().expect("a count is running");
+        let (events, result) = (*events, count.await);
+        (self.running, self.counted) = (None, Some((events, Instant::now())));
+        result
+            .inspect_err(|error| debug!("the quarantine was not counted by reason: {error}"))
             .ok()
             .map(|undelivered| undelivered.reasons)
     }
@@ -69,8 +70,8 @@ impl TallyLink {
     fn is_due(&self, events: u64) -> bool {
         self.counted.is_none_or(|(before, at)| match (before == events, events) {
             (true, 0) => false,
-            (true, _) => at.elapsed() >= EVERY,
-            (false, _) => at.elapsed() >= PAUSE,
+            (true, _) => at.elapsed() >= INTERVAL_MAX,
+            (false, _) => at.elapsed() >= INTERVAL_MIN,
         })
     }
 }

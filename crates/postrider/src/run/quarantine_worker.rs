@@ -1,83 +1,64 @@
-//! The relay's tie to the quarantine table: one piece of work at a time, on a connection of the session.
+//! Runs the state machine's quarantine jobs against PostgreSQL, one at a time.
 //!
-//! Invariant: work of an ended session is dropped with its connection, committed or not; the next session reads
-//! the table anew.
+//! When a session ends, its running job is dropped whether or not it has committed. This is safe because the
+//! next session reloads the quarantine table.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
-use postrider_postgres::{Error, Quarantine, Server, Subject};
-use postrider_relay::quarantine::{Done, Work, WorkId};
+use futures_util::future::BoxFuture;
+use postrider_postgres::{Error, Quarantine, RelayTarget, Server};
+use postrider_relay::quarantine::{Job, JobId, JobResult};
 
-type Pending<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+use super::source::Fence;
 
-/// What a piece of work hands back: the connection, if it is still good, and what became of it.
-struct Outcome {
-    connection: Option<Quarantine>,
-    done: Result<Done, Error>,
-}
+/// A running job. It returns the connection for reuse if it succeeds.
+type RunningJob = BoxFuture<'static, Result<(Quarantine, JobResult), Error>>;
 
-/// The session's; None once it has ended and no other will get further.
-type Walsender = Option<i32>;
-
-/// The tie to the quarantine.
-pub(crate) struct QuarantineLink {
+/// Owns the connection to the quarantine table and the job that is using it.
+pub(crate) struct QuarantineWorker {
     server: Server,
-    subject: Subject,
-    /// While there is a session.
-    session: Option<Walsender>,
+    target: RelayTarget,
+    /// `None` without a session.
+    fence: Option<Fence>,
     connection: Option<Quarantine>,
-    doing: Option<(WorkId, Pending<Outcome>)>,
+    running: Option<(JobId, RunningJob)>,
 }
 
-impl QuarantineLink {
-    pub(crate) fn new(server: Server, subject: Subject) -> Self {
-        Self { server, subject, session: None, connection: None, doing: None }
+impl QuarantineWorker {
+    pub(crate) fn new(server: Server, target: RelayTarget) -> Self {
+        Self { server, target, fence: None, connection: None, running: None }
     }
 
-    /// A session begins.
-    pub(crate) fn begin(&mut self, walsender_pid: i32) {
-        self.end();
-        self.session = Some(Some(walsender_pid));
+    /// Drops the connection and uses `fence` from now on. Returns the job that this cancelled, if any.
+    pub(crate) fn reset(&mut self, fence: Option<Fence>) -> Option<JobId> {
+        (self.fence, self.connection) = (fence, None);
+        self.running.take().map(|(id, _)| id)
     }
 
-    /// The session goes on without a walsender. Returns the work that was under way: it has to begin anew.
-    pub(crate) fn outlive(&mut self) -> Option<WorkId> {
-        let lost = self.doing.take().map(|(id, _)| id);
-        self.end();
-        self.session = Some(None);
-        lost
-    }
-
-    /// The session is over.
-    pub(crate) fn end(&mut self) {
-        (self.session, self.connection, self.doing) = (None, None, None);
-    }
-
-    /// Begins a piece of work, which [`QuarantineLink::next`] will end; without a session it is for nothing.
-    pub(crate) fn start(&mut self, id: WorkId, work: Arc<Work>) {
-        let Some(walsender_pid) = self.session else { return };
-        let (server, subject, connection) =
-            (self.server.clone(), self.subject.clone(), self.connection.take());
-        let doing = async move {
+    /// Starts a job whose result [`Self::next`] will return. Does nothing without a session.
+    pub(crate) fn start(&mut self, id: JobId, job: Arc<Job>) {
+        let Some(fence) = self.fence else { return };
+        let (server, target, connection) = (self.server.clone(), self.target.clone(), self.connection.take());
+        let running = async move {
             let mut connection = match connection {
                 Some(connection) => connection,
-                None => match Quarantine::connect(&server, &subject, walsender_pid).await {
-                    Ok(connection) => connection,
-                    Err(error) => return Outcome { connection: None, done: Err(error) },
-                },
+                None => Quarantine::connect(&server, &target, fence.walsender_pid()).await?,
             };
-            let done = connection.perform(&work).await;
-            Outcome { connection: done.is_ok().then_some(connection), done }
+            let result = connection.perform(&job).await?;
+            Ok((connection, result))
         };
-        self.doing = Some((id, Box::pin(doing)));
+        self.running = Some((id, Box::pin(running)));
     }
 
-    /// What became of the work under way. Cancel safe.
-    pub(crate) async fn next(&mut self) -> (WorkId, Result<Done, Error>) {
-        let Some((id, doing)) = &mut self.doing else { return std::future::pending().await };
-        let (id, Outcome { connection, done }) = (*id, doing.await);
-        (self.doing, self.connection) = (None, connection);
-        (id, done)
+    /// Waits for the result of the running job. Cancel safe.
+    pub(crate) async fn next(&mut self) -> (JobId, Result<JobResult, Error>) {
+        let Some((id, running)) = &mut self.running else { return std::future::pending().await };
+        let (id, finished) = (*id, running.await);
+        self.running = None;
+        let result = finished.map(|(connection, result)| {
+            self.connection = Some(connection);
+            result
+        });
+        (id, result)
     }
 }

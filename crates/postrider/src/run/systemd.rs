@@ -1,8 +1,7 @@
-//! What systemd is told of a service of `Type=notify` (`sd_notify(3)`): that it has started, how it is, that its main loop
-//! turns, that it ends. Without `NOTIFY_SOCKET` nothing is sent.
+//! Sends `sd_notify(3)` messages when the relay runs as a systemd service of `Type=notify`.
 //!
-//! Invariant: each message follows something that the main loop has published, so that a loop that stands still feeds no
-//! watchdog, whatever else of the process runs.
+//! Messages are sent only in response to a health update from the main loop. If that loop hangs, the watchdog
+//! expires even though other tasks still run.
 
 use std::ffi::OsStr;
 use std::io;
@@ -10,54 +9,47 @@ use std::os::unix::net::{SocketAddr, UnixDatagram as Datagram};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sd_notify::NotifyState;
 use tokio::net::UnixDatagram;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::http::health::{Board, Health, NotReady};
+use crate::http::health::{Health, HealthState, NotReady};
 
-/// How long the last message may take.
-const END_LIMIT: Duration = Duration::from_secs(1);
+/// How long shutdown waits for the last message to be sent.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// `systemctl status` shows one line.
 const STATUS_CHARACTERS: usize = 200;
 
-/// Who tells systemd, where there is one.
+/// Owns the task that notifies systemd.
 #[derive(Debug, Default)]
-pub(crate) struct Service(JoinSet<()>);
+pub(crate) struct Notifier(JoinSet<()>);
 
-impl Service {
-    /// Follows the board if systemd has asked for it by `NOTIFY_SOCKET`, and `WATCHDOG_USEC`.
-    pub(crate) fn follow(board: &Arc<Board>) -> Self {
-        let mut service = Self::default();
+impl Notifier {
+    /// Starts the task if `NOTIFY_SOCKET` is set.
+    pub(crate) fn start(health_state: &Arc<HealthState>) -> Self {
+        let mut notifier = Self::default();
         let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty()) else {
-            return service;
+            return notifier;
         };
-        let variable = |name| std::env::var(name).ok();
-        let watchdog = watchdog(variable("WATCHDOG_USEC"), variable("WATCHDOG_PID"), std::process::id());
+        let watchdog = sd_notify::watchdog_enabled().filter(|interval| !interval.is_zero());
         match connect(&address) {
             Ok(socket) => {
-                service.0.spawn(tell(socket, Arc::clone(board), Messages::new(watchdog)));
+                notifier.0.spawn(forward_updates(socket, Arc::clone(health_state), Messages::new(watchdog)));
             }
-            // The relay is worth more than its report.
-            Err(error) => warn!("systemd cannot be told anything at NOTIFY_SOCKET: {error}"),
+            Err(error) => warn!("cannot connect to systemd at NOTIFY_SOCKET: {error}"),
         }
-        service
+        notifier
     }
 
-    /// The last message, after the main loop has ended.
-    pub(crate) async fn end(mut self) {
-        // Nobody waits for a systemd that does not listen.
-        let _ = tokio::time::timeout(END_LIMIT, self.0.join_next()).await;
+    /// Waits until `STOPPING=1` has been sent. Call this after the main loop has ended.
+    pub(crate) async fn finish(mut self) {
+        // An unresponsive systemd must not delay the exit.
+        let _ = tokio::time::timeout(FINISH_TIMEOUT, self.0.join_next()).await;
     }
 }
 
-/// How often systemd wants to hear that the loop turns, if it is this process that it asks.
-fn watchdog(usec: Option<String>, pid: Option<String>, own: u32) -> Option<Duration> {
-    let ours = pid.is_none_or(|pid| pid.parse() == Ok(own));
-    let usec = usec?.parse().ok().filter(|usec| ours && *usec > 0)?;
-    Some(Duration::from_micros(usec))
-}
-
+/// Opens the socket. `sd_notify::notify` is not used because it blocks and cannot reach abstract sockets.
 fn connect(address: &OsStr) -> io::Result<UnixDatagram> {
     let socket = Datagram::unbound()?;
     socket.connect_addr(&socket_address(address)?)?;
@@ -73,21 +65,21 @@ fn socket_address(address: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(address)
 }
 
-/// Ends with the message that the relay ends.
-async fn tell(socket: UnixDatagram, board: Arc<Board>, mut messages: Messages) {
-    let mut publications = board.publications();
-    while !messages.stopping && publications.changed().await.is_ok() {
-        let message = messages.next(&publications.borrow_and_update(), Instant::now());
+/// Forwards health updates until the relay is stopping.
+async fn forward_updates(socket: UnixDatagram, health_state: Arc<HealthState>, mut messages: Messages) {
+    let mut updates = health_state.subscribe();
+    while !messages.stopping && updates.changed().await.is_ok() {
+        let message = messages.next(&updates.borrow_and_update(), Instant::now());
         if !message.is_empty()
             && let Err(error) = socket.send(message.as_bytes()).await
         {
-            warn!("systemd does not take messages any more: {error}");
+            warn!("cannot send to systemd any more: {error}");
             return;
         }
     }
 }
 
-/// What has been said, so that nothing is said twice.
+/// Remembers what systemd already knows, so that only changes are sent.
 #[derive(Debug)]
 struct Messages {
     started: bool,
@@ -102,39 +94,39 @@ impl Messages {
         Self { started: false, stopping: false, status: String::new(), watchdog, fed: None }
     }
 
-    /// What there is to say after a publication, in the form of `sd_notify(3)`; empty if that is nothing.
+    /// The datagram to send after a health update; empty if nothing needs sending.
     fn next(&mut self, health: &Health, now: Instant) -> String {
-        let mut message = String::new();
-        // Whatever the peers do: that a broker is down is no reason to end a relay that waits for it.
+        let mut states = Vec::new();
+        // Report the start even if a server is down. Otherwise systemd would kill a relay that is only waiting.
         if !self.started {
             self.started = true;
-            message += "READY=1\n";
+            states.push(NotifyState::Ready);
         }
         if health.ready == Err(NotReady::Draining) && !self.stopping {
             self.stopping = true;
-            message += "STOPPING=1\n";
+            states.push(NotifyState::Stopping);
         }
         let status = status(health);
         if status != self.status {
-            message.extend(["STATUS=", &status, "\n"]);
             self.status = status;
+            states.push(NotifyState::Status(&self.status));
         }
-        // Well before it is missed.
         if let Some(watchdog) = self.watchdog
             && self.fed.is_none_or(|fed| now.saturating_duration_since(fed) >= watchdog / 3)
         {
             self.fed = Some(now);
-            message += "WATCHDOG=1\n";
+            states.push(NotifyState::Watchdog);
         }
-        message
+        states.iter().map(|state| state.to_string() + "\n").collect()
     }
 }
 
-/// The word of `/readyz` and its explanation, in one line: a second line would be another message.
+/// The readiness reason and its detail on one line, because systemd reads each line as a separate assignment.
 fn status(health: &Health) -> String {
     let status = match health.ready {
         Ok(()) => "ready".to_owned(),
-        // It may have begun with an error, which is what is left to read after the end.
+        // After a fatal error the detail is that error, which `systemctl status` keeps showing after the
+        // exit.
         Err(NotReady::Draining) if !health.detail.is_empty() => health.detail.clone(),
         Err(reason) if health.detail.is_empty() => reason.as_str().to_owned(),
         Err(reason) => format!("{}: {}", reason.as_str(), health.detail),
@@ -155,16 +147,16 @@ mod tests {
     fn each_message_is_sent_once_and_the_watchdog_is_fed_in_time() {
         let start = Instant::now();
         let mut messages = Messages::new(Some(Duration::from_secs(30)));
-        let away = "connect: refused\nWATCHDOG=trigger";
+        let outage = "connect: refused\nWATCHDOG=trigger";
         for (after_s, ready, detail, expected) in [
             (
                 0,
                 Err(NotReady::Broker),
-                away,
+                outage,
                 "READY=1\nSTATUS=broker: connect: refused WATCHDOG=trigger\nWATCHDOG=1\n",
             ),
-            (9, Err(NotReady::Broker), away, ""),
-            (10, Err(NotReady::Broker), away, "WATCHDOG=1\n"),
+            (9, Err(NotReady::Broker), outage, ""),
+            (10, Err(NotReady::Broker), outage, "WATCHDOG=1\n"),
             (11, Ok(()), "", "STATUS=ready\n"),
             (12, Err(NotReady::Draining), "", "STOPPING=1\nSTATUS=draining\n"),
             (13, Err(NotReady::Draining), "", ""),
@@ -176,47 +168,32 @@ mod tests {
         assert_eq!(messages.next(&health(Ok(()), ""), start), "READY=1\nSTATUS=ready\n");
     }
 
-    #[test]
-    fn a_watchdog_that_asks_another_process_is_not_ours() {
-        for (usec, pid, expected) in [
-            (Some("30000000"), None, Some(30)),
-            (Some("30000000"), Some("7"), Some(30)),
-            (Some("30000000"), Some("8"), None),
-            (Some("0"), None, None),
-            (Some("often"), None, None),
-            (None, None, None),
-        ] {
-            let found = watchdog(usec.map(str::to_owned), pid.map(str::to_owned), 7);
-            assert_eq!(found, expected.map(Duration::from_secs), "{usec:?} {pid:?}");
-        }
-    }
-
     #[tokio::test]
-    async fn a_loop_that_stands_still_feeds_no_watchdog() {
-        let folder = std::env::temp_dir().join(format!("postrider-notify-{}", std::process::id()));
-        let heard = UnixDatagram::bind(&folder).expect("bind");
-        let socket = connect(folder.as_os_str()).expect("connect");
-        std::fs::remove_file(&folder).expect("the socket lives on");
-        let board = Arc::new(Board::new());
-        let mut service = Service::default();
+    async fn a_hung_main_loop_does_not_feed_the_watchdog() {
+        let path = std::env::temp_dir().join(format!("postrider-notify-{}", std::process::id()));
+        let systemd = UnixDatagram::bind(&path).expect("bind");
+        let socket = connect(path.as_os_str()).expect("connect");
+        std::fs::remove_file(&path).expect("unlink the connected socket");
+        let health_state = Arc::new(HealthState::new());
+        let mut notifier = Notifier::default();
         let watchdog = Duration::from_millis(3);
-        service.0.spawn(tell(socket, Arc::clone(&board), Messages::new(Some(watchdog))));
+        notifier.0.spawn(forward_updates(socket, Arc::clone(&health_state), Messages::new(Some(watchdog))));
         let mut buffer = [0; 256];
 
         for expected in ["READY=1\nSTATUS=ready\nWATCHDOG=1\n", "WATCHDOG=1\n", "WATCHDOG=1\n"] {
-            // At least a third of the watchdog's time.
+            // The watchdog is fed after a third of its interval.
             tokio::time::sleep(watchdog).await;
-            board.publish(health(Ok(()), ""));
-            let length = heard.recv(&mut buffer).await.expect("a message");
+            health_state.publish(health(Ok(()), ""));
+            let length = systemd.recv(&mut buffer).await.expect("a message");
             assert_eq!(std::str::from_utf8(&buffer[..length]), Ok(expected));
         }
-        // This test and the service go on, the loop does not.
+        // The notifier keeps running, but no health update arrives.
         tokio::time::sleep(watchdog * 30).await;
-        assert!(heard.try_recv(&mut buffer).is_err(), "nothing has turned");
+        assert!(systemd.try_recv(&mut buffer).is_err(), "no message is sent without an update");
 
-        board.publish(health(Err(NotReady::Draining), ""));
-        service.end().await;
-        let length = heard.recv(&mut buffer).await.expect("a message");
+        health_state.publish(health(Err(NotReady::Draining), ""));
+        notifier.finish().await;
+        let length = systemd.recv(&mut buffer).await.expect("a message");
         assert!(buffer[..length].starts_with(b"STOPPING=1\nSTATUS=draining\n"));
     }
 }

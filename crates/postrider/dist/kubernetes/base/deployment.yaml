@@ -20,7 +20,7 @@ spec:
         app.kubernetes.io/name: postrider
     spec:
       automountServiceAccountToken: false
-      # Their variables begin as ours do.
+      # Service links would inject POSTRIDER_* variables, which look like configuration.
       enableServiceLinks: false
       # More than limits.drain_timeout_ms.
       terminationGracePeriodSeconds: 30
@@ -47,7 +47,7 @@ spec:
           ports:
             - name: http
               containerPort: 9465
-          # Whether the main loop turns: a restart mends no broker.
+          # Checks only the main loop, because a restart does not help when a server is down.
           livenessProbe:
             httpGet:
               path: /livez

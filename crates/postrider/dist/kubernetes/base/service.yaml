@@ -1,4 +1,4 @@
-# The pages for machines; events do not pass here.
+# Exposes the health and metrics endpoints. Events do not pass through this service.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,5 +12,5 @@ spec:
     - name: http
       port: 9465
       targetPort: http
-  # A relay that waits has figures to tell as well.
+  # Relays that are not ready must be scraped too.
   publishNotReadyAddresses: true

@@ -1,4 +1,4 @@
-# The same, and what the Prometheus operator wants to know.
+# The base deployment plus a ServiceMonitor for the Prometheus operator.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

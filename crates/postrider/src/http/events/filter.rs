@@ -1,9 +1,9 @@
-//! Which events somebody wants to see, as the query of `/events` says it.
+//! The query string of `/events`, which selects the outcomes to stream.
 
-use postrider_relay::{AggregateKey, AggregateKeyError, Fate, Outcome};
+use postrider_relay::{AggregateKey, AggregateKeyError, Outcome, OutcomeKind};
 use url::form_urlencoded::{Serializer, parse};
 
-/// Several values of one kind are alternatives; several kinds must all hold. An empty one takes every event.
+/// An outcome must match one value of every non-empty field. The default filter matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
     pub(crate) aggregates: Vec<AggregateKey>,
@@ -12,7 +12,7 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    /// Reads `aggregate=order/42&type=placed&verdict=retried`, each repeatable.
+    /// Parses `aggregate=order/42&type=placed&verdict=retried`. Each parameter may be repeated.
     pub(super) fn parse(query: &str) -> Result<Filter, String> {
         let mut filter = Filter::default();
         for (name, value) in parse(query.as_bytes()) {
@@ -21,15 +21,17 @@ impl Filter {
                     .aggregates
                     .push(value.parse().map_err(|error: AggregateKeyError| error.to_string())?),
                 "type" => filter.types.push(value.into_owned()),
-                "verdict" if Fate::WORDS.contains(&&*value) => filter.verdicts.push(value.into_owned()),
-                "verdict" => return Err(format!("verdict is one of {}", Fate::WORDS.join(", "))),
+                "verdict" if OutcomeKind::WORDS.contains(&&*value) => {
+                    filter.verdicts.push(value.into_owned())
+                }
+                "verdict" => return Err(format!("verdict is one of {}", OutcomeKind::WORDS.join(", "))),
                 _ => return Err(format!("{name:?} is unknown; there are aggregate, type and verdict")),
             }
         }
         Ok(filter)
     }
 
-    /// The query that says it; empty for every event.
+    /// The inverse of [`Self::parse`].
     pub(crate) fn query(&self) -> String {
         let mut query = Serializer::new(String::new());
         for (kind, id) in self.aggregates.iter().map(AggregateKey::parts) {
@@ -40,7 +42,7 @@ impl Filter {
         query.finish()
     }
 
-    pub(super) fn takes(&self, outcome: &Outcome) -> bool {
+    pub(super) fn matches(&self, outcome: &Outcome) -> bool {
         let is = |wanted: &[String], text: Option<&str>| {
             wanted.is_empty() || text.is_some_and(|text| wanted.iter().any(|wanted| wanted == text))
         };
@@ -61,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_is_read_as_it_was_written() {
+    fn a_filter_round_trips_through_its_query_string() {
         let filter = Filter {
             aggregates: vec![AggregateKey::new("order", "4/2 ü&"), AggregateKey::new("", "1")],
             types: vec!["placed+paid".to_owned()],

@@ -1,13 +1,13 @@
-//! How fast a count grows, over the last seconds.
+//! The rate of a counter over a sliding window.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The time that is looked at, and how far samples in it are apart.
-const SPAN: Duration = Duration::from_secs(10);
+/// The length of the window, and the minimum interval between samples.
+const WINDOW: Duration = Duration::from_secs(10);
 const STEP: Duration = Duration::from_secs(1);
 
-/// Samples of a count that only grows, each with its time.
+/// Timestamped samples of a monotonic counter.
 #[derive(Debug, Default)]
 pub(crate) struct Rate {
     samples: VecDeque<(Duration, u64)>,
@@ -15,18 +15,18 @@ pub(crate) struct Rate {
 }
 
 impl Rate {
-    /// The count is `total` at the time `at`.
+    /// Records that the counter was `total` at time `at`.
     pub(crate) fn count(&mut self, at: Duration, total: u64) {
         self.last = (at, total);
         if self.samples.back().is_none_or(|(before, _)| at >= *before + STEP) {
             self.samples.push_back((at, total));
         }
-        while self.samples.get(1).is_some_and(|(next, _)| *next + SPAN <= at) {
+        while self.samples.get(1).is_some_and(|(next, _)| *next + WINDOW <= at) {
             self.samples.pop_front();
         }
     }
 
-    /// Over the last ten seconds, or as many as there are; 0 at the very beginning.
+    /// The average rate over the window, or 0 until the samples span one second.
     #[expect(clippy::cast_precision_loss, reason = "a rate is a float")]
     pub(crate) fn per_second(&self) -> f64 {
         let (at, total) = self.last;
@@ -41,12 +41,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_that_of_the_last_ten_seconds() {
+    fn the_rate_covers_the_last_ten_seconds() {
         let mut rate = Rate::default();
-        let mut check = |from_ms: u64, to_ms: u64, a_tick: u64, expected: f64| {
+        let mut check = |from_ms: u64, to_ms: u64, per_tick: u64, expected: f64| {
             let mut total = rate.last.1;
             for at in (from_ms..=to_ms).step_by(250) {
-                total += a_tick;
+                total += per_tick;
                 rate.count(Duration::from_millis(at), total);
             }
             let found = rate.per_second();

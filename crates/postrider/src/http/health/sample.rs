@@ -1,4 +1,4 @@
-//! A relay with something to tell, for tests of what is told.
+//! Sample figures for tests of the status endpoints.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Every metric by name, kind, labels and help; the manual's table is checked against it.
+//! The name, type, labels and help text of every metric. A test compares the manual with this list.
 
 /// One metric.
 #[derive(Debug)]
@@ -10,7 +10,7 @@ pub(crate) struct Metric {
     pub(crate) help: &'static str,
 }
 
-/// What a metric's value does.
+/// The Prometheus metric type.
 #[derive(Debug)]
 pub(crate) enum Kind {
     Counter,
@@ -18,7 +18,7 @@ pub(crate) enum Kind {
     Histogram { buckets: &'static [f64] },
 }
 
-/// Every metric there is, in the order of the manual.
+/// All metrics, in the order of the manual.
 pub(crate) const METRICS: &[Metric] = &[
     PUBLISHED,
     RETRIED,
@@ -47,11 +47,11 @@ pub(crate) const METRICS: &[Metric] = &[
 pub(super) const PUBLISHED: Metric =
     counter("postrider_events_published_total", &[], "Events confirmed by the broker and routed to a queue.");
 pub(super) const RETRIED: Metric =
-    counter("postrider_events_retried_total", &["reason"], "Tries that failed and are followed by another.");
+    counter("postrider_events_retried_total", &["reason"], "Failed publish attempts that will be retried.");
 pub(super) const HELD: Metric = counter(
     "postrider_events_held_total",
     &["reason"],
-    "Events that should be in quarantine, and wait because the relay holds (quarantine.burst_events, scope halt).",
+    "Undeliverable events that waited because quarantining was paused (quarantine.burst_events or scope halt).",
 );
 pub(super) const QUARANTINED: Metric = counter(
     "postrider_events_quarantined_total",
@@ -63,12 +63,15 @@ pub(super) const UNROUTED: Metric = counter(
     &[],
     "Events that no queue was bound for, accepted by quarantine.unrouted = accept.",
 );
-pub(super) const IGNORED: Metric =
-    counter("postrider_events_ignored_total", &["op"], "What the slot sends and is no event, by kind.");
+pub(super) const IGNORED: Metric = counter(
+    "postrider_events_ignored_total",
+    &["op"],
+    "Replication messages that were not events, by operation.",
+);
 pub(super) const HEADERS_DROPPED: Metric = counter(
     "postrider_headers_dropped_total",
     &[],
-    "Row headers left out because their name is Postrider's.",
+    "Row headers dropped because their name is reserved for Postrider.",
 );
 pub(super) const PUBLISH_SECONDS: Metric = Metric {
     name: "postrider_publish_seconds",
@@ -78,7 +81,7 @@ pub(super) const PUBLISH_SECONDS: Metric = Metric {
         ],
     },
     labels: &[],
-    help: "From the hand-over to the broker to the confirm.",
+    help: "Time from publishing an event to the broker's confirm.",
 };
 pub(super) const DELIVERY_SECONDS: Metric = Metric {
     name: "postrider_delivery_seconds",
@@ -89,12 +92,15 @@ pub(super) const DELIVERY_SECONDS: Metric = Metric {
         ],
     },
     labels: &[],
-    help: "From the commit to the confirm.",
+    help: "Time from an event's commit to the broker's confirm.",
 };
-pub(super) const IN_FLIGHT_EVENTS: Metric =
-    gauge("postrider_in_flight_events", &[], "Events read and not yet confirmed; waiting ones count.");
+pub(super) const IN_FLIGHT_EVENTS: Metric = gauge(
+    "postrider_in_flight_events",
+    &[],
+    "Events read and not yet confirmed, including those waiting for a retry.",
+);
 pub(super) const IN_FLIGHT_BYTES: Metric =
-    gauge("postrider_in_flight_bytes", &[], "What those events hold in memory.");
+    gauge("postrider_in_flight_bytes", &[], "Memory used by events in flight.");
 pub(super) const OLDEST_UNCONFIRMED_SECONDS: Metric = gauge(
     "postrider_oldest_unconfirmed_seconds",
     &[],
@@ -108,19 +114,19 @@ pub(super) const UNREPORTED_EVENTS: Metric = gauge(
 pub(super) const SLOT_LAG_BYTES: Metric = gauge(
     "postrider_slot_lag_bytes",
     &[],
-    "How far the slot's confirmed position is behind the server's log.",
+    "WAL between the slot's acknowledged position and the server's current position.",
 );
 pub(super) const SLOT_RETAINED_BYTES: Metric =
-    gauge("postrider_slot_retained_bytes", &[], "How much log the server keeps for the slot.");
+    gauge("postrider_slot_retained_bytes", &[], "WAL that the server retains for the slot.");
 pub(super) const SLOT_SAFE_BYTES: Metric = gauge(
     "postrider_slot_safe_bytes",
     &[],
-    "How much may still be written before the slot is lost; +Inf without max_slot_wal_keep_size.",
+    "WAL that can still be written before the slot is invalidated; +Inf without max_slot_wal_keep_size.",
 );
 pub(super) const SLOT_WAL_STATUS: Metric = gauge(
     "postrider_slot_wal_status",
     &["status"],
-    "1 for what Postgres says of the slot's log, 0 for all others: reserved, extended, unreserved or lost.",
+    "1 for the slot's current wal_status (reserved, extended, unreserved or lost), 0 for the others.",
 );
 pub(super) const QUARANTINE_EVENTS: Metric =
     gauge("postrider_quarantine_events", &[], "Events in quarantine that are parked or being sent.");
@@ -130,22 +136,22 @@ pub(super) const CANARY_SECONDS: Metric = Metric {
         buckets: &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0],
     },
     labels: &[],
-    help: "From before the commit of a test event to its arrival in a consumer (canary.every_s).",
+    help: "Time from writing a test event to receiving it from a queue (canary.every_s).",
 };
 pub(super) const CANARY_AGE_SECONDS: Metric = gauge(
     "postrider_canary_age_seconds",
     &[],
-    "Since the last test event arrived, or since the first was due; 0 on a standby, and where none are sent.",
+    "Time since the last test event arrived or the first was due; 0 on a standby or if the canary is off.",
 );
 pub(super) const READY: Metric = gauge(
     "postrider_ready",
     &["reason"],
-    "1 for the state the relay is in, 0 for all others; reason \"ready\", or why it is not, as in /readyz.",
+    "1 for the relay's current state, 0 for the others. The state is \"ready\" or a reason from /readyz.",
 );
 pub(super) const SESSIONS: Metric = counter(
     "postrider_sessions_total",
     &["side", "reason"],
-    "Outages of Postgres and of the broker as the log tells them: once for each reason, however many attempts.",
+    "Connection outages of PostgreSQL and RabbitMQ. Repeated attempts that fail the same way count once.",
 );
 
 const fn counter(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {

@@ -1,11 +1,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use postrider_relay::{Broker, Lsn, Snapshot};
+use postrider_relay::{Lsn, Snapshot};
 
 use super::*;
-use crate::http::health::SlotFigures;
+use crate::http::health::{SlotFigures, sample};
 
-/// The samples of a page: name with labels, and value.
+/// Parses the text format into a map from series (name and labels) to value.
 fn samples(page: &str) -> BTreeMap<&str, &str> {
     let lines = page.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     lines.map(|line| line.rsplit_once(' ').expect("a sample")).collect()
@@ -46,7 +46,7 @@ fn every_series_is_there_from_the_start() {
 }
 
 #[test]
-fn the_page_shows_what_the_core_and_the_server_tell() {
+fn metrics_reflect_the_relay_and_the_slot() {
     let metrics = Metrics::new("s");
     let mut counters = postrider_relay::Counters { published: 7, headers_dropped: 2, ..Default::default() };
     counters.retried.insert(Reason::Nacked, 3);
@@ -54,27 +54,12 @@ fn the_page_shows_what_the_core_and_the_server_tell() {
     counters.quarantined.insert(Reason::BadHeader, 8);
     counters.ignored.insert("delete", 5);
     let relay = Snapshot {
-        broker: Broker::Down,
         in_flight_events: 11,
         in_flight_bytes: 1300,
-        aggregates: 4,
-        held_events: 1,
-        hold: None,
-        quarantine_away: false,
         quarantine_events: 9,
-        parked_aggregates: 2,
-        bad_routes: 0,
-        memory_bytes: 1300,
         oldest: Some(Duration::from_millis(1500)),
-        lag: None,
-        unreported_events: 6,
-        reached: None,
-        reported: None,
-        windows: 0,
-        strays: 0,
-        saturated: false,
-        draining: false,
         counters,
+        ..sample::relay()
     };
     let slot = SlotFigures {
         wal_lsn: Lsn(1000),
@@ -87,8 +72,8 @@ fn the_page_shows_what_the_core_and_the_server_tell() {
         publish: Duration::from_millis(2),
         delivery: vec![Duration::from_millis(3), Duration::from_secs(7200)],
     });
-    metrics.session(Side::Broker, "broken");
-    metrics.session(Side::Broker, "broken");
+    metrics.count_outage(Side::Broker, "broken");
+    metrics.count_outage(Side::Broker, "broken");
     let health = Health { ready: Ok(()), detail: String::new(), relay: Some(relay), slot: Some(slot) };
     let first = metrics.render(&health);
     assert_eq!(samples(&first), samples(&metrics.render(&health)), "a second scrape counts nothing twice");

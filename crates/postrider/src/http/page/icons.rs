@@ -1,8 +1,8 @@
-//! The shapes of the states: in the page, where the style colours them, and in the browser's tab.
+//! SVG icons for the relay's state, used in the page and as its favicon.
 //!
-//! They have no `#` and no double quote, so that they can stand in a `data:` URL in an attribute.
+//! They contain no `#` and no double quote, so they can be embedded in a `data:` URL inside an attribute.
 
-use super::words::Mark;
+use super::labels::Severity;
 
 macro_rules! svg {
     ($colour:literal, $path:literal) => {
@@ -17,15 +17,17 @@ macro_rules! svg {
 }
 
 /// A tick, a pause, or a warning.
-pub(super) fn icon(mark: Mark) -> &'static str {
-    match mark {
-        Mark::Good => {
+pub(super) fn icon(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Good => {
             svg!(
                 "seagreen",
                 "M12 1a11 11 0 1 0 0 22 11 11 0 0 0 0-22Zm-1.5 16.2-5.2-5.2 2-2 3.2 3.2L16.7 7l2 2Z"
             )
         }
-        Mark::Idle => svg!("slategray", "M12 1a11 11 0 1 0 0 22 11 11 0 0 0 0-22ZM8 7h3v10H8Zm5 0h3v10h-3Z"),
-        Mark::Bad => svg!("crimson", "M12 2 .8 21.5h22.4ZM10.9 9h2.2v6.2h-2.2Zm0 7.7h2.2V19h-2.2Z"),
+        Severity::Idle => {
+            svg!("slategray", "M12 1a11 11 0 1 0 0 22 11 11 0 0 0 0-22ZM8 7h3v10H8Zm5 0h3v10h-3Z")
+        }
+        Severity::Bad => svg!("crimson", "M12 2 .8 21.5h22.4ZM10.9 9h2.2v6.2h-2.2Zm0 7.7h2.2V19h-2.2Z"),
     }
 }

@@ -1,13 +1,10 @@
-//! HTML in the making.
-//!
-//! Invariant: markup is only what stands in this program's source; whatever comes from elsewhere is text, and cannot
-//! become markup.
+//! An HTML builder that prevents injection: markup must be a `&'static str`, and everything else is escaped.
 
 use std::fmt::{self, Display, Write as _};
 
 use crate::output::table::is_hidden;
 
-/// A piece of a page.
+/// An HTML document under construction.
 #[derive(Debug, Default)]
 pub(super) struct Markup(String);
 
@@ -18,13 +15,13 @@ impl Markup {
         self
     }
 
-    /// Adds text, also inside of an attribute's double quotes. What is hidden is written out, but for the ends of lines.
+    /// Adds escaped text, which is also safe in a quoted attribute. Invisible characters other than newlines
+    /// are shown as escape sequences.
     pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
-        write!(Escaped(&mut self.0), "{text}").expect("text takes text");
+        write!(Escaped(&mut self.0), "{text}").expect("writing to a String cannot fail");
         self
     }
 
-    /// The page.
     pub(super) fn finish(self) -> String {
         self.0
     }
@@ -34,16 +31,16 @@ struct Escaped<'a>(&'a mut String);
 
 impl fmt::Write for Escaped<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        for letter in text.chars() {
-            match letter {
+        for character in text.chars() {
+            match character {
                 '&' => self.0.push_str("&amp;"),
                 '<' => self.0.push_str("&lt;"),
                 '>' => self.0.push_str("&gt;"),
                 '"' => self.0.push_str("&quot;"),
                 '\'' => self.0.push_str("&#39;"),
                 '\n' => self.0.push('\n'),
-                _ if is_hidden(letter) => self.0.extend(letter.escape_default()),
-                _ => self.0.push(letter),
+                _ if is_hidden(character) => self.0.extend(character.escape_default()),
+                _ => self.0.push(character),
             }
         }
         Ok(())
@@ -55,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_text_becomes_markup() {
+    fn text_is_escaped() {
         let mut page = Markup::default();
         page.tag("<p title=\"").text("\" onclick='x' & so").tag("\">").text("</p><script>\n\u{202e}é\0");
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The parts of the page, in the order of what an operator asks.
+//! The sections of the status page, from top to bottom.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,43 +6,43 @@ use std::time::Duration;
 use postrider_relay::{Reason, rfc3339};
 
 use super::icons::icon;
+use super::labels::{self, Severity, duration, number};
 use super::markup::Markup;
-use super::words::{self, Mark, duration, number};
-use crate::http::health::{Board, SlotFigures};
+use crate::http::health::{HealthState, SlotFigures};
 use crate::logs::recent::Recent;
 use crate::output::table::bytes;
 
-/// A moment in seconds since the Unix epoch, in UTC.
+/// Formats a Unix timestamp in UTC.
 pub(super) fn time(unix_s: i64) -> String {
     let text = rfc3339(unix_s).unwrap_or_default();
     format!("{} UTC", text.split('.').next().unwrap_or_default().replace('T', " "))
 }
 
-/// What the relay does now: a mark, a heading and a sentence.
-pub(super) fn standing(board: &Board) -> (Mark, &'static str, &'static str) {
-    if board.turns() {
-        words::state(board.read().ready)
+/// The severity, heading and explanation of the relay's current state.
+pub(super) fn current_state(health_state: &HealthState) -> (Severity, &'static str, &'static str) {
+    if health_state.is_alive() {
+        labels::state(health_state.read().ready)
     } else {
         (
-            Mark::Bad,
-            "Standing still",
-            "The relay answers, but has not worked for ten seconds. Restart it if that lasts.",
+            Severity::Bad,
+            "Not responding",
+            "The main loop has not run for ten seconds. Restart the relay if this continues.",
         )
     }
 }
 
-/// What the relay does, since when and why.
-pub(super) fn state(page: &mut Markup, board: &Board, now: i64) {
-    let (mark, heading, sentence) = standing(board);
-    let since = board.since();
-    page.tag(match mark {
-        Mark::Good => "<section class=\"state good\">",
-        Mark::Idle => "<section class=\"state idle\">",
-        Mark::Bad => "<section class=\"state bad\">",
+/// The banner with the current state, its cause and its duration.
+pub(super) fn state(page: &mut Markup, health_state: &HealthState, now: i64) {
+    let (severity, heading, sentence) = current_state(health_state);
+    let since = health_state.since();
+    page.tag(match severity {
+        Severity::Good => "<section class=\"state good\">",
+        Severity::Idle => "<section class=\"state idle\">",
+        Severity::Bad => "<section class=\"state bad\">",
     });
-    page.tag(icon(mark)).tag("<div><div aria-live=\"polite\"><h1>").text(heading).tag("</h1></div><p>");
+    page.tag(icon(severity)).tag("<div><div aria-live=\"polite\"><h1>").text(heading).tag("</h1></div><p>");
     page.text(sentence).tag("</p>");
-    let health = board.read();
+    let health = health_state.read();
     if let Err(reason) = health.ready
         && health.detail != reason.as_str()
     {
@@ -53,36 +53,37 @@ pub(super) fn state(page: &mut Markup, board: &Board, now: i64) {
     page.tag(", since <time>").text(time(start)).tag("</time></p></div></section>");
 }
 
-/// The figures that tell whether it keeps up.
-pub(super) fn figures(page: &mut Markup, board: &Board) {
-    let health = board.read();
+/// Lag, throughput and events in flight.
+pub(super) fn figures(page: &mut Markup, health_state: &HealthState) {
+    let health = health_state.read();
     let (relay, slot) = (health.relay.as_ref(), health.slot.as_ref());
     let size = |count: u64| bytes(i64::try_from(count).unwrap_or(i64::MAX));
     page.tag("<section><h2>Now</h2><table class=\"figures\"><tbody>");
     let behind = slot.and_then(SlotFigures::lag_bytes).map(|lag| format!("{} behind", size(lag)));
-    let kept = slot.and_then(SlotFigures::retained_bytes).map(|kept| format!("{} of log kept", size(kept)));
+    let kept =
+        slot.and_then(SlotFigures::retained_bytes).map(|kept| format!("{} of WAL retained", size(kept)));
     let safe =
         slot.and_then(|slot| slot.safe_bytes).map(|safe| format!("lost after {} more", bytes(safe.max(0))));
     let lag = [behind, kept, safe].into_iter().flatten().collect::<Vec<_>>().join(", ");
-    figure(page, "Lag", &known(health.lag().map(duration)), &lag);
+    figure(page, "Lag", &or_unknown(health.lag().map(duration)), &lag);
     let published = relay.map_or(0, |relay| relay.counters.published);
-    let rate = board.published_per_second();
+    let rate = health_state.published_per_second();
     let rate = if rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") };
     let since = format!("{} since the start", number(published));
-    figure(page, "Events a second", &known(relay.map(|_| rate)), &since);
+    figure(page, "Events per second", &or_unknown(relay.map(|_| rate)), &since);
     let in_flight = relay.map(|relay| number(relay.in_flight_events as u64));
     let held = relay.map_or(0, |relay| relay.in_flight_bytes);
-    figure(page, "Events in flight", &known(in_flight), &size(held as u64));
+    figure(page, "Events in flight", &or_unknown(in_flight), &size(held as u64));
     let (oldest, note) = match relay.map(|relay| relay.oldest) {
         Some(Some(age)) => (duration(age), "since it was read"),
         Some(None) => ("none".to_owned(), ""),
-        None => (known(None), ""),
+        None => (or_unknown(None), ""),
     };
     figure(page, "Oldest outstanding event", &oldest, note);
     page.tag("</tbody></table></section>");
 }
 
-fn known(value: Option<String>) -> String {
+fn or_unknown(value: Option<String>) -> String {
     value.unwrap_or_else(|| "unknown".to_owned())
 }
 
@@ -92,9 +93,9 @@ fn figure(page: &mut Markup, name: &'static str, value: &str, note: &str) {
     page.tag("</b> <small>").text(note).tag("</small></td></tr>");
 }
 
-/// Tries that failed, by reason.
-pub(super) fn retries(page: &mut Markup, board: &Board) {
-    let health = board.read();
+/// Failed publish attempts by reason.
+pub(super) fn retries(page: &mut Markup, health_state: &HealthState) {
+    let health = health_state.read();
     page.tag("<section><h2>Retries since the start</h2>");
     let retried = health.relay.as_ref().map(|relay| &relay.counters.retried);
     match retried.filter(|retried| !retried.is_empty()) {
@@ -102,8 +103,8 @@ pub(super) fn retries(page: &mut Markup, board: &Board) {
         Some(retried) => {
             page.tag("<table class=\"reasons\"><tbody>");
             for (reason, count) in retried {
-                head(page, reason.as_str(), *count);
-                page.text(words::meaning(*reason)).tag("</td></tr>");
+                reason_row(page, reason.as_str(), *count);
+                page.text(labels::meaning(*reason)).tag("</td></tr>");
             }
             page.tag("</tbody></table>");
         }
@@ -111,15 +112,15 @@ pub(super) fn retries(page: &mut Markup, board: &Board) {
     page.tag("</section>");
 }
 
-/// The first two cells of a row, and the beginning of the third.
-fn head(page: &mut Markup, reason: &str, count: u64) {
+/// Writes the first two cells of a row and opens the third.
+fn reason_row(page: &mut Markup, reason: &str, count: u64) {
     page.tag("<tr><th scope=\"row\">").text(reason).tag("</th><td class=\"count\"><span class=\"n\">");
     page.text(number(count)).tag("</span></td><td>");
 }
 
-/// What is in quarantine, and how to look at it and mend it.
-pub(super) fn quarantine(page: &mut Markup, board: &Board, slot: &str) {
-    let health = board.read();
+/// Quarantined events by reason, with the commands that list and retry them.
+pub(super) fn quarantine(page: &mut Markup, health_state: &HealthState, slot: &str) {
+    let health = health_state.read();
     let relay = health.relay.as_ref().filter(|relay| !relay.quarantine_away);
     page.tag("<section><h2>Quarantine</h2>");
     match relay.map(|relay| (relay.quarantine_events, relay.parked_aggregates)) {
@@ -129,14 +130,14 @@ pub(super) fn quarantine(page: &mut Markup, board: &Board, slot: &str) {
             page.tag("<p>Events that could not be delivered: <b class=\"n\">").text(number(events));
             page.tag("</b>. Aggregates held back with them: <b class=\"n\">");
             page.text(number(aggregates as u64)).tag("</b>.</p>");
-            reasons(page, &board.peers().quarantine.unwrap_or_default(), slot);
+            reasons(page, &health_state.peers().quarantine.unwrap_or_default(), slot);
         }
     }
     page.tag("</section>");
 }
 
 fn reasons(page: &mut Markup, reasons: &BTreeMap<String, u64>, slot: &str) {
-    // As the commands are told it, unless it is the default.
+    // The commands need the slot name only if it is not the default.
     let slot = if slot == "postrider" { String::new() } else { format!(" --set postgres.slot={slot}") };
     let command = |page: &mut Markup, what: &str| {
         page.tag("<p class=\"command\"><code>postrider quarantine ").text(what).text(&slot);
@@ -147,16 +148,16 @@ fn reasons(page: &mut Markup, reasons: &BTreeMap<String, u64>, slot: &str) {
         return;
     }
     page.tag("<table class=\"reasons\"><tbody>");
-    // In the order of an event's way: those that only wait for others come last.
+    // The order of `Reason` puts followers after the failures that they wait for.
     let mut reasons: Vec<_> = reasons.iter().collect();
-    reasons.sort_by_key(|(name, _)| words::reason(name));
+    reasons.sort_by_key(|(name, _)| labels::reason(name));
     for (name, events) in reasons {
-        head(page, name, *events);
-        let reason = words::reason(name);
-        page.text(reason.map_or("", words::meaning));
+        reason_row(page, name, *events);
+        let reason = labels::reason(name);
+        page.text(reason.map_or("", labels::meaning));
         if reason != Some(Reason::Follower) {
             command(page, &format!("list --reason {name}"));
-            page.tag("<p>Once the cause is mended, or the message in <code>postrider.quarantine</code>:</p>");
+            page.tag("<p>After fixing the cause, or the message in <code>postrider.quarantine</code>:</p>");
             command(page, &format!("retry --reason {name}"));
         }
         page.tag("</td></tr>");
@@ -165,7 +166,7 @@ fn reasons(page: &mut Markup, reasons: &BTreeMap<String, u64>, slot: &str) {
 }
 
 /// The last warnings and errors of the log.
-pub(super) fn last_lines(page: &mut Markup, recent: &Recent) {
+pub(super) fn recent_warnings(page: &mut Markup, recent: &Recent) {
     let lines = recent.lines();
     page.tag("<section><h2>Last warnings</h2>");
     if lines.is_empty() {
@@ -182,16 +183,16 @@ pub(super) fn last_lines(page: &mut Markup, recent: &Recent) {
     page.tag("</section>");
 }
 
-/// Who runs here, and for how long.
-pub(super) fn versions(page: &mut Markup, board: &Board) {
-    let peers = board.peers();
+/// Software versions and uptime.
+pub(super) fn versions(page: &mut Markup, health_state: &HealthState) {
+    let peers = health_state.peers();
     page.tag("<section><h2>Versions</h2><table class=\"versions\"><tbody>");
-    let running = format!("{}, running for {}", env!("CARGO_PKG_VERSION"), duration(board.uptime()));
+    let running = format!("{}, running for {}", env!("CARGO_PKG_VERSION"), duration(health_state.uptime()));
     for (name, version) in
         [("Postrider", Some(running)), ("PostgreSQL", peers.postgres), ("RabbitMQ", peers.rabbitmq)]
     {
         page.tag("<tr><th scope=\"row\">").tag(name).tag("</th><td>");
-        page.text(known(version)).tag("</td></tr>");
+        page.text(or_unknown(version)).tag("</td></tr>");
     }
     page.tag("</tbody></table></section>");
 }

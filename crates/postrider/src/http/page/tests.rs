@@ -1,4 +1,4 @@
-//! The page as text; a browser looks at it in ring `real`.
+//! Tests of the page's text. An integration test renders it in a browser.
 
 use tracing_subscriber::prelude::*;
 
@@ -12,8 +12,8 @@ fn page(set: &[&str]) -> Page {
     Page::new(&loaded, Recent::default())
 }
 
-/// What is between the tags of the body, without them.
-fn words(page: &str) -> String {
+/// The text of the page's body, without tags.
+fn body_text(page: &str) -> String {
     let body = page.split_once("<body").expect("a body").1;
     let text: String =
         body.split('<').filter_map(|part| Some(part.split_once('>')?.1)).collect::<Vec<_>>().join(" ");
@@ -21,16 +21,16 @@ fn words(page: &str) -> String {
 }
 
 #[test]
-fn every_state_is_told_in_words_and_by_a_shape() {
+fn every_state_has_a_heading_and_an_icon() {
     let page = page(&[]);
     let mut headings = std::collections::BTreeSet::new();
     for ready in NotReady::ALL.map(Err).into_iter().chain([Ok(())]) {
-        let board = Board::new();
-        board.publish(Health { ready, detail: "why <it> is".to_owned(), relay: None, slot: None });
-        let html = page.render(&board);
-        let (mark, heading, sentence) = words::state(ready);
+        let health_state = HealthState::new();
+        health_state.publish(Health { ready, detail: "why <it> is".to_owned(), relay: None, slot: None });
+        let html = page.render(&health_state);
+        let (severity, heading, sentence) = labels::state(ready);
         assert!(html.contains(&format!("<title>{heading} · postrider</title>")), "{html}");
-        assert!(html.contains(icon(mark)) && html.contains(sentence), "{html}");
+        assert!(html.contains(icon(severity)) && html.contains(sentence), "{html}");
         assert_eq!(html.contains("why &lt;it&gt; is"), ready.is_err(), "{html}");
         headings.insert(heading);
     }
@@ -38,33 +38,33 @@ fn every_state_is_told_in_words_and_by_a_shape() {
 }
 
 #[test]
-fn the_figures_are_those_of_the_board() {
+fn the_page_shows_the_published_figures() {
     let page = page(&["postgres.slot=shop"]);
-    let board = Board::new();
+    let health_state = HealthState::new();
     let ready = Err(NotReady::Broker);
-    board.publish(Health {
+    health_state.publish(Health {
         ready,
         detail: "no".to_owned(),
         relay: Some(sample::relay()),
         slot: Some(sample::slot()),
     });
-    let uncounted = words(&page.render(&board));
+    let uncounted = body_text(&page.render(&health_state));
     assert!(uncounted.contains("postrider quarantine list --set postgres.slot=shop Copy"), "{uncounted}");
-    board.learn(|peers| {
+    health_state.update_peers(|peers| {
         peers.postgres = Some("15.4".to_owned());
         peers.quarantine = Some([("follower".to_owned(), 2), ("unrouted".to_owned(), 12)].into());
     });
-    let text = words(&page.render(&board));
+    let text = body_text(&page.render(&health_state));
     for expected in [
-        "Lag 3 h 12 min 976.5 kB behind, 2.8 MB of log kept",
-        "Events a second 0.0 1,234,567 since the start",
+        "Lag 3 h 12 min 976.5 kB behind, 2.8 MB of WAL retained",
+        "Events per second 0.0 1,234,567 since the start",
         "Events in flight 1,024 1.2 MB",
         "Oldest outstanding event 1 min 23 s",
         "unrouted 12 No queue is bound",
-        "nacked 3,210 The broker refuses it",
+        "nacked 3,210 RabbitMQ rejected the event",
         "postrider quarantine list --reason unrouted --set postgres.slot=shop Copy",
         "postrider quarantine retry --reason unrouted --set postgres.slot=shop Copy",
-        "follower 2 Nothing is wrong with it",
+        "follower 2 The event is waiting",
         "PostgreSQL 15.4 RabbitMQ unknown",
     ] {
         assert!(text.contains(expected), "{expected}: {text}");
@@ -81,7 +81,7 @@ fn the_page_stays_small_whatever_is_logged() {
         }
     });
     let loaded = Sources::default().load().expect("a configuration");
-    let html = Page::new(&loaded, recent).render(&Board::new());
+    let html = Page::new(&loaded, recent).render(&HealthState::new());
     assert!(html.len() < 60_000, "{} bytes", html.len());
     assert!(!html.contains("<&>"), "{html}");
 }

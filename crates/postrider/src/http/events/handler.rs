@@ -1,4 +1,4 @@
-//! `/events`: one JSON object a line, for as long as the reader stays.
+//! The `/events` handler, which streams newline-delimited JSON.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use futures_util::stream::unfold;
 
 use super::{Events, Filter, READERS_MAX};
 
-/// The stream of the events that the query wants.
+/// Streams the outcomes that match `query`.
 pub(crate) fn events(events: &Arc<Events>, query: &str) -> Response {
     let filter = match Filter::parse(query) {
         Ok(filter) => filter,
         Err(error) => return (StatusCode::BAD_REQUEST, error + "\n").into_response(),
     };
-    let Some(watching) = events.watch(filter) else {
-        let full = format!("{READERS_MAX} readers watch already, and no more may\n");
+    let Some(subscription) = events.subscribe(filter) else {
+        let full = format!("the limit of {READERS_MAX} readers is reached\n");
         return (StatusCode::SERVICE_UNAVAILABLE, full).into_response();
     };
-    let parts = unfold(watching, async |mut watching| {
-        let lines = Bytes::from(watching.next().await);
-        Some((Ok::<_, Infallible>(lines), watching))
+    let parts = unfold(subscription, async |mut subscription| {
+        let lines = Bytes::from(subscription.next().await);
+        Some((Ok::<_, Infallible>(lines), subscription))
     });
     let headers = [
         (header::CONTENT_TYPE, "application/x-ndjson"),
         (header::CACHE_CONTROL, "no-store"),
-        // A proxy that gathers what it hands on would hold events back.
+        // Stop nginx from buffering the stream.
         (header::HeaderName::from_static("x-accel-buffering"), "no"),
     ];
     (headers, Body::from_stream(parts)).into_response()

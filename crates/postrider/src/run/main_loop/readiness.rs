@@ -1,0 +1,98 @@
+//! Decides whether the relay is ready, and publishes the result for the HTTP server.
+
+use std::time::{Duration, Instant};
+
+use postrider_rabbitmq::State;
+use postrider_relay::Snapshot;
+use tracing::warn;
+
+use super::{MainLoop, SessionState};
+use crate::http::health::{Health, NotReady};
+use crate::run::log_messages;
+use crate::run::source::{EventSource, NoSession};
+
+/// How often the health is published while readiness does not change.
+pub(super) const PUBLISH_EVERY: Duration = Duration::from_millis(250);
+/// The minimum interval between updates. A busy loop iterates thousands of times per second.
+const PUBLISH_INTERVAL_MIN: Duration = Duration::from_millis(20);
+
+impl<S: EventSource> MainLoop<S> {
+    pub(super) fn publish_health(&mut self) {
+        self.health_state.heartbeat();
+        let now = Instant::now();
+        if self.published.is_some_and(|(at, _)| now < at + PUBLISH_INTERVAL_MIN) {
+            return;
+        }
+        let snapshot = self.relay.snapshot(self.now());
+        if self.session.is_open() && !snapshot.quarantine_away {
+            self.quarantine_counts.set_total(snapshot.quarantine_events);
+        }
+        let (ready, detail) = match self.not_ready(&snapshot) {
+            Some((reason, detail)) => (Err(reason), detail),
+            None => (Ok(()), String::new()),
+        };
+        let due = |(at, was): (Instant, Result<(), NotReady>)| was != ready || now >= at + PUBLISH_EVERY;
+        if self.published.is_none_or(due) {
+            if ready == Err(NotReady::Stalled) && self.published.is_none_or(|(_, was)| was != ready) {
+                warn!("not ready: {detail}");
+            }
+            self.published = Some((now, ready));
+            let (relay, slot) = (Some(snapshot), self.slot.clone());
+            self.health_state.publish(Health { ready, detail, relay, slot });
+        }
+    }
+
+    /// Publishes the state that remains visible while the process exits.
+    pub(super) fn publish_final_health(&self, detail: &str) {
+        let (relay, slot) = (Some(self.relay.snapshot(self.now())), self.slot.clone());
+        self.health_state.publish(Health {
+            ready: Err(NotReady::Draining),
+            detail: detail.to_owned(),
+            relay,
+            slot,
+        });
+    }
+
+    /// The most important reason for not being ready, with an explanation.
+    fn not_ready(&self, snapshot: &Snapshot) -> Option<(NotReady, String)> {
+        Some(match &self.session {
+            _ if snapshot.draining => (NotReady::Draining, "the relay is draining".to_owned()),
+            SessionState::Starting => (NotReady::Starting, "connecting to Postgres".to_owned()),
+            SessionState::Closed(NoSession::Standby { pid: Some(pid) }) => {
+                (NotReady::Standby, format!("the slot is held by process {pid} of the server"))
+            }
+            SessionState::Closed(NoSession::Standby { pid: None }) => {
+                (NotReady::Standby, "the slot is held".to_owned())
+            }
+            SessionState::Closed(NoSession::Outage(why)) => (NotReady::Postgres, why.clone()),
+            SessionState::Open | SessionState::CutOff => match snapshot.trouble(self.stalled_after) {
+                Some(trouble) => self.explain(trouble.into(), snapshot),
+                None => self.source.not_ready()?,
+            },
+        })
+    }
+
+    fn explain(&self, reason: NotReady, snapshot: &Snapshot) -> (NotReady, String) {
+        let detail = match (&self.broker, reason) {
+            (None, NotReady::Broker) => return (NotReady::Starting, "connecting to RabbitMQ".to_owned()),
+            (Some(State::Down(outage)), NotReady::Broker) => outage.to_string(),
+            (Some(State::Blocked { reason }), NotReady::Blocked) => reason.clone(),
+            (_, NotReady::Held) => format!(
+                "events held: {}, because {}; the log names each with its reason",
+                snapshot.held_events,
+                snapshot.hold.map_or("", log_messages::pause_cause)
+            ),
+            (_, NotReady::Postgres) => match &self.quarantine_error {
+                Some(error) => format!("the quarantine table does not answer: {error}"),
+                None => "the quarantine table has not answered yet".to_owned(),
+            },
+            (_, NotReady::Stalled) => format!(
+                "an event has been outstanding for {} s, longer than http.stalled_after_ms; `postrider tail` shows its \
+                 retries",
+                snapshot.oldest.unwrap_or_default().as_secs()
+            ),
+            _ => reason.as_str().to_owned(),
+        };
+        (reason, detail)
+    }
+}

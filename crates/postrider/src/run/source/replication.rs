@@ -1,0 +1,241 @@
+//! The event source that streams a logical replication slot.
+//!
+//! A session consists of a replication connection and an SQL connection that checks the slot and the publication.
+//! At most one connection attempt and one check run at a time, and each has its own timeout.
+
+mod check;
+mod connect;
+mod unsendable;
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use postrider_postgres::{Admin, AdvanceTo, Error, RelayTarget, Server, SlotStream};
+use postrider_relay::{Backoff, CheckId, Frame, Lsn, Watermark};
+use tokio::time::{sleep_until, timeout};
+
+use super::{EventSource, NoSession, SourceEvent};
+use crate::config::{Config, ConfigError, build};
+use crate::http::health::NotReady;
+use check::CheckResult;
+use connect::Connected;
+use unsendable::Unsendable;
+
+/// A standby relay retries quickly at first, because the server frees the slot of a killed relay within
+/// milliseconds.
+const STANDBY_BACKOFF: Backoff =
+    Backoff { first: Duration::from_millis(20), max: Duration::from_millis(400), jitter: 0.0 };
+/// The maximum is about as long as a server restart takes.
+const OUTAGE_BACKOFF: Backoff =
+    Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5), jitter: 0.2 };
+/// How long to wait for the error of a walsender that is known to have exited.
+const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Streams the slot, and reconnects with backoff.
+pub(crate) struct Replication {
+    server: Server,
+    target: RelayTarget,
+    report_every: Duration,
+    /// The slot is held for a backfill and is not read.
+    hold_only: bool,
+    state: State,
+    /// The SQL connection. A running check takes it and hands it back.
+    admin: Option<Admin>,
+    running_check: Option<(CheckId, BoxFuture<'static, CheckResult>)>,
+    /// The session's latest check, which is repeated if the walsender's exit left it unanswered.
+    last_check: Option<CheckId>,
+    checks_failing_since: Option<Instant>,
+    /// The highest position acknowledged in this session, or the slot's position at its start.
+    acknowledged: Lsn,
+    /// Failed attempts since the last session, for the two backoffs.
+    outage_attempts: u32,
+    standby_attempts: u32,
+    has_connected: bool,
+    random: fastrand::Rng,
+}
+
+enum State {
+    /// Waiting for the time of the next connection attempt.
+    Waiting(Instant),
+    Connecting(BoxFuture<'static, Result<Box<Connected>, Error>>),
+    Streaming(Box<SlotStream>),
+    /// The walsender has exited, and the rest of the stream is being read to learn why.
+    Ending(BoxFuture<'static, Result<Unsendable, Error>>),
+    /// The server cannot send the next transaction.
+    Blocked(Unsendable),
+    /// A fatal problem was reported.
+    Failed,
+}
+
+/// What a [`State`] has been waiting for.
+enum Step {
+    Connect,
+    Connected(Box<Connected>),
+    Blocked(Unsendable),
+    Event(SourceEvent),
+}
+
+impl State {
+    /// Cancel safe.
+    async fn step(&mut self, accepting: bool, hold_only: bool) -> Result<Step, Error> {
+        match self {
+            Self::Waiting(until) => {
+                sleep_until((*until).into()).await;
+                Ok(Step::Connect)
+            }
+            Self::Connecting(attempt) => attempt.await.map(Step::Connected),
+            Self::Streaming(stream) if accepting => match stream.next().await {
+                Ok(frame) => Ok(Step::Event(SourceEvent::Frame(frame))),
+                Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Step::Blocked),
+            },
+            Self::Ending(ending) => ending.await.map(Step::Blocked),
+            Self::Blocked(unsendable) if !hold_only => Ok(Step::Event(unsendable.next(accepting).await)),
+            _ => std::future::pending().await,
+        }
+    }
+}
+
+impl Replication {
+    /// Creates the source. It connects when it is first polled.
+    pub(crate) fn new(config: &Config) -> Result<Self, ConfigError> {
+        Ok(Self {
+            server: build::server(config)?,
+            target: build::subject(config)?,
+            report_every: config.postgres.report_every,
+            hold_only: false,
+            state: State::Waiting(Instant::now()),
+            admin: None,
+            running_check: None,
+            last_check: None,
+            checks_failing_since: None,
+            acknowledged: Lsn(0),
+            outage_attempts: 0,
+            standby_attempts: 0,
+            has_connected: false,
+            random: fastrand::Rng::new(),
+        })
+    }
+
+    /// Makes the source hold the slot for a backfill. The caller must not accept frames from it.
+    pub(super) fn hold_only(self) -> Self {
+        Self { hold_only: true, ..self }
+    }
+
+    /// The session's SQL connection, unless a check is using it.
+    pub(super) fn connection(&self) -> Option<(Admin, RelayTarget)> {
+        Some((self.admin.clone()?, self.target.clone()))
+    }
+
+    /// Ends the session or the connection attempt, and schedules the next attempt unless `error` is fatal.
+    pub(super) fn fail(&mut self, error: Error) -> SourceEvent {
+        match error {
+            Error::Stop(problem) => {
+                (self.state, self.running_check) = (State::Failed, None);
+                SourceEvent::Fatal(problem)
+            }
+            Error::Standby { pid } => SourceEvent::Disconnected(self.retry_later(NoSession::Standby { pid })),
+            Error::Outage(why) => SourceEvent::Disconnected(self.retry_later(NoSession::Outage(why))),
+        }
+    }
+
+    fn retry_later(&mut self, cause: NoSession) -> NoSession {
+        let (backoff, attempts) = match cause {
+            NoSession::Standby { .. } => (STANDBY_BACKOFF, &mut self.standby_attempts),
+            NoSession::Outage(_) => (OUTAGE_BACKOFF, &mut self.outage_attempts),
+        };
+        *attempts = attempts.saturating_add(1);
+        self.state = State::Waiting(Instant::now() + backoff.wait(*attempts, &mut self.random));
+        self.running_check = None;
+        cause
+    }
+}
+
+impl EventSource for Replication {
+    async fn next(&mut self, accepting: bool) -> SourceEvent {
+        loop {
+            let check = async {
+                let (id, check) = self.running_check.as_mut()?;
+                Some((*id, check.await))
+            };
+            tokio::select! {
+                // A check may find a fatal problem, so it takes priority over new frames.
+                biased;
+                Some((id, result)) = check => {
+                    if let Some(event) = self.on_check_result(id, result) {
+                        return event;
+                    }
+                }
+                step = self.state.step(accepting, self.hold_only) => match step {
+                    Ok(Step::Connect) => self.connect(None),
+                    Ok(Step::Connected(connected)) => return self.on_connected(*connected),
+                    Ok(Step::Blocked(unsendable)) => return self.on_blocked(unsendable),
+                    Ok(Step::Event(event)) => return event,
+                    Err(error) => return self.fail(error),
+                },
+            }
+        }
+    }
+
+    fn try_next(&mut self) -> Option<Frame> {
+        let State::Streaming(stream) = &mut self.state else { return None };
+        stream.try_next()
+    }
+
+    fn check(&mut self, id: CheckId) {
+        self.start_check(id);
+    }
+
+    fn acknowledge(&mut self, watermark: Watermark) {
+        match &mut self.state {
+            State::Streaming(stream) => stream.report(watermark),
+            State::Blocked(unsendable) => unsendable.ack_pending = true,
+            State::Ending(_) => {}
+            State::Waiting(_) | State::Connecting(_) | State::Failed => return,
+        }
+        self.acknowledged = self.acknowledged.max(watermark.lsn());
+    }
+
+    fn disconnect(&mut self, why: &str) -> NoSession {
+        self.retry_later(NoSession::Outage(why.to_owned()))
+    }
+
+    /// The walsender has exited. Its last error is read before reconnecting, because a new session might only run
+    /// into the same problem.
+    fn on_fenced(&mut self, error: Error) {
+        self.state = match std::mem::replace(&mut self.state, State::Failed) {
+            State::Streaming(mut stream) => {
+                self.running_check = None;
+                State::Ending(Box::pin(async move {
+                    let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
+                    Unsendable::from_error(error, frames, &stream)
+                }))
+            }
+            // In the blocked state this only means that another relay tried the slot. It will get no further.
+            other => other,
+        };
+    }
+
+    fn on_caught_up(&mut self) -> bool {
+        self.resume_if_skipped()
+    }
+
+    fn not_ready(&self) -> Option<(NotReady, String)> {
+        let State::Blocked(unsendable) = &self.state else { return None };
+        Some((NotReady::Postgres, unsendable.describe()))
+    }
+
+    async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
+        match self.state {
+            State::Streaming(stream) => stream.close(last, limit).await,
+            State::Blocked(unsendable) if unsendable.ack_pending => {
+                // There is no walsender to acknowledge to, so advance the slot with SQL.
+                let to = AdvanceTo::Lsn(last?.lsn());
+                let advance =
+                    async { Admin::connect(&self.server).await?.slot_advance(self.target.slot(), to).await };
+                timeout(limit, advance).await.ok()?.ok()
+            }
+            State::Blocked(_) => last.map(Watermark::lsn),
+            State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed => None,
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Periodic checks of the slot and the publication, which decide whether the session may continue.
+
+use std::time::{Duration, Instant};
+
+use postrider_postgres::{Admin, Error, Inspection};
+use postrider_relay::{CheckId, CheckOutcome};
+
+use super::{Replication, State};
+use crate::run::source::{EventSource as _, SourceEvent};
+
+/// The connection counts as dead when the stream has been silent and checks have failed for this long. Silence
+/// alone is normal on an idle server.
+const DEAD_AFTER: Duration = Duration::from_secs(8);
+
+/// The result of a check.
+pub(super) struct CheckResult {
+    /// The SQL connection, if it is still usable.
+    admin: Option<Admin>,
+    /// The check has signalled to `slot advance` that an unsendable transaction may be skipped.
+    allowed_skip: bool,
+    inspection: Result<Box<Inspection>, Error>,
+}
+
+impl Replication {
+    /// Starts a check. Does nothing without a session.
+    pub(super) fn start_check(&mut self, id: CheckId) {
+        self.last_check = Some(id);
+        let (walsender_pid, upkeep) = match &self.state {
+            State::Streaming(stream) => (Some(stream.walsender_pid()), None),
+            State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged))),
+            State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed => return,
+        };
+        let (server, target, mut admin) = (self.server.clone(), self.target.clone(), self.admin.take());
+        let check = async move {
+            let inspection = async {
+                let connection = match admin.take() {
+                    Some(connection) => connection,
+                    None => Admin::connect(&server).await?,
+                };
+                if let Some(upkeep) = upkeep {
+                    upkeep.run(&connection, target.slot()).await?;
+                }
+                let inspection = connection.check(&target, walsender_pid).await;
+                if !matches!(inspection, Err(Error::Outage(_))) {
+                    admin = Some(connection);
+                }
+                inspection.map(Box::new)
+            }
+            .await;
+            CheckResult { admin, allowed_skip: upkeep.is_some_and(|upkeep| upkeep.allow_skip), inspection }
+        };
+        self.running_check = Some((id, Box::pin(check)));
+    }
+
+    pub(super) fn on_check_result(&mut self, id: CheckId, result: CheckResult) -> Option<SourceEvent> {
+        self.running_check = None;
+        self.admin = result.admin;
+        let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);
+        Some(match (&mut self.state, result.inspection) {
+            (State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed, _) => return None,
+            (State::Blocked(unsendable), Ok(inspection)) => {
+                unsendable.on_checked(&inspection, self.acknowledged, result.allowed_skip);
+                SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))
+            }
+            (State::Blocked(_), Err(Error::Outage(_))) => unreachable,
+            // The problem is fatal, or another relay holds the lock and will deliver the remaining events.
+            (State::Blocked(_), Err(error)) | (State::Streaming(_), Err(error @ Error::Stop(_))) => {
+                self.fail(error)
+            }
+            (State::Streaming(stream), Ok(inspection)) => {
+                self.checks_failing_since = None;
+                match stream.dead_link(&inspection) {
+                    Some(error) => self.fail(error),
+                    None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
+                }
+            }
+            (State::Streaming(_), Err(error)) if error.is_shutdown() => {
+                SourceEvent::Checked(id, CheckOutcome::ShuttingDown, None)
+            }
+            (State::Streaming(_), Err(error)) if error.is_session_over() => {
+                self.on_fenced(error);
+                return None;
+            }
+            (State::Streaming(stream), Err(_)) => {
+                let failing_for = self.checks_failing_since.get_or_insert_with(Instant::now).elapsed();
+                if failing_for.min(stream.silence()) <= DEAD_AFTER {
+                    return Some(unreachable);
+                }
+                let why = "neither the slot stream nor the admin connection has answered for a while";
+                SourceEvent::Disconnected(self.disconnect(why))
+            }
+        })
+    }
+}

@@ -1,0 +1,167 @@
+//! Waits at a transaction that the walsender cannot send, such as one with a row of more than 1 GiB.
+//!
+//! An operator must advance the slot past that transaction, which also skips everything before it. The relay
+//! therefore first delivers or quarantines all earlier events, and only then logs the command. It does not exit,
+//! because every restart would resend the first part of the transaction.
+
+use std::time::Duration;
+
+use postrider_postgres::{Admin, AdvanceTo, Error, FatalProblem, Inspection, Reason, SlotStream};
+use postrider_relay::{Frame, Lsn};
+use tokio::time::timeout;
+use tracing::{error, info, warn};
+
+use super::{Replication, State};
+use crate::run::source::{Fence, SourceEvent};
+
+/// How long a check waits for the slot to advance. The server continues after that, and a later check sees the
+/// result.
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A session whose walsender has exited at an unsendable transaction.
+pub(super) struct Unsendable {
+    /// Frames that arrived before the error and have not been passed on.
+    frames: std::vec::IntoIter<Frame>,
+    problem: Box<FatalProblem>,
+    /// The position just after the transaction, if known.
+    skip_to: Option<Lsn>,
+    phase: Phase,
+    /// The slot has not been seen at the acknowledged position yet.
+    pub(super) ack_pending: bool,
+    /// An operator has advanced the slot past the transaction.
+    skipped: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    /// The remaining frames are being passed on.
+    Reading,
+    /// Earlier events are still outstanding.
+    Delivering,
+    /// All earlier events are delivered or quarantined.
+    CaughtUp,
+    /// An advisory lock shows `slot advance` that it may skip the transaction.
+    SkipAllowed,
+    /// The command that skips the transaction has been logged.
+    FixLogged,
+}
+
+impl Unsendable {
+    /// Interprets the error that ended `stream`. Errors of any other kind are returned unchanged.
+    pub(super) fn from_error(error: Error, frames: Vec<Frame>, stream: &SlotStream) -> Result<Self, Error> {
+        match error {
+            Error::Stop(problem) if problem.reason == Reason::Unsendable => Ok(Self {
+                frames: frames.into_iter(),
+                problem,
+                skip_to: stream.position_after_transaction(),
+                phase: Phase::Reading,
+                // The walsender may have exited before it processed the last status update.
+                ack_pending: true,
+                skipped: false,
+            }),
+            other => Err(other),
+        }
+    }
+
+    /// Returns the remaining frames, then [`SourceEvent::CutOff`], and then waits forever. Cancel safe.
+    pub(super) async fn next(&mut self, accepting: bool) -> SourceEvent {
+        if accepting && let Some(frame) = self.frames.next() {
+            return SourceEvent::Frame(frame);
+        }
+        if self.phase > Phase::Reading || !self.frames.as_slice().is_empty() {
+            return std::future::pending().await;
+        }
+        self.phase = Phase::Delivering;
+        warn!("delivering all earlier events first: failed to {}", self.problem.what);
+        SourceEvent::CutOff
+    }
+
+    /// Describes the problem. The fix is included only once it is safe to run.
+    pub(super) fn describe(&self) -> String {
+        if self.phase == Phase::FixLogged { self.problem.to_string() } else { self.problem.what.clone() }
+    }
+
+    pub(super) fn upkeep(&self, acknowledged: Lsn) -> Upkeep {
+        Upkeep {
+            skip_to: self.skip_to,
+            allow_skip: self.phase >= Phase::CaughtUp,
+            advance_to: self.ack_pending.then_some(acknowledged),
+        }
+    }
+
+    pub(super) fn on_checked(&mut self, inspection: &Inspection, acknowledged: Lsn, allowed_skip: bool) {
+        if allowed_skip {
+            self.phase = self.phase.max(Phase::SkipAllowed);
+        }
+        let position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+        self.ack_pending &= position < Some(acknowledged);
+        self.skipped = match self.skip_to {
+            Some(skip_to) => position >= Some(skip_to),
+            // Assume that whoever advanced the slot knew where the transaction ends.
+            None => position > Some(acknowledged),
+        };
+    }
+}
+
+/// The work that each check does in place of the missing walsender: excluding other relays, and acknowledging.
+#[derive(Clone, Copy)]
+pub(super) struct Upkeep {
+    skip_to: Option<Lsn>,
+    pub(super) allow_skip: bool,
+    advance_to: Option<Lsn>,
+}
+
+impl Upkeep {
+    pub(super) async fn run(self, admin: &Admin, slot: &str) -> Result<(), Error> {
+        // Take the lock every time, because the connection may be a new one.
+        admin.lock_slot(slot, self.skip_to, self.allow_skip).await?;
+        if let Some(lsn) = self.advance_to {
+            // If this fails, the next check tries again.
+            timeout(ADVANCE_TIMEOUT, admin.slot_advance(slot, AdvanceTo::Lsn(lsn))).await.ok();
+        }
+        Ok(())
+    }
+}
+
+impl Replication {
+    pub(super) fn on_blocked(&mut self, unsendable: Unsendable) -> SourceEvent {
+        self.state = State::Blocked(unsendable);
+        self.repeat_last_check();
+        SourceEvent::FenceChanged(Fence::InactiveSlot)
+    }
+
+    /// Reconnects and returns true if the transaction has been skipped. Call this only when nothing is outstanding.
+    pub(super) fn resume_if_skipped(&mut self) -> bool {
+        let State::Blocked(unsendable) = &mut self.state else { return false };
+        if unsendable.skipped {
+            info!("the slot has been moved past the transaction that the server cannot send: resuming");
+            let lock_holder = self.admin.take();
+            self.connect(lock_holder);
+            return true;
+        }
+        match unsendable.phase {
+            Phase::Delivering => {
+                unsendable.phase = Phase::CaughtUp;
+                if self.running_check.is_none() {
+                    self.repeat_last_check();
+                }
+            }
+            Phase::SkipAllowed if !unsendable.ack_pending => {
+                unsendable.phase = Phase::FixLogged;
+                error!(
+                    "the relay waits, and continues once you run the command below: failed to {}",
+                    unsendable.problem
+                );
+            }
+            _ => {}
+        }
+        false
+    }
+
+    /// Repeating a check is harmless, because the state machine ignores a second result for the same id.
+    fn repeat_last_check(&mut self) {
+        if let Some(id) = self.last_check {
+            self.start_check(id);
+        }
+    }
+}
