@@ -1,4 +1,4 @@
-//! Our own certificate and its key, from PEM files of any usual form.
+//! Loads a client certificate and its private key from PEM files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{Purpose, Unusable};
 
-/// The first lines of keys that only a passphrase opens: PKCS#8 (RFC 5958), and what OpenSSL wrote before (RFC 1421).
+/// Markers of passphrase-protected keys: PKCS#8 (RFC 5958) and OpenSSL's legacy format (RFC 1421).
 const ENCRYPTED: [&str; 2] = ["-----BEGIN ENCRYPTED PRIVATE KEY-----", "Proc-Type: 4,ENCRYPTED"];
 
-/// Reads certificate and key, and sees that they belong together.
+/// Reads the certificate chain and key, and checks that they match.
 pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedKey, Unusable> {
     let identity = CertifiedKey::new(certificates(Purpose::Certificate, certificate)?, signing_key(key)?);
     match identity.keys_match() {
-        // Unknown: the kind of key does not tell.
+        // Some key types do not support the comparison.
         Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(identity),
         Err(Error::InconsistentKeys(_)) => {
             let problem = format!("it is not the key of the certificate in {}", certificate.display());
@@ -28,7 +28,7 @@ pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedKey, Unusa
     }
 }
 
-/// All certificates in a file; none is an error.
+/// Reads all certificates in a file, which must contain at least one.
 pub(crate) fn certificates(purpose: Purpose, path: &Path) -> Result<Vec<CertificateDer<'static>>, Unusable> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
@@ -37,8 +37,8 @@ pub(crate) fn certificates(purpose: Purpose, path: &Path) -> Result<Vec<Certific
         }
         Ok(list) => Ok(list),
         Err(pem::Error::Io(error)) => Err(Unusable::new(purpose, path, &error)),
-        // Not the parser's own words: they may quote a line, and the file may be the key's.
-        Err(_) => Err(Unusable::new(purpose, path, "it is no PEM")),
+        // The parser's message may quote a line, and the file might contain a private key.
+        Err(_) => Err(Unusable::new(purpose, path, "it is not valid PEM")),
     }
 }
 
@@ -47,8 +47,8 @@ fn signing_key(path: &Path) -> Result<Arc<dyn SigningKey>, Unusable> {
     let text = std::fs::read(path).map_err(|error| unusable(&error.to_string()))?;
     if ENCRYPTED.iter().any(|mark| text.windows(mark.len()).any(|part| part == mark.as_bytes())) {
         return Err(unusable(
-            "the key is encrypted, and nobody is there to type its passphrase; write it without one \
-             (openssl pkey -in KEY -out PLAIN) into a file that only the relay's user can read",
+            "the key is encrypted, and passphrases are not supported; decrypt it (openssl pkey -in KEY \
+             -out PLAIN) into a file that only the relay's user can read",
         ));
     }
     let key = PrivateKeyDer::from_pem_slice(&text)

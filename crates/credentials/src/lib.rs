@@ -1,7 +1,7 @@
-//! What a login to Postgres or RabbitMQ takes from files: passwords, certificates, keys.
+//! Loads passwords, certificates and keys for connections to PostgreSQL and RabbitMQ.
 //!
-//! Both sides read them here, anew for each login, so that a file that is replaced counts from the next connection on,
-//! and what cannot be used is refused in the same words. No text of this crate holds a secret.
+//! Files are read again for every login, so rotated credentials take effect at the next connection. Errors
+//! and `Debug` output never contain a secret.
 
 mod identity;
 mod password;
@@ -16,9 +16,9 @@ pub use tls::{Roots, Trust, client_config};
 /// What a file is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// The certificates of the authorities that are trusted.
+    /// Trusted CA certificates.
     Roots,
-    /// Our own certificate.
+    /// The client certificate.
     Certificate,
     /// Its private key.
     Key,
@@ -26,15 +26,15 @@ pub enum Purpose {
     Password,
 }
 
-/// A file that cannot be used; fits "read …".
+/// A credentials file that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: {problem}")]
 pub struct Unusable {
     /// What it is for.
     pub purpose: Purpose,
-    /// The file as it was named, or words for what is no file.
+    /// The path as configured, or a description if the source is not a file.
     pub path: String,
-    /// What is wrong with it, and the cure where there is one.
+    /// The problem and, if known, its fix.
     pub problem: String,
 }
 

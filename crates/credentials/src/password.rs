@@ -1,24 +1,22 @@
-//! A password, or the file it stands in.
+//! A password, given directly or in a file.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use crate::{Purpose, Unusable};
 
-/// A password as it is configured; printed, it is masked.
+/// A configured password. Its `Debug` output is masked.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Password {
     /// The password itself.
     Known(String),
-    /// The file that holds it, read at each login: whoever changes the password changes the file.
+    /// A file that is read at each login, so that the password can be rotated.
     File(PathBuf),
 }
 
 impl Password {
-    /// The password; blocking. The line's end that every editor writes is no part of it, nor is a byte order mark.
-    ///
-    /// # Errors
-    /// The file cannot be read.
+    /// Returns the password, without a file's byte order mark and final newline. Blocks while reading the
+    /// file.
     pub fn read(&self) -> Result<String, Unusable> {
         let path = match self {
             Password::Known(password) => return Ok(password.clone()),
@@ -26,7 +24,6 @@ impl Password {
         };
         let mut text =
             std::fs::read_to_string(path).map_err(|error| Unusable::new(Purpose::Password, path, &error))?;
-        // Some editors mark a file as UTF-8 by these three bytes.
         if text.starts_with('\u{FEFF}') {
             text.remove(0);
         }
@@ -68,12 +65,12 @@ mod tests {
             assert_eq!(password.read(), Ok(expected.to_owned()));
         }
         std::fs::remove_file(&path).expect("remove the file");
-        let error = password.read().expect_err("it is gone").to_string();
+        let error = password.read().expect_err("the file was removed").to_string();
         assert!(error.starts_with(&path.display().to_string()), "{error}");
     }
 
     #[test]
-    fn nothing_prints_a_password() {
+    fn debug_output_is_masked() {
         assert_eq!(format!("{:?}", Password::Known("hunter2".to_owned())), "***");
     }
 }

@@ -1,4 +1,4 @@
-//! What a client needs to agree on TLS with a server.
+//! Builds a rustls client configuration.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,30 +12,28 @@ use crate::identity;
 use crate::verifier::Verifier;
 use crate::{Purpose, Unusable};
 
-/// What is asked of the server's certificate.
+/// How the server's certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust<'a> {
-    /// Nothing: the session is encrypted, perhaps with a stranger.
+    /// Not at all: the connection is encrypted, but the server is not authenticated.
     Anybody,
-    /// That one of these authorities stands behind it.
+    /// It must chain to one of these roots.
     Chain(Roots<'a>),
-    /// The same, and that it bears the name the client asked for.
+    /// It must also match the host name.
     ChainAndName(Roots<'a>),
 }
 
-/// The authorities that are trusted.
+/// The trusted root certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Roots<'a> {
-    /// Those of the system.
+    /// The operating system's trust store.
     System,
     /// Those in this PEM file, which may also hold the server's own certificate.
     File(&'a Path),
 }
 
-/// Reads the files; blocking. `identity` is our own certificate chain and its key.
-///
-/// # Errors
-/// A file cannot be used.
+/// Builds the configuration, blocking while it reads the files. `identity` names the client certificate chain
+/// and its key.
 pub fn client_config(
     trust: Trust<'_>,
     identity: Option<(&Path, &Path)>,
@@ -43,7 +41,7 @@ pub fn client_config(
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
-        .expect("ring has suites for the versions of TLS that are safe")
+        .expect("ring supports the default TLS versions")
         .dangerous()
         .with_custom_certificate_verifier(verifier(trust, provider)?);
     Ok(Arc::new(match identity {
@@ -60,14 +58,14 @@ fn verifier(
     provider: Arc<rustls::crypto::CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, Unusable> {
     let (roots, name) = match trust {
-        Trust::Anybody => return Ok(Arc::new(Verifier::of_anybody(provider))),
+        Trust::Anybody => return Ok(Arc::new(Verifier::accept_any(provider))),
         Trust::Chain(roots) => (roots, false),
         Trust::ChainAndName(roots) => (roots, true),
     };
     let mut store = RootCertStore::empty();
     let (trusted, path) = match roots {
         Roots::System => {
-            // Single certificates of a system's store may be unreadable or odd; the rest are good.
+            // Skip unreadable entries, which system stores often contain.
             (rustls_native_certs::load_native_certs().certs, Path::new("the system's authorities"))
         }
         Roots::File(path) => (identity::certificates(Purpose::Roots, path)?, path),

@@ -1,7 +1,7 @@
-//! How the server's certificate is looked at.
+//! Verifies server certificates.
 //!
-//! As in libpq, a self-signed server certificate with `CA:TRUE` is trusted if that very certificate is among the roots.
-//! The name is read from the subject alternative names only, not from the common name.
+//! As in libpq, a self-signed server certificate with `CA:TRUE` is trusted if it is itself one of the roots.
+//! Host names are matched against subject alternative names only, not the common name.
 
 use std::sync::Arc;
 
@@ -12,15 +12,15 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-/// rustls' own word, with what to do.
+/// Adds advice to rustls' error of the same name.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "UnknownIssuer: no authority that is trusted here has signed it; trust the one that has, or let the server send the \
-     authorities between them"
+    "UnknownIssuer: the certificate is not signed by a trusted authority; trust its issuer, or \
+     configure the server to send its intermediate certificates"
 )]
 struct UnknownIssuer;
 
-/// Asks of the server's certificate nothing, the chain, or chain and name.
+/// Verifies nothing, the chain, or the chain and the host name.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     chain: Option<Arc<WebPkiServerVerifier>>,
@@ -30,12 +30,13 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Trusts everybody.
-    pub(crate) fn of_anybody(provider: Arc<CryptoProvider>) -> Self {
+    /// Accepts every certificate.
+    pub(crate) fn accept_any(provider: Arc<CryptoProvider>) -> Self {
         Self { chain: None, name: false, trusted: Vec::new(), provider }
     }
 
-    /// Wants the chain, and with `name` the right name too; `trusted` may hold the server's own certificate.
+    /// Verifies the chain, and the host name if `name` is set. `trusted` may contain the server's own
+    /// certificate.
     pub(crate) fn new(
         chain: Arc<WebPkiServerVerifier>,
         name: bool,
@@ -56,9 +57,9 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(chain) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
-        let verdict = chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        match verdict {
-            // The chain is checked first: a wrong name means a right chain.
+        let result = chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        match result {
+            // The chain is checked first, so a name error implies a valid chain.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) if !self.name => Ok(ServerCertVerified::assertion()),
@@ -78,7 +79,7 @@ impl ServerCertVerifier for Verifier {
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(UnknownIssuer)))))
             }
-            verdict => verdict,
+            result => result,
         }
     }
 

@@ -1,30 +1,29 @@
-//! What can go wrong, by what the caller does about it.
+//! The crate's errors, grouped by how the caller reacts.
 
 use std::fmt;
 
 /// Why a Postgres operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Waiting does not help: the relay ends with exit 1 and prints what, why and the cure.
+    /// Retrying does not help. The relay prints the problem and its fix, and exits with status 1.
     #[error(transparent)]
     Stop(Box<FatalProblem>),
     /// The slot is in use by another session: wait until it is free (SQLSTATE 55006).
     #[error("use the slot: it is active for another session{}", pid.map(|p| format!(" (pid {p})")).unwrap_or_default())]
     Standby {
-        /// The other session's walsender, where the server tells it.
+        /// The other session's walsender, if known.
         pid: Option<i32>,
     },
-    /// The server is away, starting, full or cut off: come back with backoff.
+    /// The server is unreachable, starting or overloaded. Retry with backoff.
     #[error("{0}")]
     Outage(String),
 }
 
 impl Error {
-    /// Whether the server, while a session of ours was open, said that it shuts down (SQLSTATE 57P01, 57P02,
-    /// or 57P03 to a new connection).
+    /// Whether the server reported that it is shutting down (SQLSTATE 57P01, 57P02 or 57P03).
     ///
-    /// An administrator who terminates our admin session (`pg_terminate_backend`) looks the same; then the
-    /// relay comes back at once.
+    /// `pg_terminate_backend` on the admin connection looks the same. In that case the relay reconnects at
+    /// once.
     pub fn is_shutdown(&self) -> bool {
         match self {
             Error::Outage(text) => ["57P01", "57P02", "57P03"].iter().any(|code| text.contains(code)),
@@ -32,13 +31,13 @@ impl Error {
         }
     }
 
-    /// Whether the server has let go of the slot stream, though our end has not heard of it.
+    /// Whether the server has ended the replication session, although the stream has not noticed yet.
     pub fn is_session_over(&self) -> bool {
         matches!(self, Error::Outage(text) if text.starts_with(SESSION_OVER))
     }
 }
 
-/// How [`Error::is_session_over`] is told from other outages.
+/// The message prefix that [`Error::is_session_over`] recognizes.
 pub(crate) const SESSION_OVER: &str = "the server has ended our session";
 
 impl From<FatalProblem> for Error {
@@ -47,19 +46,19 @@ impl From<FatalProblem> for Error {
     }
 }
 
-/// A state of the server that a person must mend.
+/// A problem that an operator must fix.
 ///
-/// Displays as `what: why`, then one line `  cure: …` for each step: exactly one SQL statement or
-/// one `postrider` command, to be run in order.
+/// It displays as `what: why`, followed by one `cure:` line per step. Each step is one SQL statement or one
+/// `postrider` command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FatalProblem {
-    /// Which rule is broken.
+    /// The kind of problem.
     pub reason: Reason,
     /// The object and its state, such as `the slot "postrider" does not exist`.
     pub what: String,
-    /// Why the relay cannot go on, and what mending loses, if anything.
+    /// Why the relay cannot continue, and what the fix loses, if anything.
     pub why: String,
-    /// The statements and commands that mend it, in order.
+    /// The statements and commands that fix the problem, in order.
     pub cure: Vec<String>,
 }
 
@@ -72,7 +71,7 @@ impl fmt::Display for FatalProblem {
 
 impl std::error::Error for FatalProblem {}
 
-/// The rule that is broken (the stops of the relay's contract).
+/// The kind of a [`FatalProblem`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
     /// `wal_level` is not `logical`.
@@ -81,19 +80,19 @@ pub enum Reason {
     NoSchema,
     /// An outbox table is missing.
     NoTable,
-    /// An outbox table lacks a column that no event is without.
+    /// An outbox table lacks a required column.
     MissingColumn,
     /// An outbox table is unlogged or temporary: its rows are not in the WAL.
     TableNotLogged,
     /// The publication is missing.
     NoPublication,
-    /// The publication is not the one that was there when the slot was created.
+    /// The publication was recreated after the slot was created.
     PublicationReplaced,
     /// The publication may be younger than the slot.
     PublicationYounger,
     /// The publication does not cover an outbox table.
     PublicationWithoutTable,
-    /// The publication covers a partitioned outbox by its partitions.
+    /// The publication publishes a partitioned outbox under the names of its partitions.
     PublicationByPartition,
     /// The publication does not publish inserts.
     PublicationWithoutInsert,
@@ -111,21 +110,20 @@ pub enum Reason {
     SlotReplaced,
     /// The slot was recorded on another server or another timeline.
     SlotElsewhere,
-    /// Rows of before the slot are to be sent first, and are not all sent.
+    /// A backfill is unfinished, or a gap is recorded.
     ExistingRows,
     /// The slot could not be created while transactions are open.
     OpenTransactions,
     /// 28P01: the password is wrong.
     Password,
-    /// 28000: the server does not let the role in.
+    /// 28000: the server rejects the login.
     Login,
     /// 3D000: the database does not exist.
     NoDatabase,
-    /// 42501: the role may not replicate, or lacks a right.
+    /// 42501: the role may not replicate, or lacks a privilege.
     Rights,
-    /// A pooler stands before the server.
+    /// The connection goes through a pooler.
     Pooler,
-    /// The server cannot send a row of the outbox: it holds a character that UTF-8 has not (22P05), or is too large for a
-    /// message of the protocol (54000).
+    /// The server cannot send an outbox row, because it has no UTF-8 form (22P05) or is too large (54000).
     Unsendable,
 }

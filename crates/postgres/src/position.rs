@@ -1,14 +1,15 @@
-//! The two columns of an event's position, `commit_lsn pg_lsn` and `index bigint`.
+//! Converts WAL positions to and from SQL. An event's position is stored as `commit_lsn pg_lsn` and `index
+//! bigint`.
 
 use postrider_relay::{Lsn, Position};
 use serde::{Deserialize, Deserializer};
 use tokio_postgres::Row;
 use tokio_postgres::types::PgLsn;
 
-/// A row that is not as we write them.
+/// A result row has an unexpected type or value.
 pub(crate) type RowError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A position as parameters.
+/// Converts a position to two statement parameters.
 pub(crate) fn of(position: Position) -> (PgLsn, i64) {
     (PgLsn::from(position.commit_lsn.0), position.index.into())
 }
@@ -18,11 +19,11 @@ pub(crate) fn of_all(positions: &[Position]) -> (Vec<PgLsn>, Vec<i64>) {
     positions.iter().copied().map(of).unzip()
 }
 
-/// The position in this column and the next.
+/// Reads a position from column `first` and the one after it.
 pub(crate) fn position(row: &Row, first: usize) -> Result<Position, RowError> {
     let commit_lsn: PgLsn = row.try_get(first)?;
     let index: i64 = row.try_get(first + 1)?;
-    let index = u32::try_from(index).map_err(|_| format!("{index} is the index of no event"))?;
+    let index = u32::try_from(index).map_err(|_| format!("event index {index} is out of range"))?;
     Ok(Position { commit_lsn: Lsn(commit_lsn.into()), index })
 }
 

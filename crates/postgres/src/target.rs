@@ -1,4 +1,4 @@
-//! What a relay watches: a slot, a publication and tables, by names that were checked once.
+//! The validated names of a relay's slot, publication and tables, and SQL quoting.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,24 +10,24 @@ pub struct RelayTarget {
     publication: String,
     tables: Vec<TableName>,
     columns: Vec<String>,
-    /// Events have further messages, which the quarantine has to hold.
-    further: bool,
+    /// Whether extra routes are configured, whose messages the quarantine must be able to store.
+    extra_routes: bool,
     uuids: Option<Uuids>,
     layout: Option<String>,
     filters: Vec<String>,
     payload: String,
 }
 
-/// Consumers need UUIDs as the ids of messages.
+/// The requirement that message ids are UUIDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uuids {
-    /// The column where ids are.
+    /// The id column.
     pub column: String,
-    /// The setting that says so, such as `message.preset = masstransit`.
+    /// The setting that requires it, such as `message.preset = masstransit`.
     pub wanted_by: String,
 }
 
-/// A name that Postgres would not take: wrong configuration.
+/// A configured name that PostgreSQL would reject.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// Not a slot name.
@@ -45,14 +45,13 @@ pub enum NameError {
 }
 
 impl RelayTarget {
-    /// Checks the names: a slot by Postgres' rule (PostgreSQL manual, "Replication Slots"), a
-    /// publication by length; at least one table.
+    /// Validates the slot and publication names, and requires at least one table.
     pub fn new(slot: &str, publication: &str, tables: Vec<TableName>) -> Result<RelayTarget, NameError> {
         let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
-        if !fits(slot) || !slot.bytes().all(plain) {
+        if !is_valid_name(slot) || !slot.bytes().all(plain) {
             return Err(NameError::Slot(slot.to_owned()));
         }
-        if !fits(publication) {
+        if !is_valid_name(publication) {
             return Err(NameError::Publication(publication.to_owned()));
         }
         if tables.is_empty() {
@@ -63,7 +62,7 @@ impl RelayTarget {
             publication: publication.to_owned(),
             tables,
             columns: Vec::new(),
-            further: false,
+            extra_routes: false,
             uuids: None,
             layout: None,
             filters: Vec::new(),
@@ -81,47 +80,48 @@ impl RelayTarget {
         &self.publication
     }
 
-    /// The outbox tables, never none.
+    /// The outbox tables. There is at least one.
     pub fn tables(&self) -> &[TableName] {
         &self.tables
     }
 
-    /// The columns that each table has to have when a relay starts; none unless [`Self::with_columns`] names them.
+    /// The columns that every table must have at startup, as set by [`Self::with_columns`].
     pub fn columns(&self) -> &[String] {
         &self.columns
     }
 
-    /// The same, with these columns in each table.
+    /// Requires these columns in every table.
     #[must_use]
     pub fn with_columns<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
         RelayTarget { columns: columns.into_iter().map(str::to_owned).collect(), ..self }
     }
 
-    /// The same, for events with several messages.
+    /// Declares that an event can produce several messages.
     #[must_use]
     pub fn with_further(self) -> RelayTarget {
-        RelayTarget { further: true, ..self }
+        RelayTarget { extra_routes: true, ..self }
     }
 
-    /// The same, for consumers that need UUIDs.
+    /// Declares that consumers need UUIDs as message ids.
     #[must_use]
     pub fn with_uuids(self, uuids: Option<Uuids>) -> RelayTarget {
         RelayTarget { uuids, ..self }
     }
 
-    /// The same, with tables that somebody else creates; by which setting, such as `outbox.preset = cap`.
+    /// Declares that a framework owns the tables. `layout` is the setting that says so, such as
+    /// `outbox.preset = cap`.
     #[must_use]
     pub fn with_layout(self, layout: Option<String>) -> RelayTarget {
         RelayTarget { layout, ..self }
     }
 
-    /// The same; rows are events only if these columns hold what they have to.
+    /// Names the columns that row filters read.
     #[must_use]
     pub fn with_filters<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
         RelayTarget { filters: columns.into_iter().map(str::to_owned).collect(), ..self }
     }
 
-    /// The same, with the column of the payload.
+    /// Names the payload column.
     #[must_use]
     pub fn with_payload(self, column: &str) -> RelayTarget {
         RelayTarget { payload: column.to_owned(), ..self }
@@ -131,19 +131,19 @@ impl RelayTarget {
         &self.payload
     }
 
-    /// The setting that knows the tables' columns.
+    /// The preset setting that defines the tables' columns, if any.
     pub(crate) fn layout(&self) -> Option<&str> {
         self.layout.as_deref()
     }
 
-    /// Whether a column that a table lacks is ours to add. One that somebody else should have made, or that a filter looks
-    /// at, would only hold NULL.
+    /// Whether adding a missing column is a useful fix. It is not if a framework owns the table or a filter
+    /// reads the column, because it would only hold NULL.
     pub(crate) fn may_add(&self, column: &str) -> bool {
-        let is_of = |filter: &String| {
-            // It may be a member of a JSON column.
+        let reads_column = |filter: &String| {
+            // A filter may read a JSON path inside the column.
             filter.strip_prefix(column).is_some_and(|rest| rest.is_empty() || rest.starts_with("->"))
         };
-        self.layout.is_none() && !self.filters.iter().any(is_of)
+        self.layout.is_none() && !self.filters.iter().any(reads_column)
     }
 
     pub(crate) fn uuids(&self) -> Option<&Uuids> {
@@ -151,7 +151,7 @@ impl RelayTarget {
     }
 
     pub(crate) fn has_further(&self) -> bool {
-        self.further
+        self.extra_routes
     }
 
     /// The same publication and tables with another slot.
@@ -164,9 +164,9 @@ impl RelayTarget {
 /// A table by schema and name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TableName {
-    /// The schema, as it stands in the catalog.
+    /// The unquoted schema name.
     pub schema: String,
-    /// The table, as it stands in the catalog.
+    /// The unquoted table name.
     pub table: String,
 }
 
@@ -181,7 +181,8 @@ impl TableName {
     }
 }
 
-/// As SQL reads it: folded to lower case without quotes, taken as it is within; `public` without a schema.
+/// Parses a name as SQL does: unquoted identifiers are folded to lower case, and the default schema is
+/// `public`.
 impl FromStr for TableName {
     type Err = NameError;
 
@@ -199,19 +200,19 @@ impl FromStr for TableName {
     }
 }
 
-/// As SQL writes it, quoted only where needed.
+/// Formats the name for SQL, quoting only where needed.
 impl fmt::Display for TableName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", quoted(&self.schema), quoted(&self.table))
     }
 }
 
-/// One identifier from the front of the text, and the rest.
+/// Parses one leading identifier and returns it with the remaining text.
 fn identifier(text: &str) -> Option<(String, &str)> {
     let Some(mut inner) = text.strip_prefix('"') else {
         let end = text.find(['.', '"', ' ']).unwrap_or(text.len());
         let name = text[..end].to_lowercase();
-        return fits(&name).then(|| (name, &text[end..]));
+        return is_valid_name(&name).then(|| (name, &text[end..]));
     };
     let mut name = String::new();
     loop {
@@ -222,17 +223,17 @@ fn identifier(text: &str) -> Option<(String, &str)> {
                 name.push('"');
                 inner = again;
             }
-            None => return fits(&name).then_some((name, rest)),
+            None => return is_valid_name(&name).then_some((name, rest)),
         }
     }
 }
 
-/// A Postgres name: 1 to 63 bytes (`NAMEDATALEN` less one), no NUL.
-fn fits(name: &str) -> bool {
+/// Whether `name` has 1 to 63 bytes (`NAMEDATALEN` - 1) and no NUL.
+fn is_valid_name(name: &str) -> bool {
     (1..=63).contains(&name.len()) && !name.contains('\0')
 }
 
-/// An identifier as SQL writes it, quoted where it must be.
+/// Quotes an SQL identifier if necessary.
 pub(crate) fn quoted(name: &str) -> String {
     let mut bytes = name.bytes();
     let starts_plain = bytes.next().is_some_and(|b| b.is_ascii_lowercase() || b == b'_');
@@ -244,18 +245,18 @@ pub(crate) fn quoted(name: &str) -> String {
     }
 }
 
-/// An identifier in double quotes.
+/// Quotes an SQL identifier unconditionally.
 pub(crate) fn double_quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// A string constant as SQL writes it.
+/// Quotes an SQL string literal.
 pub(crate) fn literal(text: &str) -> String {
     let escape = if text.contains('\\') { "E" } else { "" };
     format!("{escape}'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// Words that are no table's or column's name without quotes (PostgreSQL manual, "SQL Key Words").
+/// Key words that must be quoted as identifiers (PostgreSQL manual, "SQL Key Words").
 const RESERVED: &str = "\
     all analyse analyze and any array as asc asymmetric authorization between binary bigint bit \
     boolean both case cast char character check coalesce collate collation column concurrently \
@@ -275,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_reads_back_as_it_is_written() {
+    fn table_names_round_trip() {
         for (text, expected) in [
             ("postrider.outbox", "postrider.outbox"),
             ("Outbox", "public.outbox"),
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_postgres_refuses_are_refused() {
+    fn invalid_names_are_rejected() {
         let tables = || vec![TableName::default_outbox()];
         for slot in ["", "Postrider", "post-rider", "a b", &"x".repeat(64)] {
             assert_eq!(RelayTarget::new(slot, "p", tables()), Err(NameError::Slot(slot.to_owned())));
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_literal_holds_every_text() {
+    fn literals_escape_quotes_and_backslashes() {
         assert_eq!(literal("a'b"), "'a''b'");
         assert_eq!(literal("a\\b"), "E'a\\\\b'");
     }

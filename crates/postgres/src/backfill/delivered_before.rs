@@ -1,4 +1,4 @@
-//! What shows that an event was delivered by a slot that is gone.
+//! Decides which outbox rows a lost slot is known to have delivered.
 
 use std::time::Duration;
 
@@ -6,26 +6,26 @@ use crate::backfill::outbox_table::Outbox;
 use crate::preflight::inspect::Inspection;
 use crate::target::literal;
 
-/// What shows that a row was delivered by the slot that is gone.
+/// The evidence that a lost slot delivered a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeliveredBefore {
-    /// It was written by a transaction below this one.
+    /// Rows written by transactions below this id were delivered.
     Transaction(String),
-    /// It tells a time that lies so long before this one.
+    /// Rows whose timestamp is more than `margin` before `at` were delivered.
     Time {
-        /// When everything older was delivered.
+        /// The time of the last checkpoint.
         at: String,
-        /// How long a transaction may have taken.
+        /// The longest time that a transaction is assumed to take.
         margin: Duration,
     },
-    /// Nothing does.
+    /// No row is known to be delivered.
     None,
-    /// It was written by a transaction below the one, or not below the other.
+    /// Only rows written by transactions in this half-open range may be undelivered.
     Gap(String, String),
 }
 
 impl DeliveredBefore {
-    /// What the record of the slot proves on the server that is looked at.
+    /// Derives the evidence from the slot's row in `postrider.relay`.
     pub fn of(inspection: &Inspection, margin: Duration) -> DeliveredBefore {
         let Some(record) = &inspection.record else { return DeliveredBefore::None };
         let at = record.confirmed_at.clone();
@@ -33,13 +33,13 @@ impl DeliveredBefore {
             (Some(xid), _) if record.system_identifier == inspection.system_identifier => {
                 DeliveredBefore::Transaction(xid.clone())
             }
-            // A dump that was read in elsewhere: transactions have other numbers there.
+            // Transaction ids mean nothing after a dump is restored into another cluster.
             (_, Some(at)) => DeliveredBefore::Time { at, margin },
             _ => DeliveredBefore::None,
         }
     }
 
-    /// The transaction below which everything is proven to be delivered.
+    /// The transaction id below which everything is delivered, if known.
     pub(crate) fn transaction(&self) -> Option<&str> {
         match self {
             DeliveredBefore::Transaction(xid) => Some(xid),
@@ -47,7 +47,7 @@ impl DeliveredBefore {
         }
     }
 
-    /// The condition on the row `o` that it is not proven to be delivered.
+    /// An SQL condition that holds if the row `o` may be undelivered.
     pub(crate) fn is_missing(&self, outbox: &Outbox) -> String {
         match self {
             DeliveredBefore::Transaction(xid) => since(xid),
@@ -65,8 +65,8 @@ impl DeliveredBefore {
     }
 }
 
-/// The row `o` was written by this transaction or a later one. Ages are counted in 32 bits: of one that is that old none
-/// can be trusted.
+/// An SQL condition that holds if `xid` or a later transaction wrote the row `o`. `age()` has only 32 bits,
+/// so every row matches once `xid` is two billion transactions old.
 fn since(xid: &str) -> String {
     let xid = literal(xid);
     format!(

@@ -1,9 +1,9 @@
-//! Rows as the stream would bring them (PostgreSQL manual, "Logical Replication Message Formats").
+//! Encodes backfill rows as pgoutput messages (PostgreSQL manual, "Logical Replication Message Formats").
 
 use bytes::{BufMut, BytesMut};
 use postrider_relay::Frame;
 
-/// What is said of a table before its first row: its schema, its name, its columns and their types.
+/// Encodes a Relation message. `names` holds the schema, the table and then the columns.
 pub(super) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
     let mut out = BytesMut::new();
     let text = |out: &mut BytesMut, text: &[u8]| {
@@ -27,7 +27,7 @@ pub(super) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
     Frame::Change(out.freeze())
 }
 
-/// An inserted row.
+/// Encodes an Insert message.
 pub(super) fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
     let texts = cells.iter().flatten().map(|text| text.len());
     let mut out = BytesMut::with_capacity(8 + 5 * cells.len() + texts.sum::<usize>());
@@ -40,7 +40,7 @@ pub(super) fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
             None => out.put_u8(b'n'),
             Some(text) => {
                 out.put_u8(b't');
-                out.put_u32(u32::try_from(text.len()).expect("a value of Postgres has at most 1 GiB"));
+                out.put_u32(u32::try_from(text.len()).expect("a PostgreSQL value is at most 1 GiB"));
                 out.put_slice(text);
             }
         }
@@ -59,20 +59,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_core_reads_them_like_those_of_a_slot() {
+    fn the_mapper_decodes_backfill_frames() {
         let position = Position { commit_lsn: Lsn(1), index: 0 };
         let mut mapper = Mapper::new(MappingSettings::default());
         let mut read = |frame: Frame| match frame {
-            Frame::Change(bytes) => mapper.read(&bytes, position).expect("a message of the protocol"),
-            other => panic!("{other:?} is no change"),
+            Frame::Change(bytes) => mapper.read(&bytes, position).expect("valid pgoutput"),
+            other => panic!("expected a change, got {other:?}"),
         };
         let names = ["postrider", "outbox", "id", "aggregate_type", "aggregate_id", "event_type", "payload"];
         let relation = relation(7, &names.map(str::as_bytes), &[2950, 25, 25, 25, 17]);
         assert_eq!(read(relation), Change::Description);
         let cells = ["E-1", "order", "", "placed", "\\x00"].map(|text| Some(text.as_bytes()));
-        let Change::Event(event) = read(insert(7, &cells)) else { panic!("it is an event") };
+        let Change::Event(event) = read(insert(7, &cells)) else { panic!("expected an event") };
         assert_eq!((event.aggregate.parts(), event.message.body()), (("order", ""), &[0][..]));
-        let Change::Refused(refused) = read(insert(7, &[None; 5])) else { panic!("it has no aggregate") };
+        let Change::Refused(refused) = read(insert(7, &[None; 5])) else {
+            panic!("expected an unmappable row")
+        };
         assert_eq!(refused.detail, "the column aggregate_type is NULL");
     }
 }

@@ -1,10 +1,12 @@
-//! Rows of the outbox that the slot will never stream: those of before it, and those that a lost slot had not
-//! delivered.
+//! Backfill: sends outbox rows that the slot will never stream, because they are older than the slot or a
+//! lost slot had not delivered them.
 //!
-//! Invariants: they are listed in the snapshot with which the new slot begins, so that each row is listed or streamed
-//! and none is both; what is listed is a copy, whatever becomes of the row; until all of the list are sent nothing that
-//! the slot streams is; a row keeps its number, and with it its position, however often the sending begins anew. That
-//! position is its list's own: behind all that was streamed before, and ahead of what is streamed from now on.
+//! The rows are copied into `postrider.existing` in the snapshot that the new slot exports, so each row is
+//! either copied or streamed, never both, and later changes to the outbox do not affect the copy. Nothing
+//! from the slot is published before every copied row is delivered or quarantined.
+//!
+//! A copied row keeps its number, and therefore its `postrider_position`, across restarts. That position
+//! sorts after everything streamed earlier and before everything streamed later.
 
 pub(crate) mod delivered_before;
 mod frames;
@@ -28,32 +30,32 @@ use crate::target::{RelayTarget, literal};
 
 pub use reader::BackfillReader;
 
-/// Which rows, and where the tables have what orders them.
+/// Selects the rows to backfill.
 #[derive(Clone, Debug)]
 pub struct Backfill {
-    /// The columns by role.
+    /// The outbox column mapping, which determines the order of the rows.
     pub columns: Columns,
-    /// Only those that are not proven to be delivered; None for every row.
+    /// Skips rows that are known to be delivered. `None` selects every row.
     pub delivered: Option<DeliveredBefore>,
 }
 
-/// How many there are, and how many of them are sent.
+/// The size of a backfill and how much of it is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackfillProgress {
-    /// All.
+    /// The total number of rows.
     pub rows: u64,
-    /// Those that were confirmed by the broker or stand in the quarantine.
+    /// Rows that the broker confirmed or that are quarantined.
     pub sent: u64,
 }
 
 impl BackfillProgress {
-    /// Whether nothing is left.
+    /// Whether every row is sent.
     pub fn is_all(self) -> bool {
         self.sent >= self.rows
     }
 }
 
-/// Listing reads the whole outbox.
+/// Long enough to scan a large outbox.
 const COPY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 impl Backfill {
@@ -63,42 +65,46 @@ impl Backfill {
 }
 
 impl Inspection {
-    /// How far the sending of existing rows is; None if the slot has none.
+    /// The progress of the slot's backfill, if it has one.
     pub fn backfill(&self) -> Option<BackfillProgress> {
         let record = self.record.as_ref()?;
         let number = |number: i64| u64::try_from(number).unwrap_or_default();
         Some(BackfillProgress { rows: number(record.existing_rows?), sent: number(record.existing_sent?) })
     }
 
-    /// What an earlier slot of this name may not have delivered.
+    /// The range of transactions that an earlier slot of this name may not have delivered.
     pub fn gap(&self) -> Option<DeliveredBefore> {
         let record = self.record.as_ref()?;
         Some(DeliveredBefore::Gap(record.gap_from.clone()?, record.gap_to.clone()?))
     }
 
-    /// Whether all that was committed before the slot is settled. A relay runs all the same.
+    /// Fails if a gap is recorded. A gap does not prevent the relay from running.
     pub fn check_no_gap(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         match self.gap() {
             None => Ok(()),
             Some(_) => Err(FatalProblem {
                 reason: Reason::ExistingRows,
                 what: format!("an earlier slot {} may not have delivered its last events", target.slot()),
-                why: "this one was created when that was gone, and begins later; what is still in the outbox of the events \
-                      between can be sent"
+                why: "the current slot starts after the earlier one ended; events from that gap can be \
+                    sent if they are still in the outbox"
                     .to_owned(),
                 cure: vec!["postrider recover".to_owned()],
             }),
         }
     }
 
-    /// Whether the slot may be read: rows that come before all that it streams are sent.
+    /// Fails if a backfill is unfinished, because its rows must be sent before the slot is read.
     pub fn check_backfill_done(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         match self.backfill() {
             Some(BackfillProgress { rows, sent }) if sent < rows => Err(FatalProblem {
                 reason: Reason::ExistingRows,
-                what: format!("{} of {rows} rows of before the slot {} are not sent", rows - sent, target.slot()),
-                why: "they come before every event that the slot streams, and their sending was interrupted; it goes \
-                      on where it stopped, or is given up with postrider init --existing skip"
+                what: format!(
+                    "{} of {rows} rows older than the slot {} are not sent",
+                    rows - sent,
+                    target.slot()
+                ),
+                why: "the backfill was interrupted, and its rows must be sent before any event from the \
+                    slot; resume it, or abandon it with postrider init --existing skip"
                     .to_owned(),
                 cure: vec!["postrider init --existing publish".to_owned()],
             }),
@@ -107,18 +113,18 @@ impl Inspection {
     }
 }
 
-/// The slot was made without them, by nobody who told us.
+/// The error for a backfill on a slot that exists without a row in `postrider.relay`.
 pub(crate) fn slot_already_exists(target: &RelayTarget) -> FatalProblem {
     FatalProblem {
         reason: Reason::SlotUnrecorded,
-        what: format!("the slot {} is there and is not recorded in postrider.relay", target.slot()),
-        why: "which rows are older than it can only be told while it is created".to_owned(),
+        what: format!("the slot {} exists but is not recorded in postrider.relay", target.slot()),
+        why: "rows older than a slot can be identified only while the slot is being created".to_owned(),
         cure: vec!["postrider slot drop --yes".to_owned(), "postrider init --existing publish".to_owned()],
     }
 }
 
 impl Admin {
-    /// How many rows that is at this moment, and how many there are in all.
+    /// Counts all outbox rows, and as `sent` those that the backfill would skip.
     pub async fn count_backfill(
         &self,
         target: &RelayTarget,
@@ -143,7 +149,7 @@ impl Admin {
         Ok(BackfillProgress { rows: all, sent: all - rows })
     }
 
-    /// Creates the slot, lists the rows that were there before it, and records both at once.
+    /// Creates the slot, then copies the older rows and records the slot in one transaction.
     pub(crate) async fn create_slot_with_backfill(
         &self,
         target: &RelayTarget,
@@ -151,28 +157,28 @@ impl Admin {
         backfill: &Backfill,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        // A right that is missing is better told before there is a slot.
+        // EXPLAIN reveals missing privileges before the slot is created.
         let outboxes = self.outboxes(target, &backfill.columns).await?;
-        let copying = self.copying(target, backfill, &outboxes);
-        self.create_helper_functions("list the outbox", &copying).await?;
-        self.batch("list the outbox", Operation::Backfill, &format!("explain {copying}")).await?;
-        // Whoever finds the slot without its record finds this, and knows that rows are missing.
+        let copy_statement = self.copy_statement(target, backfill, &outboxes);
+        self.create_helper_functions("copy the outbox rows", &copy_statement).await?;
+        self.batch("copy the outbox rows", Operation::Backfill, &format!("explain {copy_statement}")).await?;
+        // If the process dies before the slot is recorded, this marker shows that the backfill is incomplete.
         let marker = format!(
             "delete from postrider.existing where slot = {slot};
              insert into postrider.existing (slot, number, outbox, cells) values ({slot}, 0, 0, '{{}}')",
             slot = literal(target.slot())
         );
-        self.batch("begin the list", Operation::Backfill, &marker).await?;
+        self.batch("start the backfill", Operation::Backfill, &marker).await?;
         let (exporter, snapshot) = self.create_slot_exporting(target, options, on_progress).await?;
-        let second = self.second_connection().await?;
+        let connection = self.second_connection().await?;
         let begin =
             format!("begin isolation level repeatable read; set transaction snapshot {}", literal(&snapshot));
-        second.batch("take over the slot's snapshot", Operation::Backfill, &begin).await?;
+        connection.batch("import the slot's snapshot", Operation::Backfill, &begin).await?;
         drop(exporter);
-        let rows = second.list(target, backfill).await?;
+        let rows = connection.copy_rows(target, backfill).await?;
         let names = [target.slot(), target.publication()];
-        second.query("record the slot", Operation::Backfill, relay_row::WRITE, &names).await?;
-        // If this slot is lost as well before they are sent, the next one knows as much as this one does.
+        connection.query("record the slot", Operation::Backfill, relay_row::WRITE, &names).await?;
+        // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
         let proven = backfill.delivered.as_ref().and_then(DeliveredBefore::transaction);
         let proven = proven.map_or_else(|| "null".to_owned(), literal);
         let commit = format!(
@@ -183,17 +189,20 @@ impl Admin {
              commit",
             literal(target.slot())
         );
-        second.batch("record the list", Operation::Backfill, &commit).await?;
+        connection.batch("record the backfill", Operation::Backfill, &commit).await?;
         on_progress(Progress::Object { object: format!("list of {rows} existing rows"), created: true });
         Ok(())
     }
 
-    /// Lists what an earlier slot of the name had not delivered, for a slot that was created without it; how many.
+    /// Copies the rows of a recorded gap for a slot that already exists. Returns their number.
     pub async fn backfill_gap(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
-        let second = self.second_connection().await?;
-        second.batch("list the outbox", Operation::Backfill, "begin isolation level repeatable read").await?;
-        let rows = second.list(target, backfill).await?;
-        // No commit stands just before the end of the log.
+        let connection = self.second_connection().await?;
+        connection
+            .batch("copy the outbox rows", Operation::Backfill, "begin isolation level repeatable read")
+            .await?;
+        let rows = connection.copy_rows(target, backfill).await?;
+        // The backfill's position is unique, because no commit record starts one byte before the end of the
+        // WAL.
         let commit = format!(
             "update postrider.relay set existing_rows = {rows}, existing_sent = 0,
                existing_lsn = pg_current_wal_insert_lsn() - 1, gap_from = null, gap_to = null
@@ -201,12 +210,12 @@ impl Admin {
              commit",
             literal(target.slot())
         );
-        second.batch("record the list", Operation::Backfill, &commit).await?;
+        connection.batch("record the backfill", Operation::Backfill, &commit).await?;
         Ok(rows)
     }
 
-    /// Copies the rows, in their order, and says which columns they have. In a transaction that sees only them.
-    async fn list(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
+    /// Stores each table's column list and copies the rows in order, using the open transaction's snapshot.
+    async fn copy_rows(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
         let outboxes = self.outboxes(target, &backfill.columns).await?;
         let slot = literal(target.slot());
         let text = |text: &str| format!("convert_to({}, 'UTF8')", literal(text));
@@ -222,19 +231,19 @@ impl Admin {
                 names.collect::<Vec<_>>().join(", ")
             )
         };
-        let forget = format!("delete from postrider.existing where slot = {slot}");
+        let delete = format!("delete from postrider.existing where slot = {slot}");
         let statements: Vec<String> =
-            [forget].into_iter().chain(outboxes.iter().enumerate().map(describe)).collect();
+            [delete].into_iter().chain(outboxes.iter().enumerate().map(describe)).collect();
         let statements = statements.join("; ");
         self.batch("describe the outbox", Operation::Backfill, &statements).await?;
-        let statement = self.copying(target, backfill, &outboxes);
-        self.create_helper_functions("list the outbox", &statement).await?;
+        let statement = self.copy_statement(target, backfill, &outboxes);
+        self.create_helper_functions("copy the outbox rows", &statement).await?;
         let rows = self.0.client.execute_typed(&statement, &[]);
-        self.with_timeout("list the outbox", Operation::Backfill, COPY_TIMEOUT, rows).await
+        self.with_timeout("copy the outbox rows", Operation::Backfill, COPY_TIMEOUT, rows).await
     }
 
     /// The statement that copies the rows.
-    fn copying(&self, target: &RelayTarget, backfill: &Backfill, outboxes: &[Outbox]) -> String {
+    fn copy_statement(&self, target: &RelayTarget, backfill: &Backfill, outboxes: &[Outbox]) -> String {
         let slot = literal(target.slot());
         let copy = |outbox: &Outbox| {
             format!(
@@ -254,26 +263,34 @@ impl Admin {
         )
     }
 
-    /// Whether a list was begun for this slot, and its slot was never recorded.
+    /// Whether `postrider.existing` holds rows for this slot.
     pub(crate) async fn has_started_backfill(&self, target: &RelayTarget) -> Result<bool, Error> {
-        // Whoever has no right on the table may still ask for its size, and mostly it is empty.
+        // The table is usually empty, and reading its size needs no privilege.
         let used = "select where pg_relation_size('postrider.existing') > 0";
-        if self.query("look for a list", Operation::Backfill, used, &[]).await?.is_empty() {
+        if self.query("check for a backfill", Operation::Backfill, used, &[]).await?.is_empty() {
             return Ok(false);
         }
         let statement = "select from postrider.existing where slot = $1 limit 1";
-        Ok(!self.query("look for a list", Operation::Backfill, statement, &[target.slot()]).await?.is_empty())
+        Ok(!self
+            .query("check for a backfill", Operation::Backfill, statement, &[target.slot()])
+            .await?
+            .is_empty())
     }
 
-    /// The slot of the list is gone, and another takes its name.
+    /// Deletes the copied rows of an earlier slot of the same name.
     pub(crate) async fn delete_backfill(&self, target: &RelayTarget) -> Result<(), Error> {
-        let forget = format!("delete from postrider.existing where slot = {}", literal(target.slot()));
-        let forgotten = self.0.client.batch_execute(&forget);
-        self.with_timeout("forget the list of an earlier slot", Operation::Backfill, COPY_TIMEOUT, forgotten)
-            .await
+        let delete = format!("delete from postrider.existing where slot = {}", literal(target.slot()));
+        let deleted = self.0.client.batch_execute(&delete);
+        self.with_timeout(
+            "delete the backfill of an earlier slot",
+            Operation::Backfill,
+            COPY_TIMEOUT,
+            deleted,
+        )
+        .await
     }
 
-    /// The sending is over, or given up: what is left of the list is not sent. Returns how far it was.
+    /// Completes or abandons the backfill by deleting its copied rows. Returns the progress it had made.
     pub async fn finish_backfill(&self, target: &RelayTarget) -> Result<Option<BackfillProgress>, Error> {
         let inspection = self.inspect(target).await?;
         let Some(sent) = inspection.backfill() else { return Ok(None) };
@@ -285,7 +302,7 @@ impl Admin {
              commit"
         );
         let ended = self.0.client.batch_execute(&statements);
-        self.with_timeout("forget the existing rows", Operation::Backfill, COPY_TIMEOUT, ended).await?;
+        self.with_timeout("finish the backfill", Operation::Backfill, COPY_TIMEOUT, ended).await?;
         Ok(Some(sent))
     }
 }

@@ -1,5 +1,5 @@
-//! The rows of outbox tables as a statement finds them: which columns they have, how they print, and in which order
-//! they were written.
+//! Builds SQL that reads outbox tables directly, for backfill and replay. Expressions refer to the row as
+//! `o`.
 
 use postrider_relay::{Columns, Role, Source};
 
@@ -13,9 +13,11 @@ use crate::target::{RelayTarget, TableName, double_quoted, literal, quoted};
 /// `int8`, `int2`, `int4` and `numeric`.
 const NUMBERS: [u32; 4] = [20, 21, 23, 1700];
 
-/// The functions of [`Outbox::part`], [`Outbox::time`] and [`Outbox::bytes`], for this session: one row whose document or
-/// time is none, or with a character that UTF-8 has not, must not fail a statement that looks for others. (`pg_input_is_valid` is of PostgreSQL 16.) What a document says
-/// beside escapes that no text of Postgres can hold, or none in the database's encoding, is found all the same.
+/// Temporary functions used by [`Outbox::part`], [`Outbox::time`] and [`Outbox::bytes`].
+///
+/// They catch conversion errors, so that one row with invalid JSON, an invalid time or an unconvertible
+/// character does not fail the whole query (`pg_input_is_valid` needs PostgreSQL 16). JSON escapes that the
+/// database cannot represent are replaced with `?`, which keeps the rest of the document readable.
 const FUNCTIONS: &str = r"
 create or replace function pg_temp.postrider_member(document text, path text[]) returns text
 language plpgsql immutable as $$
@@ -53,7 +55,7 @@ pub(crate) struct Outbox {
     pub(crate) name: TableName,
     pub(crate) oid: u32,
     partitioned: bool,
-    /// Those that a slot streams, in the order of a row.
+    /// The columns that a slot streams, in table order.
     pub(crate) columns: Vec<Column>,
     sources: Columns,
 }
@@ -61,11 +63,11 @@ pub(crate) struct Outbox {
 #[derive(Clone, Debug)]
 pub(crate) struct Column {
     pub(crate) name: String,
-    /// Of a domain that of its base type.
+    /// The type's OID. For a domain, the OID of its base type.
     pub(crate) type_id: u32,
 }
 
-/// $1 schema, $2 table. Generated columns are not streamed.
+/// Lists the columns of table $2 in schema $1, except generated columns, which are not streamed.
 const COLUMNS: &str = "
 with recursive base as (
   select c.oid as outbox, a.attnum, a.attname, a.atttypid as type
@@ -81,7 +83,7 @@ from base b join pg_type t on t.oid = b.type and t.typtype <> 'd'
 order by b.attnum";
 
 impl Admin {
-    /// The subject's outbox tables, as far as they exist; `sources` says which column is what.
+    /// Describes those of the target's tables that exist. `sources` is the column mapping.
     pub(crate) async fn outboxes(
         &self,
         target: &RelayTarget,
@@ -90,7 +92,7 @@ impl Admin {
         let mut outboxes = Vec::new();
         for name in target.tables() {
             let names = [name.schema.as_str(), name.table.as_str()];
-            let rows = self.query("look at the outbox", Operation::Relay, COLUMNS, &names).await?;
+            let rows = self.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
             let Some(first) = rows.first() else { continue };
             let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
             outboxes.push(Outbox {
@@ -104,17 +106,18 @@ impl Admin {
         Ok(outboxes)
     }
 
-    /// Makes the functions that this statement uses, if any: that takes a right which some databases give to nobody.
+    /// Creates [`FUNCTIONS`] only if `statement` uses them, because some databases revoke the TEMPORARY
+    /// privilege.
     pub(crate) async fn create_helper_functions(&self, what: &str, statement: &str) -> Result<(), Error> {
         if !statement.contains("pg_temp.") {
             return Ok(());
         }
-        let made = self.0.client.batch_execute(FUNCTIONS);
-        let made = self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, made).await;
-        made.map_err(|error| match error {
+        let created = self.0.client.batch_execute(FUNCTIONS);
+        let created = self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, created).await;
+        created.map_err(|error| match error {
             Error::Stop(mut problem) if problem.reason == Reason::Rights => {
                 let Server { database, user, .. } = &self.0.server;
-                "parts of the events are in JSON, or times are text, and it takes a function to read them"
+                "reading event fields from JSON, or timestamps from text, requires temporary functions"
                     .clone_into(&mut problem.why);
                 problem.cure =
                     vec![format!("grant temporary on database {} to {}", quoted(database), quoted(user))];
@@ -131,48 +134,47 @@ impl Outbox {
         Outbox { name, oid, partitioned: false, columns, sources: Columns::default() }
     }
 
-    /// The table as the slot sees it: with its partitions, without tables that inherit from it.
+    /// A FROM item with the rows that the slot sees: including partitions, excluding inheritance children.
     pub(crate) fn from(&self) -> String {
         if self.partitioned { self.name.to_string() } else { format!("only {}", self.name) }
     }
 
-    /// The column of this role, of the row `o`, if the table has one.
+    /// The column mapped to `role`, if the table has it.
     pub(crate) fn column(&self, role: Role) -> Option<String> {
         let Source { column, .. } = self.sources.get(role);
-        let found = self.columns.iter().find(|there| *there.name == **column)?;
+        let found = self.columns.iter().find(|candidate| *candidate.name == **column)?;
         Some(format!("o.{}", double_quoted(&found.name)))
     }
 
-    /// When the event of the row `o` happened, to be compared with times; None where no column says so, or in numbers. See
-    /// [`Admin::create_helper_functions`].
+    /// The event's timestamp, or `None` if the column is missing or numeric. Needs [`FUNCTIONS`].
     pub(crate) fn time(&self) -> Option<String> {
         const TEXTS: [u32; 3] = [25, 1042, 1043];
         let (time, type_id) = (self.column(Role::OccurredAt)?, self.type_id(Role::OccurredAt)?);
         match type_id {
-            // Frameworks that run on any database write times as text.
+            // Database-agnostic frameworks store timestamps as text.
             _ if TEXTS.contains(&type_id) => Some(format!("pg_temp.postrider_time({time})")),
             _ if NUMBERS.contains(&type_id) => None,
             _ => Some(time),
         }
     }
 
-    /// The id of the row `o`, if it is a number: those are given in the order of writing.
+    /// The id column if it is numeric. Such ids are assigned in insertion order.
     fn number(&self) -> Option<String> {
         self.column(Role::Id).filter(|_| self.type_id(Role::Id).is_some_and(|id| NUMBERS.contains(&id)))
     }
 
     fn type_id(&self, role: Role) -> Option<u32> {
         let Source { column, .. } = self.sources.get(role);
-        self.columns.iter().find(|there| *there.name == **column).map(|there| there.type_id)
+        self.columns.iter().find(|candidate| *candidate.name == **column).map(|candidate| candidate.type_id)
     }
 
-    /// The same, or the member of a document that it is, as text; see [`Admin::create_helper_functions`].
+    /// Like [`Self::column`], but also resolves JSON paths and alternatives. Needs [`FUNCTIONS`].
     pub(crate) fn part(&self, role: Role) -> Option<String> {
         self.expression(&self.sources.get(role).column)
     }
 
     fn expression(&self, name: &str) -> Option<String> {
-        if self.columns.iter().any(|there| there.name == name) {
+        if self.columns.iter().any(|candidate| candidate.name == name) {
             return Some(format!("o.{}", double_quoted(name)));
         }
         if let Some((first, rest)) = name.split_once('|') {
@@ -185,12 +187,12 @@ impl Outbox {
         Some(format!("pg_temp.postrider_member({}::text, array[{steps}])", self.expression(column)?))
     }
 
-    /// The same with its default; `null` without either.
+    /// [`Self::column`] with its configured default, or `null` if there is neither.
     pub(crate) fn value(&self, role: Role) -> String {
         self.or_default(role, self.column(role))
     }
 
-    /// What [`Outbox::part`] gives, with its default.
+    /// [`Self::part`] with its configured default.
     pub(crate) fn part_value(&self, role: Role) -> String {
         self.or_default(role, self.part(role))
     }
@@ -204,14 +206,14 @@ impl Outbox {
         }
     }
 
-    /// All columns of the row `o` as an array of texts, each as its type prints it: a cast would print some of them in
-    /// another way. (A composite value of which a field is NULL is no NULL.)
+    /// All columns as a text array. It uses each type's output function, as pgoutput does; a cast to text
+    /// differs for some types. A composite value with NULL fields does not count as NULL.
     pub(crate) fn cells(&self) -> String {
         self.array("text", |printed| printed)
     }
 
-    /// The same in bytes of UTF-8; what has none as it is, which the server would refuse to send as text. See
-    /// [`Admin::create_helper_functions`].
+    /// [`Self::cells`] as UTF-8 bytes. Text that cannot be converted keeps its original bytes. Needs
+    /// [`FUNCTIONS`].
     pub(crate) fn bytes(&self, encoding: Encoding) -> String {
         self.array("bytea", |printed| match encoding {
             Encoding::Other => format!("pg_temp.postrider_utf8({printed})"),
@@ -219,11 +221,11 @@ impl Outbox {
         })
     }
 
-    /// The payload of the row `o` in bytes: `bytea` as it is, everything else as it prints.
+    /// The payload as bytes: `bytea` unchanged, and any other type in its text form.
     pub(crate) fn payload(&self, encoding: Encoding) -> Option<String> {
         const BYTEA: u32 = 17;
         let Source { column, .. } = self.sources.get(Role::Payload);
-        let column = self.columns.iter().find(|there| *there.name == **column)?;
+        let column = self.columns.iter().find(|candidate| *candidate.name == **column)?;
         let name = double_quoted(&column.name);
         if column.type_id == BYTEA {
             return Some(format!("o.{name}"));
@@ -243,10 +245,12 @@ impl Outbox {
     }
 }
 
-/// A query of rows that fulfil a condition on `o`: `outbox`, `relation` (the table or partition), `place`, `xid`, and
-/// their `number` from 1 on. The rows of an aggregate come in the order of their sequence, or else in that of their
-/// ids that are numbers, times (a transaction that waits for another tells an earlier one, and some rows tell none),
-/// transactions and places (the last two change with an UPDATE); the aggregates beside each other by time.
+/// A query that numbers the matching rows from 1 in sending order. Its columns are `outbox`, `relation` (the
+/// table or partition), `place` (the ctid), `xid` and `number`.
+///
+/// Within an aggregate, rows are ordered by sequence number, numeric id, timestamp, transaction and ctid.
+/// That is the order of reliability: a timestamp can be missing or predate a lock wait, and an UPDATE changes
+/// the last two. Different aggregates are interleaved by timestamp.
 pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
     let table = |outbox: &Outbox| {
         format!(

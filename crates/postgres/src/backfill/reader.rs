@@ -1,6 +1,7 @@
-//! Reads the list page by page, each page as a transaction of the stream.
+//! Reads `postrider.existing` in pages and presents each page as one transaction of the stream.
 //!
-//! What is reported of it are pages, and not positions of the log.
+//! The `end_lsn` of these transactions, and therefore the watermark, is a page number instead of a WAL
+//! position.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,38 +20,38 @@ use crate::connect::sqlstate::{self, Operation};
 use crate::error::Error;
 use crate::target::{RelayTarget, literal};
 
-/// Rows in a page: a kill repeats what was sent behind the first page that is not all sent.
+/// Rows per page. After a crash, the backfill resumes at the first incomplete page.
 const PAGE_ROWS: u64 = 200;
-/// Frames between the reader and us; each may be large, so that this is small.
+/// The channel capacity. It is small because a frame can be large.
 const BUFFER_FRAMES: usize = 16;
-/// How often it is written down how far it is.
+/// How often progress is stored.
 const RECORD_EVERY: Duration = Duration::from_millis(200);
-/// How often that is logged.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+/// How often progress is logged.
+const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// The rows that are to be sent before anything of the slot, as frames.
+/// A stream of frames for the rows of a backfill.
 pub struct BackfillReader {
     frames: mpsc::Receiver<Result<Frame, Error>>,
-    /// The error that [`BackfillReader::try_next`] met.
+    /// An error that [`Self::try_next`] received, kept for [`Self::next`].
     failed: Option<Error>,
-    /// The tasks that read and record; aborted with the value.
+    /// The tasks that read rows and store progress. Dropping the set aborts them.
     _tasks: JoinSet<()>,
     progress: Progress,
-    told: Instant,
+    logged_at: Instant,
 }
 
-/// How far the sending is.
+/// Backfill progress, shared with the task that stores it.
 #[derive(Clone)]
 struct Progress {
     admin: Admin,
     slot: String,
     rows: u64,
-    /// Pages that are sent.
+    /// The number of completed pages.
     pages: Arc<AtomicU64>,
 }
 
 impl BackfillReader {
-    /// Goes on where the last sending was seen to be. For who holds the slot.
+    /// Resumes from the stored progress. The caller must hold the slot.
     pub async fn open(admin: &Admin, target: &RelayTarget) -> Result<BackfillReader, Error> {
         let inspection = admin.inspect(target).await?;
         let (rows, sent) = inspection.backfill().map_or((0, 0), |existing| (existing.rows, existing.sent));
@@ -72,10 +73,16 @@ impl BackfillReader {
         let mut tasks = JoinSet::new();
         tasks.spawn(reader.read());
         tasks.spawn(progress.clone().record());
-        Ok(BackfillReader { frames: received, failed: None, _tasks: tasks, progress, told: Instant::now() })
+        Ok(BackfillReader {
+            frames: received,
+            failed: None,
+            _tasks: tasks,
+            progress,
+            logged_at: Instant::now(),
+        })
     }
 
-    /// The next frame; behind the last one it waits for ever. Cancel safe.
+    /// Returns the next frame, or waits forever after the last one. Cancel safe.
     pub async fn next(&mut self) -> Result<Frame, Error> {
         if let Some(error) = self.failed.take() {
             return Err(error);
@@ -86,7 +93,7 @@ impl BackfillReader {
         }
     }
 
-    /// A frame that is there already.
+    /// Returns a buffered frame without waiting.
     pub fn try_next(&mut self) -> Option<Frame> {
         match self.frames.try_recv().ok()? {
             Ok(frame) => Some(frame),
@@ -97,27 +104,29 @@ impl BackfillReader {
         }
     }
 
-    /// All rows up to here are settled.
+    /// Acknowledges the pages up to the watermark.
     pub fn report(&mut self, watermark: Watermark) {
         let Lsn(pages) = watermark.lsn();
         self.progress.pages.fetch_max(pages, Ordering::Relaxed);
-        if self.told.elapsed() >= TELL_EVERY || self.is_sent() {
-            self.told = Instant::now();
+        if self.logged_at.elapsed() >= LOG_EVERY || self.is_sent() {
+            self.logged_at = Instant::now();
             tracing::info!("existing rows: {} of {} sent", self.progress.sent(), self.progress.rows);
         }
     }
 
-    /// Whether all are settled.
+    /// Whether every row is delivered or quarantined.
     pub fn is_sent(&self) -> bool {
         self.progress.pages.load(Ordering::Relaxed) >= self.progress.last_page()
     }
 
-    /// Writes down how far it is.
+    /// Stores the final progress.
     pub async fn close(self, limit: Duration) {
         match timeout(limit, self.progress.write()).await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => tracing::warn!("failed to {e}; the last rows are sent again"),
-            Err(_) => tracing::warn!("Postgres did not store how far it is; the last rows are sent again"),
+            Ok(Err(e)) => tracing::warn!("failed to {e}; the last rows will be sent again"),
+            Err(_) => {
+                tracing::warn!("storing the backfill progress timed out; the last rows will be sent again");
+            }
         }
     }
 }
@@ -134,10 +143,10 @@ impl Progress {
     async fn write(&self) -> Result<(), Error> {
         let (sent, slot) = (self.sent(), literal(&self.slot));
         let statement = format!("update postrider.relay set existing_sent = {sent} where slot = {slot}");
-        self.admin.batch("record what is sent", Operation::Relay, &statement).await
+        self.admin.batch("store the backfill progress", Operation::Relay, &statement).await
     }
 
-    /// Writes it down now and then, for as long as it is wanted.
+    /// Stores progress periodically until the task is aborted.
     async fn record(self) {
         let mut recorded = self.sent();
         loop {
@@ -150,27 +159,27 @@ impl Progress {
     }
 }
 
-/// The task that reads.
+/// The task that fetches pages.
 struct Reader {
     admin: Admin,
     slot: String,
-    /// The place of all rows in the log.
+    /// The commit LSN that all backfill rows share.
     lsn: Lsn,
     pages: std::ops::RangeInclusive<u64>,
     frames: mpsc::Sender<Result<Frame, Error>>,
 }
 
-/// Nobody wants the frames any more.
-struct Unwanted;
+/// The [`BackfillReader`] was dropped.
+struct ReceiverClosed;
 
 impl Reader {
     async fn read(self) {
         for page in self.pages.clone() {
             match self.page(page).await {
                 Ok(Ok(())) => {}
-                Ok(Err(Unwanted)) => return,
+                Ok(Err(ReceiverClosed)) => return,
                 Err(error) => {
-                    // Nobody may be there to hear it.
+                    // The receiver may be gone already.
                     let _ = self.frames.send(Err(error)).await;
                     return;
                 }
@@ -178,13 +187,13 @@ impl Reader {
         }
     }
 
-    /// Sends a page as one transaction; the tables are described in the first.
-    async fn page(&self, page: u64) -> Result<Result<(), Unwanted>, Error> {
+    /// Sends one page as a transaction. The first page also carries the Relation messages.
+    async fn page(&self, page: u64) -> Result<Result<(), ReceiverClosed>, Error> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let committed_us = i64::try_from(now.as_micros()).unwrap_or(i64::MAX);
         let (from, to) = ((page - 1) * PAGE_ROWS, page * PAGE_ROWS);
-        let mut wanted = self.send(Frame::Begin { commit_lsn: self.lsn, committed_us }).await;
-        wanted = wanted.and(self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await);
+        let mut result = self.send(Frame::Begin { commit_lsn: self.lsn, committed_us }).await;
+        result = result.and(self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await);
         let descriptions = if page == *self.pages.start() { "or number <= 0" } else { "" };
         let statement = format!(
             "select outbox, types, cells from postrider.existing
@@ -193,12 +202,12 @@ impl Reader {
         );
         let none: [(&(dyn ToSql + Sync), Type); 0] = [];
         let failed = |e: tokio_postgres::Error| {
-            sqlstate::sql("read the list of rows", Operation::Relay, &e, &self.admin.0.server)
+            sqlstate::sql("read the backfill rows", Operation::Relay, &e, &self.admin.0.server)
         };
         let rows = self.admin.0.client.query_typed_raw(&statement, none).await.map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
-        // No limit of its own: whoever holds the slot finds out when the server does not answer, and ends this task.
-        while wanted.is_ok()
+        // No timeout is needed: the periodic slot check detects an unresponsive server and aborts this task.
+        while result.is_ok()
             && let Some(row) = rows.try_next().await.map_err(failed)?
         {
             let (outbox, types): (u32, Option<Vec<u32>>) = (row.get(0), row.get(1));
@@ -206,12 +215,12 @@ impl Reader {
                 Some(types) => frames::relation(outbox, &row.get::<_, Vec<&[u8]>>(2), &types),
                 None => frames::insert(outbox, &row.get::<_, Vec<Option<&[u8]>>>(2)),
             };
-            wanted = self.send(frame).await;
+            result = self.send(frame).await;
         }
-        Ok(wanted.and(self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await))
+        Ok(result.and(self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await))
     }
 
-    async fn send(&self, frame: Frame) -> Result<(), Unwanted> {
-        self.frames.send(Ok(frame)).await.map_err(|_| Unwanted)
+    async fn send(&self, frame: Frame) -> Result<(), ReceiverClosed> {
+        self.frames.send(Ok(frame)).await.map_err(|_| ReceiverClosed)
     }
 }

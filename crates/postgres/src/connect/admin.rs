@@ -1,4 +1,4 @@
-//! The admin connection: ordinary SQL beside the stream, on the same server.
+//! The admin connection, which runs ordinary SQL on the server that the slot is streamed from.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,10 +22,9 @@ use crate::error::Error;
 
 use crate::connect::socket::{Endpoint, SocketError};
 
-/// One connection for statements, `application_name` `postrider`; clones share it, and it ends with
-/// the last of them.
+/// An SQL connection. Clones share it, and it closes when the last one is dropped.
 ///
-/// Every call has a time limit of its own. After [`Error::Outage`] connect again.
+/// Every call has a timeout. Reconnect after an [`Error::Outage`].
 #[derive(Clone)]
 pub struct Admin(pub(crate) Arc<Session>);
 
@@ -36,18 +35,18 @@ pub(crate) struct Session {
     /// The major version, such as 15.
     pub(crate) version: u32,
     pub(crate) encoding: Encoding,
-    /// The last [`inspect::statement`], and as what the server knows it.
+    /// The text and prepared form of the most recent inspection query.
     pub(crate) inspect: Mutex<Option<(String, Statement)>>,
     pub(crate) checkpoints: Checkpoints,
     /// Drives the connection; aborted with the session.
     _driver: JoinSet<()>,
 }
 
-/// How long a statement may take that only looks.
+/// The timeout for short statements.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Admin {
-    /// Connects to the first host that takes writes, in the order of the list.
+    /// Connects to the first host in the list that accepts writes.
     pub async fn connect(server: &Server) -> Result<Admin, Error> {
         let (mut problem, mut outages) = (None, Vec::new());
         for host in &server.hosts {
@@ -57,7 +56,8 @@ impl Admin {
                 Err(other) => problem = problem.or(Some(other)),
             }
         }
-        // A host that is away may be the one that would let us in.
+        // A rejection is fatal only if every host answered, because an unreachable one might accept the
+        // login.
         match problem {
             Some(problem) if outages.is_empty() => Err(problem),
             _ => Err(Error::Outage(outages.join("; "))),
@@ -67,17 +67,17 @@ impl Admin {
     async fn connect_host(server: &Server, host: &Host) -> Result<Admin, Error> {
         let mut last = Error::Outage(format!("connect to {host}: it has no address"));
         for endpoint in addresses(server, host).await? {
-            for &encrypted in ways(server, &endpoint) {
+            for &encrypted in encryption_attempts(server, &endpoint) {
                 let endpoint = endpoint.clone().with_tls(encrypted);
                 let login = timeout(server.connect_timeout, login(server, endpoint.clone())).await;
-                match login.unwrap_or_else(|_| Err(Failed::hard(&endpoint, "no answer in time"))) {
+                match login.unwrap_or_else(|_| Err(LoginFailure::outage(&endpoint, "no answer in time"))) {
                     Ok(admin) => return Ok(admin),
                     Err(failed) => {
-                        let go_on = failed.other_way;
+                        let retry = failed.try_other_encryption;
                         if !failed.no_tls || matches!(last, Error::Outage(_)) {
                             last = failed.error;
                         }
-                        if !go_on {
+                        if !retry {
                             break;
                         }
                     }
@@ -100,7 +100,7 @@ impl Admin {
         self.0.version
     }
 
-    /// Runs a statement with the slot's name as its one parameter; the number of rows it touched.
+    /// Runs a statement whose only parameter is the slot name. Returns the number of affected rows.
     pub(crate) async fn execute(
         &self,
         what: &str,
@@ -136,13 +136,13 @@ impl Admin {
         self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.batch_execute(statements)).await
     }
 
-    /// A second connection to the same server, the same way.
+    /// Opens another connection to the same address, with the same encryption.
     pub(crate) async fn second_connection(&self) -> Result<Admin, Error> {
         let Session { server, endpoint, .. } = &*self.0;
         match timeout(server.connect_timeout, login(server, endpoint.clone())).await {
             Ok(Ok(admin)) => Ok(admin),
             Ok(Err(failed)) => Err(failed.error),
-            Err(_) => Err(Failed::hard(endpoint, "no answer in time").error),
+            Err(_) => Err(LoginFailure::outage(endpoint, "no answer in time").error),
         }
     }
 
@@ -162,36 +162,40 @@ impl Admin {
 }
 
 /// A login that did not succeed.
-struct Failed {
+struct LoginFailure {
     error: Error,
-    /// With `allow` and `prefer`: encrypted instead of plain, or plain instead of encrypted, may do.
-    other_way: bool,
-    /// It failed because the server has no TLS; whatever the other way says is of more use.
+    /// Whether `sslmode=allow` or `prefer` should retry with the opposite encryption.
+    try_other_encryption: bool,
+    /// Whether TLS could not be established. An error from the unencrypted attempt is then more informative.
     no_tls: bool,
 }
 
-impl Failed {
-    fn hard(endpoint: &Endpoint, why: &str) -> Failed {
+impl LoginFailure {
+    fn outage(endpoint: &Endpoint, why: &str) -> LoginFailure {
         let error = Error::Outage(format!("connect to {endpoint}: {why}"));
-        Failed { error, other_way: false, no_tls: false }
+        LoginFailure { error, try_other_encryption: false, no_tls: false }
     }
 }
 
-/// One attempt: connect, log in, and see that the server takes writes.
-async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, Failed> {
-    let secrets = server.secrets().await.map_err(|e| Failed::hard(&endpoint, &e.to_string()))?;
-    let (wire, hash) = match endpoint.open(secrets.tls.as_ref()).await {
+/// Connects to one endpoint, logs in, and checks that the server accepts writes.
+async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailure> {
+    let secrets = server.secrets().await.map_err(|e| LoginFailure::outage(&endpoint, &e.to_string()))?;
+    let (socket, hash) = match endpoint.open(secrets.tls.as_ref()).await {
         Ok(opened) => opened,
-        Err(SocketError::Unreachable(e)) => return Err(Failed::hard(&endpoint, &e.to_string())),
+        Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, &e.to_string())),
         Err(SocketError::Tls(e)) => {
             let why = format!("encrypt the session: {}", chain(&e));
-            return Err(Failed { other_way: true, no_tls: true, ..Failed::hard(&endpoint, &why) });
+            return Err(LoginFailure {
+                try_other_encryption: true,
+                no_tls: true,
+                ..LoginFailure::outage(&endpoint, &why)
+            });
         }
     };
     let what = format!("connect to {endpoint} as {}", server.user);
-    let failed = |e: tokio_postgres::Error| Failed {
-        // pg_hba.conf may let one way in and not the other.
-        other_way: e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
+    let failed = |e: tokio_postgres::Error| LoginFailure {
+        // pg_hba.conf can treat encrypted and unencrypted connections differently.
+        try_other_encryption: e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
         no_tls: false,
         error: sqlstate::sql(&what, Operation::Connect, &e, server),
     };
@@ -200,7 +204,8 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, Failed> {
         .user(&server.user)
         .dbname(&server.database)
         .application_name(&server.application_name)
-        // The stream has its TLS already, if it is to have any.
+        // TLS is already set up if it is wanted. These two settings make tokio-postgres skip its own
+        // negotiation.
         .ssl_mode(SslMode::Require)
         .ssl_negotiation(SslNegotiation::Direct)
         .channel_binding(server.channel_binding);
@@ -209,26 +214,27 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, Failed> {
     }
     let without_options = config.clone();
     config.options(server.options_with(&session_settings::for_statements(server.writable)));
-    let pooled = || Failed { other_way: false, no_tls: false, error: sqlstate::pooler(&what).into() };
-    let (client, connection) = match config.connect_raw(wire, Preconnected(hash)).await {
+    let pooled =
+        || LoginFailure { try_other_encryption: false, no_tls: false, error: sqlstate::pooler(&what).into() };
+    let (client, connection) = match config.connect_raw(socket, Preconnected(hash)).await {
         Ok(connected) => connected,
         Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) => {
-            // No server of PostgreSQL refuses what we say at a login.
-            return Err(if answers(&secrets, &endpoint, &without_options).await {
+            // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
+            return Err(if login_succeeds(&secrets, &endpoint, &without_options).await {
                 pooled()
             } else {
                 failed(e)
             });
         }
         Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
-            let mut ours = without_options.clone();
-            ours.options(session_settings::for_statements(server.writable));
-            let told = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
-            if !answers(&secrets, &endpoint, &ours).await {
+            let mut pinned_only = without_options.clone();
+            pinned_only.options(session_settings::for_statements(server.writable));
+            let message = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
+            if !login_succeeds(&secrets, &endpoint, &pinned_only).await {
                 return Err(failed(e));
             }
-            let error = sqlstate::options_refused(&what, &told, server).into();
-            return Err(Failed { other_way: false, no_tls: false, error });
+            let error = sqlstate::options_refused(&what, &message, server).into();
+            return Err(LoginFailure { try_other_encryption: false, no_tls: false, error });
         }
         Err(e) => return Err(failed(e)),
     };
@@ -251,13 +257,13 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, Failed> {
         return Err(pooled());
     }
     if standby {
-        return Err(Failed::hard(&endpoint, IS_STANDBY));
+        return Err(LoginFailure::outage(&endpoint, IS_STANDBY));
     }
     if read_only && server.writable == Writable::ReadWrite {
-        return Err(Failed::hard(&endpoint, IS_READ_ONLY));
+        return Err(LoginFailure::outage(&endpoint, IS_READ_ONLY));
     }
     if read_only {
-        // Our options say otherwise, but a login trigger (PostgreSQL 17) has the last word before us.
+        // A login trigger (PostgreSQL 17) can override the startup options.
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
     let version = u32::try_from(version).unwrap_or_default();
@@ -269,19 +275,19 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, Failed> {
     Ok(Admin(Arc::new(session)))
 }
 
-const IS_STANDBY: &str = "it is a standby, which takes no writes; name the primary in postgres.url, or every host that \
-                          may become it, separated by commas";
-const IS_READ_ONLY: &str = "its sessions are read only (default_transaction_read_only is on), and postgres.url asks for \
-                            another by target_session_attrs=read-write";
+const IS_STANDBY: &str = "it is a standby, which takes no writes; set postgres.url to the primary, or \
+    to a comma-separated list of all hosts that may become the primary";
+const IS_READ_ONLY: &str = "its sessions are read only (default_transaction_read_only is on), but \
+    postgres.url has target_session_attrs=read-write";
 
 /// Whether a login succeeds.
-async fn answers(secrets: &Secrets, endpoint: &Endpoint, config: &tokio_postgres::Config) -> bool {
-    let Ok((wire, hash)) = endpoint.open(secrets.tls.as_ref()).await else { return false };
-    config.connect_raw(wire, Preconnected(hash)).await.is_ok()
+async fn login_succeeds(secrets: &Secrets, endpoint: &Endpoint, config: &tokio_postgres::Config) -> bool {
+    let Ok((socket, hash)) = endpoint.open(secrets.tls.as_ref()).await else { return false };
+    config.connect_raw(socket, Preconnected(hash)).await.is_ok()
 }
 
-/// The encrypted (true) and plain ways to one address, in order.
-fn ways(server: &Server, endpoint: &Endpoint) -> &'static [bool] {
+/// The attempts to make for one address, in order: encrypted (true) or unencrypted.
+fn encryption_attempts(server: &Server, endpoint: &Endpoint) -> &'static [bool] {
     match endpoint {
         // As in libpq, a Unix socket is never encrypted.
         Endpoint::Unix { .. } => &[false],

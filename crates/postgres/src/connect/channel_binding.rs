@@ -1,7 +1,8 @@
-//! Channel binding: a login by SCRAM that fails if anybody sits between us and the server (RFC 5802, section 6).
+//! SCRAM channel binding, which makes the login fail if a man in the middle terminates TLS (RFC 5802, section
+//! 6).
 //!
-//! Both sides prove the password over the hash of the certificate that the client was shown. tokio-postgres does that by
-//! itself if its stream tells the hash; pgwire-replication cannot, so [`log_in`] does it for it.
+//! Both sides include a hash of the server's certificate in the password proof. tokio-postgres does this if
+//! its stream supplies the hash. pgwire-replication cannot, so [`log_in`] authenticates on its behalf.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -15,20 +16,20 @@ use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio_postgres::tls::{self, TlsConnect, TlsStream};
 
-/// The hash that both ends know: "tls-server-end-point" of RFC 5929, section 4. None for a certificate whose signature
-/// names no hash, such as Ed25519's.
+/// The "tls-server-end-point" hash (RFC 5929, section 4). `None` if the signature algorithm names no hash
+/// function, as with Ed25519.
 pub(crate) fn of_certificate(certificate: &[u8]) -> Option<Vec<u8>> {
     Some(digest(hash_of(certificate)?, certificate).as_ref().to_owned())
 }
 
-/// The hash of the signature; SHA-256 in place of those that are broken.
+/// The hash function of the certificate's signature, with SHA-256 replacing MD5 and SHA-1.
 fn hash_of(certificate: &[u8]) -> Option<&'static Algorithm> {
     const RSA: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 1];
     const ECDSA: &[u8] = &[0x2A, 0x86, 0x48, 0xCE, 0x3D, 4];
     // Certificate ::= SEQUENCE { tbsCertificate, signatureAlgorithm SEQUENCE { OBJECT IDENTIFIER, … }, … }
     let (whole, _) = element(certificate)?;
-    let (_, behind) = element(whole)?;
-    let (algorithm, _) = element(behind)?;
+    let (_, rest) = element(whole)?;
+    let (algorithm, _) = element(rest)?;
     let (identifier, _) = element(algorithm)?;
     match (identifier.strip_prefix(RSA), identifier.strip_prefix(ECDSA)) {
         (Some([4 | 5 | 11]), _) | (_, Some([1] | [3, 2])) => Some(&SHA256),
@@ -38,7 +39,7 @@ fn hash_of(certificate: &[u8]) -> Option<&'static Algorithm> {
     }
 }
 
-/// The content of the first element in DER, and what stands behind it.
+/// Splits off the first DER element, and returns its content and the remaining bytes.
 fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&[_, first], rest) = der.split_first_chunk()?;
     let (length, rest) = if first < 0x80 {
@@ -53,7 +54,7 @@ fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(length)
 }
 
-/// Hands tokio-postgres a stream that is encrypted already, or need not be, with the hash.
+/// A no-op TLS connector that hands tokio-postgres an established socket and its certificate hash.
 pub(crate) struct Preconnected(pub(crate) Option<Vec<u8>>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsConnect<S> for Preconnected {
@@ -61,14 +62,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsConnect<S> for Preconnected {
     type Error = io::Error;
     type Future = Ready<io::Result<PreconnectedStream<S>>>;
 
-    fn connect(self, wire: S) -> Self::Future {
-        ready(Ok(PreconnectedStream { wire, hash: self.0 }))
+    fn connect(self, socket: S) -> Self::Future {
+        ready(Ok(PreconnectedStream { socket, hash: self.0 }))
     }
 }
 
-/// The stream, and the hash.
+/// The stream that [`Preconnected`] returns.
 pub(crate) struct PreconnectedStream<S> {
-    wire: S,
+    socket: S,
     hash: Option<Vec<u8>>,
 }
 
@@ -84,40 +85,40 @@ impl<S: AsyncRead + Unpin> AsyncRead for PreconnectedStream<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.wire).poll_read(cx, buf)
+        Pin::new(&mut self.socket).poll_read(cx, buf)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for PreconnectedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.wire).poll_write(cx, buf)
+        Pin::new(&mut self.socket).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.wire).poll_flush(cx)
+        Pin::new(&mut self.socket).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.wire).poll_shutdown(cx)
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 
-/// What a bound login takes.
+/// The inputs of a login with channel binding.
 pub(crate) struct Login {
     pub(crate) password: String,
     pub(crate) hash: Vec<u8>,
-    /// Whether a server that cannot bind is refused.
+    /// Whether to reject a server that does not offer channel binding.
     pub(crate) required: bool,
 }
 
-/// Logs in at `server` for `client`, which has not said a word yet, and sees a server that lets it in without a question.
-/// Where the server asks for something else, that is left to the client.
+/// Forwards the client's startup message and performs SCRAM-SHA-256-PLUS for it, so that the client sees a
+/// login without a password. Any other authentication request is passed on to the client.
 pub(crate) async fn log_in(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     server: &mut (impl AsyncRead + AsyncWrite + Unpin),
     login: Login,
 ) -> io::Result<()> {
-    // The first message has no type (PostgreSQL manual, "Message Formats", StartupMessage).
+    // The startup message has no type byte.
     let startup = read_sized(client).await?;
     server.write_all(&startup).await?;
     server.flush().await?;
@@ -129,9 +130,9 @@ pub(crate) async fn log_in(
     if !binds {
         let refusal = login.required && kind == b'R';
         return if refusal {
-            Err(io::Error::other("the server does not bind the channel"))
+            Err(io::Error::other("the server does not offer channel binding"))
         } else {
-            pass(client, kind, &offer).await
+            forward(client, kind, &offer).await
         };
     }
     let mut scram =
@@ -142,25 +143,25 @@ pub(crate) async fn log_in(
     server.flush().await?;
 
     let (kind, first) = read_message(server).await?;
-    let Some(said) = authentication(kind, &first, 11) else { return pass(client, kind, &first).await };
-    scram.update(said)?;
+    let Some(body) = authentication(kind, &first, 11) else { return forward(client, kind, &first).await };
+    scram.update(body)?;
     out.clear();
     frontend::sasl_response(scram.message(), &mut out)?;
     server.write_all(&out).await?;
     server.flush().await?;
 
     let (kind, last) = read_message(server).await?;
-    // A wrong password is refused here, in words that are the client's to read.
-    let Some(said) = authentication(kind, &last, 12) else { return pass(client, kind, &last).await };
-    scram.finish(said)
+    // A wrong password produces an error message here, which the client reports.
+    let Some(body) = authentication(kind, &last, 12) else { return forward(client, kind, &last).await };
+    scram.finish(body)
 }
 
-/// What is said in an authentication message of this code; the length stands before it.
+/// The body of `message` if it is an authentication request with this code.
 fn authentication(kind: u8, message: &[u8], code: u32) -> Option<&[u8]> {
     message.get(4..)?.strip_prefix(&code.to_be_bytes()).filter(|_| kind == b'R')
 }
 
-async fn pass(client: &mut (impl AsyncWrite + Unpin), kind: u8, message: &[u8]) -> io::Result<()> {
+async fn forward(client: &mut (impl AsyncWrite + Unpin), kind: u8, message: &[u8]) -> io::Result<()> {
     client.write_u8(kind).await?;
     client.write_all(message).await
 }
@@ -169,13 +170,13 @@ async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, 
     Ok((stream.read_u8().await?, read_sized(stream).await?))
 }
 
-/// A message from its length on.
+/// Reads a length-prefixed message, including the prefix.
 async fn read_sized(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    /// No message of a login is near that.
+    /// Far more than any authentication message needs.
     const LENGTH_MAX: u32 = 64 * 1024;
     let length = stream.read_u32().await?;
     let rest = length.checked_sub(4).filter(|_| length <= LENGTH_MAX);
-    let rest = rest.ok_or_else(|| io::Error::other("a message of the login has an impossible length"))?;
+    let rest = rest.ok_or_else(|| io::Error::other("invalid message length during login"))?;
     let mut message = length.to_be_bytes().to_vec();
     let read = stream.take(rest.into()).read_to_end(&mut message).await?;
     if read < rest as usize { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(message) }
@@ -188,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_is_that_of_the_signature() {
+    fn the_hash_function_follows_the_signature_algorithm() {
         for (algorithm, length) in
             [(&PKCS_ECDSA_P256_SHA256, Some(32)), (&PKCS_ECDSA_P384_SHA384, Some(48)), (&PKCS_ED25519, None)]
         {

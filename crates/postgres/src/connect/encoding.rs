@@ -1,18 +1,18 @@
-//! The encoding of a database's texts.
+//! The database encodings that need different handling when text is converted to UTF-8.
 
-/// The database's.
+/// A class of `server_encoding` values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     /// UTF8.
     Utf8,
-    /// `SQL_ASCII`: any bytes are text.
+    /// `SQL_ASCII`, which accepts arbitrary bytes.
     SqlAscii,
-    /// Some character of it may have no counterpart in UTF-8.
+    /// Any other encoding. Some of its characters may have no UTF-8 form.
     Other,
 }
 
 impl Encoding {
-    /// By the setting `server_encoding`.
+    /// Classifies a value of `server_encoding`.
     pub(crate) fn of(name: &str) -> Encoding {
         match name {
             "UTF8" => Encoding::Utf8,
@@ -21,7 +21,7 @@ impl Encoding {
         }
     }
 
-    /// An expression for the text in bytes of UTF-8.
+    /// An SQL expression that converts the text expression `printed` to UTF-8 bytes.
     pub(crate) fn bytes(self, printed: &str) -> String {
         format!("convert_to({printed}, '{}')", if self == Encoding::SqlAscii { "SQL_ASCII" } else { "UTF8" })
     }

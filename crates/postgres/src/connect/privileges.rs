@@ -1,8 +1,8 @@
-//! The rights that a relay has in the schema `postrider`: the one list, which `roles.sql` grants.
+//! The relay's privileges in the schema `postrider`. A test checks that `roles.sql` grants the same list.
 
 use serde::Deserialize;
 
-/// A table, the rights without which no relay runs, and those that it would miss one day.
+/// A table, the privileges that the relay requires, and those that only cleanup and slot management need.
 type TablePrivileges = (&'static str, &'static [&'static str], &'static [&'static str]);
 
 const TABLES: [TablePrivileges; 4] = [
@@ -12,7 +12,7 @@ const TABLES: [TablePrivileges; 4] = [
     ("existing", &[], &["select", "delete"]),
 ];
 
-/// A right on one table.
+/// One privilege on one table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct TablePrivilege {
     table: String,
@@ -20,7 +20,7 @@ pub(crate) struct TablePrivilege {
 }
 
 impl TablePrivilege {
-    /// Whether no relay runs without it.
+    /// Whether the relay cannot run without it.
     pub(crate) fn is_needed(&self) -> bool {
         TABLES.iter().any(|(table, needed, _)| *table == self.table && needed.contains(&&*self.right))
     }
@@ -32,15 +32,15 @@ impl std::fmt::Display for TablePrivilege {
     }
 }
 
-/// All of them, as rows of SQL.
+/// All privileges as the rows of a VALUES list.
 pub(crate) fn rows() -> String {
-    let all = TABLES.iter().flat_map(|(table, needed, useful)| {
-        needed.iter().chain(*useful).map(move |right| format!("('{table}', '{right}')"))
+    let all = TABLES.iter().flat_map(|(table, needed, optional)| {
+        needed.iter().chain(*optional).map(move |right| format!("('{table}', '{right}')"))
     });
     all.collect::<Vec<_>>().join(", ")
 }
 
-/// The statements that let a role with these rights see every row.
+/// The statements that disable row-level security on the relay's tables.
 pub(crate) fn without_row_security() -> Vec<String> {
     TABLES
         .iter()
@@ -48,32 +48,32 @@ pub(crate) fn without_row_security() -> Vec<String> {
         .collect()
 }
 
-/// The statements that grant a relay everything; `role` is quoted.
+/// The statements that grant all of the relay's privileges. `role` is already quoted.
 pub(crate) fn grants(role: &str) -> Vec<String> {
-    let tables = TABLES
-        .iter()
-        .map(|(table, needed, useful)| (*table, needed.iter().chain(*useful).copied().collect::<Vec<_>>()));
-    let tables = tables.map(|(table, rights)| grant(&rights, table, role));
+    let tables = TABLES.iter().map(|(table, needed, optional)| {
+        (*table, needed.iter().chain(*optional).copied().collect::<Vec<_>>())
+    });
+    let tables = tables.map(|(table, privileges)| grant(&privileges, table, role));
     std::iter::once(usage(role)).chain(tables).collect()
 }
 
-/// The statements that grant just these, one a table.
+/// The statements that grant only the missing privileges, one per table.
 pub(crate) fn grants_of(missing: &[&TablePrivilege], role: &str) -> Vec<String> {
     let of = |table: &str| -> Vec<&str> {
         missing.iter().filter(|right| right.table == table).map(|right| &*right.right).collect()
     };
     let tables =
-        TABLES.iter().map(|(table, ..)| (*table, of(table))).filter(|(_, rights)| !rights.is_empty());
-    tables.map(|(table, rights)| grant(&rights, table, role)).collect()
+        TABLES.iter().map(|(table, ..)| (*table, of(table))).filter(|(_, privileges)| !privileges.is_empty());
+    tables.map(|(table, privileges)| grant(&privileges, table, role)).collect()
 }
 
-/// The statement that lets a role look into the schema.
+/// The statement that grants USAGE on the schema.
 pub(crate) fn usage(role: &str) -> String {
     format!("grant usage on schema postrider to {role}")
 }
 
-fn grant(rights: &[&str], table: &str, role: &str) -> String {
-    format!("grant {} on postrider.{table} to {role}", rights.join(", "))
+fn grant(privileges: &[&str], table: &str, role: &str) -> String {
+    format!("grant {} on postrider.{table} to {role}", privileges.join(", "))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A connected, if need be encrypted, byte stream to the server: one way in for both clients.
+//! Opens the TCP, TLS or Unix socket that a PostgreSQL client then uses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,14 +14,14 @@ use tokio_rustls::client::TlsStream;
 
 use crate::connect::channel_binding;
 
-/// Bytes in both directions, whatever carries them.
+/// A bidirectional byte stream.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// One stream to the server.
+/// A connected socket of any kind.
 pub(crate) type Socket = Box<dyn Duplex>;
 
-/// Where exactly a connection went, so that a second one reaches the same server the same way.
+/// A resolved address. Further connections reuse it to reach the same server with the same encryption.
 #[derive(Clone, Debug)]
 pub(crate) enum Endpoint {
     /// An address, the name its certificate must carry, and whether the session is encrypted.
@@ -30,17 +30,17 @@ pub(crate) enum Endpoint {
     Unix { folder: PathBuf, port: u16 },
 }
 
-/// The server has no TLS, or the handshake failed: the other way of `allow` and `prefer` may do.
+/// Why a socket could not be opened.
 #[derive(Debug)]
 pub(crate) enum SocketError {
     /// The address cannot be reached.
     Unreachable(io::Error),
-    /// It can, but not encrypted.
+    /// The server does not offer TLS, or the handshake failed.
     Tls(io::Error),
 }
 
 impl Endpoint {
-    /// Connects; the caller sets the time limit. Beside the stream stands what a login can be bound to, if anything.
+    /// Connects, and returns the socket with its channel binding hash, if any. The caller applies a timeout.
     pub(crate) async fn open(
         &self,
         tls: Option<&Arc<ClientConfig>>,
@@ -69,7 +69,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether pgwire-replication cannot connect by itself (it is built without TLS).
+    /// Whether connections to this endpoint use TLS.
     pub(crate) fn encrypted(&self) -> bool {
         matches!(self, Endpoint::Tcp { encrypted: true, .. })
     }
@@ -96,19 +96,19 @@ async fn handshake(
     config: &Arc<ClientConfig>,
 ) -> io::Result<(Socket, Option<Vec<u8>>)> {
     let stream = encrypt(tcp, name, config).await?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let hash = shown.and_then(|certificate| channel_binding::of_certificate(certificate));
+    let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    let hash = leaf.and_then(|certificate| channel_binding::of_certificate(certificate));
     Ok((Box::new(stream), hash))
 }
 
-/// Asks for TLS and agrees on it.
+/// Sends an `SSLRequest` and performs the TLS handshake.
 pub(crate) async fn encrypt(
     mut tcp: TcpStream,
     name: &str,
     config: &Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
     tcp.write_all(&SSL_REQUEST).await?;
-    // One byte and no more: what stood behind it unencrypted must reach the TLS layer and fail there.
+    // Read exactly one byte, so that any injected plaintext after it reaches the TLS layer and fails there.
     if tcp.read_u8().await? != b'S' {
         return Err(io::Error::other("the server does not offer TLS"));
     }

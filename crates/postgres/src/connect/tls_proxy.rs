@@ -1,8 +1,8 @@
-//! The way from pgwire-replication, which speaks plain text only here, to an encrypted session:
-//! a Unix socket that nobody else can use.
+//! A private Unix socket that connects pgwire-replication, which is built without TLS, to an encrypted
+//! session.
 //!
-//! The socket lives in a fresh folder of mode 0700, takes exactly one connection, which must come
-//! from this very process, and its path is gone before a byte flows.
+//! The socket is created in a new folder with mode 0700. It accepts one connection, which must come from this
+//! process, and its path is removed before any data is copied.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use crate::connect::channel_binding::{Login, log_in};
 use crate::connect::socket::Socket;
 
-/// The port in the socket's name; any will do.
+/// The arbitrary port number in the socket's file name.
 pub(crate) const PORT: u16 = 1;
 
-/// A listening socket, until its one connection is there.
+/// A socket that is waiting for its only connection.
 pub(crate) struct TlsProxy {
     folder: PrivateFolder,
     listener: UnixListener,
@@ -40,14 +40,15 @@ impl TlsProxy {
         &self.folder.0
     }
 
-    /// Accepts the client, removes the path, logs in for it if that is to be bound, and copies until either side ends.
-    pub(crate) fn carry(self, mut server: Socket, login: Option<Login>, limit: Duration) -> JoinSet<()> {
+    /// Accepts the client, removes the path, performs the channel-bound `login` if given, and copies data
+    /// until either side closes.
+    pub(crate) fn spawn(self, mut server: Socket, login: Option<Login>, limit: Duration) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let accepted = timeout(limit, self.listener.accept()).await;
             drop(self);
             match accepted {
-                Ok(Ok((client, _))) if is_ourselves(&client) => {
+                Ok(Ok((client, _))) if is_this_process(&client) => {
                     let mut client = client;
                     if let Some(login) = login {
                         let logged_in = timeout(limit, log_in(&mut client, &mut server, login)).await;
@@ -65,30 +66,30 @@ impl TlsProxy {
                     tracing::error!("another process connected to the private socket and was refused");
                 }
                 Ok(Err(e)) => tracing::warn!("failed to accept on the private socket: {e}"),
-                Err(_) => tracing::debug!("nobody connected to the private socket"),
+                Err(_) => tracing::debug!("timed out waiting for a connection on the private socket"),
             }
         });
         tasks
     }
 }
 
-/// Large enough that a burst of WAL is a few copies.
+/// The copy buffer size, large enough to move a burst of WAL in a few system calls.
 const BLOCK: usize = 128 * 1024;
 
-fn is_ourselves(client: &UnixStream) -> bool {
+fn is_this_process(client: &UnixStream) -> bool {
     client.peer_cred().is_ok_and(|peer| {
         peer.uid() == nix::unistd::geteuid().as_raw() && peer.pid() == i32::try_from(std::process::id()).ok()
     })
 }
 
-/// A folder only we can enter; removed on drop.
+/// A folder that only this user can access. It is removed on drop.
 struct PrivateFolder(PathBuf);
 
 impl PrivateFolder {
     fn create() -> io::Result<PrivateFolder> {
         let mut last = None;
         for attempt in 0..8 {
-            // Each RandomState has keys of its own, so that nobody can take the name before us.
+            // Each `RandomState` has different keys, which makes the name unpredictable.
             let random = RandomState::new().hash_one(attempt);
             let name = format!("postrider-{}-{random:016x}", std::process::id());
             let path = std::env::temp_dir().join(name);
@@ -118,18 +119,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_connection_of_our_own_and_then_there_is_no_way_in() {
-        let bridge = TlsProxy::open().expect("a socket");
-        let folder = bridge.folder().to_owned();
+    async fn the_socket_is_removed_after_the_first_connection() {
+        let proxy = TlsProxy::open().expect("a socket");
+        let folder = proxy.folder().to_owned();
         let path = folder.join(format!(".s.PGSQL.{PORT}"));
         assert_eq!(std::fs::metadata(&folder).expect("the folder").permissions().mode() & 0o777, 0o700);
         let (near, mut server) = tokio::io::duplex(1024);
-        let mut tasks = bridge.carry(Box::new(near), None, Duration::from_secs(10));
-        let mut client = UnixStream::connect(&path).await.expect("the way in");
-        client.write_all(b"there").await.expect("a word");
-        let mut word = [0; 5];
-        server.read_exact(&mut word).await.expect("a word");
-        assert_eq!(&word, b"there");
+        let mut tasks = proxy.spawn(Box::new(near), None, Duration::from_secs(10));
+        let mut client = UnixStream::connect(&path).await.expect("connect");
+        client.write_all(b"there").await.expect("write");
+        let mut request = [0; 5];
+        server.read_exact(&mut request).await.expect("read");
+        assert_eq!(&request, b"there");
         assert!(!folder.exists() && UnixStream::connect(&path).await.is_err());
         server.write_all(b"back").await.expect("an answer");
         drop(server);
@@ -141,11 +142,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_comes() {
-        let bridge = TlsProxy::open().expect("a socket");
-        let folder = bridge.folder().to_owned();
+    async fn the_socket_is_removed_if_no_client_connects() {
+        let proxy = TlsProxy::open().expect("a socket");
+        let folder = proxy.folder().to_owned();
         let (near, mut server) = tokio::io::duplex(1024);
-        let mut tasks = bridge.carry(Box::new(near), None, Duration::from_millis(10));
+        let mut tasks = proxy.spawn(Box::new(near), None, Duration::from_millis(10));
         assert!(tasks.join_next().await.is_some_and(|ended| ended.is_ok()));
         assert!(!folder.exists());
         assert_eq!(server.read(&mut [0; 1]).await.expect("the end"), 0);

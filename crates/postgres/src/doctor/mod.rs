@@ -1,4 +1,4 @@
-//! What `postrider doctor` finds on the Postgres side: what stops a relay, and what will hurt one day.
+//! The PostgreSQL checks of `postrider doctor`: problems that stop the relay, and risks for the future.
 
 mod privileges;
 mod server_facts;
@@ -19,33 +19,33 @@ use crate::stream::slot_stream;
 use crate::target::{RelayTarget, quoted};
 use server_facts::ServerFacts;
 
-/// One thing to know, and how to mend it.
+/// One problem or risk, with its fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What it is about.
+    /// The kind of finding.
     pub cause: FindingCode,
-    /// How bad it is.
+    /// How serious it is.
     pub severity: Severity,
     /// The object and its state.
     pub what: String,
-    /// What it leads to.
+    /// The consequence.
     pub why: String,
-    /// One SQL statement or one `postrider` command each, in order; empty where there is nothing to run.
+    /// The fix, as SQL statements or `postrider` commands in order. Empty if there is nothing to run.
     pub cure: Vec<String>,
 }
 
-/// How bad a symptom is.
+/// How serious a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Good to know.
+    /// Information only.
     Note,
-    /// The relay runs, but not safely for ever.
+    /// The relay runs, but is at risk.
     Warning,
     /// The relay could not run, or not safely.
     Error,
 }
 
-/// What a symptom is about.
+/// The kind of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FindingCode {
     /// A relay would stop for this reason.
@@ -54,19 +54,19 @@ pub enum FindingCode {
     Gap,
     /// The role may not replicate.
     Replication,
-    /// The role lacks a right that a relay needs.
+    /// The role lacks a privilege that the relay requires.
     MissingRight,
-    /// The role lacks a right that a relay would miss one day.
+    /// The role lacks a privilege that only cleanup and slot management need.
     UsefulRight,
     /// Every walsender is in use.
     NoWalsender,
-    /// UPDATE or DELETE of outbox rows fails for want of a replica identity.
+    /// UPDATE or DELETE of outbox rows fails because the table has no replica identity.
     NoReplicaIdentity,
     /// Each DELETE of an outbox row writes the whole row to the WAL.
     FullReplicaIdentity,
     /// `max_slot_wal_keep_size` has no limit.
     KeepUnlimited,
-    /// `max_slot_wal_keep_size` is soon used up.
+    /// `max_slot_wal_keep_size` covers only a short outage.
     KeepShort,
     /// `wal_sender_timeout` is off or too short.
     SenderTimeout,
@@ -74,27 +74,27 @@ pub enum FindingCode {
     IdleTimeout,
     /// `fsync` or `full_page_writes` is off.
     NotDurable,
-    /// The server's clock and ours differ.
+    /// The server's clock differs from the local one.
     Clock,
-    /// A transaction is open for long.
+    /// A transaction has been open for a long time.
     OpenTransaction,
-    /// A transaction is prepared for long.
+    /// A prepared transaction has been pending for a long time.
     PreparedTransaction,
-    /// The role may not see how long transactions of others are open.
+    /// The role cannot see other sessions' transactions.
     HiddenTransactions,
-    /// The slot may have delivered what no standby has.
+    /// The slot can stream commits that no standby has received.
     AheadOfStandbys,
-    /// The slot is not kept up on standbys.
+    /// The slot is not synchronized to standbys.
     NotOnStandbys,
     /// More than half of the WAL that the slot may keep is used.
     SlotFilling,
-    /// The slot keeps more WAL than it may.
+    /// The slot retains more WAL than `max_slot_wal_keep_size`.
     SlotOverLimit,
 }
 
 impl Admin {
-    /// Examines everything the relay stands on, worst first. `columns`: those that the mapping needs of every
-    /// outbox table.
+    /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
+    /// table.
     pub async fn doctor(&self, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
         let facts = self.server_facts(target, columns).await?;
         let mut findings = facts.check_privileges();
@@ -129,7 +129,7 @@ impl Admin {
                 findings.extend(facts.wal(target, &inspection));
                 findings.extend(facts.standbys(self.version(), target, &inspection));
             }
-            // It cannot be looked at for want of a right that is named already.
+            // The missing privilege is already among the findings.
             Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}
             Err(error) => return Err(error),
         }
@@ -141,7 +141,8 @@ impl Admin {
         Ok(findings)
     }
 
-    /// Whether the server lets the role in for replication: nothing but its own word decides that.
+    /// Tries a replication connection. Managed servers grant replication in ways that the catalog does not
+    /// show.
     async fn replication(&self, target: &RelayTarget, facts: &ServerFacts) -> Option<Finding> {
         const WHAT: &str = "connect for replication";
         let connecting = slot_stream::connect(self, target, Duration::from_secs(10));
@@ -152,12 +153,12 @@ impl Admin {
         };
         let finding = match split_sqlstate(&error) {
             Some((message, "53300")) => {
-                let why =
-                    "the relay cannot connect, or could not again; the setting takes effect at a restart";
+                let why = "the relay cannot connect or reconnect; changing the setting requires a restart";
                 let what = format!("the server has no room for another walsender: {message}");
-                // It may be a limit of the role or of all connections; the setting's name is in no language.
-                let of_senders = usize::from(message.contains("max_wal_senders"));
-                let cure = cloud::set(facts.provider, "max_wal_senders", "20").into_iter().take(of_senders);
+                // 53300 also covers other connection limits. The setting's name appears untranslated in the
+                // message.
+                let steps = usize::from(message.contains("max_wal_senders"));
+                let cure = cloud::set(facts.provider, "max_wal_senders", "20").into_iter().take(steps);
                 warning(FindingCode::NoWalsender, what, why, cure.collect())
             }
             Some((message, code)) => {
@@ -176,9 +177,9 @@ impl Admin {
     }
 }
 
-/// The server answers statements, and no walsender does.
+/// The finding for a server that accepts SQL connections but no replication connection.
 fn no_replication(failed: &str) -> Finding {
-    let why = "a slot is streamed over a connection of its own, which something between here and the server may not pass on";
+    let why = "streaming needs a replication connection, which a proxy or firewall may be blocking";
     let what = format!("failed to {failed}");
     Finding { severity: Severity::Error, ..warning(FindingCode::Replication, what, why, Vec::new()) }
 }

@@ -1,4 +1,4 @@
-//! What the role lacks in the schema `postrider`, by name.
+//! Findings about the role's privileges in the schema `postrider`.
 
 use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode, Severity, warning};
@@ -6,7 +6,7 @@ use crate::connect::privileges::{self, TablePrivilege};
 use crate::error::Reason;
 use crate::target::quoted;
 
-/// The slot's, the quarantine's, that of the canary, and those that look after the slot and the tables.
+/// The most connections that a relay opens: stream, quarantine, canary, and the checks and pruning.
 const CONNECTIONS: i64 = 6;
 
 impl ServerFacts {
@@ -18,17 +18,16 @@ impl ServerFacts {
                 ..warning(
                     FindingCode::MissingRight,
                     format!("role {role} may not use the schema postrider"),
-                    "the relay keeps there which slot is its own, and what cannot be delivered",
+                    "the relay stores its slot's identity and undeliverable events there",
                     vec![privileges::usage(&role)],
                 )
             }];
         }
         let mut findings = Vec::new();
         if !self.secured.is_empty() {
-            let what =
-                format!("row-level security stands between role {role} and {}", self.secured.join(", "));
-            let why = "the relay keeps there which slot is its own, and what cannot be delivered; a policy could hide \
-                       rows, so that it refuses to read there; `alter role … bypassrls`, by a superuser, mends it too";
+            let what = format!("row-level security applies to role {role} on {}", self.secured.join(", "));
+            let why = "the relay refuses to read its own tables while a policy could hide rows; \
+                alternatively, a superuser can run `alter role … bypassrls`";
             let cure = |table: &String| format!("alter table postrider.{table} disable row level security");
             let cure = self.secured.iter().map(cure).collect();
             findings.push(Finding {
@@ -38,21 +37,22 @@ impl ServerFacts {
         }
         if (0..CONNECTIONS).contains(&self.connections) {
             let what = format!("role {role} may have only {} connections at once", self.connections);
-            let why = "a relay has some for itself beside the slot's; where it gets none it waits, and delivers nothing";
+            let why = "the relay needs several connections besides the stream, and delivers nothing \
+                while it waits for one";
             let cure = vec![format!("alter role {role} connection limit -1")];
             findings.push(warning(FindingCode::Stop(Reason::Login), what, why, cure));
         }
-        let (needed, useful): (Vec<_>, Vec<_>) =
-            self.missing_privileges.iter().partition(|right| right.is_needed());
+        let (needed, optional): (Vec<_>, Vec<_>) =
+            self.missing_privileges.iter().partition(|privilege| privilege.is_needed());
         if !needed.is_empty() {
-            let why = "the relay keeps there which slot is its own, and what cannot be delivered";
+            let why = "the relay stores its slot's identity and undeliverable events there";
             let found = lacking(FindingCode::MissingRight, &role, &needed, why);
             findings.push(Finding { severity: Severity::Error, ..found });
         }
-        if !useful.is_empty() {
-            let why = "rows that are done with stay in these tables for ever, instead of quarantine.retention_days, and \
-                       the role cannot create or drop a slot";
-            findings.push(lacking(FindingCode::UsefulRight, &role, &useful, why));
+        if !optional.is_empty() {
+            let why = "finished rows are kept forever instead of for quarantine.retention_days, and the \
+                role cannot create or drop a slot";
+            findings.push(lacking(FindingCode::UsefulRight, &role, &optional, why));
         }
         findings
     }

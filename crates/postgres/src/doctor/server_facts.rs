@@ -1,4 +1,4 @@
-//! What only the doctor asks: one round trip, by the catalog alone, so that it takes no right but to log in.
+//! The query for facts that only `doctor` needs. It reads only the catalogs, so it requires no privileges.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::target::{RelayTarget, TableName, literal};
 
-/// The answer.
+/// The result of the query.
 #[derive(Debug, Deserialize)]
 pub(super) struct ServerFacts {
     pub(super) role: String,
@@ -19,9 +19,9 @@ pub(super) struct ServerFacts {
     /// None if there is no schema `postrider`.
     pub(super) uses_schema: Option<bool>,
     pub(super) missing_privileges: Vec<TablePrivilege>,
-    /// Tables of the schema `postrider` of which the role sees only the rows that a policy lets it see.
+    /// Tables in the schema `postrider` on which row-level security applies to the role.
     pub(super) secured: Vec<String>,
-    /// How many connections the role may have at once; negative: any number.
+    /// The role's connection limit. Negative means unlimited.
     pub(super) connections: i64,
     pub(super) sees_transactions: bool,
     pub(super) keep_mb: i64,
@@ -32,21 +32,21 @@ pub(super) struct ServerFacts {
     pub(super) standby_slots: Vec<String>,
     pub(super) fsync: bool,
     pub(super) full_page_writes: bool,
-    /// Written since the last checkpoint began.
+    /// WAL written since the server's last checkpoint began.
     pub(super) wal_bytes: i64,
     pub(super) wal_seconds: i64,
-    pub(super) transactions: Vec<Open>,
+    pub(super) transactions: Vec<OpenTransaction>,
     pub(super) prepared: Vec<Prepared>,
-    pub(super) columns: Vec<Missing>,
-    pub(super) identities: Vec<Identity>,
+    pub(super) columns: Vec<MissingColumn>,
+    pub(super) identities: Vec<ReplicaIdentity>,
     clock_us: i64,
-    /// How far the server's clock is ahead of ours, or behind it, for certain.
+    /// A lower bound for the difference between the server's clock and the local one.
     #[serde(skip)]
     pub(super) skew: Option<Skew>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Open {
+pub(super) struct OpenTransaction {
     pub(super) pid: i32,
     pub(super) user: Option<String>,
     pub(super) application: Option<String>,
@@ -61,26 +61,26 @@ pub(super) struct Prepared {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Missing {
+pub(super) struct MissingColumn {
     pub(super) schema: String,
     pub(super) table: String,
     pub(super) column: String,
 }
 
-/// How old rows of an outbox table are told to subscribers.
+/// The replica identity of an outbox table.
 #[derive(Debug, Deserialize)]
-pub(super) struct Identity {
+pub(super) struct ReplicaIdentity {
     schema: String,
     table: String,
     /// REPLICA IDENTITY FULL.
     pub(super) full: bool,
-    /// There is one, of whatever kind.
+    /// Whether the table has a usable replica identity.
     pub(super) known: bool,
     /// Publications that send updates or deletes of the table.
     pub(super) publications: Vec<String>,
 }
 
-impl Identity {
+impl ReplicaIdentity {
     pub(super) fn table(&self) -> TableName {
         TableName { schema: self.schema.clone(), table: self.table.clone() }
     }
@@ -93,10 +93,10 @@ pub(super) enum Skew {
 }
 
 impl Skew {
-    /// Told at a moment between these two of ours.
-    fn of(told: Duration, [before, after]: [Duration; 2]) -> Option<Self> {
-        let ahead = told.checked_sub(after).map(Self::Ahead);
-        ahead.or_else(|| before.checked_sub(told).map(Self::Behind))
+    /// Compares the server's time with the local times before and after the query.
+    fn of(server_time: Duration, [before, after]: [Duration; 2]) -> Option<Self> {
+        let ahead = server_time.checked_sub(after).map(Self::Ahead);
+        ahead.or_else(|| before.checked_sub(server_time).map(Self::Behind))
     }
 }
 
@@ -107,27 +107,27 @@ impl Admin {
         columns: &[&str],
     ) -> Result<ServerFacts, Error> {
         let statement = statement(target, columns);
-        let ours = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let before = ours();
+        let local_time = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let before = local_time();
         let rows = self.query("examine the server", Operation::Relay, &statement, &[]).await?;
-        let after = ours();
+        let after = local_time();
         let text: &str = rows.first().map(|row| row.get(0)).unwrap_or_default();
         let vitals: ServerFacts = serde_json::from_str(text)
             .map_err(|e| Error::Outage(format!("examine the server: read its answer: {e}")))?;
-        let told = Duration::from_micros(u64::try_from(vitals.clock_us).unwrap_or_default());
-        Ok(ServerFacts { skew: Skew::of(told, [before, after]), ..vitals })
+        let server_time = Duration::from_micros(u64::try_from(vitals.clock_us).unwrap_or_default());
+        Ok(ServerFacts { skew: Skew::of(server_time, [before, after]), ..vitals })
     }
 }
 
 fn statement(target: &RelayTarget, columns: &[&str]) -> String {
-    let array = |words: Vec<String>| format!("array[{}]::text[]", words.join(", "));
+    let array = |items: Vec<String>| format!("array[{}]::text[]", items.join(", "));
     let names = |name: fn(&TableName) -> &str| {
         array(target.tables().iter().map(|table| literal(name(table))).collect())
     };
     let (schemas, tables) = (names(|table| &table.schema), names(|table| &table.table));
     let columns = array(columns.iter().map(|column| literal(column)).collect());
-    let rights = privileges::rows();
-    // `to_regclass` answers only those who may use the schema, and a relay need not: the catalog does.
+    let privileges = privileges::rows();
+    // `to_regclass` would need USAGE on the outbox's schema, which the relay may lack.
     format!(
         "
 with outbox as (
@@ -140,7 +140,7 @@ select jsonb_build_object(
   'uses_schema', (select has_schema_privilege(oid, 'usage') from pg_namespace where nspname = 'postrider'),
   'missing_privileges', coalesce((
     select jsonb_agg(jsonb_build_object('table', needed.name, 'right', needed.privilege))
-    from (values {rights}) needed(name, privilege)
+    from (values {privileges}) needed(name, privilege)
     join pg_namespace n on n.nspname = 'postrider'
     join pg_class c on c.relnamespace = n.oid and c.relname = needed.name
     where not has_table_privilege(c.oid, needed.privilege)), '[]'),
@@ -195,14 +195,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_answer_is_no_skew() {
+    fn query_latency_is_not_reported_as_skew() {
         let second = Duration::from_secs;
-        let ours = [second(10), second(20)];
-        for (told, expected) in
+        let local_time = [second(10), second(20)];
+        for (server_time, expected) in
             [(15, None), (27, Some(Skew::Ahead(second(7)))), (4, Some(Skew::Behind(second(6))))]
         {
-            let skew = Skew::of(second(told), ours).filter(|skew| *skew != Skew::Ahead(Duration::ZERO));
-            assert_eq!(skew, expected, "{told}");
+            let skew =
+                Skew::of(second(server_time), local_time).filter(|skew| *skew != Skew::Ahead(Duration::ZERO));
+            assert_eq!(skew, expected, "{server_time}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The server's settings and its clock.
+//! Findings about the server's settings and clock.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::server_facts::{ServerFacts, Skew};
 use super::{Finding, FindingCode, warning};
 use crate::preflight::cloud;
 
-/// Less does not matter to anybody who reads a log of two machines.
+/// Smaller clock differences are not worth reporting.
 const SKEW_MIN: Duration = Duration::from_secs(5);
 
 impl ServerFacts {
@@ -17,7 +17,7 @@ impl ServerFacts {
             .collect()
     }
 
-    /// The statements that change a setting at once.
+    /// The steps that change a setting without a restart.
     pub(super) fn set(&self, name: &str, value: &str) -> Vec<String> {
         cloud::set(self.provider, name, value)
     }
@@ -26,11 +26,12 @@ impl ServerFacts {
         let (what, why) = match self.timeout_ms {
             0 => (
                 "wal_sender_timeout is off".to_owned(),
-                "the slot of a relay whose host is gone stays taken until TCP gives up, and no other can take over",
+                "if a relay's host is lost, no standby can take over its slot until the TCP connection \
+                 times out",
             ),
             short @ 1..2000 => (
                 format!("wal_sender_timeout is {short} ms"),
-                "a pause of the host is taken for the end of the relay",
+                "a brief pause of the relay's host ends its replication session",
             ),
             _ => return None,
         };
@@ -50,7 +51,7 @@ impl ServerFacts {
     fn idle_timeout(&self) -> Option<Finding> {
         let timeout = self.idle_timeout.as_deref().filter(|timeout| *timeout != "0")?;
         let what = format!("idle_replication_slot_timeout is {timeout}");
-        let why = "a slot that no relay reads for so long is lost";
+        let why = "the slot is invalidated if no relay reads it for that long";
         Some(warning(FindingCode::IdleTimeout, what, why, self.set("idle_replication_slot_timeout", "0")))
     }
 
@@ -61,7 +62,8 @@ impl ServerFacts {
         };
         (by >= SKEW_MIN).then(|| {
             let what = format!("the server's clock is {} s {how} this machine's", by.as_secs());
-            let why = "ages and delays that the relay tells are wrong by that; let both follow the same time server";
+            let why = "reported ages and delays are off by that amount; synchronize both clocks with a \
+                time server";
             warning(FindingCode::Clock, what, why, Vec::new())
         })
     }

@@ -1,4 +1,4 @@
-//! Whether a failover would leave the slot whole, and no event without its commit.
+//! Findings about failover: whether the slot survives it, and whether a published commit can be lost.
 
 use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode, warning};
@@ -18,14 +18,14 @@ impl ServerFacts {
         let waits = self.synchronized.as_deref().is_some_and(|slots| !slots.is_empty());
         let ahead = (!waits).then(|| self.ahead(version));
         let failover = inspection.slot.as_ref().and_then(|slot| slot.failover);
-        let behind = (failover == Some(false)).then(|| not_kept_up(target, inspection));
+        let behind = (failover == Some(false)).then(|| not_synchronized(target, inspection));
         ahead.into_iter().chain(behind).collect()
     }
 
     fn ahead(&self, version: u32) -> Finding {
         let why = if version >= 17 {
-            "an event can be published whose commit a failover then loses; the setting names the slots of the standbys \
-             that must have a commit first: of those that may take over, since the relay waits for each"
+            "an event can be published whose commit a failover then loses; list the slots of all \
+             standbys that may be promoted, and the relay waits until each has received a commit"
         } else {
             "an event can be published whose commit a failover then loses; PostgreSQL 17 can prevent it \
              (synchronized_standby_slots)"
@@ -39,12 +39,12 @@ impl ServerFacts {
     }
 }
 
-/// Only a replication connection can alter it (PostgreSQL manual, "Streaming Replication Protocol").
-fn not_kept_up(target: &RelayTarget, inspection: &Inspection) -> Finding {
+/// The fix needs a replication connection (PostgreSQL manual, "Streaming Replication Protocol").
+fn not_synchronized(target: &RelayTarget, inspection: &Inspection) -> Finding {
     let slot = target.slot();
-    let what = format!("the slot {slot} is not kept up on standbys");
-    let why = "after a failover it does not exist, and what it had not delivered is lost to the relay; it can be altered \
-               while no relay reads it, and the standbys need sync_replication_slots = on";
+    let what = format!("the slot {slot} is not synchronized to standbys");
+    let why = "a failover loses the slot and its undelivered events; stop the relay to alter the slot, \
+        and set sync_replication_slots = on on the standbys";
     let database = inspection.database.replace('\\', "\\\\").replace('\'', "\\'");
     let command = format!(
         "psql \"dbname='{database}' replication=database\" -c 'ALTER_REPLICATION_SLOT {} (FAILOVER true)'",

@@ -1,6 +1,6 @@
-//! The outbox tables: what events are made from, and what happens to their rows afterwards.
+//! Findings about the outbox tables: missing columns and replica identities.
 
-use super::server_facts::{Missing, ServerFacts};
+use super::server_facts::{MissingColumn, ServerFacts};
 use super::{Finding, FindingCode, Severity, note, warning};
 use crate::error::Reason;
 use crate::schema;
@@ -12,21 +12,23 @@ impl ServerFacts {
         missing.chain(self.identities()).collect()
     }
 
-    /// PostgreSQL manual, "Publication": an UPDATE or DELETE that is published needs to say which row it was.
+    /// Publishing an UPDATE or DELETE requires a replica identity (PostgreSQL manual, "Publication").
     fn identities(&self) -> impl Iterator<Item = Finding> {
         self.identities.iter().filter_map(|identity| {
             let table = identity.table();
             if !identity.known && !identity.publications.is_empty() {
                 let names: Vec<String> = identity.publications.iter().map(|name| quoted(name)).collect();
-                let what =
-                    format!("the table {table} has no replica identity, and {} wants one", names.join(", "));
-                let why = "an UPDATE or DELETE of its rows fails; for the relay inserts are enough";
+                let what = format!(
+                    "the table {table} has no replica identity, and {} requires one",
+                    names.join(", ")
+                );
+                let why = "an UPDATE or DELETE of its rows fails; the relay needs only inserts";
                 let cure =
                     names.iter().map(|name| format!("alter publication {name} set (publish = 'insert')"));
                 return Some(warning(FindingCode::NoReplicaIdentity, what, why, cure.collect()));
             }
             (identity.full && identity.publications.is_empty()).then(|| {
-                let what = format!("the table {table} has REPLICA IDENTITY FULL, and nobody needs it");
+                let what = format!("the table {table} has REPLICA IDENTITY FULL, which no publication needs");
                 let why = "each UPDATE or DELETE writes the whole old row to the WAL, payload included";
                 let cure = vec![format!("alter table {table} replica identity default")];
                 note(FindingCode::FullReplicaIdentity, what, why, cure)
@@ -35,15 +37,15 @@ impl ServerFacts {
     }
 }
 
-fn without_column(target: &RelayTarget, missing: &Missing) -> Finding {
-    let Missing { schema, table, column } = missing;
+fn without_column(target: &RelayTarget, missing: &MissingColumn) -> Finding {
+    let MissingColumn { schema, table, column } = missing;
     let table = TableName { schema: schema.clone(), table: table.clone() };
     Finding {
         severity: Severity::Error,
         ..warning(
             FindingCode::Stop(Reason::MissingColumn),
             format!("the table {table} has no column {column}"),
-            "no row of it can become a message: each goes to the quarantine",
+            "its rows cannot be mapped to messages and will be quarantined",
             schema::add_column(target, &table, column).into_iter().collect(),
         )
     }

@@ -1,4 +1,4 @@
-//! How much WAL the slot keeps, who makes it keep more, and how long it lasts.
+//! Findings about WAL retention: how much the slot retains, why, and how long an outage it survives.
 
 use postrider_relay::Lsn;
 
@@ -7,16 +7,17 @@ use super::{Finding, FindingCode, Severity, note, warning};
 use crate::preflight::inspect::Inspection;
 use crate::target::{RelayTarget, literal};
 
-/// A night without a relay should not cost the slot.
+/// The slot should survive an overnight outage of the relay.
 const LASTS_MIN_S: i64 = 8 * 3600;
-/// A burst of writes right after a checkpoint says little about an hour.
+/// The shortest period over which the WAL rate is averaged, so that a burst after a checkpoint does not
+/// dominate.
 const RATE_OVER_MIN_S: i64 = 60;
 const MB: i64 = 1 << 20;
 
 impl ServerFacts {
     pub(super) fn wal(&self, target: &RelayTarget, inspection: &Inspection) -> Vec<Finding> {
         [
-            self.keeps(target, inspection),
+            self.retention_limit(target, inspection),
             slot_filling(target, inspection),
             self.slot_over_limit(target, inspection),
         ]
@@ -25,11 +26,12 @@ impl ServerFacts {
         .collect()
     }
 
-    /// `max_slot_wal_keep_size`, held against what the server writes.
-    fn keeps(&self, target: &RelayTarget, inspection: &Inspection) -> Option<Finding> {
+    /// Compares `max_slot_wal_keep_size` with the server's WAL rate.
+    fn retention_limit(&self, target: &RelayTarget, inspection: &Inspection) -> Option<Finding> {
         if self.keep_mb < 0 {
-            let why = "while no relay runs the slot keeps all WAL, until the disk is full and the database stops; a limit \
-                       sacrifices the slot first (the events stay in the table)";
+            let why = "while no relay runs, the slot retains WAL until the disk is full and the \
+                database stops; with a limit the slot is invalidated instead, and the events stay in the \
+                table";
             let what = "max_slot_wal_keep_size is unlimited".to_owned();
             return Some(note(
                 FindingCode::KeepUnlimited,
@@ -39,26 +41,27 @@ impl ServerFacts {
             ));
         }
         let safe = inspection.slot.as_ref().and_then(|slot| slot.safe_wal_size).unwrap_or(self.keep_mb * MB);
-        let second = self.wal_bytes / self.wal_seconds.max(RATE_OVER_MIN_S);
-        let lasts_s = if second > 0 { safe / second } else { i64::MAX };
+        let bytes_per_second = self.wal_bytes / self.wal_seconds.max(RATE_OVER_MIN_S);
+        let lasts_s = if bytes_per_second > 0 { safe / bytes_per_second } else { i64::MAX };
         if lasts_s >= LASTS_MIN_S && self.keep_mb >= 1024 {
             return None;
         }
         let what = if lasts_s < LASTS_MIN_S {
             format!(
-                "without a relay the slot {} is lost in {} at this rate: max_slot_wal_keep_size is {} MB, and the server \
-                 writes {} kB of WAL a second",
+                "without a relay the slot {} is lost in {} at this rate: max_slot_wal_keep_size is {} \
+                 MB, and the server writes {} kB of WAL per second",
                 target.slot(),
-                in_words(lasts_s),
+                format_duration(lasts_s),
                 self.keep_mb,
-                second >> 10
+                bytes_per_second >> 10
             )
         } else {
             format!("max_slot_wal_keep_size is {} MB", self.keep_mb)
         };
-        // Three nights, if the disk has that.
-        let gb = (second.saturating_mul(3 * LASTS_MIN_S) >> 30).max(9) + 1;
-        let why = "a slot that would keep more is lost, and with it what was not sent; give it as much as the disk can spare";
+        // Suggest enough for 24 hours, and at least 10 GB.
+        let gb = (bytes_per_second.saturating_mul(3 * LASTS_MIN_S) >> 30).max(9) + 1;
+        let why = "a slot that exceeds the limit is invalidated and loses its unsent events; allow as \
+            much as the disk can spare";
         Some(warning(
             FindingCode::KeepShort,
             what,
@@ -70,14 +73,14 @@ impl ServerFacts {
     fn slot_over_limit(&self, target: &RelayTarget, inspection: &Inspection) -> Option<Finding> {
         let slot = inspection.slot.as_ref()?;
         (slot.wal_status.as_deref() == Some("unreserved")).then(|| {
-            let what = format!("the slot {} keeps more WAL than it may", target.slot());
-            let why = "the next checkpoint may lose it; let the relay run now, or raise the limit";
+            let what = format!("the slot {} retains more WAL than max_slot_wal_keep_size", target.slot());
+            let why = "the next checkpoint may invalidate it; start the relay now, or raise the limit";
             let cure = self.set("max_slot_wal_keep_size", "-1");
             Finding { severity: Severity::Error, ..warning(FindingCode::SlotOverLimit, what, why, cure) }
         })
     }
 
-    /// The slot starts where the oldest transaction began that has written something.
+    /// Reports long-running write transactions, which hold back the slot's `restart_lsn`.
     pub(super) fn transactions(&self) -> Vec<Finding> {
         let open = self.transactions.iter().map(|open| {
             let who = [open.user.as_deref(), open.application.as_deref(), open.state.as_deref()];
@@ -89,19 +92,21 @@ impl ServerFacts {
                 open.seconds
             );
             let why =
-                "the slot keeps the WAL since its beginning, and a new slot cannot be created before its end";
+                "the slot retains all WAL since the transaction began, and no slot can be created until \
+                 it ends";
             let cure = vec![format!("select pg_terminate_backend({})", open.pid)];
             warning(FindingCode::OpenTransaction, what, why, cure)
         });
         let prepared = self.prepared.iter().map(|prepared| {
             let gid = literal(&prepared.gid);
-            let what = format!("the transaction {gid} is prepared for {} s", prepared.seconds);
-            let why = "the slot keeps the WAL since its beginning; commit it, or roll it back";
+            let what = format!("the transaction {gid} has been prepared for {} s", prepared.seconds);
+            let why = "the slot retains all WAL since the transaction began; commit it or roll it back";
             warning(FindingCode::PreparedTransaction, what, why, vec![format!("rollback prepared {gid}")])
         });
         let hidden = (!self.sees_transactions).then(|| {
-            let what = "how long others' transactions are open is not known".to_owned();
-            let why = "one that is forgotten makes the slot keep WAL; with this right it is named";
+            let what = "the role cannot see other sessions' transactions".to_owned();
+            let why = "a forgotten transaction makes the slot retain WAL; with this privilege doctor \
+                can identify it";
             let cure = vec![format!("grant pg_read_all_stats to {}", crate::target::quoted(&self.role))];
             note(FindingCode::HiddenTransactions, what, why, cure)
         });
@@ -114,15 +119,17 @@ fn slot_filling(target: &RelayTarget, inspection: &Inspection) -> Option<Finding
     let kept = inspection.wal_lsn.0.saturating_sub(slot.restart_lsn.map(|Lsn(restart)| restart)?);
     let safe = slot.safe_wal_size?.max(0);
     (u64::try_from(safe).unwrap_or(0) < kept).then(|| {
-        let what =
-            format!("the slot {} keeps {kept} bytes of WAL, and {safe} more make it lost", target.slot());
-        let why = "the relay does not keep up, or does not run, or a transaction is open for long";
+        let what = format!(
+            "the slot {} retains {kept} bytes of WAL and is invalidated after {safe} more",
+            target.slot()
+        );
+        let why = "the relay is stopped or falling behind, or a transaction has been open for a long time";
         warning(FindingCode::SlotFilling, what, why, vec!["postrider run".to_owned()])
     })
 }
 
-/// As `3 h 10 m`.
-fn in_words(seconds: i64) -> String {
+/// Formats a duration like `3 h 10 m`.
+fn format_duration(seconds: i64) -> String {
     match (seconds / 3600, seconds / 60 % 60) {
         (0, minutes) => format!("{minutes} m"),
         (hours, minutes) => format!("{hours} h {minutes} m"),
@@ -134,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_is_told_in_hours_and_minutes() {
-        assert_eq!([11_400, 59, 600].map(in_words), ["3 h 10 m", "0 m", "10 m"]);
+    fn durations_are_formatted_in_hours_and_minutes() {
+        assert_eq!([11_400, 59, 600].map(format_duration), ["3 h 10 m", "0 m", "10 m"]);
     }
 }

@@ -1,4 +1,4 @@
-//! A test event in the log: it touches no table, and needs no right on one.
+//! Emits the test event as a logical decoding message, which needs no table and no table privileges.
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;

@@ -1,7 +1,5 @@
-//! Which rows of the quarantine an operator means.
-//!
-//! Invariant: a filter becomes text with numbered parameters; nothing that an operator wrote is ever part of the
-//! statement itself.
+//! Translates an operator's selection of quarantine rows into a WHERE clause. User input is always passed as
+//! parameters and never becomes part of the SQL text.
 
 use std::time::Duration;
 
@@ -11,8 +9,8 @@ use tokio_postgres::types::{ToSql, Type};
 
 use crate::position;
 
-/// What rows must have in common: every list that is not empty, and of each list one entry. The default filter
-/// means every row.
+/// Selects quarantine rows. A row must match every criterion that is set, and any one value of a list. The
+/// default filter matches all rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// The messages' ids.
@@ -28,12 +26,12 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// It means every row.
+    /// Whether the filter matches all rows.
     pub fn is_everything(&self) -> bool {
         *self == Filter::default()
     }
 
-    /// It means whole aggregates, whatever is parked of them.
+    /// Whether the filter selects only whole aggregates.
     pub(crate) fn is_by_aggregate(&self) -> bool {
         *self == Filter { aggregates: self.aggregates.clone(), ..Filter::default() }
     }
@@ -41,7 +39,7 @@ impl Filter {
 
 /// The condition of a `where` on `postrider.quarantine q`, and its parameters, numbered from $1.
 pub(crate) struct Condition {
-    /// All must hold.
+    /// Joined with AND.
     terms: Vec<String>,
     parameters: Vec<(Box<dyn ToSql + Sync + Send>, Type)>,
 }
@@ -53,7 +51,7 @@ impl Condition {
         Self { terms: vec!["q.slot = $1".to_owned()], parameters: vec![(slot, Type::TEXT)] }
     }
 
-    /// The rows of this slot that the filter lets through.
+    /// The rows of this slot that match the filter.
     pub(crate) fn of(slot: &str, filter: &Filter) -> Self {
         let mut condition = Self::of_slot(slot);
         if !filter.ids.is_empty() {
@@ -65,8 +63,8 @@ impl Condition {
             condition.and("q.aggregate_key = any({})", keys.collect::<Vec<_>>(), Type::BYTEA_ARRAY);
         }
         if !filter.reasons.is_empty() {
-            let words: Vec<&str> = filter.reasons.iter().map(|reason| reason.as_str()).collect();
-            condition.and("q.reason = any({})", words, Type::TEXT_ARRAY);
+            let names: Vec<&str> = filter.reasons.iter().map(|reason| reason.as_str()).collect();
+            condition.and("q.reason = any({})", names, Type::TEXT_ARRAY);
         }
         if let Some(age) = filter.older_than {
             condition.and("q.parked_at < now() - {} * interval '1 second'", age.as_secs_f64(), Type::FLOAT8);
@@ -84,8 +82,8 @@ impl Condition {
         self.terms.push(format!("(q.commit_lsn, q.index) in (select * from unnest({lsns}, {indexes}))"));
     }
 
-    /// Only rows behind this position.
-    pub(crate) fn behind(&mut self, position: Position) {
+    /// Only rows after this position.
+    pub(crate) fn after(&mut self, position: Position) {
         let (lsn, index) = position::of(position);
         let (lsn, index) = (self.add(lsn, Type::PG_LSN), self.add(index, Type::INT8));
         self.terms.push(format!("(q.commit_lsn, q.index) > ({lsn}, {index})"));
@@ -101,18 +99,18 @@ impl Condition {
         self.terms.push(text.replace("{}", &number));
     }
 
-    /// Adds a parameter; returns its place in the text, such as `$2`.
+    /// Adds a parameter and returns its placeholder, such as `$2`.
     pub(crate) fn add(&mut self, value: impl ToSql + Sync + Send + 'static, type_: Type) -> String {
         self.parameters.push((Box::new(value), type_));
         format!("${}", self.parameters.len())
     }
 
-    /// The condition as it stands in a statement.
+    /// The SQL text.
     pub(crate) fn text(&self) -> String {
         self.terms.join(" and ")
     }
 
-    /// The parameters as the client takes them.
+    /// The parameters, in the form that `query_typed` takes.
     pub(crate) fn parameters(&self) -> Vec<(&(dyn ToSql + Sync), Type)> {
         self.parameters
             .iter()
@@ -128,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_operator_wrote_is_a_parameter() {
+    fn user_input_is_passed_as_parameters() {
         let filter = Filter {
             ids: vec!["'; drop".to_owned()],
             aggregates: vec![AggregateKey::new("order", "1/2")],
@@ -137,7 +135,7 @@ mod tests {
             positions: vec![Position { commit_lsn: Lsn(1), index: 2 }],
         };
         let mut condition = Condition::of("a slot", &filter);
-        condition.behind(Position { commit_lsn: Lsn(1), index: 2 });
+        condition.after(Position { commit_lsn: Lsn(1), index: 2 });
         assert_eq!(condition.parameters().len(), 9);
         let text = condition.text();
         assert!(text.contains("$9") && !text.contains("drop") && !text.contains("{}"), "{text}");

@@ -1,4 +1,4 @@
-//! What operators see and do in a consumer's inbox.
+//! Queries behind `postrider inbox list`, `show`, `retry` and `discard`.
 
 use serde::Serialize;
 use tokio_postgres::Row;
@@ -12,63 +12,63 @@ use crate::schema::RELATION;
 /// A message in an inbox; its fields are the keys of `--json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InboxRow {
-    /// Who consumes it.
+    /// The consumer's name.
     pub consumer: String,
-    /// Who sent it; empty where ids do not meet.
+    /// The sender's name. Empty if message ids are unique across senders.
     pub source: String,
     /// Its id.
     pub message_id: String,
-    /// `received`, `processing`, `reconcile` (its worker was not heard of again), `failed` or `completed`.
+    /// `received`, `processing`, `reconcile` (its lease expired), `failed` or `completed`.
     pub status: String,
     /// How often it was tried.
     pub attempts: i32,
-    /// The worker that has it, or had it last, of two phases.
+    /// The current or last lease holder in two-phase handling.
     pub lease_owner: Option<String>,
     /// When it was first seen (RFC 3339, as all times here).
     pub received_at: String,
     /// When it was completed.
     pub completed_at: Option<String>,
-    /// What the worker noted.
+    /// The outcome that the worker recorded.
     pub outcome: Option<String>,
-    /// Why it failed last.
+    /// The most recent error.
     pub last_error: Option<String>,
 }
 
-/// A message in an inbox with everything that stands there; its fields are the keys of `inbox show --json`.
+/// All columns of an inbox row. Its fields are the keys of `inbox show --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InboxRecord {
-    /// What is listed, too.
+    /// The columns that `inbox list` also shows.
     #[serde(flatten)]
     pub row: InboxRow,
     /// The hash of its content, in hexadecimal digits; none if it was claimed without content.
     pub content_sha256: Option<String>,
-    /// Until when the worker has it.
+    /// When the lease expires.
     pub lease_until: Option<String>,
-    /// How often the work of two phases was handed out.
+    /// The fencing token, which counts the leases granted.
     pub fence: i64,
 }
 
-/// Which messages of an inbox.
+/// Selects inbox messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InboxFilter {
-    /// Only this consumer's.
+    /// Matches only this consumer.
     pub consumer: Option<String>,
-    /// Only of this id.
+    /// Matches only this message id.
     pub message_id: Option<String>,
-    /// Completed ones as well.
+    /// Includes completed messages.
     pub completed: bool,
 }
 
-/// What [`InboxRow`] is read from, in its order.
+/// The select list for [`InboxRow`].
 const COLUMNS: &str = r#"consumer, source, message_id,
     case when status = 'processing' and lease_until <= clock_timestamp() then 'reconcile' else status end,
     attempts, lease_owner,
     to_char(received_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
     to_char(completed_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'), outcome, last_error"#;
 
-/// The rows of the id `$2`, with the columns of the inbox: one look into its primary key for each consumer and source
-/// there is, which are found one by one. No index begins with the id, and an inbox can have very many rows.
-const OF_ID: &str = "(
+/// A subquery for the rows with message id $2. No index starts with the id, so it emulates a skip scan: one
+/// primary key lookup per distinct consumer and source.
+const BY_MESSAGE_ID: &str = "(
     with recursive place (at_consumer, at_source) as (
         (select consumer, source from postrider.inbox order by consumer, source limit 1)
         union all
@@ -85,7 +85,7 @@ const RETRY: &str = "
         and (status = 'failed' or status = 'processing' and lease_until <= clock_timestamp())
     returning 1";
 
-/// Not what is completed, nor what a worker has.
+/// Never deletes a completed message or one with an active lease.
 const DISCARD: &str = "
     delete from postrider.inbox
     where consumer = $1 and source = $2 and message_id = $3
@@ -98,9 +98,9 @@ impl Admin {
         Ok(!self.query("look for the inbox", Operation::ReadInbox, RELATION, &["inbox"]).await?.is_empty())
     }
 
-    /// The first messages that the filter means, the oldest first.
+    /// Lists up to `limit` matching messages, oldest first.
     pub async fn inbox_rows(&self, filter: &InboxFilter, limit: u32) -> Result<Vec<InboxRow>, Error> {
-        let rows = if filter.message_id.is_some() { OF_ID } else { "postrider.inbox" };
+        let rows = if filter.message_id.is_some() { BY_MESSAGE_ID } else { "postrider.inbox" };
         let statement = format!(
             "select {COLUMNS} from {rows}
              where ($1 is null or consumer = $1) and ($2 is null or message_id = $2)
@@ -111,11 +111,11 @@ impl Admin {
         let limit = limit.to_string();
         let parameters =
             [filter.consumer.as_deref(), filter.message_id.as_deref(), Some(completed), Some(&limit)];
-        let rows = self.inbox("look into the inbox", Operation::ReadInbox, &statement, &parameters).await?;
+        let rows = self.inbox("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
         Ok(rows.iter().map(row).collect())
     }
 
-    /// A consumer's message of this id: one for each source, or that of the one source.
+    /// Returns a consumer's messages with this id, from one source or from all.
     pub async fn inbox_records(
         &self,
         consumer: &str,
@@ -125,12 +125,12 @@ impl Admin {
         let statement = format!(
             "select {COLUMNS}, encode(content_sha256, 'hex'),
                  to_char(lease_until at time zone 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), fence
-             from {OF_ID}
+             from {BY_MESSAGE_ID}
              where consumer = $1 and ($3 is null or source = $3)
              order by source limit 100"
         );
         let parameters = [Some(consumer), Some(message_id), source];
-        let rows = self.inbox("look into the inbox", Operation::ReadInbox, &statement, &parameters).await?;
+        let rows = self.inbox("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
         let record = |found: &Row| InboxRecord {
             row: row(found),
             content_sha256: found.get(10),
@@ -140,23 +140,23 @@ impl Admin {
         Ok(rows.iter().map(record).collect())
     }
 
-    /// Lets a message that failed, or whose worker was not heard of again, be handled afresh: its attempts are
-    /// forgotten. False if there is none such.
+    /// Resets the attempts of a message that failed or whose lease expired. Returns false if there is no such
+    /// message.
     pub async fn inbox_retry(&self, consumer: &str, source: &str, message_id: &str) -> Result<bool, Error> {
         let parameters = [consumer, source, message_id];
         let changed = self.query("change the inbox", Operation::ChangeInbox, RETRY, &parameters).await?;
         Ok(!changed.is_empty())
     }
 
-    /// Deletes the row of a message that is neither completed nor at work. False if there is none such.
+    /// Deletes a message that is neither completed nor leased. Returns false if there is no such message.
     pub async fn inbox_discard(&self, consumer: &str, source: &str, message_id: &str) -> Result<bool, Error> {
         let parameters = [consumer, source, message_id];
-        let gone =
+        let deleted =
             self.query("discard a row of the inbox", Operation::DeleteInbox, DISCARD, &parameters).await?;
-        Ok(!gone.is_empty())
+        Ok(!deleted.is_empty())
     }
 
-    /// Asks the inbox with text parameters; none is NULL, and an empty text is a text like any other.
+    /// Runs a query with nullable text parameters.
     pub(crate) async fn inbox(
         &self,
         what: &str,
@@ -171,7 +171,8 @@ impl Admin {
 }
 
 impl Error {
-    /// Whether the server cannot take a value that was asked about (SQLSTATE class 22): others it may.
+    /// Whether the server rejected a parameter value (SQLSTATE class 22), so that other values may still
+    /// work.
     pub fn is_about_a_value(&self) -> bool {
         match self {
             Error::Outage(text) => split_sqlstate(text).is_some_and(|(_, code)| code.starts_with("22")),

@@ -1,7 +1,6 @@
-//! The quarantine as an operator sees it: rows page by page, one in full, and how many there are.
+//! Read-only queries behind `postrider quarantine list`, `show` and `status`.
 //!
-//! Invariants: what is read at once is bounded by the page, whatever the table holds; a body leaves the server
-//! only when it is asked for.
+//! Results are paged, so memory does not depend on the size of the table. Bodies are fetched only on request.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -19,35 +18,35 @@ use crate::error::Error;
 use crate::operator::filter::{Condition, Filter};
 use crate::position;
 
-/// One row of the quarantine without its message; serialized, it is the element of `quarantine list --json`.
+/// A summary of one quarantine row. Serialized as an element of `quarantine list --json`.
 ///
-/// A text of more than 1,024 characters is cut there and ends in `…`.
+/// In lists, texts are truncated to 1,024 characters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParkedEvent {
-    /// Where the event stands in the log, such as `0/16B3748/3`.
-    #[serde(with = "place")]
+    /// The event's position, such as `0/16B3748/3`.
+    #[serde(with = "position_text")]
     pub position: Position,
     /// `parked`, `released` (being sent), `delivered` or `discarded`.
     pub state: String,
     /// `key`: the later events of its aggregate wait behind it; `event`: none do.
     pub scope: String,
-    /// Why it was parked, in one word.
+    /// The reason code.
     pub reason: String,
-    /// The same in more words.
+    /// A description of the failure.
     pub detail: String,
     /// How often it was tried.
     pub attempts: i64,
-    /// The aggregate's type; null where the row does not tell.
+    /// The aggregate's type, if it could be read.
     pub aggregate_type: Option<String>,
-    /// The aggregate's id; null where the row does not tell.
+    /// The aggregate's id, if it could be read.
     pub aggregate_id: Option<String>,
     /// The event's id.
     pub message_id: Option<String>,
     /// The event's type.
     pub event_type: Option<String>,
-    /// Where it goes.
+    /// The destination exchange.
     pub exchange: Option<String>,
-    /// By which key.
+    /// The routing key.
     pub routing_key: Option<String>,
     /// The size of its body; null where there was no readable payload.
     pub bytes: Option<i64>,
@@ -57,22 +56,22 @@ pub struct ParkedEvent {
     pub parked_at: String,
     /// When its state last changed.
     pub changed_at: String,
-    /// Who asked for that.
+    /// The role that requested the last change.
     pub changed_by: Option<String>,
 }
 
-/// One row of the quarantine in full, nothing cut.
+/// One complete quarantine row, without truncation.
 #[derive(Clone, Debug)]
 pub struct ParkedMessage {
-    /// What a list shows of it.
+    /// The summary.
     pub event: ParkedEvent,
-    /// What else is sent, and why it is there.
+    /// The remaining columns.
     pub rest: MessageRest,
     /// The body, if it was asked for and there is one.
     pub body: Option<Vec<u8>>,
 }
 
-/// What a list does not show of a row; serialized, it is part of the element of `quarantine show --json`.
+/// The columns that `quarantine show --json` adds to the summary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MessageRest {
     /// The property `correlation_id`.
@@ -81,17 +80,17 @@ pub struct MessageRest {
     pub content_type: Option<String>,
     /// The property `timestamp`, seconds since the Unix epoch.
     pub timestamp_s: Option<i64>,
-    /// The headers as the table has them.
+    /// The headers as stored.
     pub headers: Box<RawValue>,
-    /// Of a row that could not be mapped: its columns but the payload.
+    /// For a row that could not be mapped: its columns, except the payload.
     pub outbox_row: Option<Box<RawValue>>,
-    /// The last request that moved it, by its id in `postrider.command`.
+    /// The id in `postrider.command` of the last request that changed its state.
     pub command_id: Option<i64>,
-    /// The messages of further routes, which are sent after it, without their bodies.
+    /// The messages for extra routes, without their bodies.
     pub further: Option<Box<RawValue>>,
 }
 
-/// How much a filter means, of what is undelivered.
+/// Totals over the undelivered rows that match a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Totals {
     /// Rows.
@@ -102,23 +101,23 @@ pub struct Totals {
     pub bytes: u64,
 }
 
-/// What is undelivered, counted up to a limit.
+/// Counts of undelivered rows, up to a limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Undelivered {
-    /// Rows that wait for a person.
+    /// Rows that wait for an operator.
     pub parked: u64,
     /// Rows that are being sent.
     pub released: u64,
-    /// Both by their reason.
+    /// Parked and released rows per reason.
     pub reasons: BTreeMap<String, u64>,
     /// False if there are more than were counted.
     pub complete: bool,
 }
 
-/// A filter may have to look at every row.
+/// The timeout for queries that may scan the whole table.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Characters of each text in a list: a column may hold a gigabyte, and a page many rows.
+/// Characters per text in a list. A column can hold up to a gigabyte.
 const TEXT_MAX: u32 = 1024;
 
 /// How many rows are counted for [`Undelivered`].
@@ -126,8 +125,8 @@ const COUNT_MAX: u32 = 100_000;
 
 const UNDELIVERED: &str = "'parked', 'released'";
 
-/// What the column `further` of the row `q` says, but for the bodies; null where an earlier version made the table,
-/// without it. Escapes are shown as `?`: the database's encoding may not have what they stand for, nor has any a NUL.
+/// Selects `further` of the row `q` without the bodies, or NULL if an earlier release created the table
+/// without that column. Unicode escapes become `?`, because the database may be unable to represent them.
 const FURTHER: &str = r"(
   select json_agg(json_build_object('exchange', m -> 'exchange', 'routing_key', m -> 'routing_key',
     'message_id', m -> 'message_id', 'event_type', m -> 'event_type', 'correlation_id', m -> 'correlation_id',
@@ -137,7 +136,8 @@ const FURTHER: &str = r"(
     where f.slot = q.slot and f.commit_lsn = q.commit_lsn and f.index = q.index)) m)";
 
 impl Admin {
-    /// Where the next rows stand, at most so many: those parked or released, or those in any state.
+    /// Returns the positions of the next `rows` matching rows. Only parked and released rows count, unless
+    /// `all_states` is set.
     pub async fn parked_positions(
         &self,
         slot: &str,
@@ -151,7 +151,7 @@ impl Admin {
             condition.in_states(UNDELIVERED);
         }
         if let Some(after) = after {
-            condition.behind(after);
+            condition.after(after);
         }
         let statement = format!(
             "select q.commit_lsn, q.index from postrider.quarantine q
@@ -199,7 +199,7 @@ impl Admin {
         Ok(Some(ParkedMessage { event: document(row, 0)?, rest: document(row, 1)?, body: row.get(2) }))
     }
 
-    /// How much of what is undelivered the filter means.
+    /// Sums up the undelivered rows that match the filter.
     pub async fn parked_totals(&self, slot: &str, filter: &Filter) -> Result<Totals, Error> {
         let mut condition = Condition::of(slot, filter);
         condition.in_states(UNDELIVERED);
@@ -213,7 +213,7 @@ impl Admin {
         Ok(Totals { events: number(0), aggregates: number(1), bytes: number(2) })
     }
 
-    /// What is parked or released, by reason, counted to 100,000 rows.
+    /// Counts parked and released rows by reason, stopping at 100,000.
     pub async fn undelivered(&self, slot: &str) -> Result<Undelivered, Error> {
         let mut condition = Condition::of_slot(slot);
         condition.in_states(UNDELIVERED);
@@ -251,7 +251,7 @@ impl Admin {
     }
 }
 
-/// A [`ParkedEvent`] as a JSON text, made of the row `q`.
+/// An SQL expression that renders the row `q` as the JSON of a [`ParkedEvent`].
 pub(crate) fn event_json(text_max: Option<u32>) -> String {
     let text = |column: &str| match text_max {
         Some(max) => format!(
@@ -288,8 +288,8 @@ pub(crate) fn document<'a, T: Deserialize<'a>>(row: &'a Row, column: usize) -> R
     serde_json::from_str(row.get(column)).map_err(|e| unreadable(format!("read the server's answer: {e}")))
 }
 
-/// A position as its text.
-mod place {
+/// Serializes a position as text.
+mod position_text {
     use postrider_relay::Position;
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};

@@ -1,8 +1,8 @@
-//! Events of the outbox table that are to be sent again.
+//! `postrider replay`: sends events from the outbox table again.
 //!
-//! Each goes into the log once more as a request in `postrider.command` that brings the row along, so that the relay
-//! reads no table and sends it at its place between the others. The request is deleted in the same transaction: the log
-//! has it, and no payload stays in a second table.
+//! Each row is embedded in a request in `postrider.command`. The relay receives it through the slot, in order
+//! with other events, and needs no access to the outbox. The request is deleted in the same transaction, so
+//! the copy of the payload exists only in the WAL.
 
 use postrider_relay::{AggregateKey, Columns, Lsn, Role};
 use tokio_postgres::types::{ToSql, Type};
@@ -15,41 +15,41 @@ use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::preflight::checks::fatal_problem;
 use crate::target::{RelayTarget, TableName, literal, quoted};
 
-/// Which events: several kinds must all hold, of each one value.
+/// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
-    /// Their ids.
+    /// Event ids.
     pub ids: Vec<String>,
-    /// Their aggregates.
+    /// Aggregates.
     pub aggregates: Vec<AggregateKey>,
-    /// Their time is this one or later, as Postgres reads it.
+    /// The earliest event time (inclusive), in any format that PostgreSQL accepts.
     pub since: Option<String>,
-    /// Their time is before this one.
+    /// The latest event time (exclusive).
     pub until: Option<String>,
 }
 
-/// Where the events are that a [`Replay`] means, in the order in which they are sent.
+/// The locations of the rows that a [`Replay`] selects, in sending order.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayPlan {
     outboxes: Vec<Outbox>,
     tables: Vec<u32>,
     relations: Vec<u32>,
-    places: Vec<String>,
+    ctids: Vec<String>,
     xids: Vec<String>,
 }
 
-/// Requests in one transaction.
+/// Requests per transaction.
 const BATCH: usize = 500;
 
 impl ReplayPlan {
-    /// How many there are.
+    /// The number of selected events.
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.ctids.len()
     }
 
-    /// Whether there is none.
+    /// Whether no event was selected.
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.ctids.is_empty()
     }
 }
 
@@ -77,7 +77,7 @@ impl Replay {
         if terms.is_empty() { "true".to_owned() } else { terms.join(" and ") }
     }
 
-    /// What a table lacks for it.
+    /// Checks that the table has the columns that this replay needs.
     fn check(&self, outbox: &Outbox) -> Result<(), FatalProblem> {
         let lacks = |role: Role, why: &str| FatalProblem {
             reason: Reason::MissingColumn,
@@ -86,12 +86,13 @@ impl Replay {
             cure: Vec::new(),
         };
         if outbox.part(Role::Id).is_none() {
-            let why = "its events have ids made from their positions in the log, which the table does not know: \
-                       sent again they would be others to every consumer";
+            let why = "its message ids are derived from WAL positions, which the table does not store, \
+                so consumers would treat replayed events as new ones";
             return Err(lacks(Role::Id, why));
         }
         if (self.since.is_some() || self.until.is_some()) && outbox.time().is_none() {
-            let why = "without a column of times no event is before or after one: name the events by --id or --aggregate";
+            let why =
+                "--since and --until need a timestamp column; select the events with --id or --aggregate";
             return Err(lacks(Role::OccurredAt, why));
         }
         Ok(())
@@ -99,7 +100,7 @@ impl Replay {
 }
 
 impl Admin {
-    /// Looks for the events; they are in the tables at this moment.
+    /// Finds the matching rows that are currently in the outbox tables.
     pub async fn plan_replay(
         &self,
         target: &RelayTarget,
@@ -110,7 +111,7 @@ impl Admin {
         if let Some(missing) =
             target.tables().iter().find(|name| outboxes.iter().all(|one| one.name != **name))
         {
-            let why = "there is nothing to send again: see outbox.table";
+            let why = "there is nothing to replay; check outbox.table";
             return Err(fatal_problem(
                 Reason::NoTable,
                 format!("the table {missing} does not exist"),
@@ -128,17 +129,17 @@ impl Admin {
         let found = self.0.client.query_typed(&statement, &[]);
         let found = self.with_timeout("look for the events", Operation::Operate, SCAN_TIMEOUT, found).await;
         let found = found.map_err(|error| self.with_select_grants(error, &outboxes))?;
-        let mut replayed = ReplayPlan { outboxes, ..ReplayPlan::default() };
+        let mut plan = ReplayPlan { outboxes, ..ReplayPlan::default() };
         for row in &found {
-            replayed.tables.push(row.get(0));
-            replayed.relations.push(row.get(1));
-            replayed.places.push(row.get(2));
-            replayed.xids.push(row.get(3));
+            plan.tables.push(row.get(0));
+            plan.relations.push(row.get(1));
+            plan.ctids.push(row.get(2));
+            plan.xids.push(row.get(3));
         }
-        Ok(replayed)
+        Ok(plan)
     }
 
-    /// The same error; the rights on tables of the user's own are the user's to grant.
+    /// Adds the SELECT grants for the outbox tables to a privilege error.
     pub(crate) fn with_select_grants(&self, error: Error, outboxes: &[Outbox]) -> Error {
         match error {
             Error::Stop(mut problem)
@@ -154,27 +155,29 @@ impl Admin {
         }
     }
 
-    /// Asks the relay of this slot to send them again, to `exchange` instead of their own if one is given. Returns how
-    /// many were still there, and the end of the log behind the last: the slot passes it when all are settled.
-    /// `tell` hears how many are asked for.
+    /// Submits the replay requests, optionally overriding the exchange. `on_progress` receives the number
+    /// submitted.
+    ///
+    /// Returns the number of rows that still existed, and a WAL position that the slot passes once all of
+    /// them are delivered or quarantined.
     pub async fn replay(
         &self,
         target: &RelayTarget,
-        replayed: &ReplayPlan,
+        plan: &ReplayPlan,
         exchange: Option<&str>,
         on_progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(u64, Lsn), Error> {
-        let statement = insert(target, &replayed.outboxes, exchange);
+        let statement = insert(target, &plan.outboxes, exchange);
         let client = &self.0.client;
-        let what = "ask for the events";
-        let mut asked = 0;
-        for from in (0..replayed.len()).step_by(BATCH) {
-            let some = from..replayed.len().min(from + BATCH);
+        let what = "submit the replay requests";
+        let mut submitted = 0;
+        for from in (0..plan.len()).step_by(BATCH) {
+            let batch = from..plan.len().min(from + BATCH);
             let parameters: [(&(dyn ToSql + Sync), Type); 4] = [
-                (&&replayed.tables[some.clone()], Type::OID_ARRAY),
-                (&&replayed.relations[some.clone()], Type::OID_ARRAY),
-                (&&replayed.places[some.clone()], Type::TEXT_ARRAY),
-                (&&replayed.xids[some], Type::TEXT_ARRAY),
+                (&&plan.tables[batch.clone()], Type::OID_ARRAY),
+                (&&plan.relations[batch.clone()], Type::OID_ARRAY),
+                (&&plan.ctids[batch.clone()], Type::TEXT_ARRAY),
+                (&&plan.xids[batch], Type::TEXT_ARRAY),
             ];
             self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, client.batch_execute("begin")).await?;
             let inserted = client.query_typed(&statement, &parameters);
@@ -185,41 +188,43 @@ impl Admin {
             let deleted = client.execute_typed(delete, &parameters);
             self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, deleted).await?;
             self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, client.batch_execute("commit")).await?;
-            asked += ids.len() as u64;
-            on_progress(asked);
+            submitted += ids.len() as u64;
+            on_progress(submitted);
         }
-        Ok((asked, self.wal_end().await?))
+        Ok((submitted, self.wal_end().await?))
     }
 
-    /// How many events that were sent again stand in the quarantine since this position.
+    /// Counts the replayed events that were quarantined at or after this position.
     pub async fn replays_parked(&self, target: &RelayTarget, since: Lsn) -> Result<u64, Error> {
         let statement = "select count(*)::text from postrider.quarantine q
                          where q.slot = $1 and q.commit_lsn >= $2::text::pg_lsn and q.state = 'parked'
                            and q.headers::text like '%\"postrider_replay\"%'";
         let parameters = [target.slot(), &since.to_string()];
         let rows =
-            self.query("look what became of the events", Operation::Operate, statement, &parameters).await?;
+            self.query("count quarantined replays", Operation::Operate, statement, &parameters).await?;
         Ok(rows.first().and_then(|row| row.get::<_, &str>(0).parse().ok()).unwrap_or_default())
     }
 
-    /// The end of the log.
+    /// The current WAL insert position.
     pub async fn wal_end(&self) -> Result<Lsn, Error> {
         let end = "select pg_current_wal_insert_lsn()::text";
-        let end = self.query("look at the log's end", Operation::Operate, end, &[]).await?;
+        let end = self.query("read the WAL position", Operation::Operate, end, &[]).await?;
         let end = end.first().and_then(|row| row.get::<_, &str>(0).parse().ok());
-        end.ok_or_else(|| Error::Outage("look at the log's end: no answer".to_owned()))
+        end.ok_or_else(|| Error::Outage("read the WAL position: no result".to_owned()))
     }
 
-    /// The position that the slot has passed; `None` if there is no slot.
+    /// The slot's `confirmed_flush_lsn`, or `None` if the slot does not exist.
     pub async fn confirmed(&self, target: &RelayTarget) -> Result<Option<Lsn>, Error> {
         let statement = "select confirmed_flush_lsn::text from pg_replication_slots where slot_name = $1";
-        let rows = self.query("follow the events", Operation::Operate, statement, &[target.slot()]).await?;
+        let rows =
+            self.query("read the slot's position", Operation::Operate, statement, &[target.slot()]).await?;
         let position = rows.first().and_then(|row| row.get::<_, Option<&str>>(0));
         Ok(position.and_then(|position| position.parse().ok()))
     }
 }
 
-/// $1 the tables, $2 the partitions, $3 the places, $4 the transactions that wrote them.
+/// Builds the INSERT of the requests. Its parameters are arrays of table OIDs, partition OIDs, ctids and
+/// xmins.
 fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>) -> String {
     let exchange = exchange.map_or_else(|| "null".to_owned(), literal);
     let table = |outbox: &Outbox| {
@@ -259,7 +264,7 @@ mod tests {
     use crate::backfill::outbox_table::Column;
 
     #[test]
-    fn what_an_operator_wrote_is_quoted() {
+    fn filter_values_are_quoted() {
         let table = |occurred_at: u32| {
             let types =
                 [("id", 25), ("aggregate_type", 25), ("aggregate_id", 25), ("occurred_at", occurred_at)];
@@ -273,14 +278,14 @@ mod tests {
             since: Some("yesterday".to_owned()),
             until: None,
         };
-        replay.check(&outbox).expect("it has what is needed");
+        replay.check(&outbox).expect("the required columns exist");
         assert_eq!(
             replay.condition(&outbox),
             "o.\"id\"::text in ('''; drop') \
              and ((o.\"aggregate_type\" = 'order' and o.\"aggregate_id\" = '4''2')) \
              and o.\"occurred_at\" >= 'yesterday'::timestamptz"
         );
-        // A text is read as a time, and a number is none.
+        // A text column can be parsed as a timestamp, but a numeric one cannot.
         assert!(
             replay
                 .condition(&table(1043))

@@ -1,7 +1,8 @@
-//! What an operator asks of the relay about parked events, and what became of it.
+//! Submits `quarantine retry`, `discard` and `park` requests to the relay, and tracks their results.
 //!
-//! Invariants: a request is one transaction, chosen and written by one statement, so that it says what it means
-//! though the quarantine changes meanwhile; the row in `postrider.command` holds at most a thousand entries.
+//! One statement selects the rows and inserts the request, so concurrent changes to the quarantine cannot
+//! alter the selection. A large request is split over several rows of `postrider.command` in the same
+//! transaction.
 
 use postrider_relay::{Lsn, OperatorAction};
 use serde::Deserialize;
@@ -15,62 +16,63 @@ use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, even
 use crate::preflight::checks::fatal_problem;
 use crate::target::{RelayTarget, quoted};
 
-/// A request that is written.
+/// A committed request.
 #[derive(Clone, Debug)]
 pub struct SubmittedRequest {
-    /// Its rows in `postrider.command`; none if the filter means nothing that the verb could move.
+    /// Its ids in `postrider.command`. Empty if no row matched.
     pub commands: Vec<i64>,
-    /// The events that the filter means, in the states that the verb moves.
+    /// Matching events in a state that the action applies to.
     pub events: u64,
-    /// Such events of their aggregates that go with them.
+    /// Other events of the same aggregates, which are affected as well.
     pub followers: u64,
     /// The aggregates that it names.
     pub aggregates: u64,
     verb: OperatorAction,
     slot: String,
-    /// The log's end when the rows were chosen: what is parked from behind it is not meant.
+    /// The WAL position when the rows were selected. Later events are not part of the request.
     chosen_lsn: PgLsn,
-    /// The log's end behind the request.
+    /// A WAL position after the request's commit.
     written_lsn: Lsn,
 }
 
-/// How far the relay is with a request.
+/// The relay's progress on a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestProgress {
-    /// Events that are being sent, for a retry; another request calls them back, and counts them below.
+    /// Events that a retry is sending. Other actions count released events as `untouched`.
     pub released: u64,
-    /// Events that are as they were.
+    /// Events that the request has not changed yet.
     pub untouched: u64,
-    /// The slot has passed the request: what is untouched stays so.
+    /// Whether the slot has passed the request, so that untouched events will stay unchanged.
     pub passed: bool,
 }
 
-/// Events of a request that ended alike.
+/// The number of a request's events that have the same result.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ResultCount {
     /// Their state.
     pub state: String,
-    /// Whether this request brought them there.
+    /// Whether this request caused that state.
     pub ours: bool,
     /// Why they are parked; None in another state.
     pub reason: Option<String>,
-    /// How many.
+    /// The number of events.
     pub events: u64,
 }
 
-/// What became of one event of a request.
+/// The result of a request for one event.
 #[derive(Clone, Debug)]
 pub struct EventResult {
     /// The event.
     pub event: ParkedEvent,
-    /// Whether this request brought it there.
+    /// Whether this request caused the event's state.
     pub ours: bool,
 }
 
 /// Entries in one row of `postrider.command`.
 const ENTRIES_MAX: u32 = 1000;
 
-/// What the rows of a request name: $1 its slot, $2 its ids, $3 where the log ended when they were chosen.
+/// CTEs for the aggregates and positions that a request names. $1 is the slot, $2 the request's ids, and $3
+/// its `chosen_lsn`.
 const NAMED: &str = "
 with asked as materialized (
   select c.argument, c.requested_at from postrider.command c where c.id = any($2)),
@@ -82,8 +84,8 @@ places as materialized (
     split_part(p, '/', 3)::bigint as index
   from asked a, jsonb_array_elements_text(a.argument -> 'positions') p)";
 
-/// The rows that are named and undelivered, each found by an index: there may be no statistics yet to make the
-/// server choose that by itself.
+/// The named rows that are undelivered. Lateral subqueries force index lookups even if the table has no
+/// statistics yet.
 const UNDELIVERED: &str = "
   select q.* from keys k cross join lateral (
     select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
@@ -97,8 +99,8 @@ const UNDELIVERED: &str = "
       and q.state in ('parked', 'released')
     offset 0) q";
 
-/// The rows that are named and settled since they were, by whomever.
-const SETTLED: &str = "
+/// The named rows that were delivered or discarded after the request was made, by any request.
+const FINISHED: &str = "
   select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
   where q.slot = $1 and q.state in ('delivered', 'discarded')
     and q.changed_at >= (select min(a.requested_at) from asked a)
@@ -106,8 +108,8 @@ const SETTLED: &str = "
       or ((q.commit_lsn, q.index) in (select p.commit_lsn, p.index from places p)) is true
       or q.scope = 'key' and q.commit_lsn <= $3 and (q.aggregate_key in (select k.key from keys k)) is true)";
 
-/// The states of the events that a request moves, as a list in SQL.
-pub(crate) fn moved_by(verb: OperatorAction) -> &'static str {
+/// The states that an action applies to, as an SQL list.
+pub(crate) fn affected_states(verb: OperatorAction) -> &'static str {
     match verb {
         OperatorAction::Retry => "'parked'",
         OperatorAction::Discard => "'parked', 'released'",
@@ -116,7 +118,8 @@ pub(crate) fn moved_by(verb: OperatorAction) -> &'static str {
 }
 
 impl Admin {
-    /// That a relay of this subject sees what is asked of it: its slot stands, and the publication covers the requests.
+    /// Checks that a relay would receive requests: the slot is usable, and the publication includes
+    /// `postrider.command`.
     pub async fn check_relay_reads_requests(&self, target: &RelayTarget) -> Result<(), Error> {
         let (slot, publication) = (target.slot(), target.publication());
         let statement = "
@@ -125,24 +128,25 @@ impl Admin {
                       where t.pubname = $2 and t.schemaname = 'postrider' and t.tablename = 'command')
             from (values ($1)) asked (slot) left join pg_replication_slots s on s.slot_name = asked.slot";
         let names = [slot, publication];
-        let rows = self.query("look who follows requests", Operation::Operate, statement, &names).await?;
-        let row = rows.first().ok_or_else(|| Error::Outage("look at the slot: no answer".to_owned()))?;
-        let unheard = "no relay would see what is asked of it, and nothing was asked";
+        let rows =
+            self.query("check the slot and publication", Operation::Operate, statement, &names).await?;
+        let row = rows.first().ok_or_else(|| Error::Outage("check the slot: no result".to_owned()))?;
+        let why = "the relay would not receive requests, so none was submitted";
         if let Some(state) = row.get::<_, Option<&str>>(0) {
             let reason = if state == "lost" { Reason::SlotLost } else { Reason::NoSlot };
             let cure = vec!["postrider recover".to_owned()];
-            return Err(fatal_problem(reason, format!("the slot {slot} is {state}"), unheard, cure).into());
+            return Err(fatal_problem(reason, format!("the slot {slot} is {state}"), why, cure).into());
         }
         if !row.get::<_, bool>(1) {
             let name = quoted(publication);
             let what = format!("the publication {name} does not cover the table postrider.command");
             let cure = vec![format!("alter publication {name} add table postrider.command")];
-            return Err(fatal_problem(Reason::PublicationWithoutTable, what, unheard, cure).into());
+            return Err(fatal_problem(Reason::PublicationWithoutTable, what, why, cure).into());
         }
         Ok(())
     }
 
-    /// Asks the relay of this slot to follow `verb` for what the filter means and the verb moves.
+    /// Submits a request to apply an action to the matching rows.
     pub async fn submit(
         &self,
         slot: &str,
@@ -150,14 +154,14 @@ impl Admin {
         filter: &Filter,
     ) -> Result<SubmittedRequest, Error> {
         let mut condition = Condition::of(slot, filter);
-        let states = moved_by(verb);
+        let states = affected_states(verb);
         condition.in_states(states);
         let whole = match verb {
             OperatorAction::Retry | OperatorAction::Park => true,
-            // Exactly what the filter means, and that is whole aggregates only if it asks for nothing else.
+            // Discard only the matching rows, never the rest of their aggregates.
             OperatorAction::Discard => filter.is_by_aggregate(),
         };
-        let word = condition.add(verb.as_str(), Type::TEXT);
+        let action = condition.add(verb.as_str(), Type::TEXT);
         let whole = condition.add(whole, Type::BOOL);
         let statement = format!(
             "
@@ -175,7 +179,7 @@ parts as (
   from entries e),
 asked as (
   insert into postrider.command (verb, argument)
-  select {word}, jsonb_build_object('slot', $1,
+  select {action}, jsonb_build_object('slot', $1,
     'aggregates', coalesce(jsonb_agg(p.entry) filter (where p.list = 'aggregates'), '[]'),
     'positions', coalesce(jsonb_agg(p.entry) filter (where p.list = 'positions'), '[]'))
   from parts p group by p.part order by p.part
@@ -189,10 +193,10 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
   pg_current_wal_insert_lsn()",
             condition.text()
         );
-        let rows = self.query_quarantine("ask the relay", &statement, &condition).await?;
-        let row = rows.first().ok_or_else(|| Error::Outage("ask the relay: no answer".to_owned()))?;
+        let rows = self.query_quarantine("submit the request", &statement, &condition).await?;
+        let row = rows.first().ok_or_else(|| Error::Outage("submit the request: no result".to_owned()))?;
         let number = |column| row.get::<_, i64>(column).cast_unsigned();
-        // Only now is the end of the log behind the commit.
+        // This needs a second statement, because the position must be after the commit.
         let written_lsn = self.wal_end().await?;
         Ok(SubmittedRequest {
             commands: row.get(0),
@@ -206,9 +210,9 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
         })
     }
 
-    /// How far the relay is; looks only at what is undelivered.
-    pub async fn request_progress(&self, asked: &SubmittedRequest) -> Result<RequestProgress, Error> {
-        let (sent, untouched) = match asked.verb {
+    /// Reads the relay's progress, scanning only undelivered rows.
+    pub async fn request_progress(&self, request: &SubmittedRequest) -> Result<RequestProgress, Error> {
+        let (sent, untouched) = match request.verb {
             OperatorAction::Retry => {
                 ("u.state = 'released'", "u.state = 'parked' and (u.command_id = any($2)) is not true")
             }
@@ -222,39 +226,40 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
                (select s.confirmed_flush_lsn::text from pg_replication_slots s where s.slot_name = $1)
              from undelivered u"
         );
-        let rows = self.follow("follow the request", asked, &statement).await?;
+        let rows = self.query_request("follow the request", request, &statement).await?;
         let row = rows.first().ok_or_else(|| Error::Outage("follow the request: no answer".to_owned()))?;
         let confirmed: Option<&str> = row.get(2);
         let confirmed: Option<Lsn> = confirmed.and_then(|lsn| lsn.parse().ok());
         Ok(RequestProgress {
             released: row.get::<_, i64>(0).cast_unsigned(),
             untouched: row.get::<_, i64>(1).cast_unsigned(),
-            passed: confirmed.is_some_and(|lsn| lsn >= asked.written_lsn),
+            passed: confirmed.is_some_and(|lsn| lsn >= request.written_lsn),
         })
     }
 
-    /// What became of all its events, counted.
-    pub async fn result_counts(&self, asked: &SubmittedRequest) -> Result<Vec<ResultCount>, Error> {
+    /// Counts the request's events by result.
+    pub async fn result_counts(&self, request: &SubmittedRequest) -> Result<Vec<ResultCount>, Error> {
         let statement = format!(
             "{NAMED}
              select json_build_object('state', e.state, 'ours', e.ours, 'reason', e.reason,
                'events', count(*))::text
              from (select q.state, (q.command_id = any($2)) is true as ours,
                      case when q.state = 'parked' then q.reason end as reason
-                   from ({UNDELIVERED} union all {SETTLED}) q) e
+                   from ({UNDELIVERED} union all {FINISHED}) q) e
              group by e.state, e.ours, e.reason order by e.state, e.ours, e.reason"
         );
-        let rows = self.follow("count what became of the request", asked, &statement).await?;
+        let rows = self.query_request("count the request's results", request, &statement).await?;
         rows.iter().map(|row| document(row, 0)).collect()
     }
 
-    /// What became of its events one by one, at most so many; those first that are not in the wanted state.
+    /// Returns the results of up to `rows` events, starting with those that did not reach the requested
+    /// state.
     pub async fn event_results(
         &self,
-        asked: &SubmittedRequest,
+        request: &SubmittedRequest,
         rows: u32,
     ) -> Result<Vec<EventResult>, Error> {
-        let wanted = match asked.verb {
+        let wanted = match request.verb {
             OperatorAction::Retry => "delivered",
             OperatorAction::Discard => "discarded",
             OperatorAction::Park => "parked",
@@ -262,7 +267,7 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
         let statement = format!(
             "{NAMED},
              first as materialized (
-               select q.* from ({UNDELIVERED} union all {SETTLED}) q
+               select q.* from ({UNDELIVERED} union all {FINISHED}) q
                order by q.state = '{wanted}', q.commit_lsn, q.index limit {rows})
              select {}, (s.command_id = any($2)) is true
              from first s join postrider.quarantine q
@@ -270,20 +275,20 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
              order by s.state = '{wanted}', s.commit_lsn, s.index",
             event_json(Some(256))
         );
-        let rows = self.follow("look what became of the request", asked, &statement).await?;
+        let rows = self.query_request("read the request's results", request, &statement).await?;
         rows.iter().map(|row| Ok(EventResult { event: document(row, 0)?, ours: row.get(1) })).collect()
     }
 
-    async fn follow(
+    async fn query_request(
         &self,
         what: &str,
-        asked: &SubmittedRequest,
+        request: &SubmittedRequest,
         statement: &str,
     ) -> Result<Vec<tokio_postgres::Row>, Error> {
         let parameters: [(&(dyn ToSql + Sync), Type); 3] = [
-            (&asked.slot, Type::TEXT),
-            (&asked.commands, Type::INT8_ARRAY),
-            (&asked.chosen_lsn, Type::PG_LSN),
+            (&request.slot, Type::TEXT),
+            (&request.commands, Type::INT8_ARRAY),
+            (&request.chosen_lsn, Type::PG_LSN),
         ];
         let found = self.0.client.query_typed(statement, &parameters);
         self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, found).await

@@ -1,7 +1,7 @@
-//! Whether a relay may read the slot: every stop of the contract, decided from one [`Inspection`].
+//! Decides from one [`Inspection`] whether a relay may read the slot. Performs no I/O.
 //!
-//! Pure: no IO, no clock. The order is that of creation (schema, tables, publication, slot), so
-//! that the first stop's cure is the first thing to mend.
+//! Objects are checked in the order of their creation (schema, tables, publication, slot), so the first
+//! problem reported is the first to fix.
 
 use crate::connect::privileges;
 use crate::error::{FatalProblem, Reason};
@@ -15,15 +15,15 @@ pub(crate) const SLOT_CREATE: &str = "postrider slot create";
 pub(crate) const RECOVER: &str = "postrider recover";
 
 impl Inspection {
-    /// Whether a relay may read the slot. An `Err` is a state that waiting does not mend.
+    /// Checks that a relay may read the slot. Retrying does not resolve an error.
     pub fn check(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         self.check_wal_level()?;
-        for (table, is_there) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
-            if !is_there {
+        for (table, exists) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
+            if !exists {
                 return Err(fatal(
                     Reason::NoSchema,
                     &format!("the table postrider.{table} does not exist"),
-                    "the schema postrider is not complete; init creates what is missing",
+                    "the schema postrider is incomplete; init creates what is missing",
                     &[INIT],
                 ));
             }
@@ -34,7 +34,7 @@ impl Inspection {
         self.check_slot_identity(target, slot)
     }
 
-    /// Whether who asks may do what a relay does; an operator, who only looks, need not.
+    /// Checks that the current role has a relay's privileges. Read-only commands skip this check.
     pub fn check_privileges(&self) -> Result<(), FatalProblem> {
         if self.quarantine.as_ref().is_none_or(|quarantine| quarantine.granted) {
             return Ok(());
@@ -42,20 +42,21 @@ impl Inspection {
         let role = quoted(&self.role);
         Err(fatal_problem(
             Reason::Rights,
-            format!("role {role} lacks a right on postrider.quarantine"),
-            "what cannot be delivered is kept there, and nothing is passed over that is not kept",
+            format!("role {role} lacks a privilege on postrider.quarantine"),
+            "the relay must store an undeliverable event there before it can move past it",
             privileges::grants(&role),
         ))
     }
 
-    /// Whether the tables have the columns that events are made from; for a relay that starts. While it runs, events
-    /// that lack one go to the quarantine instead.
+    /// Checks at startup that the tables have the mapped columns. If a column disappears later, the affected
+    /// events are quarantined instead.
     pub fn check_columns(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         if target.has_further() && self.quarantine.as_ref().is_some_and(|quarantine| !quarantine.further) {
             return Err(fatal(
                 Reason::NoSchema,
                 "the table postrider.quarantine has no column \"further\"",
-                "an earlier version made it, and the messages of a [[route]] are kept there; init adds the column",
+                "an earlier release created the table without this column, which stores the messages of \
+                 a [[route]]; init adds it",
                 &[INIT],
             ));
         }
@@ -67,20 +68,20 @@ impl Inspection {
                 continue;
             }
             let names: Vec<String> = missing.iter().map(|column| format!("{column:?}")).collect();
-            let ways = match target.layout() {
+            let advice = match target.layout() {
                 Some(layout) => format!(
-                    "{layout} expects it: choose the preset of this table (none for Postrider's own), or name the right \
-                     column in the section outbox of the configuration"
+                    "{layout} expects the column, so choose the preset that matches this table (none \
+                     for Postrider's own), or name the right column in the [outbox] section"
                 ),
-                None => "name the right one in the section outbox of the configuration (or choose outbox.preset), give it \
-                         a default there (outbox.defaults), or add the column"
+                None => "name the right column in the [outbox] section (or choose outbox.preset), set a \
+                    default in outbox.defaults, or add the column"
                     .to_owned(),
             };
             return Err(fatal_problem(
                 Reason::MissingColumn,
                 format!("the table {name} has no column {}", names.join(", nor ")),
                 &format!(
-                    "no event can be made from its rows without; it has {}: {ways}",
+                    "its rows cannot be mapped to events; it has {}: {advice}",
                     table.columns.join(", ")
                 ),
                 missing.iter().filter_map(|column| schema::add_column(target, name, column)).collect(),
@@ -90,26 +91,28 @@ impl Inspection {
         self.check_id_type(target)
     }
 
-    /// Whether the payload is not the number of a large object, whose content is in no row (PostgreSQL manual, "Large
-    /// Objects").
+    /// Rejects a payload column that refers to large objects, because logical replication does not send their
+    /// content.
     pub(crate) fn check_payload_type(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         let column = target.payload();
         let mut tables = target.tables().iter().zip(&self.tables);
         let Some((name, _)) = tables.find(|(_, table)| table.large_objects.contains(column)) else {
             return Ok(());
         };
-        let bare = quoted(column);
+        let identifier = quoted(column);
         Err(fatal_problem(
             Reason::MissingColumn,
-            format!("the column {column:?} of the table {name} holds numbers of large objects"),
-            "their content is not in the row, and is never sent to a slot: the column has to be of type bytea, also for \
-             the application that writes it (@Lob in Hibernate makes large objects)",
-            vec![format!("alter table {name} alter column {bare} type bytea using lo_get({bare})")],
+            format!("the column {column:?} of the table {name} holds OIDs of large objects"),
+            "logical replication does not send their content; change the column to bytea, in the \
+             application too (Hibernate's @Lob creates large objects)",
+            vec![format!(
+                "alter table {name} alter column {identifier} type bytea using lo_get({identifier})"
+            )],
         ))
     }
 
-    /// Whether ids can be UUIDs where consumers need them. A number could be made one, but then a consumer knows an
-    /// event by an id that its table has not: somebody has to want that.
+    /// Rejects numeric ids if consumers need UUIDs. Deriving a UUID is opt-in, because consumers would then
+    /// see ids that the table does not contain.
     pub(crate) fn check_id_type(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         let Some(Uuids { column, wanted_by }) = target.uuids() else { return Ok(()) };
         let mut tables = target.tables().iter().zip(&self.tables);
@@ -119,14 +122,13 @@ impl Inspection {
             format!(
                 "the ids of {wanted_by} are GUIDs, and the column {column:?} of the table {name} holds numbers"
             ),
-            "choose one of two ways: message.id = \"{id|uuid}\" in the configuration makes a GUID from each number, \
-             always the same one, beside that preset; or give the table a column of type uuid (`default gen_random_uuid()`), and name it in \
-             outbox.id",
+            "either set message.id = \"{id|uuid}\", which derives a stable GUID from each number, or \
+             add a uuid column (`default gen_random_uuid()`) and name it in outbox.id",
             Vec::new(),
         ))
     }
 
-    /// Whether none of them is generated and has its value in the table only (PostgreSQL manual, "Generated Column
+    /// Rejects mapped columns that are generated and not published (PostgreSQL manual, "Generated Column
     /// Replication").
     pub(crate) fn check_generated_columns(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         for (name, table) in target.tables().iter().zip(&self.tables) {
@@ -140,20 +142,18 @@ impl Inspection {
     fn generated_column(&self, target: &RelayTarget, table: &TableName, column: &str) -> FatalProblem {
         let (why, cure) = match self.publication.as_ref().and_then(|publication| publication.generated) {
             None => (
-                "PostgreSQL sends generated columns from version 18 on; make it an ordinary column, which the \
-                 application or a trigger fills from then on",
+                "only PostgreSQL 18 and later send generated columns; make it an ordinary column that \
+                 the application or a trigger fills",
                 Some(format!("alter table {table} alter column {} drop expression", quoted(column))),
             ),
             Some(false) => (
-                "the publication does not send generated columns, and no event can be made without",
+                "the publication does not send generated columns, and every event needs this one",
                 Some(format!(
                     "alter publication {} set (publish_generated_columns = stored)",
                     quoted(target.publication())
                 )),
             ),
-            Some(true) => {
-                ("it is virtual, and only stored ones are sent: create it again as a stored one", None)
-            }
+            Some(true) => ("virtual columns are never sent; recreate it as a stored column", None),
         };
         let what = format!("the column {column:?} of the table {table} is generated and is not sent");
         fatal_problem(Reason::MissingColumn, what, why, cure.into_iter().collect())
@@ -192,8 +192,8 @@ impl Inspection {
                 Reason::NoTable,
                 format!("the table {name} does not exist"),
                 &format!(
-                    "there is {similar}: as in SQL, capital letters count only within double quotes, and the schema is \
-                     public if none is named"
+                    "did you mean {similar}? As in SQL, a name is folded to lower case unless it is in \
+                     double quotes, and the default schema is public"
                 ),
                 vec![format!("set outbox.table = '{similar}'")],
             ));
@@ -203,8 +203,8 @@ impl Inspection {
                 Reason::NoTable,
                 format!("the table {name} does not exist"),
                 &format!(
-                    "{layout} reads the table that its framework makes: let the application create it (or its \
-                     migration), or name the table in outbox.table"
+                    "{layout} reads a table that the framework creates; run the application or its \
+                     migrations first, or name the table in outbox.table"
                 ),
                 Vec::new(),
             ));
@@ -214,9 +214,9 @@ impl Inspection {
             if self.publication.is_some() && !table.covered {
                 cure.push(add_table(target, name));
             }
-            let why = "there is nothing to read events from; a table that is created again is not in the \
-                       publication, and the events of the dropped one that were not read yet are lost; nobody but its \
-                       owner may write into it until roles.sql, or your own grants, are run again";
+            let why = "if the table was dropped, its unread events are lost; a recreated table must be \
+                added to the publication, and only its owner can write to it until roles.sql or your own \
+                grants are applied again";
             return Err(fatal_problem(
                 Reason::NoTable,
                 format!("the table {name} does not exist"),
@@ -228,7 +228,8 @@ impl Inspection {
             return Err(fatal_problem(
                 Reason::TableNotLogged,
                 format!("the table {name} is unlogged or temporary"),
-                "its rows are not in the WAL, so that no slot sees them; those that are in it now are not sent",
+                "its rows are not written to the WAL, so the slot cannot see them; rows that it already \
+                 holds will not be sent",
                 vec![format!("alter table {name} set logged")],
             ));
         }
@@ -238,13 +239,13 @@ impl Inspection {
     fn check_publication(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         let name = quoted(target.publication());
         let Some(publication) = &self.publication else {
-            // A slot older than its publication cannot read what lies before it.
+            // A slot cannot decode WAL that is older than its publication.
             let cure: &[&str] = if self.slot.is_some() { &[RECOVER] } else { &[INIT] };
             return Err(fatal_problem(
                 Reason::NoPublication,
                 format!("the publication {name} does not exist"),
                 &format!(
-                    "it says which tables the slot reads, and it must be older than the slot; {}",
+                    "it defines which tables the slot reads and must be older than the slot; {}",
                     self.loss()
                 ),
                 cure.iter().map(|&line| line.to_owned()).collect(),
@@ -258,8 +259,8 @@ impl Inspection {
                 Reason::PublicationReplaced,
                 format!("the publication {name} was dropped and created again after the slot was created"),
                 &format!(
-                    "what was written while there was none cannot be read by this slot (PostgreSQL 17 and \
-                     older fail for ever, 18 passes it over); {}",
+                    "the slot cannot read WAL written while the publication was missing (PostgreSQL 17 \
+                     and older fail on it, and 18 skips it); {}",
                     self.loss()
                 ),
                 vec![RECOVER.to_owned()],
@@ -269,8 +270,7 @@ impl Inspection {
             return Err(fatal_problem(
                 Reason::PublicationWithoutInsert,
                 format!("the publication {name} does not publish inserts"),
-                "only an insert is an event; those made while it does not publish them are not sent, \
-                 also not after mending; insert them again",
+                "rows inserted in the meantime are not sent, even after the fix; insert them again",
                 vec![format!("alter publication {name} set (publish = 'insert')")],
             ));
         }
@@ -279,7 +279,7 @@ impl Inspection {
                 return Err(fatal_problem(
                     Reason::PublicationWithoutTable,
                     format!("the publication {name} does not cover the table {table}"),
-                    "rows inserted while it does not are not sent, also not after mending; insert them again",
+                    "rows inserted in the meantime are not sent, even after the fix; insert them again",
                     vec![add_table(target, table)],
                 ));
             }
@@ -287,8 +287,8 @@ impl Inspection {
                 return Err(fatal_problem(
                     Reason::PublicationNarrowed,
                     format!("the publication {name} has a row filter or a column list on the table {table}"),
-                    "rows or columns that it hides are not sent, also not after mending; insert those rows again",
-                    // In one transaction: between two, events would be passed over.
+                    "the filtered rows or columns are not sent, even after the fix; insert those rows again",
+                    // One transaction, because events committed between the two statements would be skipped.
                     vec![format!(
                         "do $$ begin alter publication {name} drop table {table}; {}; end $$",
                         add_table(target, table)
@@ -299,8 +299,8 @@ impl Inspection {
                 return Err(fatal_problem(
                     Reason::PublicationByPartition,
                     format!("the publication {name} publishes {table} under the names of its partitions"),
-                    "the relay knows the table by its own name only; rows inserted until this is mended \
-                     are not sent",
+                    "the relay recognizes only the partitioned table itself; rows inserted before the \
+                     fix are not sent",
                     vec![format!("alter publication {name} set (publish_via_partition_root = true)")],
                 ));
             }
@@ -312,15 +312,12 @@ impl Inspection {
         let name = target.slot();
         let Some(slot) = &self.slot else {
             let (why, cure) = if self.record.is_some() {
-                let why = "it was dropped, or the server was replaced by one that does not have it; a relay never creates \
-                           a slot, because that would hide a gap: what was committed since is not sent by a new slot; \
-                           the cure creates one and sends what is still in the outbox (postrider slot create does without)";
+                let why = "it was dropped, or the server was replaced; the relay does not recreate it, \
+                    because a new slot would silently skip the events committed since; the fix creates a \
+                    slot and sends what is still in the outbox (postrider slot create skips those events)";
                 (why, RECOVER)
             } else {
-                (
-                    "nothing holds events for the relay yet; events count from the creation of the slot",
-                    SLOT_CREATE,
-                )
+                ("only events committed after the slot is created are streamed", SLOT_CREATE)
             };
             return Err(fatal(Reason::NoSlot, &format!("the slot {name} does not exist"), why, &[cure]));
         };
@@ -348,8 +345,9 @@ impl Inspection {
                 Reason::SlotKind,
                 format!("the slot {name} is {kind}"),
                 &format!(
-                    "all databases of a server share the names of slots, and the relay reads a permanent one of the plugin \
-                     pgoutput in the database {}; this one is most likely at work for somebody else: take another name",
+                    "the relay needs a permanent pgoutput slot in the database {}; slot names are \
+                     shared by all databases of a server, and this slot probably belongs to another \
+                     consumer, so choose another name",
                     self.database
                 ),
                 vec![
@@ -360,20 +358,20 @@ impl Inspection {
         }
     }
 
-    /// What is lost with the slot, in words.
+    /// Describes which events would be lost by replacing the slot.
     pub(crate) fn loss(&self) -> String {
         match self.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn) {
-            None => "no event is lost that was not lost before".to_owned(),
+            None => "the fix loses no further events".to_owned(),
             Some(confirmed) => format!(
-                "a new slot begins at the end of the WAL, without the events committed after {confirmed} that were not \
-                 sent; postrider recover creates one and sends those that are still in the outbox (postrider slot drop \
-                 and postrider slot create do without them)"
+                "a new slot starts at the end of the WAL and skips unsent events committed after \
+                 {confirmed}; postrider recover creates one and sends those that are still in the \
+                 outbox (postrider slot drop and postrider slot create do not)"
             ),
         }
     }
 }
 
-/// A name for a slot of this database: a-z, 0-9 and _, at most 63 bytes (PostgreSQL manual, "Replication Slots").
+/// Suggests a valid slot name for this database: at most 63 lower-case letters, digits and underscores.
 fn free_name(database: &str, taken: &str) -> String {
     let letter =
         |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' };

@@ -1,8 +1,8 @@
-//! Servers whose settings are not changed by SQL: told by settings of their own, mended in their provider's words.
+//! Detects managed PostgreSQL services, which do not allow `alter system`, and words fixes in their terms.
 
 use serde::Deserialize;
 
-/// Who runs the server for its user.
+/// A managed PostgreSQL service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Provider {
@@ -14,13 +14,13 @@ pub enum Provider {
     Azure,
 }
 
-/// Which of them it is, in SQL; NULL where nobody has settings that `alter system` may not change.
+/// An SQL expression that identifies the provider by its custom settings, or is NULL.
 pub(crate) const PROVIDER: &str = "case
     when current_setting('rds.logical_replication', true) is not null then 'rds'
     when current_setting('cloudsql.logical_decoding', true) is not null then 'cloud_sql'
     when current_setting('azure.extensions', true) is not null then 'azure' end";
 
-/// What gives a setting this value; `value` as SQL writes it.
+/// The steps that change a setting. `value` is an SQL literal.
 pub(crate) fn set(provider: Option<Provider>, name: &str, value: &str) -> Vec<String> {
     let plain = value.trim_matches('\'');
     match provider {
@@ -33,7 +33,7 @@ pub(crate) fn set(provider: Option<Provider>, name: &str, value: &str) -> Vec<St
     }
 }
 
-/// What lets the server decode, from its next start on.
+/// The step that enables logical decoding at the next restart.
 pub(crate) fn decode(provider: Option<Provider>) -> &'static str {
     match provider {
         None => "alter system set wal_level = 'logical'",
@@ -43,7 +43,7 @@ pub(crate) fn decode(provider: Option<Provider>) -> &'static str {
     }
 }
 
-/// What lets a role replicate; `role` is quoted.
+/// The statement that allows a role to replicate. `role` is already quoted.
 pub(crate) fn replicate(provider: Option<Provider>, role: &str) -> String {
     match provider {
         Some(Provider::Rds) => format!("grant rds_replication to {role}"),
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_setting_is_changed_where_its_provider_has_it() {
+    fn fixes_use_the_terms_of_the_provider() {
         for (provider, expected) in [
             (None, "alter system set a = '1GB'"),
             (Some(Provider::Rds), "set a = 1GB in the DB parameter group"),

@@ -1,8 +1,8 @@
-//! What the server says about the things a relay stands on, in one round trip and cheap enough for
-//! every second.
+//! The query that reads the state of the server, slot, publication and tables. It takes one round trip and is
+//! cheap enough to run every second.
 //!
-//! The answer is one JSON document: a column that an older server does not have is simply absent
-//! (PostgreSQL 14 to 18).
+//! The result is one JSON document, so that columns which only some versions of PostgreSQL have can be
+//! absent.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::position::{lsn, lsn_or_zero};
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::target::{RelayTarget, TableName, literal};
 
-/// One answer: the server, the slot, the publication, the tables, and what is recorded of them.
+/// The state of the server, slot, publication and tables at one moment.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Inspection {
     /// The database.
     pub database: String,
     /// The setting `server_version`, such as `15.4 (Debian 15.4-1)`.
     pub server_version: String,
-    /// The server is a standby: it takes no writes.
+    /// Whether the server is a standby.
     pub in_recovery: bool,
     /// The setting `wal_level`.
     pub wal_level: String,
@@ -31,9 +31,9 @@ pub struct Inspection {
     /// The setting `wal_sender_timeout`; None if it is off.
     #[serde(rename = "wal_sender_timeout_s", deserialize_with = "seconds")]
     pub wal_sender_timeout: Option<Duration>,
-    /// The cluster's identity, decimal.
+    /// The cluster's system identifier, in decimal.
     pub system_identifier: String,
-    /// The timeline that is written; None on a standby.
+    /// The current timeline; None on a standby.
     pub timeline: Option<i32>,
     /// When all statistics were last reset, by `pg_stat_reset_shared` or by a crash.
     pub stats_epoch: Option<String>,
@@ -41,7 +41,7 @@ pub struct Inspection {
     pub slot: Option<SlotFacts>,
     /// The publication, if it exists.
     pub publication: Option<PublicationFacts>,
-    /// The outbox tables, in the subject's order.
+    /// The outbox tables, in the order of [`RelayTarget::tables`].
     pub tables: Vec<TableFacts>,
     /// The row of `postrider.relay` for the slot.
     pub record: Option<RelayRow>,
@@ -50,29 +50,29 @@ pub struct Inspection {
     pub schema: bool,
     /// The table `postrider.quarantine`, if it exists.
     pub quarantine: Option<QuarantineFacts>,
-    /// Who asks.
+    /// The current role.
     pub role: String,
-    /// What is committed at this moment; None on a standby.
+    /// A candidate checkpoint for this moment; None on a standby.
     pub mark: Option<Checkpoint>,
-    /// Who runs the server, where `alter system` does not change its settings.
+    /// The cloud provider, if this is a managed server.
     pub provider: Option<Provider>,
 }
 
-/// A row of `pg_replication_slots`, and what other views say about the slot.
+/// A row of `pg_replication_slots`, with the slot's statistics.
 #[derive(Clone, Debug, Deserialize)]
 pub struct SlotFacts {
     /// The output plugin; None for a physical slot.
     pub plugin: Option<String>,
     /// The database; None for a physical slot.
     pub database: Option<String>,
-    /// Dropped at the end of the session that made it.
+    /// Whether the slot is dropped when the session that created it ends.
     pub temporary: bool,
     /// The process that uses it.
     pub active_pid: Option<i32>,
     /// The oldest WAL it keeps.
     #[serde(default, deserialize_with = "lsn")]
     pub restart_lsn: Option<Lsn>,
-    /// What its consumer has confirmed.
+    /// The position that its consumer has acknowledged.
     #[serde(default, deserialize_with = "lsn")]
     pub confirmed_flush_lsn: Option<Lsn>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
@@ -85,19 +85,20 @@ pub struct SlotFacts {
     /// PostgreSQL 17: why it is invalidated.
     #[serde(default)]
     pub invalidation_reason: Option<String>,
-    /// PostgreSQL 17: kept up on standbys.
+    /// PostgreSQL 17: whether the slot is synchronized to standbys.
     #[serde(default)]
     pub failover: Option<bool>,
-    /// PostgreSQL 17: it came from a primary that this server has replaced.
+    /// PostgreSQL 17: whether the slot was synchronized from a former primary.
     #[serde(default)]
     pub synced: Option<bool>,
-    /// How many transactions ago its `catalog_xmin` was.
+    /// The age of its `catalog_xmin`, in transactions.
     pub catalog_xmin_age: Option<i64>,
     /// Transactions decoded since the slot was created or the statistics were reset.
     pub decoded_txns: Option<i64>,
-    /// When the slot's own statistics were reset by hand; None since it was created.
+    /// When the slot's statistics were last reset manually, if ever.
     pub stats_reset: Option<String>,
-    /// How far its walsender has sent; None where it has none, and for a role without `pg_read_all_stats`.
+    /// The last position that its walsender sent. None if the slot is inactive or the role lacks
+    /// `pg_read_all_stats`.
     #[serde(default, deserialize_with = "lsn")]
     pub sent_lsn: Option<Lsn>,
 }
@@ -105,7 +106,7 @@ pub struct SlotFacts {
 /// A row of `pg_publication`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct PublicationFacts {
-    /// Its identity: another one after it was dropped and created again.
+    /// The OID, which changes when the publication is recreated.
     pub oid: i64,
     /// How many transactions ago its row was last written.
     pub xmin_age: i64,
@@ -135,26 +136,26 @@ pub struct TableFacts {
     /// The names of its columns.
     #[serde(default)]
     pub columns: Vec<String>,
-    /// Those that are generated and not published.
+    /// Generated columns that are not published.
     #[serde(default)]
     pub unpublished: Vec<String>,
-    /// Those that hold numbers, and so can hold no UUID.
+    /// Numeric columns, which cannot hold a UUID.
     #[serde(default)]
     pub numbers: Vec<String>,
-    /// Those that hold numbers of large objects.
+    /// Columns that hold large object OIDs.
     #[serde(default)]
     pub large_objects: Vec<String>,
-    /// Where it does not exist: a table whose name differs only in its capital letters, as it is written.
+    /// If the table is missing: the quoted name of one that differs only in case or schema.
     #[serde(default)]
     pub similar: Option<String>,
 }
 
-/// The table of what could not be delivered.
+/// The state of `postrider.quarantine`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct QuarantineFacts {
-    /// Who asks may read and write it as a relay does.
+    /// Whether the current role has the privileges that a relay needs on it.
     pub granted: bool,
-    /// It has the column for the messages of further routes.
+    /// Whether it has the column `further`, which stores the messages of extra routes.
     pub further: bool,
 }
 
@@ -163,42 +164,42 @@ pub struct QuarantineFacts {
 pub struct RelayRow {
     /// The publication's oid when the slot was created.
     pub publication_oid: i64,
-    /// The cluster's identity.
+    /// The cluster's system identifier.
     pub system_identifier: String,
     /// The timeline when a relay last started.
     pub timeline: i32,
-    /// Where the slot began.
+    /// The slot's position when it was created.
     #[serde(deserialize_with = "lsn_or_zero")]
     pub slot_lsn: Lsn,
-    /// Where the slot stood when its last relay drained; None while one runs, and after one was killed.
+    /// The slot's position after the last clean shutdown. None while a relay runs or after it was killed.
     #[serde(default, deserialize_with = "lsn")]
     pub watermark: Option<Lsn>,
-    /// Transactions that were decoded for certain, in the statistics of `stats_epoch`.
+    /// A lower bound for the transactions decoded since `stats_epoch`.
     pub decoded_txns: i64,
     /// [`Inspection::stats_epoch`] when `decoded_txns` was written.
     pub stats_epoch: Option<String>,
-    /// The table has the following columns: an earlier version made it without.
+    /// Whether the table has the columns below. The first release created it without them.
     #[serde(default)]
     pub marks: bool,
-    /// Events of every transaction below it are delivered for certain.
+    /// The last checkpoint: events of all transactions below this id are delivered.
     #[serde(default)]
     pub confirmed_xid: Option<String>,
-    /// So are those that were committed before.
+    /// The time of the last checkpoint.
     #[serde(default)]
     pub confirmed_at: Option<String>,
-    /// Rows of before the slot that are sent first, or None.
+    /// The number of rows in the backfill, if there is one.
     #[serde(default)]
     pub existing_rows: Option<i64>,
-    /// How many of them are.
+    /// The number of backfill rows that are sent.
     #[serde(default)]
     pub existing_sent: Option<i64>,
-    /// Their place in the log.
+    /// The commit LSN assigned to the backfill rows.
     #[serde(default, deserialize_with = "lsn")]
     pub existing_lsn: Option<Lsn>,
-    /// Events of transactions from here on may not have been delivered by an earlier slot.
+    /// The first transaction that an earlier slot may not have delivered.
     #[serde(default)]
     pub gap_from: Option<String>,
-    /// Events of transactions from here on are this slot's.
+    /// The first transaction after the gap.
     #[serde(default)]
     pub gap_to: Option<String>,
 }
@@ -208,10 +209,10 @@ fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration
     Ok((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)))
 }
 
-/// The statement. `recorded`: `postrider.relay` exists.
+/// Builds the query. `recorded` says whether `postrider.relay` exists.
 ///
-/// The names stand in it as constants: the server plans a prepared statement without parameters once, but this one with
-/// parameters each time, which takes it four times as long as all the rest.
+/// Names are inlined as literals so that the server plans the prepared statement once. With parameters it
+/// plans every execution, which takes four times as long as running it.
 pub(crate) fn statement(version: u32, recorded: bool, target: &RelayTarget) -> String {
     let (slot, publication) = (literal(target.slot()), literal(target.publication()));
     let names = |name: fn(&TableName) -> &str| {

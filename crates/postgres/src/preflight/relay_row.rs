@@ -1,15 +1,17 @@
-//! What is written to `postrider.relay`, and when: the identity that [`Inspection::check`] compares.
+//! Statements that write the slot's row in `postrider.relay`, which [`Inspection::check`] compares with the
+//! slot.
 //!
-//! A row is written when the slot is created, when a relay starts and when it drains, and in between
-//! at most once for each doubling of the slot's transaction count: an idle relay writes nothing, so
-//! that reporting never feeds itself with WAL of its own.
+//! They run when the slot is created, when a relay starts or stops, and whenever the number of decoded
+//! transactions has doubled. An idle relay writes nothing, so it never generates WAL that it then has to
+//! acknowledge.
 
 use crate::preflight::inspect::{Inspection, RelayRow};
 use crate::target::literal;
 
-/// The slot is new, or accepted as it is: $1 slot, $2 publication. Nothing where either is missing. What was committed
-/// before the oldest transaction that the slot needs is none of its business, unless an earlier slot of the name was to
-/// deliver it: that gap is written down.
+/// Records a new or adopted slot ($1) and its publication ($2). Does nothing if either is missing.
+///
+/// The first checkpoint is the slot's `catalog_xmin`. If an earlier slot had the same name, the transactions
+/// since that slot's last checkpoint are recorded as a gap.
 pub(crate) const WRITE: &str = "
 insert into postrider.relay as r
   (slot, publication, publication_oid, system_identifier, timeline, slot_lsn, watermark, stats_epoch,
@@ -29,15 +31,15 @@ on conflict (slot) do update set
   existing_rows = null, existing_sent = null, existing_lsn = null,
   gap_from = coalesce(r.gap_from, r.confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot())";
 
-/// A relay holds the slot from here on: its position is no longer known. $1 slot.
+/// Clears the recorded position and updates the timeline when a relay starts streaming slot $1.
 pub(crate) const OPENED: &str = "
 update postrider.relay set watermark = null,
   timeline = ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer
 where slot = $1::text and (watermark is not null
   or timeline <> ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer)";
 
-/// The relay has left the slot: where it stands is exact, if nobody has taken it. The lock comes first,
-/// so that a relay that takes over at this moment marks the row after us. Runs as one transaction.
+/// Records the slot's position after a clean shutdown, unless another relay has taken over. The statements
+/// run as one transaction and lock the row first, so that a concurrent [`OPENED`] is applied afterwards.
 pub(crate) fn drained(slot: &str) -> String {
     let slot = literal(slot);
     format!(
@@ -48,8 +50,7 @@ pub(crate) fn drained(slot: &str) -> String {
     )
 }
 
-/// The slot has decoded this many transactions, for certain; at the next look if the quarantine is at work,
-/// which holds the row. $1 slot.
+/// Records the number of transactions that slot $1 has decoded, unless a quarantine job has locked the row.
 pub(crate) const COUNTED: &str = "
 update postrider.relay r set decoded_txns = t.total_txns,
   stats_epoch = (select stats_reset from pg_stat_archiver)
@@ -57,13 +58,13 @@ from pg_stat_replication_slots t
 where t.slot_name = r.slot
   and r.slot in (select slot from postrider.relay where slot = $1::text for update skip locked)";
 
-/// An operator has moved the slot. $1 slot.
+/// Records the position of slot $1 after `postrider slot advance`.
 pub(crate) const ADVANCED: &str = "
 update postrider.relay r set watermark = s.confirmed_flush_lsn
 from pg_replication_slots s
 where r.slot = $1::text and s.slot_name = r.slot and s.active_pid is null and r.watermark is not null";
 
-/// Whether [`COUNTED`] is worth a write: the count has doubled, or the old one says nothing any more.
+/// Whether to run [`COUNTED`]: the count has doubled, or the statistics were reset.
 pub(crate) fn should_record_count(inspection: &Inspection, record: &RelayRow) -> bool {
     let Some(slot) = &inspection.slot else { return false };
     let known = if record.stats_epoch == inspection.stats_epoch { record.decoded_txns } else { 0 };

@@ -1,12 +1,14 @@
-//! Whether the slot is the one that was recorded: Postgres gives a slot no identity, so that one that was
-//! dropped and created again looks like ours, and the gap between the two like silence.
+//! Checks that the slot is the one recorded in `postrider.relay`.
+//!
+//! PostgreSQL identifies a slot only by name. Without this check, a slot that was dropped and recreated would
+//! silently skip the events committed in between.
 
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::checks::{INIT, RECOVER, fatal, fatal_problem};
 use crate::preflight::inspect::{Inspection, RelayRow, SlotFacts};
 use crate::target::{RelayTarget, literal, quoted};
 
-/// Lets `postrider recover` know from where on events may have been skipped.
+/// SQL assignments that record a gap for `postrider recover`.
 const GAP: &str = ", gap_from = coalesce(gap_from, confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot())";
 
 impl Inspection {
@@ -19,11 +21,11 @@ impl Inspection {
         let Some(record) = &self.record else {
             return Err(self.unrecorded(target, slot));
         };
-        // The publication is the recorded one, so that any slot made after the record can read by it.
+        // The publication is unchanged, so any slot created after the row was written can use it.
         let accept = |identity: &str, gap: &str| {
-            let whose = literal(name);
+            let slot_literal = literal(name);
             vec![format!(
-                "update postrider.relay set {identity}watermark = null, decoded_txns = 0{gap} where slot = {whose}"
+                "update postrider.relay set {identity}watermark = null, decoded_txns = 0{gap} where slot = {slot_literal}"
             )]
         };
         if record.system_identifier != self.system_identifier {
@@ -31,8 +33,9 @@ impl Inspection {
                 Reason::SlotElsewhere,
                 format!("the slot {name} was recorded on another cluster ({})", record.system_identifier),
                 &format!(
-                    "this one is {}: the database was copied, restored or upgraded, and what lies between the \
-                     two is in neither slot; the cure accepts that and records the slot as it is",
+                    "this cluster is {}, so the database was copied, restored or upgraded, and events \
+                     committed between the two slots are in neither; the fix accepts that and records \
+                     the current slot",
                     self.system_identifier
                 ),
                 accept(
@@ -51,9 +54,10 @@ impl Inspection {
                 Reason::SlotElsewhere,
                 format!("the slot {name} was recorded on timeline {}", record.timeline),
                 &format!(
-                    "the server writes timeline {timeline} since a standby was promoted or a backup restored, and the \
-                     slot did not come along as a failover slot: events may lie between; the cure records the slot as \
-                     it is, and `postrider recover` then sends what is still in the outbox"
+                    "the server is on timeline {timeline} after a promotion or restore, and the slot \
+                     was not synchronized as a failover slot, so events may have been skipped; the fix \
+                     records the current slot, and `postrider recover` then sends what is still in the \
+                     outbox"
                 ),
                 accept(&format!("timeline = {timeline}, "), GAP),
             ));
@@ -63,9 +67,9 @@ impl Inspection {
                 Reason::SlotReplaced,
                 format!("the slot {name} is not the one that was recorded"),
                 &format!(
-                    "{evidence}, so it was moved, or dropped and created again, behind the relay's back, and \
-                     events committed in between were skipped; the cure records the slot as it is, and `postrider \
-                     recover` then sends what is still in the outbox"
+                    "{evidence}, so it was advanced or recreated outside Postrider, and events \
+                     committed in between were skipped; the fix records the current slot, and \
+                     `postrider recover` then sends what is still in the outbox"
                 ),
                 accept("", GAP),
             ));
@@ -79,8 +83,8 @@ impl Inspection {
             return fatal(
                 Reason::SlotUnrecorded,
                 &format!("the slot {name} is not recorded in postrider.relay"),
-                "it was created by hand, and nobody knows what it missed; the cure records it as it is: \
-                 events count from where it stands",
+                "it was created outside Postrider and may have missed events; the fix records it, and \
+                 delivery starts at its current position",
                 &[INIT],
             );
         }
@@ -88,17 +92,17 @@ impl Inspection {
             Reason::PublicationYounger,
             format!("the publication {} may be younger than the slot {name}", quoted(target.publication())),
             &format!(
-                "the slot is not recorded in postrider.relay, and it still reads WAL from before the \
-                 publication was last written, where it fails (PostgreSQL 17 and older) or passes events over \
-                 (18); {}",
+                "the slot is not recorded in postrider.relay and still needs WAL from before the \
+                 publication was last changed; PostgreSQL 17 and older fail on that WAL, and 18 skips \
+                 its events; {}",
                 self.loss()
             ),
             vec![RECOVER.to_owned()],
         )
     }
 
-    /// Proof that all the slot will read was written with the publication in place: the catalog
-    /// that it reads by is younger than the publication's row.
+    /// Whether the publication existed for all WAL that the slot will read. That is certain if its catalog
+    /// row is older than the slot's `catalog_xmin`.
     fn publication_is_older_than(&self, slot: &SlotFacts) -> bool {
         match (&self.publication, slot.catalog_xmin_age) {
             (Some(publication), Some(age)) => publication.xmin_age > age,
@@ -106,24 +110,24 @@ impl Inspection {
         }
     }
 
-    /// Evidence that another slot of the same name stands where ours stood, or that somebody moved it.
+    /// Returns evidence that the slot was recreated or advanced by someone else. There are two independent
+    /// signs:
     ///
-    /// Two independent marks, as Postgres gives a slot no identity of its own:
+    /// - After a clean shutdown, the slot's position is recorded. A server crash can move it back, but only
+    ///   another consumer or a new slot can be ahead of it.
     ///
-    /// - after a drain we know where it stood. It can fall back (a crash of the server), but only a
-    ///   consumer that is not the relay, or a new slot, stands further on. This is exact.
-    /// - while a relay runs, and after it was killed, its position is not known (writing it down would
-    ///   write WAL, which would move the position). But the count of decoded transactions only grows,
-    ///   and a new slot's starts from 0. A crash of the server or `pg_stat_reset…` resets it as well;
-    ///   both leave a time behind, and then the count says nothing.
+    /// - While a relay runs, or after it was killed, the position is unknown, because recording it would
+    ///   write WAL and move it. However, the number of decoded transactions only grows, and a new slot starts
+    ///   at 0. A server crash or statistics reset also clears that number, so it is ignored if the reset time
+    ///   has changed.
     ///
-    /// What stays unseen: the relay was killed, the server then crashed, and then the slot was replaced. And
-    /// PostgreSQL 14 counts half a second late.
+    /// A replacement goes unnoticed if the relay was killed and the server then crashed. PostgreSQL 14 also
+    /// updates its statistics half a second late.
     fn replaced(&self, record: &RelayRow, slot: &SlotFacts) -> Option<String> {
-        if let (Some(left), Some(stands)) = (record.watermark, slot.confirmed_flush_lsn)
-            && stands > left
+        if let (Some(left), Some(current)) = (record.watermark, slot.confirmed_flush_lsn)
+            && current > left
         {
-            return Some(format!("it stands at {stands}, but the last relay left it at {left}"));
+            return Some(format!("it is at {current}, but the last relay left it at {left}"));
         }
         let counted = record.decoded_txns;
         match slot.decoded_txns {

@@ -1,7 +1,7 @@
-//! What an inbox need not remember any longer.
+//! Deletes old inbox rows.
 //!
-//! Invariant: a completed row goes only by `postrider.inbox_prune`, which minds the duplicate window; what failed goes
-//! by its age alone, because it protects from nothing.
+//! Completed rows are deleted only through `postrider.inbox_prune`, which enforces the duplicate window.
+//! Failed rows do not prevent duplicates, so their age alone decides.
 
 use std::time::Duration;
 
@@ -11,20 +11,21 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 
-/// Which rows.
+/// Selects the inbox rows to prune.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prunable {
-    /// Completed for longer than that, by the consumer's own activity; or first seen longer ago, of what failed.
+    /// The minimum age. It is relative to the consumer's latest activity for completed rows, and to the time
+    /// of first receipt for failed rows.
     pub older_than: Duration,
-    /// Only this consumer's.
+    /// Restricts pruning to one consumer.
     pub consumer: Option<String>,
-    /// What failed instead of what is completed.
+    /// Prunes failed rows instead of completed ones.
     pub failed: bool,
 }
 
 const PRUNE: &str = "select postrider.inbox_prune($1::interval, consumer => $2)::text";
 
-/// As `postrider.inbox_prune` does it; `inbox_open` has them by their age.
+/// Deletes one batch, using the index `inbox_open`.
 const PRUNE_FAILED: &str = "with gone as (
         delete from postrider.inbox where ctid = any (array(
             select ctid from postrider.inbox
@@ -45,12 +46,12 @@ const COUNT: &str = "select coalesce(sum((
     from (select distinct consumer from postrider.inbox where $2 is null or consumer = $2) c";
 
 impl Admin {
-    /// How many rows that is now.
+    /// Counts the rows that would be pruned.
     pub async fn inbox_prunable(&self, rows: &Prunable) -> Result<u64, Error> {
         let statement = if rows.failed { COUNT_FAILED } else { COUNT };
         let counted = self
             .inbox(
-                "count in the inbox",
+                "count inbox rows",
                 Operation::ReadInbox,
                 statement,
                 &rows.parameters().each_ref().map(Option::as_deref),
@@ -59,10 +60,7 @@ impl Admin {
         Ok(number(&counted))
     }
 
-    /// Deletes a batch of them; returns how many.
-    ///
-    /// # Errors
-    /// Also if that reaches into a consumer's duplicate window.
+    /// Deletes one batch and returns its size. Fails if the age is inside a consumer's duplicate window.
     pub async fn inbox_prune(&self, rows: &Prunable) -> Result<u64, Error> {
         let (statement, operation) =
             if rows.failed { (PRUNE_FAILED, Operation::DeleteInbox) } else { (PRUNE, Operation::CallInbox) };

@@ -1,4 +1,4 @@
-//! The statements that find old rows, by what a table has to tell their age.
+//! Builds the statements that find and delete old outbox rows.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,19 +9,19 @@ use crate::error::{Error, Reason};
 use crate::preflight::checks::fatal_problem;
 use crate::target::{TableName, quoted};
 
-/// Which rows are old, and by which columns that is seen.
+/// How long rows are kept, and the columns that pruning reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retention {
-    /// Younger rows stay.
+    /// The minimum age of a row to delete.
     pub older_than: Duration,
-    /// The column with the event's id, as in `postrider.quarantine`; empty, or missing in the table: there is none.
+    /// The column that matches `message_id` in the quarantine. Ignored if it is empty or the table lacks it.
     pub id: String,
-    /// The column with the time of the event; empty, or missing in the table: the time of the commit counts.
+    /// The timestamp column. If it is empty or the table lacks it, the commit timestamp is used.
     pub occurred_at: String,
 }
 
-/// $1 schema, $2 table, $3 the column with the time, $4 that with the id. Of a partitioned table its longest partition
-/// counts.
+/// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3 and id column $4. The size of a
+/// partitioned table is that of its largest partition.
 pub(super) const FACTS: &str = "
 select
   greatest(pg_relation_size(c.oid), (select max(pg_relation_size(p.relid))
@@ -38,31 +38,31 @@ select
 from pg_class c join pg_namespace n on n.oid = c.relnamespace
 where n.nspname = $1 and c.relname = $2 and c.relkind in ('r', 'p')";
 
-/// Blocks looked at by one statement: some thousand rows of a few hundred bytes.
+/// Blocks scanned per statement, which is a few thousand typical rows.
 const BLOCKS: i64 = 64;
 
-/// An id of a transaction that wrote what can be seen, as a number that never wraps: rows know its lower 32 bits. Of a
-/// row that was frozen more than 2^32 transactions ago it may be too high, by which the row stays until the next time.
+/// An SQL expression that extends a 32-bit transaction id to 64 bits. For a row frozen more than 2^32
+/// transactions ago the result may be too high, which only delays its deletion.
 pub(super) fn full_xid(xid: &str) -> String {
     let next = "(select pg_snapshot_xmax(pg_current_snapshot())::text::bigint)";
     format!("({next} - (({next} - {xid}::text::bigint) & 4294967295))")
 }
 
-/// What an outbox table is like.
+/// The properties of a table that determine how it is pruned.
 #[derive(Debug)]
 pub(super) struct Facts {
     blocks: i64,
     partitions: i64,
-    /// The type of the column with the time.
+    /// The type of the timestamp column.
     time: Option<String>,
     has_id: bool,
     tracks_commits: bool,
-    /// It is that of `sql/outbox_partitioned.sql`.
+    /// Whether this is the table of `sql/outbox_partitioned.sql`.
     pub(super) daily_partitions: bool,
 }
 
 impl Facts {
-    /// Of the answer to [`FACTS`].
+    /// Reads the result of [`FACTS`].
     pub(super) fn of(row: &Row) -> Facts {
         Facts {
             blocks: row.get(0),
@@ -74,7 +74,7 @@ impl Facts {
         }
     }
 
-    /// The blocks that each statement looks at, in every partition.
+    /// The block range of each statement. A range applies to every partition.
     pub(super) fn blocks(&self) -> impl Iterator<Item = Range<i64>> + use<> {
         let (end, step) = (self.blocks, (BLOCKS / self.partitions.max(1)).max(1));
         std::iter::successors(Some(0), move |first| Some(first + step))
@@ -82,27 +82,27 @@ impl Facts {
             .map(move |first| first..first + step)
     }
 
-    /// The condition that a row `t` is old.
+    /// An SQL condition that holds if the row `t` is older than the retention period.
     pub(super) fn old(&self, table: &TableName, retention: &Retention) -> Result<String, Error> {
         let column = quoted(&retention.occurred_at);
-        let then = format!("now() - interval '{} seconds'", retention.older_than.as_secs());
+        let cutoff = format!("now() - interval '{} seconds'", retention.older_than.as_secs());
         Ok(match self.time.as_deref() {
-            // A day goes as a whole, with its partition.
+            // Rows are dropped together with their daily partition.
             Some("timestamp with time zone") if self.daily_partitions => {
-                format!("t.{column} < date_trunc('day', ({then}) at time zone 'UTC') at time zone 'UTC'")
+                format!("t.{column} < date_trunc('day', ({cutoff}) at time zone 'UTC') at time zone 'UTC'")
             }
-            Some("timestamp with time zone") => format!("t.{column} < {then}"),
-            Some("timestamp without time zone") => format!("t.{column} < ({then}) at time zone 'UTC'"),
-            Some("date") => format!("t.{column} + 1 <= ({then}) at time zone 'UTC'"),
-            _ if self.tracks_commits => format!("pg_xact_commit_timestamp(t.xmin) < {then}"),
+            Some("timestamp with time zone") => format!("t.{column} < {cutoff}"),
+            Some("timestamp without time zone") => format!("t.{column} < ({cutoff}) at time zone 'UTC'"),
+            Some("date") => format!("t.{column} + 1 <= ({cutoff}) at time zone 'UTC'"),
+            _ if self.tracks_commits => format!("pg_xact_commit_timestamp(t.xmin) < {cutoff}"),
             _ => {
                 return Err(fatal_problem(
                     Reason::MissingColumn,
-                    format!("the rows of the table {table} do not tell their age"),
+                    format!("the age of rows in the table {table} is unknown"),
                     &format!(
-                        "there is no column {:?} of type timestamptz, timestamp or date, and track_commit_timestamp is \
-                         off; name such a column in outbox.occurred_at, or let the server keep the times of commits: \
-                         from its next restart on, and rows that were written before stay",
+                        "there is no column {:?} of type timestamptz, timestamp or date, and \
+                         track_commit_timestamp is off; name such a column in outbox.occurred_at, or \
+                         turn the setting on and restart the server (rows written before that are kept)",
                         retention.occurred_at
                     ),
                     vec!["alter system set track_commit_timestamp = on".to_owned()],
@@ -112,14 +112,15 @@ impl Facts {
         })
     }
 
-    /// Deletes the old rows in these blocks whose transactions are `settled`, or counts them. Answers how many, how many
-    /// the slot has not passed, and how many are in quarantine. A row that somebody has locked is left for the next time.
+    /// A statement that deletes, or counts, the old rows in `blocks` written by transactions below
+    /// `delivered_xid`. It returns three counts: deleted, not yet passed by the slot, and quarantined. Locked
+    /// rows are skipped.
     pub(super) fn statement(
         &self,
         table: &TableName,
         retention: &Retention,
         old: &str,
-        settled: i64,
+        delivered_xid: i64,
         blocks: &Range<i64>,
         dry_run: bool,
     ) -> String {
@@ -132,32 +133,34 @@ impl Facts {
         } else {
             "false".to_owned()
         };
-        // Places in tables that inherit from this one are others.
+        // Exclude inheritance children, in which the same ctid is a different row.
         let table = format!("{}{table}", if self.partitions == 0 { "only " } else { "" });
-        let look = format!(
+        let scan = format!(
             "with old as materialized (
-               select t.tableoid as home, t.ctid as place, {} < {settled} as settled, {parked} as parked
+               select t.tableoid as home, t.ctid as place, {} < {delivered_xid} as settled, {parked} as parked
                from {table} t where t.ctid >= '({},0)' and t.ctid < '({},0)' and {old})",
             full_xid("t.xmin"),
             blocks.start,
             blocks.end
         );
-        let stay = "count(*) filter (where not settled), count(*) filter (where settled and parked)";
+        let kept_counts = "count(*) filter (where not settled), count(*) filter (where settled and parked)";
         if dry_run {
-            return format!("{look} select count(*) filter (where settled and not parked), {stay} from old");
+            return format!(
+                "{scan} select count(*) filter (where settled and not parked), {kept_counts} from old"
+            );
         }
         let chosen = self.at("old where settled and not parked");
         let free = self.at("free");
         format!(
-            "{look}, free as materialized (
+            "{scan}, free as materialized (
                select t.tableoid as home, t.ctid as place from {table} t where {chosen} for update skip locked),
              gone as (delete from {table} t where {free} returning 1)
-             select (select count(*) from gone), {stay} from old"
+             select (select count(*) from gone), {kept_counts} from old"
         )
     }
 
-    /// The condition that a row `t` stands at one of these places. A place is one of a partition, but what the planner
-    /// can use is the list of all.
+    /// An SQL condition that matches `t` against a set of ctids. A ctid is unique only within a partition,
+    /// but the planner needs the plain array for a TID scan.
     fn at(&self, places: &str) -> String {
         let listed = format!("t.ctid = any (array(select place from {places}))");
         if self.partitions == 0 {
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn every_block_is_looked_at_once() {
+    fn block_ranges_cover_the_table_once() {
         for (blocks, partitions, expected) in
             [(130, 0, vec![0..64, 64..128, 128..192]), (0, 0, vec![]), (3, 100, vec![0..1, 1..2, 2..3])]
         {
@@ -198,19 +201,19 @@ mod tests {
     }
 
     #[test]
-    fn the_age_is_told_by_the_column_or_the_commit() {
+    fn age_comes_from_the_column_or_the_commit_timestamp() {
         let table = TableName::default_outbox();
         let old = |facts: Facts| facts.old(&table, &retention()).map_err(|error| error.to_string());
-        let then = "now() - interval '60 seconds'";
+        let cutoff = "now() - interval '60 seconds'";
         for (time, expected) in [
-            ("timestamp with time zone", format!("t.\"At\" < {then}")),
-            ("timestamp without time zone", format!("t.\"At\" < ({then}) at time zone 'UTC'")),
-            ("date", format!("t.\"At\" + 1 <= ({then}) at time zone 'UTC'")),
+            ("timestamp with time zone", format!("t.\"At\" < {cutoff}")),
+            ("timestamp without time zone", format!("t.\"At\" < ({cutoff}) at time zone 'UTC'")),
+            ("date", format!("t.\"At\" + 1 <= ({cutoff}) at time zone 'UTC'")),
         ] {
             assert_eq!(old(facts(Some(time))), Ok(expected));
         }
         let tracked = Facts { tracks_commits: true, ..facts(Some("text")) };
-        assert_eq!(old(tracked), Ok(format!("pg_xact_commit_timestamp(t.xmin) < {then}")));
+        assert_eq!(old(tracked), Ok(format!("pg_xact_commit_timestamp(t.xmin) < {cutoff}")));
         let error = old(facts(None)).expect_err("no age");
         assert!(error.contains("outbox.occurred_at") && error.contains("track_commit_timestamp"), "{error}");
     }

@@ -1,8 +1,8 @@
-//! Deleting old rows of the outbox while applications write and the relay runs.
+//! Deletes old outbox rows while applications write and the relay runs.
 //!
-//! Invariant: a row goes only when the slot has passed the commit that inserted it, so that its event is delivered or in
-//! quarantine, and not while it waits there. Which commits those are is told by transaction ids ([`DeliveredXid`]), so that a
-//! row that is updated meanwhile is no other row, and nothing has to be remembered of any.
+//! A row is deleted only after the slot has passed the commit that inserted it, and never while its event is
+//! undelivered in the quarantine. Commits are compared by transaction id ([`DeliveredXid`]), so no per-row
+//! state is needed and concurrent updates are safe.
 
 use std::time::{Duration, Instant};
 
@@ -19,12 +19,12 @@ use crate::target::{RelayTarget, TableName, quoted};
 
 use super::old_rows::Retention;
 
-/// What became of the old rows of one outbox table, or would; serialized, it is the element of `prune --json`.
+/// The result of pruning one table, or of a dry run. Serialized as an element of `prune --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Pruned {
     /// The table.
     pub table: String,
-    /// Rows deleted, those of dropped partitions among them.
+    /// Rows deleted, including those in dropped partitions.
     pub rows: u64,
     /// Partitions dropped.
     pub partitions: Vec<String>,
@@ -38,25 +38,26 @@ pub struct Pruned {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveredXid(i64);
 
-/// The oldest transaction that is open, and where the log ends. All that are older ended before that point, their
-/// savepoints too. Not `pg_current_wal_lsn()`: an asynchronous commit is seen before it is written.
+/// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
+/// ended before that position. `pg_current_wal_lsn()` would be wrong: an asynchronous commit is visible
+/// before it is written.
 const NOW: &str =
     "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()::text";
 
-/// Writes a little, because a slot may never reach the very end of the log while nothing is behind it.
-const PUSH: &str = "select pg_current_xact_id()";
+/// Writes a commit record, because the slot may not reach the insert position until more WAL follows it.
+const WRITE_WAL: &str = "select pg_current_xact_id()";
 
-/// How long the slot is waited for. If it does not come, what it had passed for certain a while ago is enough.
-const PASS_LIMIT: Duration = Duration::from_secs(5);
-const PASS_PAUSE: Duration = Duration::from_millis(100);
+/// How long to wait for the slot to catch up before falling back to its `catalog_xmin`.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 
-/// What is given up costs little, and a crash that undoes a deletion does no harm.
+/// Pruning yields to other lock holders, and it is harmless if a crash undoes a deletion.
 const SETTINGS: &str = "set lock_timeout = '1s'; set synchronous_commit = off";
 
-/// For one statement; a partition is read to its end by one.
+/// The timeout per statement. One statement may scan a whole partition.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
 
-/// How often a statement is tried that waited too long for a lock, and the pause between.
+/// The number of attempts for a statement that hits a lock timeout.
 const TRIES: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -64,57 +65,58 @@ const CREATE_PARTITIONS: &str = "select count(*) from postrider.create_outbox_pa
 const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
 
 impl Admin {
-    /// How far the slot has come.
+    /// Returns the transaction id below which the slot has passed every commit.
     ///
-    /// # Errors
-    /// Where a relay would stop: a slot that is missing, lost or another one says nothing about any event.
+    /// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
     pub async fn delivered_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
         let inspection = self.inspect(target).await?;
         inspection.check(target)?;
         inspection.check_backfill_done(target)?;
         inspection.check_no_gap(target)?;
-        let what = "see how far the slot is";
+        let what = "read the slot's position";
         let now = self.query(what, Operation::Relay, NOW, &[]).await?;
         let (below, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
-        self.query(what, Operation::Relay, PUSH, &[]).await?;
+        self.query(what, Operation::Relay, WRITE_WAL, &[]).await?;
         // All transactions below `catalog_xmin` had ended before the position that was confirmed with it.
         let slot = format!(
             "select s.confirmed_flush_lsn >= $2::pg_lsn, s.active, {}
              from pg_replication_slots s where s.slot_name = $1 and s.wal_status <> 'lost'",
             full_xid("s.catalog_xmin")
         );
-        let give_up = Instant::now() + PASS_LIMIT;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             let found = self.query(what, Operation::Relay, &slot, &[target.slot(), &end]).await?;
             let Some(row) = found.first() else {
-                return Err(Error::Outage(format!("{what}: it is gone")));
+                return Err(Error::Outage(format!("{what}: the slot is missing or lost")));
             };
             let (passed, active, before): (bool, bool, Option<i64>) = (row.get(0), row.get(1), row.get(2));
             let before = before.unwrap_or_default();
             if passed {
                 return Ok(DeliveredXid(below.max(before)));
             }
-            if !active || Instant::now() >= give_up {
+            if !active || Instant::now() >= deadline {
                 return Ok(DeliveredXid(before));
             }
-            sleep(PASS_PAUSE).await;
+            sleep(CATCH_UP_POLL).await;
         }
     }
 
-    /// Deletes the old rows of one outbox table, or with `dry_run` counts them: those of some blocks at a time, and
-    /// after that a pause as long as it took. Where the table is that of `sql/outbox_partitioned.sql`, whole partitions
-    /// are dropped, and those of the next days created. Takes a connection of its own. `tell` hears how many statements
-    /// are done, and of how many.
+    /// Deletes the old rows of one table, or only counts them if `dry_run` is set.
+    ///
+    /// It works on a range of blocks at a time, and pauses for as long as each range took. For the table of
+    /// `sql/outbox_partitioned.sql` it drops whole partitions and creates those for the coming days.
+    /// `on_progress` receives the completed and total number of ranges. Use a dedicated connection: session
+    /// settings are changed.
     pub async fn outbox_prune(
         &self,
         target: &RelayTarget,
         table: &TableName,
         retention: &Retention,
-        settled: DeliveredXid,
+        delivered: DeliveredXid,
         dry_run: bool,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
-        let pruned = self.prune_table(target, table, retention, settled, dry_run, on_progress).await;
+        let pruned = self.prune_table(target, table, retention, delivered, dry_run, on_progress).await;
         pruned.map_err(|error| with_grants(error, table, &self.0.server.user))
     }
 
@@ -123,12 +125,12 @@ impl Admin {
         target: &RelayTarget,
         table: &TableName,
         retention: &Retention,
-        settled: DeliveredXid,
+        delivered: DeliveredXid,
         dry_run: bool,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
         let parameters = [&table.schema, &table.table, &retention.occurred_at, &retention.id];
-        let what = "look at the outbox";
+        let what = "inspect the outbox";
         let found =
             self.query(what, Operation::Relay, old_rows::FACTS, &parameters.map(String::as_str)).await?;
         let Some(facts) = found.first().map(Facts::of) else {
@@ -145,7 +147,7 @@ impl Admin {
         let all = facts.blocks().count() as u64;
         for (done, blocks) in (1..).zip(facts.blocks()) {
             let began = Instant::now();
-            let statement = facts.statement(table, retention, &old, settled.0, &blocks, dry_run);
+            let statement = facts.statement(table, retention, &old, delivered.0, &blocks, dry_run);
             let counted = self.retry_while_locked("prune the outbox", &statement, &[]).await?;
             let count = |column| counted.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
             pruned.rows += count(0);
@@ -180,7 +182,7 @@ impl Admin {
         }
     }
 
-    /// Runs a statement of its own transaction; again where somebody else held a lock for too long.
+    /// Runs a statement in its own transaction, and retries it after a lock timeout or deadlock.
     async fn retry_while_locked(
         &self,
         what: &str,
@@ -201,24 +203,24 @@ impl Admin {
     }
 }
 
-/// A lock timeout, or a deadlock that was resolved at our cost.
+/// Whether the error is a lock timeout or a deadlock.
 fn is_locked(why: &str) -> bool {
     ["(SQLSTATE 55P03)", "(SQLSTATE 40P01)"].iter().any(|code| why.ends_with(code))
 }
 
-/// A right that is missing is named, for this table: `roles.sql` gives the relay none on it.
+/// Adds the required grants to a privilege error. `roles.sql` gives the relay no access to outbox tables.
 fn with_grants(error: Error, table: &TableName, role: &str) -> Error {
     let Error::Stop(mut problem) = error else { return error };
     if problem.reason == Reason::Rights && !sqlstate::is_row_security_error(&problem.what) {
         let role = quoted(role);
         problem.why =
-            format!("role {role} may not prune the outbox; to lock a row takes the right to update");
+            format!("role {role} may not prune the outbox; locking rows requires the UPDATE privilege");
         problem.cure = vec![
             format!("grant usage on schema {}, postrider to {role}", quoted(&table.schema)),
             format!("grant select, update, delete on {table} to {role}"),
             format!("grant select on postrider.quarantine to {role}"),
         ];
-        // By the names, which no language changes.
+        // Match function names, because the rest of the message may be translated.
         if ["create_outbox_partitions", "drop_outbox_partition"]
             .iter()
             .any(|name| problem.what.contains(name))
@@ -238,20 +240,19 @@ mod tests {
     use crate::schema;
 
     #[test]
-    fn a_partitioned_outbox_has_the_columns_of_the_other() {
+    fn the_partitioned_outbox_has_the_standard_columns() {
         let partitioned = include_str!("../../../../sql/outbox_partitioned.sql");
         let columns: Vec<_> =
             schema::create_table("outbox").lines().filter(|l| l.starts_with("    ")).collect();
         assert_eq!(columns.len(), 15);
         for column in columns {
             let column = column.replace("id             uuid primary key", "id             uuid not null");
-            // The last one has no comma there.
             assert!(partitioned.contains(&column), "{column}");
         }
     }
 
     #[test]
-    fn a_missing_right_is_named_for_the_table() {
+    fn a_privilege_error_suggests_grants_for_the_table() {
         let fatal = |reason, what: &str| {
             Error::from(FatalProblem {
                 reason,
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_held_lock_is_worth_another_try() {
+    fn only_lock_errors_are_retried() {
         assert!(is_locked("prune: canceling statement due to lock timeout (SQLSTATE 55P03)"));
         assert!(!is_locked("prune: out of memory (SQLSTATE 53200)"));
     }

@@ -1,7 +1,7 @@
-//! The header table as a JSON object, in its order, and back.
+//! The format of the column `headers`: an AMQP header table as an ordered JSON object.
 //!
-//! Invariant: what [`write()`] makes, [`read()`] reads as it was; or refuses, if there is a header that cannot be
-//! carried. JSON has one kind of integer: only `event_version` is of 32 bits. A time is `{"timestamp": SECONDS}`.
+//! Integers are read as 64-bit, except `event_version`. A timestamp is `{"timestamp": SECONDS}`. A table that
+//! contained an invalid header is stored, but [`read()`] rejects it until an operator corrects it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,17 +16,17 @@ type Table = Vec<(Arc<str>, HeaderValue)>;
 /// The only header that is a 32-bit integer.
 const INT: &str = "event_version";
 
-/// The event was sent again by request.
+/// The header that marks a replayed event.
 const REPLAY: &str = "postrider_replay";
 
-/// Texts that the table's own columns cannot hold.
+/// The key that preserves message properties which their text columns cannot represent.
 const TEXTS: &str = "postrider_texts";
 
-/// The message's texts, by the names of their columns.
+/// Message properties by column name.
 pub(super) type Texts = BTreeMap<String, String>;
 
-/// `texts` stand beside the headers. Of a name that comes twice the last counts. One that cannot be carried is a list with what was printed, as
-/// text: whatever that is, it is nested no deeper, so that the server takes it and [`read()`] does not.
+/// Serializes the headers and `texts`. Each invalid header in `bad` becomes a one-element array of its text,
+/// which PostgreSQL accepts however deeply the original was nested, and which [`read()`] rejects.
 pub(super) fn write(
     headers: &[(Arc<str>, HeaderValue)],
     bad: &[(Box<str>, Box<str>)],
@@ -36,15 +36,16 @@ pub(super) fn write(
         .expect("texts, booleans, integers and lists are JSON")
 }
 
-/// An error says what an edit has made that is no header, and shows no value.
+/// Parses the column. If a name repeats, the last value wins. Errors never quote a value.
 pub(super) fn read(json: &str) -> Result<(Table, Texts), String> {
-    let Pairs(pairs) = serde_json::from_str(json).map_err(|_| "headers is no JSON object".to_owned())?;
+    let Pairs(pairs) = serde_json::from_str(json).map_err(|_| "headers is not a JSON object".to_owned())?;
     let mut table = Table::with_capacity(pairs.len());
     let mut places = HashMap::with_capacity(pairs.len());
     let mut texts = Texts::new();
     for (name, raw) in pairs {
         if name == TEXTS {
-            texts = serde_json::from_str(raw.get()).map_err(|_| format!("{TEXTS} holds no texts"))?;
+            texts = serde_json::from_str(raw.get())
+                .map_err(|_| format!("{TEXTS} is not an object of strings"))?;
             continue;
         }
         let value = value(&name, raw.get()).map_err(|what| format!("the header {name:?} {what}"))?;
@@ -60,10 +61,10 @@ pub(super) fn read(json: &str) -> Result<(Table, Texts), String> {
 }
 
 fn value(name: &str, raw: &str) -> Result<HeaderValue, &'static str> {
-    // What no row of the outbox may bring, an edit may not either: the one blinds the matching of returns. Whether it
-    // was sent again is said of an event for good.
+    // Edits follow the rules for outbox rows, because a forged `postrider_position` would break the matching
+    // of returned messages. Only the replay marker is allowed.
     if name.starts_with("postrider_") && name != REPLAY {
-        return Err("has a name that is Postrider's own");
+        return Err("has a reserved name");
     }
     if matches!(name, "CC" | "BCC") {
         return Err("would make the broker route copies of the message");
@@ -71,16 +72,14 @@ fn value(name: &str, raw: &str) -> Result<HeaderValue, &'static str> {
     match raw.as_bytes().first() {
         Some(b't') => Ok(HeaderValue::Bool(true)),
         Some(b'f') => Ok(HeaderValue::Bool(false)),
-        Some(b'"') => {
-            serde_json::from_str(raw).map(HeaderValue::Text).map_err(|_| "is text that is no Unicode")
-        }
+        Some(b'"') => serde_json::from_str(raw).map(HeaderValue::Text).map_err(|_| "is not valid Unicode"),
         Some(b'n') => Err("is null"),
         Some(b'{') if let Ok(time) = serde_json::from_str::<Time>(raw) => {
             Ok(HeaderValue::Timestamp(time.timestamp))
         }
         Some(b'{' | b'[') => Err("is nested"),
-        _ if name == INT => raw.parse().map(HeaderValue::Int).map_err(|_| "is no integer of 32 bits"),
-        _ => raw.parse().map(HeaderValue::Long).map_err(|_| "is no integer of 64 bits"),
+        _ if name == INT => raw.parse().map(HeaderValue::Int).map_err(|_| "is not a 32-bit integer"),
+        _ => raw.parse().map(HeaderValue::Long).map_err(|_| "is not a 64-bit integer"),
     }
 }
 
@@ -126,7 +125,7 @@ impl Serialize for Flat<'_> {
     }
 }
 
-/// A JSON object in its order.
+/// The members of a JSON object, in order.
 struct Pairs<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Pairs<'a> {
@@ -168,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_table_reads_back_in_its_order(
+        fn headers_round_trip_in_order(
             others in proptest::collection::hash_map(any::<String>(), value(), 0..20),
             version in proptest::option::of(any::<i32>()),
         ) {
@@ -180,13 +179,13 @@ mod tests {
         }
 
         #[test]
-        fn no_edit_panics(json: String) {
+        fn arbitrary_input_does_not_panic(json: String) {
             let _ = read(&json);
         }
     }
 
     #[test]
-    fn a_replayed_event_stays_one() {
+    fn the_replay_marker_and_texts_round_trip() {
         let table = [(Arc::from("postrider_replay"), HeaderValue::Bool(true))];
         let texts = BTreeMap::from([("message_id", "Ł\0")]);
         let read = read(&write(&table, &[], &texts));
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_carried_stays_so() {
+    fn invalid_headers_stay_invalid() {
         let table = [(Arc::from("good"), HeaderValue::Long(1))];
         let written = write(&table, &[("a".into(), "{\"b\":  1}".into())], &BTreeMap::new());
         assert_eq!(written, r#"{"good":1,"a":["{\"b\":  1}"]}"#);
@@ -206,22 +205,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_header_is_named_without_its_value() {
+    fn errors_name_the_header_but_not_its_value() {
         let check = |json: &str, expected: &str| assert_eq!(read(json), Err(expected.to_owned()), "{json}");
         for json in ["", "null", "[]", "1", "{", "{}{}", r#"{"a": 01}"#] {
-            check(json, "headers is no JSON object");
+            check(json, "headers is not a JSON object");
         }
-        check(&format!(r#"{{"a": {}}}"#, "[".repeat(100_000)), "headers is no JSON object");
-        check(
-            r#"{"postrider_position": 1}"#,
-            r#"the header "postrider_position" has a name that is Postrider's own"#,
-        );
-        check(r#"{"postrider_texts": {"a": 1}}"#, "postrider_texts holds no texts");
+        check(&format!(r#"{{"a": {}}}"#, "[".repeat(100_000)), "headers is not a JSON object");
+        check(r#"{"postrider_position": 1}"#, r#"the header "postrider_position" has a reserved name"#);
+        check(r#"{"postrider_texts": {"a": 1}}"#, "postrider_texts is not an object of strings");
         check(r#"{"CC": "x"}"#, r#"the header "CC" would make the broker route copies of the message"#);
         check(r#"{"a": null}"#, r#"the header "a" is null"#);
         check(r#"{"a": {"b": 1}}"#, r#"the header "a" is nested"#);
-        check(r#"{"a": "\ud800"}"#, r#"the header "a" is text that is no Unicode"#);
-        check(r#"{"a": 9223372036854775808}"#, r#"the header "a" is no integer of 64 bits"#);
-        check(r#"{"event_version": 2147483648}"#, r#"the header "event_version" is no integer of 32 bits"#);
+        check(r#"{"a": "\ud800"}"#, r#"the header "a" is not valid Unicode"#);
+        check(r#"{"a": 9223372036854775808}"#, r#"the header "a" is not a 64-bit integer"#);
+        check(r#"{"event_version": 2147483648}"#, r#"the header "event_version" is not a 32-bit integer"#);
     }
 }

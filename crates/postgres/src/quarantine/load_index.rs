@@ -1,4 +1,5 @@
-//! What a session must know before its first event: what is parked, and what the slot will send again.
+//! Loads what a session needs before its first event: the parked aggregates, and the stored events that the
+//! slot will send again.
 
 use postrider_relay::Position;
 use postrider_relay::quarantine::{JobResult, ParkedAggregate, PositionPage};
@@ -8,8 +9,8 @@ use super::{Transaction, key};
 use crate::error::Error;
 use crate::position::position;
 
-/// Aggregates with rows of scope `key` that are undelivered, each with the lowest of them. One way through the
-/// index, or one sort, whatever the statistics say: a join is slow where they are missing.
+/// Aggregates with undelivered rows of scope `key`, each with its first position. This takes one index scan
+/// or sort; a join would be slow without statistics.
 const PARKED: &str = "
 select distinct on (aggregate_key) aggregate_key, commit_lsn, index,
   bool_or(state = 'released') over (partition by aggregate_key order by commit_lsn, index
@@ -23,15 +24,15 @@ select
   (select count(*) from postrider.quarantine where slot = $1 and state in ('parked', 'released')),
   exists (select from postrider.quarantine where slot = $1 and state = 'released')";
 
-/// $2, $3 the position below, $4 how many.
+/// The next $4 positions after ($2, $3).
 const POSITIONS: &str = "
 select commit_lsn, index from postrider.quarantine
 where slot = $1 and (commit_lsn, index) > ($2, $3)
 order by commit_lsn, index limit $4";
 
 impl Transaction<'_> {
-    /// [`postrider_relay::quarantine::Work::Open`]. The aggregates are read as they come: a million of them
-    /// are held once.
+    /// Runs [`postrider_relay::quarantine::Job::Open`]. Rows are streamed, so that a large result is held in
+    /// memory only once.
     pub(super) async fn open(&self, positions: usize) -> Result<JobResult, Error> {
         let mut parked = Vec::new();
         self.each(PARKED, &[], |row| {
@@ -47,8 +48,8 @@ impl Transaction<'_> {
             Ok(())
         })
         .await?;
-        // A transaction is sent again if its commit record is at or above the slot's position.
-        // Rows of before the slot stand just below where it begins.
+        // A transaction is sent again if its commit record is at or after the slot's position. Backfill rows
+        // have the position just before the start of the slot.
         let page = self.positions_above(self.confirmed.0.saturating_sub(1), -1, positions).await?;
         Ok(JobResult::Opened { parked, undelivered, released, page })
     }
@@ -64,7 +65,7 @@ impl Transaction<'_> {
         index: i64,
         positions: usize,
     ) -> Result<PositionPage, Error> {
-        // One more than asked for tells whether there are more.
+        // One extra row shows whether another page follows.
         let limit = i64::try_from(positions).unwrap_or(i64::MAX).saturating_add(1);
         let mut page = PositionPage { positions: Vec::new(), complete: true };
         let above = PgLsn::from(commit_lsn);

@@ -1,4 +1,4 @@
-//! What became of released rows: delivered, or failed and put back.
+//! Stores the result of retrying released rows: delivered, or parked again.
 
 use postrider_relay::Position;
 use postrider_relay::quarantine::{FailedRetry, JobResult};
@@ -9,12 +9,13 @@ use super::{Parameter, Transaction, store};
 use crate::error::Error;
 use crate::position;
 
-/// $2, $3 a row.
+/// Marks the row at position ($2, $3) as delivered.
 const DELIVERED: &str = "
 update postrider.quarantine set state = 'delivered', changed_at = now()
 where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'";
 
-/// $2, $3 a row, $4 reason, $5 detail, $6 further attempts. Returns its aggregate where that goes with it.
+/// Parks the row at ($2, $3) with reason $4, detail $5 and $6 more attempts. Returns its aggregate if the
+/// scope is `key`.
 const PUT_BACK: &str = "
 update postrider.quarantine
 set state = 'parked', reason = $4, detail = $5, changed_at = now(),
@@ -22,25 +23,25 @@ set state = 'parked', reason = $4, detail = $5, changed_at = now(),
 where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'
 returning case when scope = 'key' then aggregate_key end";
 
-/// $2 an aggregate.
+/// Parks the remaining released rows of aggregate $2.
 const PUT_BACK_ALL: &str = "
 update postrider.quarantine set state = 'parked', changed_at = now()
 where slot = $1 and aggregate_key = $2 and state = 'released' and scope = 'key'";
 
 impl Transaction<'_> {
-    /// Released rows become `delivered`.
+    /// Marks released rows as delivered.
     pub(super) async fn delivered(&self, positions: &[Position]) -> Result<JobResult, Error> {
         let rows = self.for_each(DELIVERED, positions, &[]).await?;
         Ok(JobResult::Delivered { rows, free: self.free(&[], positions).await? })
     }
 
-    /// A released row, and with it those of its aggregate, are parked again.
+    /// Parks a row whose retry failed, together with the rest of its aggregate.
     pub(super) async fn put_back(&self, row: &FailedRetry) -> Result<(), Error> {
         let (commit_lsn, index) = position::of(row.position);
         let attempts = i64::from(row.attempts);
-        let letters = if self.row_by_row { TextEncoding::Ascii } else { TextEncoding::Utf8 };
-        let detail = store::words(&row.detail);
-        let detail = letters.text(&detail);
+        let encoding = if self.row_by_row { TextEncoding::Ascii } else { TextEncoding::Utf8 };
+        let detail = store::without_nul(&row.detail);
+        let detail = encoding.text(&detail);
         let parameters: [Parameter<'_>; 5] = [
             (&commit_lsn, Type::PG_LSN),
             (&index, Type::INT8),

@@ -1,8 +1,8 @@
-//! The quarantine table, as the core asks for it: one [`Work`], one transaction.
+//! Runs the relay's quarantine [`Job`]s against `postrider.quarantine`, one transaction per job.
 //!
-//! Invariant: nothing is written but by the session that holds the slot. Each transaction first locks the
-//! slot's row in `postrider.relay`, so that it waits for whatever an earlier session is still writing, and
-//! then sees that the slot's `active_pid` is our walsender; else it rolls back.
+//! Only the relay that holds the slot may write. Each transaction first locks the slot's row in
+//! `postrider.relay`, which waits for any write of an earlier session. It then rolls back unless the slot's
+//! `active_pid` is this relay's walsender.
 
 mod headers;
 mod load_index;
@@ -32,87 +32,84 @@ use crate::error::{Error, SESSION_OVER};
 use crate::position::{self, RowError};
 use crate::target::{RelayTarget, literal};
 
-/// The quarantine table of one session of the slot, on a connection of its own.
+/// A dedicated connection for the quarantine jobs of one replication session.
 ///
-/// After any error, and after a [`Self::perform`] that was not awaited to its end, drop it and connect
-/// again: a transaction may be left open on it, which ends with the connection.
+/// Reconnect after an error or a cancelled [`Self::perform`], because either can leave a transaction open.
 pub struct Quarantine {
     admin: Admin,
     slot: String,
-    /// Who has to hold the slot.
+    /// The expected `active_pid` of the slot.
     walsender_pid: Option<i32>,
-    /// No transaction is left open.
+    /// False if a transaction may have been left open.
     clean: bool,
 }
 
 impl Quarantine {
-    /// Connects for the session of this walsender ([`crate::SlotStream::walsender_pid`]); None if the session could not go
-    /// on, and nobody else has begun another.
+    /// Connects on behalf of this walsender ([`crate::SlotStream::walsender_pid`]). With `None`, jobs run
+    /// only while the slot is inactive, which lets a relay finish its work after its stream has ended.
     pub async fn connect(
         server: &Server,
         target: &RelayTarget,
         walsender_pid: Option<i32>,
     ) -> Result<Quarantine, Error> {
         let admin = Admin::connect(server).await?;
-        // What we have given up, or cannot hear the end of, must not go on and hold the lock. Not every
-        // platform has them.
-        for vigilance in ["set client_connection_check_interval = '1s'", "set tcp_user_timeout = '10s'"] {
-            if let Err(e) = admin.batch("watch the connection", Operation::Relay, vigilance).await {
+        // These make the server notice a lost client and release its lock. Some platforms do not support
+        // them.
+        for setting in ["set client_connection_check_interval = '1s'", "set tcp_user_timeout = '10s'"] {
+            if let Err(e) = admin.batch("watch the connection", Operation::Relay, setting).await {
                 tracing::debug!("failed to {e}");
             }
         }
         Ok(Quarantine { admin, slot: target.slot().to_owned(), walsender_pid, clean: true })
     }
 
-    /// Does one piece of work and commits it, durably (`synchronous_commit = on`) but for [`Work::Page`].
+    /// Runs one job and commits it. Jobs are idempotent.
     ///
-    /// Doing it again does no harm, and finds the same aggregates released or free. Fails with
-    /// [`Error::is_session_over`], and has written nothing, when the slot is no longer ours; stops where the
-    /// table or a right is missing. Limits: ten minutes for what may concern every row ([`Work::Open`],
-    /// [`Work::Release`], [`Work::Discard`], [`Work::Park`], [`Work::PutBack`]), 5 s for [`Work::Prune`], 30 s for
-    /// the rest unless the server refuses a text in it, and 1 s more for each MiB that is stored.
-    pub async fn perform(&mut self, work: &Job) -> Result<JobResult, Error> {
-        let (what, limit) = name_and_limit(work);
-        let more = wire_time(work);
+    /// If the slot is no longer held by this session, nothing is written and the error satisfies
+    /// [`Error::is_session_over`]. A missing table or privilege is fatal. The timeout is ten minutes for jobs
+    /// that may touch every row, 5 s for pruning and 30 s otherwise, plus 1 s per MiB stored.
+    pub async fn perform(&mut self, job: &Job) -> Result<JobResult, Error> {
+        let (what, limit) = name_and_limit(job);
+        let more = transfer_time(job);
         let limit = limit + more;
         if !self.clean {
             return Err(Error::Outage(format!("{what}: this connection has failed before")));
         }
         self.clean = false;
-        let mut done = self.with_timeout(work, what, [limit, IDLE + more], false).await;
-        if let Err(error) = &done
+        let mut result = self.with_timeout(job, what, [limit, IDLE_TIMEOUT + more], false).await;
+        if let Err(error) = &result
             && text_encoding::is_data_exception(error)
         {
-            tracing::debug!("once more, with care, as the server has refused a value: {error}");
+            tracing::debug!("the server rejected a value; retrying row by row: {error}");
             self.admin.batch(what, Operation::Relay, "rollback").await?;
-            done = self.with_timeout(work, what, [ALL + more, IDLE + more], true).await;
+            result = self.with_timeout(job, what, [SCAN_TIMEOUT + more, IDLE_TIMEOUT + more], true).await;
         }
-        self.clean = done.is_ok();
-        done
+        self.clean = result.is_ok();
+        result
     }
 
     async fn with_timeout(
         &self,
-        work: &Job,
+        job: &Job,
         what: &'static str,
         limits: [Duration; 2],
         row_by_row: bool,
     ) -> Result<JobResult, Error> {
         let [limit, _] = limits;
-        timeout(limit, self.transaction(work, what, limits, row_by_row))
+        timeout(limit, self.transaction(job, what, limits, row_by_row))
             .await
             .unwrap_or_else(|_| Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()))))
     }
 
     async fn transaction(
         &self,
-        work: &Job,
+        job: &Job,
         what: &'static str,
         limits: [Duration; 2],
         row_by_row: bool,
     ) -> Result<JobResult, Error> {
-        let transaction = Transaction { row_by_row, ..self.begin(what, limits, is_durable(work)).await? };
-        let done = match work {
+        let transaction = Transaction { row_by_row, ..self.begin(what, limits, is_durable(job)).await? };
+        let result = match job {
             Job::Open { positions } => transaction.open(*positions).await?,
             Job::Positions { after, positions } => {
                 JobResult::Positions(transaction.positions(*after, *positions).await?)
@@ -132,24 +129,23 @@ impl Quarantine {
             Job::Prune { after, keep } => transaction.prune(*after, *keep).await?,
         };
         transaction.commit().await?;
-        Ok(done)
+        Ok(result)
     }
 
-    /// Begins, takes the lock, and sees that the slot is ours: one round trip.
+    /// Begins a transaction, takes the lock and checks who holds the slot, in one round trip.
     async fn begin(
         &self,
         what: &'static str,
         [limit, idle]: [Duration; 2],
-        waits: bool,
+        durable: bool,
     ) -> Result<Transaction<'_>, Error> {
         let (slot, limit_ms) = (literal(&self.slot), limit.as_millis());
-        let durably = if waits { "on" } else { "off" };
-        let (lock_ms, idle_ms) = (LOCK.min(limit).as_millis(), idle.as_millis());
-        // The server's limits end what we have given up, and a transaction whose client froze: until then
-        // nobody else gets the lock, and the relay that took over waits for it.
+        let synchronous = if durable { "on" } else { "off" };
+        let (lock_ms, idle_ms) = (LOCK_TIMEOUT.min(limit).as_millis(), idle.as_millis());
+        // Server-side timeouts end an abandoned or frozen transaction, whose lock would block the next relay.
         let begin = format!(
             "begin isolation level read committed;
-             set local synchronous_commit = {durably};
+             set local synchronous_commit = {synchronous};
              set local statement_timeout = {limit_ms};
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
@@ -192,50 +188,50 @@ impl Quarantine {
     }
 }
 
-/// How long the server keeps a transaction open for a client that says nothing: ours never does, while it lives.
-const IDLE: Duration = Duration::from_secs(5);
+/// The idle-in-transaction timeout. A live relay never pauses this long inside a transaction.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a lock is waited for before it is tried again; above [`IDLE`], so that a frozen holder is outwaited.
-const LOCK: Duration = Duration::from_secs(10);
+/// The lock timeout. It exceeds [`IDLE_TIMEOUT`], so that a frozen holder is terminated first.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What nobody waits for, and must keep nobody waiting.
-const LITTLE: Duration = Duration::from_secs(5);
+/// Pruning is optional and must not delay other jobs.
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is asked of some rows.
-const SOME: Duration = Duration::from_secs(30);
+/// The timeout for jobs that touch a bounded number of rows.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What may be asked of every row. A release that can never end would be read again for ever; a million rows
-/// took 40 s on a small machine.
-const ALL: Duration = Duration::from_secs(600);
+/// The timeout for jobs that may touch every row. It is generous because a request that always times out is
+/// read again forever. A million rows took 40 s on a small machine.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long rows may take to be written down for the wire and sent; until they are there, the server takes us for idle.
-fn wire_time(work: &Job) -> Duration {
+/// Extra time for encoding and sending large rows, during which the server considers the session idle.
+fn transfer_time(job: &Job) -> Duration {
     const BYTES_PER_MS: usize = 1 << 10;
-    let Job::Store(rows) = work else { return Duration::ZERO };
+    let Job::Store(rows) = job else { return Duration::ZERO };
     let bytes: usize = rows.iter().map(|row| row.draft.memory_bytes()).sum();
     Duration::from_millis((bytes / BYTES_PER_MS).try_into().unwrap_or(u64::MAX))
 }
 
-/// For the words of errors, and how long it may take.
-fn name_and_limit(work: &Job) -> (&'static str, Duration) {
-    match work {
-        Job::Open { .. } => ("open the quarantine", ALL),
-        Job::Positions { .. } => ("read on in the quarantine", SOME),
-        Job::Store(_) => ("store in the quarantine", SOME),
-        Job::Release(_) => ("release from the quarantine", ALL),
-        Job::Discard(_) => ("discard from the quarantine", ALL),
-        Job::Park(_) => ("park again in the quarantine", ALL),
-        Job::Page { .. } => ("read what is released from the quarantine", SOME),
-        Job::Delivered(_) => ("mark what is delivered from the quarantine", SOME),
-        Job::PutBack(_) => ("put back into the quarantine", ALL),
-        Job::Prune { .. } => ("delete what was kept long enough from the quarantine", LITTLE),
+/// The job's description for error messages, and its timeout.
+fn name_and_limit(job: &Job) -> (&'static str, Duration) {
+    match job {
+        Job::Open { .. } => ("open the quarantine", SCAN_TIMEOUT),
+        Job::Positions { .. } => ("read quarantined positions", BATCH_TIMEOUT),
+        Job::Store(_) => ("store in the quarantine", BATCH_TIMEOUT),
+        Job::Release(_) => ("release from the quarantine", SCAN_TIMEOUT),
+        Job::Discard(_) => ("discard from the quarantine", SCAN_TIMEOUT),
+        Job::Park(_) => ("park again in the quarantine", SCAN_TIMEOUT),
+        Job::Page { .. } => ("read released events from the quarantine", BATCH_TIMEOUT),
+        Job::Delivered(_) => ("mark quarantined events as delivered", BATCH_TIMEOUT),
+        Job::PutBack(_) => ("put back into the quarantine", SCAN_TIMEOUT),
+        Job::Prune { .. } => ("prune the quarantine", PRUNE_TIMEOUT),
     }
 }
 
-/// Whether the commit waits for the disk, and for synchronous standbys. For a page that would be for nothing but its lock. What
-/// [`Work::Open`] and [`Work::Positions`] read pays the slot: a row that a standby may still lack must not.
-fn is_durable(work: &Job) -> bool {
-    !matches!(work, Job::Page { .. })
+/// Whether the commit waits for the disk and synchronous standbys. Reading a retry batch need not. The other
+/// jobs must, even the read-only ones, because the slot is acknowledged on the basis of the rows they see.
+fn is_durable(job: &Job) -> bool {
+    !matches!(job, Job::Page { .. })
 }
 
 /// An open transaction that holds the lock.
@@ -244,26 +240,26 @@ struct Transaction<'a> {
     server: &'a Server,
     slot: &'a str,
     what: &'static str,
-    /// The server has refused a text: none may be written that it could refuse.
+    /// Set when the job is repeated because the server rejected a text value.
     row_by_row: bool,
-    /// Where the slot stands: what is committed from there on is sent again.
+    /// The slot's position. Transactions from here on are streamed again after a restart.
     confirmed: Lsn,
 }
 
-/// So many statements are under way at once.
+/// The number of statements pipelined at once.
 const PIPELINED: usize = 256;
 
 /// A parameter with its type, from $2 on; $1 is always the slot.
 type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 impl Transaction<'_> {
-    /// Runs a statement; the number of rows it touched.
+    /// Runs a statement and returns the number of affected rows.
     async fn execute(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<u64, Error> {
         let all = self.with_slot(parameters);
         self.client.execute_typed(statement, &all).await.map_err(|e| self.failed(&e))
     }
 
-    /// Runs a query and takes its rows as they come.
+    /// Runs a query and streams its rows to `take`.
     async fn each(
         &self,
         statement: &str,
@@ -274,15 +270,13 @@ impl Transaction<'_> {
         let rows = self.client.query_typed_raw(statement, all).await.map_err(|e| self.failed(&e))?;
         let mut rows = pin!(rows);
         while let Some(row) = rows.try_next().await.map_err(|e| self.failed(&e))? {
-            take(&row)
-                .map_err(|e| Error::Outage(format!("{}: read a row of it: {}", self.what, chain(&*e))))?;
+            take(&row).map_err(|e| Error::Outage(format!("{}: decode a row: {}", self.what, chain(&*e))))?;
         }
         Ok(())
     }
 
-    /// Runs a statement for each row ($2, $3; `more` from $4 on), one behind the other without waiting in
-    /// between; how many it touched. A join would do as well where the statistics are good, and read all
-    /// rows where the table has just filled up.
+    /// Pipelines one statement per position ($2, $3; `more` starts at $4) and returns the number of affected
+    /// rows. A join would scan the whole table when its statistics are stale.
     async fn for_each(
         &self,
         statement: &str,
@@ -296,8 +290,8 @@ impl Transaction<'_> {
         let types: Vec<Type> = types.chain(more.iter().map(|(_, kind)| kind.clone())).collect();
         let prepared = self.client.prepare_typed(statement, &types).await.map_err(|e| self.failed(&e))?;
         let mut touched = 0;
-        for some in rows.chunks(PIPELINED) {
-            let (commit_lsns, indexes) = position::of_all(some);
+        for batch in rows.chunks(PIPELINED) {
+            let (commit_lsns, indexes) = position::of_all(batch);
             let runs = commit_lsns.iter().zip(&indexes).map(|(commit_lsn, index)| {
                 let row: [&(dyn ToSql + Sync); 3] = [&self.slot, commit_lsn, index];
                 let all: Vec<_> = row.into_iter().chain(more.iter().map(|(value, _)| *value)).collect();
@@ -310,7 +304,7 @@ impl Transaction<'_> {
         Ok(touched)
     }
 
-    /// Runs a query that answers with aggregates.
+    /// Runs a query that returns aggregate hashes.
     async fn keys(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<AggregateHash>, Error> {
         let mut keys = Vec::new();
         let take = |row: &Row| {

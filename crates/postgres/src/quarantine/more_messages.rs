@@ -1,6 +1,6 @@
-//! What an event's further routes send after a quarantined message, as a JSON array of messages in their order.
+//! The format of the column `further`: a JSON array of the messages that an event sends to extra routes.
 //!
-//! Invariant: what [`write()`] makes, [`read()`] reads as it was, but for the rows of what could not be mapped.
+//! [`read()`] restores everything that [`write()`] is given, except the copy of an unmappable outbox row.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use super::headers;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Following {
+struct JsonMessage {
     exchange: Option<String>,
     routing_key: Option<String>,
     message_id: Option<String>,
@@ -23,43 +23,47 @@ struct Following {
     content_type: Option<String>,
     timestamp_s: Option<u64>,
     headers: Box<RawValue>,
-    /// A body that is text.
+    /// The body, if it is valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     body: Option<String>,
-    /// Any other, in hexadecimal digits.
+    /// Otherwise the body in hexadecimal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     body_hex: Option<String>,
 }
 
-/// All bodies of a row together, in bytes. JSON may need six for one, and a value of Postgres has at most 1 GiB: a row that
-/// could never be stored would hold the slot for ever.
+/// The limit for all bodies of one row, in bytes. JSON escaping can grow them sixfold and a PostgreSQL value
+/// is limited to 1 GiB. A row that cannot be stored would block the slot forever.
 const BODIES_MAX: usize = 128 << 20;
 
-/// `None` where nothing follows. What is beyond [`BODIES_MAX`] has no body, and is not sent from the table.
+/// Returns `None` for an empty list. A message that exceeds [`BODIES_MAX`] is stored without its body and
+/// cannot be retried.
 pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
     if further.is_empty() {
         return None;
     }
     let mut room = BODIES_MAX;
-    let messages = further.iter().map(|draft| {
+    let messages = further.iter().map(|stored_message| {
         let text = |text: Option<&str>| text.map(str::to_owned);
-        let body = draft.body.as_deref().filter(|body| body.len() <= room);
+        let body = stored_message.body.as_deref().filter(|body| body.len() <= room);
         room -= body.map_or(0, <[u8]>::len);
         let (body, body_hex) = match body.map(|body| (body, std::str::from_utf8(body))) {
             None => (None, None),
             Some((_, Ok(text))) => (Some(text.to_owned()), None),
             Some((body, Err(_))) => (None, Some(hex(body))),
         };
-        let headers =
-            RawValue::from_string(headers::write(&draft.headers, &draft.bad_headers, &BTreeMap::new()));
-        Following {
-            exchange: text(draft.exchange.as_deref()),
-            routing_key: text(draft.routing_key.as_deref()),
-            message_id: text(draft.message_id.as_deref()),
-            event_type: text(draft.event_type.as_deref()),
-            correlation_id: text(draft.correlation_id.as_deref()),
-            content_type: text(draft.content_type.as_deref()),
-            timestamp_s: draft.timestamp_s,
+        let headers = RawValue::from_string(headers::write(
+            &stored_message.headers,
+            &stored_message.bad_headers,
+            &BTreeMap::new(),
+        ));
+        JsonMessage {
+            exchange: text(stored_message.exchange.as_deref()),
+            routing_key: text(stored_message.routing_key.as_deref()),
+            message_id: text(stored_message.message_id.as_deref()),
+            event_type: text(stored_message.event_type.as_deref()),
+            correlation_id: text(stored_message.correlation_id.as_deref()),
+            content_type: text(stored_message.content_type.as_deref()),
+            timestamp_s: stored_message.timestamp_s,
             headers: headers.expect("an object is JSON"),
             body,
             body_hex,
@@ -69,15 +73,17 @@ pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
     Some(serde_json::to_string(&messages).expect("texts and numbers are JSON"))
 }
 
-/// An error says what an edit has made that is no list of messages, and shows no value.
+/// Parses the column. An error describes an operator's invalid edit without quoting any value.
 pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
     let wrong = |what: &str| format!("further {what}");
-    let messages: Vec<Following> =
-        serde_json::from_str(json).map_err(|_| wrong("is no list of messages as it was"))?;
-    let draft = |message: Following| {
+    let messages: Vec<JsonMessage> =
+        serde_json::from_str(json).map_err(|_| wrong("is not a valid list of messages"))?;
+    let stored_message = |message: JsonMessage| {
         let body = match (message.body, message.body_hex) {
             (Some(text), _) => Some(Bytes::from(text)),
-            (None, Some(digits)) => Some(bytes(&digits).ok_or_else(|| wrong("has a body that is no hex"))?),
+            (None, Some(digits)) => {
+                Some(bytes(&digits).ok_or_else(|| wrong("has a body that is not hexadecimal"))?)
+            }
             (None, None) => None,
         };
         Ok(StoredMessage {
@@ -95,7 +101,7 @@ pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
             ..StoredMessage::default()
         })
     };
-    messages.into_iter().map(draft).collect()
+    messages.into_iter().map(stored_message).collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -118,34 +124,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_reads_back() {
-        let draft = |body: Option<&'static [u8]>| Draft {
+    fn messages_round_trip() {
+        let stored_message = |body: Option<&'static [u8]>| StoredMessage {
             exchange: Some("copies".into()),
             message_id: Some("E-\0\"1\"".into()),
             timestamp_s: Some(5),
             headers: vec![("x".into(), HeaderValue::Long(7)), ("event_version".into(), HeaderValue::Int(1))],
             body: body.map(Bytes::from_static),
-            ..Draft::default()
+            ..StoredMessage::default()
         };
-        let further = [draft(Some(b"{\"a\": 1}")), draft(Some(&[0, 255, 16])), draft(Some(b"")), draft(None)];
+        let further = [
+            stored_message(Some(b"{\"a\": 1}")),
+            stored_message(Some(&[0, 255, 16])),
+            stored_message(Some(b"")),
+            stored_message(None),
+        ];
         assert_eq!(read(&write(&further).unwrap()).as_deref(), Ok(&further[..]));
         assert_eq!(write(&[]), None);
     }
 
     #[test]
-    fn what_no_value_could_hold_is_left_out() {
-        let draft = |bytes| Draft { body: Some(vec![b'a'; bytes].into()), ..Draft::default() };
-        let stored = read(&write(&[draft(2), draft(BODIES_MAX - 1), draft(3)]).unwrap()).unwrap();
-        let bodies: Vec<_> = stored.iter().map(|draft| draft.body.as_ref().map(Bytes::len)).collect();
+    fn oversized_bodies_are_omitted() {
+        let stored_message =
+            |bytes| StoredMessage { body: Some(vec![b'a'; bytes].into()), ..StoredMessage::default() };
+        let stored =
+            read(&write(&[stored_message(2), stored_message(BODIES_MAX - 1), stored_message(3)]).unwrap())
+                .unwrap();
+        let bodies: Vec<_> =
+            stored.iter().map(|stored_message| stored_message.body.as_ref().map(Bytes::len)).collect();
         assert_eq!(bodies, [Some(2), None, Some(3)]);
     }
 
     #[test]
-    fn what_an_edit_has_spoiled_is_said_and_not_shown() {
+    fn invalid_edits_are_reported_without_their_values() {
         let check = |json: &str, expected: &str| assert_eq!(read(json), Err(expected.to_owned()), "{json}");
-        check("{}", "further is no list of messages as it was");
-        check(r#"[{"secret": 1}]"#, "further is no list of messages as it was");
+        check("{}", "further is not a valid list of messages");
+        check(r#"[{"secret": 1}]"#, "further is not a valid list of messages");
         check(r#"[{"headers": {"x": null}}]"#, "further has a message: the header \"x\" is null");
-        check(r#"[{"headers": {}, "body_hex": "0g"}]"#, "further has a body that is no hex");
+        check(r#"[{"headers": {}, "body_hex": "0g"}]"#, "further has a body that is not hexadecimal");
     }
 }

@@ -1,4 +1,4 @@
-//! Reading released rows: first which, by the sizes of their bodies, then those.
+//! Reads the next batch of released rows. A first query picks rows by size, and a second one fetches them.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use super::{Parameter, Transaction, headers, more_messages, store};
 use crate::error::Error;
 use crate::position::{self, RowError, position};
 
-/// $2 aggregates that are on their way, $3 how many. Where the table has no column `further`, that of `nothing` is meant.
+/// The positions and sizes of up to $3 released rows, except those of the in-flight aggregates $2. If an
+/// earlier release created the table without `further`, the name resolves to the NULL in `nothing`.
 const SIZES: &str = "
 select q.*
 from (select null::json as further) nothing
@@ -27,7 +28,7 @@ cross join lateral (
   order by commit_lsn, index limit $3) q
 order by commit_lsn, index";
 
-/// $2, $3 positions, in order; `nothing` as above.
+/// The rows at the positions in the arrays $2 and $3, in that order. See [`SIZES`] for `nothing`.
 const ROWS: &str = "
 select q.*
 from unnest($2, $3) with ordinality n (commit_lsn, index, at)
@@ -41,8 +42,8 @@ cross join lateral (
 order by n.at";
 
 impl Transaction<'_> {
-    /// The lowest released rows beside the busy ones: at most `rows`, and of bodies at most `bytes`, but one
-    /// row always.
+    /// Reads the oldest released rows that are not in flight, up to `rows` rows and `bytes` of bodies. A
+    /// single larger row is still returned.
     pub(super) async fn page(
         &self,
         busy: &[AggregateHash],
@@ -63,7 +64,7 @@ impl Transaction<'_> {
         Ok(JobResult::Page { rows, more })
     }
 
-    /// The positions, and whether there are others.
+    /// Returns the positions for the batch, and whether more rows remain.
     async fn choose(
         &self,
         busy: &[AggregateHash],
@@ -73,8 +74,8 @@ impl Transaction<'_> {
     ) -> Result<(Vec<Position>, bool), Error> {
         let busy: Vec<&[u8]> = busy.iter().map(|AggregateHash(bytes)| bytes.as_slice()).collect();
         let busy_rows: HashSet<Position> = busy_rows.iter().copied().collect();
-        // The busy rows are left out here, so that the server goes along its index; one more than asked for
-        // tells whether there are more.
+        // In-flight rows are filtered on the client, so that the server can use a plain index scan. One extra
+        // row shows whether more remain.
         let limit = rows.saturating_add(busy_rows.len()).saturating_add(1);
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let parameters: [Parameter<'_>; 2] = [(&busy, Type::BYTEA_ARRAY), (&limit, Type::INT8)];
@@ -97,12 +98,12 @@ impl Transaction<'_> {
     }
 }
 
-/// A row in the order of [`ROWS`].
+/// Decodes a result row of [`ROWS`].
 fn released(row: &Row) -> Result<RowToRetry, RowError> {
     let scope = match row.try_get(2)? {
         "key" => Scope::Key,
         "event" => Scope::Event,
-        other => return Err(format!("{other:?} is no scope").into()),
+        other => return Err(format!("invalid scope {other:?}").into()),
     };
     let aggregate = match row.try_get::<_, Option<&[u8]>>(3)? {
         Some(bytes) => Some(AggregateHash(bytes.try_into()?)),
@@ -122,7 +123,7 @@ fn released(row: &Row) -> Result<RowToRetry, RowError> {
     })
 }
 
-/// The message, or what an operator's edit has made unreadable.
+/// Decodes the message. The inner error describes an operator's invalid edit.
 fn draft(row: &Row) -> Result<Result<StoredMessage, String>, RowError> {
     let Ok(timestamp_s) = row.try_get::<_, Option<i64>>(11)?.map(u64::try_from).transpose() else {
         return Ok(Err("timestamp_s is negative".to_owned()));
@@ -131,10 +132,10 @@ fn draft(row: &Row) -> Result<Result<StoredMessage, String>, RowError> {
         Ok(headers) => headers,
         Err(fault) => return Ok(Err(fault)),
     };
-    // What the column cannot hold, unless somebody has put something else there.
+    // Use a preserved original only if the operator has not edited its column.
     texts.retain(|column, text| {
         row.try_get::<_, Option<&str>>(&**column)
-            .is_ok_and(|there| there == Some(&*TextEncoding::Ascii.text(text)))
+            .is_ok_and(|stored| stored == Some(&*TextEncoding::Ascii.text(text)))
     });
     let text = |column: &str| match texts.get(column) {
         Some(text) => Ok(Some(&**text)),

@@ -1,8 +1,8 @@
-//! Deleting what is settled and old, a little at a time.
+//! Deletes old delivered or discarded rows, and old requests, in small batches.
 //!
-//! Invariant: nothing is deleted that the slot could send again, whatever becomes of the server. A crash puts the
-//! slot back to what it last wrote to disk, and it writes at once when `restart_lsn` or `catalog_xmin` moves: a row
-//! below the one, and a request whose transaction is older than the other, are behind it for good.
+//! Nothing may be deleted that the slot could send again. A server crash resets the slot to its last saved
+//! state, and the server saves it whenever `restart_lsn` or `catalog_xmin` moves. Rows below `restart_lsn`
+//! and requests older than `catalog_xmin` are therefore safe to delete.
 
 use std::time::Duration;
 
@@ -14,23 +14,22 @@ use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::position;
 
-/// Rows looked at in one transaction, and requests deleted in it.
+/// The number of rows scanned, and of requests deleted, per transaction.
 const ROWS: i64 = 500;
 
-/// Installations of earlier versions have not granted it.
-const RIGHTS: &str = "
+/// Earlier releases did not grant DELETE.
+const PRIVILEGES: &str = "
 select has_table_privilege('postrider.quarantine', 'delete'),
   coalesce(has_table_privilege(to_regclass('postrider.command'), 'delete'), false)";
 
-/// $2, $3 the position below, $4 how many. By the primary key, so that a look is short whatever the table holds.
-const LOOK: &str = "
+/// The next $4 positions after ($2, $3). Paging by primary key bounds the work per transaction.
+const SCAN: &str = "
 select commit_lsn, index from postrider.quarantine
 where slot = $1 and (commit_lsn, index) > ($2, $3)
   and commit_lsn < (select s.restart_lsn from pg_replication_slots s where s.slot_name = $1)
 order by commit_lsn, index limit $4";
 
-/// $2, $3 the position below, $4, $5 the last, $6 how old in seconds. A row that somebody holds is left for the
-/// next time.
+/// Deletes finished rows after ($2, $3) up to ($4, $5) that are older than $6 seconds. Skips locked rows.
 const DELETE: &str = "
 delete from postrider.quarantine where ctid = any (array(
   select ctid from postrider.quarantine
@@ -38,7 +37,7 @@ delete from postrider.quarantine where ctid = any (array(
     and state in ('delivered', 'discarded') and changed_at < now() - $6 * interval '1 second'
   for update skip locked))";
 
-/// $2 how old in seconds, $3 how many. A request that names no slot is nobody's.
+/// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot.
 const DELETE_REQUESTS: &str = "
 delete from postrider.command where ctid = any (array(
   select c.ctid from postrider.command c
@@ -47,40 +46,39 @@ delete from postrider.command where ctid = any (array(
   order by c.id limit $3))";
 
 impl Transaction<'_> {
-    /// Deletes settled rows behind this position, and requests, that are older than `keep`; where the right to do so
-    /// is missing, nothing.
+    /// Deletes one batch of rows and requests older than `keep`. Skips a table without the DELETE privilege.
     pub(super) async fn prune(&self, after: Option<Position>, keep: Duration) -> Result<JobResult, Error> {
-        let (mut of_quarantine, mut of_command) = (false, false);
-        self.each(RIGHTS, &[], |row| {
-            (of_quarantine, of_command) = (row.try_get(0)?, row.try_get(1)?);
+        let (mut may_delete_rows, mut may_delete_requests) = (false, false);
+        self.each(PRIVILEGES, &[], |row| {
+            (may_delete_rows, may_delete_requests) = (row.try_get(0)?, row.try_get(1)?);
             Ok(())
         })
         .await?;
         let keep_s = keep.as_secs_f64();
         let mut requests = 0;
-        if of_command {
+        if may_delete_requests {
             let parameters: [Parameter<'_>; 2] = [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8)];
             requests = self.execute(DELETE_REQUESTS, &parameters).await?;
         }
         let (mut rows, mut next) = (0, None);
-        if of_quarantine {
+        if may_delete_rows {
             (rows, next) = self.prune_rows(after, keep_s).await?;
         }
         Ok(JobResult::Pruned { rows, requests, next })
     }
 
-    /// How many were deleted, and the last one looked at, if there may be others above.
+    /// Returns the number of deleted rows, and the position to continue from if more may follow.
     async fn prune_rows(
         &self,
         after: Option<Position>,
         keep_s: f64,
     ) -> Result<(u64, Option<Position>), Error> {
-        // Nothing stands below the first position but index -1.
+        // Index -1 sorts before every real position.
         let (below, below_index) = after.map_or((0.into(), -1), position::of);
         let from: [Parameter<'_>; 2] = [(&below, Type::PG_LSN), (&below_index, Type::INT8)];
-        let (mut looked, mut last) = (0, None);
-        self.each(LOOK, &[&from[..], &[(&ROWS, Type::INT8)]].concat(), |row| {
-            looked += 1;
+        let (mut scanned, mut last) = (0, None);
+        self.each(SCAN, &[&from[..], &[(&ROWS, Type::INT8)]].concat(), |row| {
+            scanned += 1;
             last = Some(position::position(row, 0)?);
             Ok(())
         })
@@ -90,6 +88,6 @@ impl Transaction<'_> {
         let range: [Parameter<'_>; 3] =
             [(&to, Type::PG_LSN), (&to_index, Type::INT8), (&keep_s, Type::FLOAT8)];
         let rows = self.execute(DELETE, &[&from[..], &range].concat()).await?;
-        Ok((rows, (looked == ROWS).then_some(last)))
+        Ok((rows, (scanned == ROWS).then_some(last)))
     }
 }

@@ -1,7 +1,7 @@
-//! What operators ask: release rows, discard them, or park what is released.
+//! Executes operator requests: release, discard or park rows.
 //!
-//! A request moves only what stood in the table before it and was not moved by it already, or later: read again
-//! after a restart, it finds nothing to do.
+//! A request changes only rows that precede it in the WAL and that neither it nor a later request has
+//! changed. It therefore has no effect when it is read again after a restart.
 
 use postrider_relay::Position;
 use postrider_relay::quarantine::{AggregateHash, JobResult, Request};
@@ -11,8 +11,9 @@ use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::position;
 
-/// $2, $3 the request; $4, $5 the rows it names: the aggregates of those of scope `key`.
-const MEANT_BY_ROWS: &str = "
+/// The aggregates of the rows of scope `key` at the positions in $4 and $5. ($2, $3) is the request's
+/// position.
+const AGGREGATES_OF_ROWS: &str = "
 select distinct q.aggregate_key
 from unnest($4, $5) n (commit_lsn, index)
 cross join lateral (
@@ -20,14 +21,14 @@ cross join lateral (
   where slot = $1 and commit_lsn = n.commit_lsn and index = n.index
     and scope = 'key' and aggregate_key is not null and {movable by $2, $3} limit 1) q";
 
-/// $2, $3 the request, $4 its id, $5 whose it is; $6 aggregates.
+/// Changes the state of the aggregates $6 for the request at ($2, $3), with id $4 and author $5.
 const MOVE_AGGREGATES: &str = "
 update postrider.quarantine
 set state = '{state}', command_lsn = $2, command_index = $3, command_id = $4, changed_by = $5,
   changed_at = now()
 where slot = $1 and aggregate_key = any ($6) and scope = 'key' and {movable by $2, $3}";
 
-/// $2, $3 a row; $4, $5 the request, $6 its id, $7 whose it is.
+/// Changes the state of the row at ($2, $3) for the request at ($4, $5), with id $6 and author $7.
 const MOVE_ROW: &str = "
 update postrider.quarantine
 set state = '{state}', command_lsn = $4, command_index = $5, command_id = $6, changed_by = $7,
@@ -40,7 +41,7 @@ select distinct aggregate_key from postrider.quarantine
 where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is not null
   and command_lsn = $2 and command_index = $3";
 
-/// Those of the aggregates ($2), and of the rows' ($3, $4), in which nothing is in one of these states.
+/// Of the aggregates $2 and those of the rows at $3 and $4, selects the ones with no row in the given states.
 const WITHOUT: &str = "
 select k.aggregate_key
 from (
@@ -59,48 +60,48 @@ left join lateral (
 where u.waits is null";
 
 impl Transaction<'_> {
-    /// Parked rows become `released`; a row of scope `key` means its aggregate.
+    /// Releases parked rows. Naming a row of scope `key` releases its whole aggregate.
     pub(super) async fn release(&self, request: &Request) -> Result<JobResult, Error> {
         let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
-        let meant = self.meant(request, PARKED).await?;
-        let rows = self.moved(PARKED, "released", request, &meant).await?;
+        let named_aggregates = self.named_aggregates(request, PARKED).await?;
+        let rows = self.change_state(PARKED, "released", request, &named_aggregates).await?;
         Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &this).await? })
     }
 
-    /// Released rows become `parked`; a row of scope `key` means its aggregate.
+    /// Parks released rows. Naming a row of scope `key` parks its whole aggregate.
     pub(super) async fn park(&self, request: &Request) -> Result<JobResult, Error> {
-        let meant = self.meant(request, BEING_SENT).await?;
-        let rows = self.moved(BEING_SENT, "parked", request, &meant).await?;
+        let named_aggregates = self.named_aggregates(request, BEING_SENT).await?;
+        let rows = self.change_state(BEING_SENT, "parked", request, &named_aggregates).await?;
         Ok(JobResult::Parked {
             rows,
-            aggregates: self.without(BEING_SENT, &meant, &request.positions).await?,
+            aggregates: self.without(BEING_SENT, &named_aggregates, &request.positions).await?,
         })
     }
 
-    /// The aggregates that a request names, or of which it names a row in one of these states.
-    async fn meant(&self, request: &Request, states: &str) -> Result<Vec<AggregateHash>, Error> {
+    /// The aggregates that a request names, directly or through a row in one of these states.
+    async fn named_aggregates(&self, request: &Request, states: &str) -> Result<Vec<AggregateHash>, Error> {
         let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
-        let mut meant = request.aggregates.clone();
+        let mut named_aggregates = request.aggregates.clone();
         if !request.positions.is_empty() {
             let (commit_lsns, indexes) = position::of_all(&request.positions);
             let named: [Parameter<'_>; 2] =
                 [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-            let statement = filled(MEANT_BY_ROWS, states, "");
-            meant.extend(self.keys(&statement, &[this, named].concat()).await?);
+            let statement = filled(AGGREGATES_OF_ROWS, states, "");
+            named_aggregates.extend(self.keys(&statement, &[this, named].concat()).await?);
         }
-        Ok(meant)
+        Ok(named_aggregates)
     }
 
-    /// Parked and released rows become `discarded`; a row means itself.
+    /// Discards parked and released rows. Naming a row discards only that row.
     pub(super) async fn discard(&self, request: &Request) -> Result<JobResult, Error> {
-        let rows = self.moved(UNDELIVERED, "discarded", request, &request.aggregates).await?;
+        let rows = self.change_state(UNDELIVERED, "discarded", request, &request.aggregates).await?;
         Ok(JobResult::Discarded { rows, free: self.free(&request.aggregates, &request.positions).await? })
     }
 
-    /// Moves the rows of the aggregates, and those that the request names one by one, to another state; how many.
-    async fn moved(
+    /// Changes the state of the aggregates' rows and of individually named rows. Returns their number.
+    async fn change_state(
         &self,
         from: &str,
         to: &str,
@@ -121,7 +122,7 @@ impl Transaction<'_> {
         Ok(rows)
     }
 
-    /// The aggregates in which nothing is undelivered.
+    /// Returns those aggregates that have no undelivered rows left.
     pub(super) async fn free(
         &self,
         aggregates: &[AggregateHash],
@@ -149,8 +150,7 @@ const PARKED: &str = "'parked'";
 const BEING_SENT: &str = "'released'";
 const UNDELIVERED: &str = "'parked', 'released'";
 
-/// A statement with its new state, and with what a request may move: what stood there before it in one of these
-/// states, and was moved by nobody later.
+/// Fills a statement template with the new state and the condition for rows that the request may change.
 fn filled(statement: &str, from: &str, to: &str) -> String {
     let movable = |request| {
         format!(

@@ -1,4 +1,4 @@
-//! Storing events: many rows in one statement, a large one in a statement of its own.
+//! Inserts undeliverable events into `postrider.quarantine`, in batches.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,17 +13,18 @@ use super::{PIPELINED, Transaction, headers, more_messages};
 use crate::error::Error;
 use crate::position;
 
-/// One statement holds at most so many rows.
+/// The maximum number of rows per statement.
 const ROWS: usize = 1000;
 
-/// And so many bytes of bodies and of the outbox's rows, which are copied for the wire; a larger row stands alone.
+/// The maximum size of a batch, which is copied when it is sent. A larger row gets its own statement.
 const BYTES: usize = 1 << 20;
 
-/// What is kept of the outbox's row beside the message, in bytes of JSON: a value of Postgres, and a statement, has at most
-/// 1 GiB, and the other columns may have most of it.
+/// The size limit for the JSON copy of an outbox row. A statement is limited to 1 GiB, and the other columns
+/// may need most of that.
 const ROW_MAX: usize = 128 << 20;
 
-/// A row that is there already stays as it is. The body comes last: nothing behind it moves it again.
+/// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
+/// copy it again.
 const STORE: &str = "
 insert into postrider.quarantine (slot, commit_lsn, index, state, scope, reason, detail, attempts,
   aggregate_key, aggregate_type, aggregate_id, exchange, routing_key, message_id, event_type,
@@ -37,13 +38,14 @@ from unnest($2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $
   correlation_id, content_type, timestamp_s, headers, outbox_row, committed_at, body)
 on conflict do nothing";
 
-/// $2, $3 a row, $4 what is sent after it. Apart, as a table that an earlier version made does not have the column.
+/// Sets `further` to $4 in the row at ($2, $3). This is a separate statement because tables created by an
+/// earlier release lack the column.
 const FURTHER: &str = "
 update postrider.quarantine set further = $4::text::json
 where slot = $1 and commit_lsn = $2 and index = $3 and further is null";
 
 impl Transaction<'_> {
-    /// Inserts the rows; how many were not there.
+    /// Inserts the rows and returns the number that were new.
     pub(super) async fn store(&self, rows: &[NewRow]) -> Result<u64, Error> {
         let mut new = 0;
         if self.row_by_row {
@@ -56,14 +58,14 @@ impl Transaction<'_> {
         }
         let mut left = rows;
         while !left.is_empty() {
-            let (now, later) = left.split_at(one_statement(left));
+            let (now, later) = left.split_at(batch_len(left));
             new += self.insert(now, TextEncoding::Utf8).await?;
             left = later;
         }
         Ok(new)
     }
 
-    /// In the better of the two ways that the database takes.
+    /// Inserts one row with the first fallback encoding that the database accepts.
     async fn store_one(&self, row: &NewRow) -> Result<u64, Error> {
         match self.insert(std::slice::from_ref(row), TextEncoding::Escaped).await {
             Err(error) if is_data_exception(&error) => {
@@ -74,15 +76,15 @@ impl Transaction<'_> {
         }
     }
 
-    /// What is sent after a row's message.
-    async fn add(&self, position: Position, further: &str) -> Result<(), Error> {
+    /// Stores the messages for a row's extra routes.
+    async fn store_extra_messages(&self, position: Position, further: &str) -> Result<(), Error> {
         let (commit_lsn, index) = position::of(position);
         let parameters: [super::Parameter<'_>; 3] =
             [(&commit_lsn, Type::PG_LSN), (&index, Type::INT8), (&further, Type::TEXT)];
         self.execute(FURTHER, &parameters).await.map(drop)
     }
 
-    async fn insert(&self, rows: &[NewRow], letters: TextEncoding) -> Result<u64, Error> {
+    async fn insert(&self, rows: &[NewRow], encoding: TextEncoding) -> Result<u64, Error> {
         fn column<'a, T>(rows: &'a [NewRow], value: impl FnMut(&'a NewRow) -> T) -> Vec<T> {
             rows.iter().map(value).collect()
         }
@@ -92,15 +94,15 @@ impl Transaction<'_> {
         let reason = column(rows, |row| row.reason.as_str());
         let kept_row = |row: &'_ NewRow| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
         let detail = column(rows, |row| {
-            let more = if kept_row(row) { "" } else { "; the outbox's row is too large to stand here" };
-            let gone = if letters.lost(row).is_empty() {
+            let size_note = if kept_row(row) { "" } else { "; the outbox row is too large to store" };
+            let encoding_note = if encoding.lost(row).is_empty() {
                 ""
             } else {
-                "; ? is what the database's encoding has not, and is sent as it was"
+                "; ? marks characters outside the database's encoding, which are sent unchanged"
             };
-            // For people: that it is whole is worth no other column.
-            let said = if letters == TextEncoding::Utf8 { letters } else { TextEncoding::Ascii };
-            said.text(&words(&(row.detail.clone() + more + gone))).into_owned()
+            // The detail is informational, so it must not force the other columns into a lossy encoding.
+            let detail_encoding = if encoding == TextEncoding::Utf8 { encoding } else { TextEncoding::Ascii };
+            detail_encoding.text(&without_nul(&(row.detail.clone() + size_note + encoding_note))).into_owned()
         });
         let attempts = column(rows, |row| i32::try_from(row.attempts).unwrap_or(i32::MAX));
         let aggregate_keys = column(rows, |row| row.aggregate.as_ref().map(AggregateHash::of));
@@ -109,24 +111,25 @@ impl Transaction<'_> {
             .map(|key| key.as_ref().map(|AggregateHash(bytes)| bytes.as_slice()))
             .collect();
         let aggregate_type =
-            column(rows, |row| row.aggregate.as_ref().map(|key| letters.text(key.parts().0)));
-        let aggregate_id = column(rows, |row| row.aggregate.as_ref().map(|key| letters.text(key.parts().1)));
-        let exchange = column(rows, |row| row.draft.exchange.as_deref().map(|text| letters.text(text)));
-        let routing_key = column(rows, |row| row.draft.routing_key.as_deref().map(|text| letters.text(text)));
-        let message_id = column(rows, |row| row.draft.message_id.as_deref().map(|text| letters.text(text)));
-        let event_type = column(rows, |row| row.draft.event_type.as_deref().map(|text| letters.text(text)));
+            column(rows, |row| row.aggregate.as_ref().map(|key| encoding.text(key.parts().0)));
+        let aggregate_id = column(rows, |row| row.aggregate.as_ref().map(|key| encoding.text(key.parts().1)));
+        let exchange = column(rows, |row| row.draft.exchange.as_deref().map(|text| encoding.text(text)));
+        let routing_key =
+            column(rows, |row| row.draft.routing_key.as_deref().map(|text| encoding.text(text)));
+        let message_id = column(rows, |row| row.draft.message_id.as_deref().map(|text| encoding.text(text)));
+        let event_type = column(rows, |row| row.draft.event_type.as_deref().map(|text| encoding.text(text)));
         let correlation_id =
-            column(rows, |row| row.draft.correlation_id.as_deref().map(|text| letters.text(text)));
+            column(rows, |row| row.draft.correlation_id.as_deref().map(|text| encoding.text(text)));
         let content_type =
-            column(rows, |row| row.draft.content_type.as_deref().map(|text| letters.text(text)));
-        // A timestamp of Postgres in seconds is far below.
+            column(rows, |row| row.draft.content_type.as_deref().map(|text| encoding.text(text)));
+        // PostgreSQL timestamps never come close to this limit.
         let timestamp_s =
             column(rows, |row| row.draft.timestamp_s.map(|s| i64::try_from(s).unwrap_or(i64::MAX)));
         let headers = column(rows, |row| {
-            letters.json(headers::write(&row.draft.headers, &row.draft.bad_headers, &letters.lost(row)))
+            encoding.json(headers::write(&row.draft.headers, &row.draft.bad_headers, &encoding.lost(row)))
         });
         let outbox_row = column(rows, |row| {
-            row.draft.row.as_deref().filter(|_| kept_row(row)).map(|json| letters.json(json))
+            row.draft.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
         });
         let committed_at = column(rows, |row| time(row.committed_us));
         let body = column(rows, |row| row.draft.body.as_deref());
@@ -155,23 +158,27 @@ impl Transaction<'_> {
         ];
         let new = self.execute(STORE, &parameters).await?;
         let further =
-            |row: &NewRow| Some((row.position, letters.json(more_messages::write(&row.draft.further)?)));
+            |row: &NewRow| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
         let further: Vec<_> = rows.iter().filter_map(further).collect();
-        for some in further.chunks(PIPELINED) {
-            try_join_all(some.iter().map(|(position, further)| self.add(*position, further))).await?;
+        for batch in further.chunks(PIPELINED) {
+            try_join_all(
+                batch.iter().map(|(position, further)| self.store_extra_messages(*position, further)),
+            )
+            .await?;
         }
         Ok(new)
     }
 }
 
 /// How many of the rows go into one statement; at least one.
-fn one_statement(rows: &[NewRow]) -> usize {
+fn batch_len(rows: &[NewRow]) -> usize {
     let mut bytes = 0;
     let mut count = 0;
     for row in rows.iter().take(ROWS) {
-        let drafts = std::iter::once(&row.draft).chain(&row.draft.further);
+        let messages = std::iter::once(&row.draft).chain(&row.draft.further);
         let outbox_row = row.draft.row.as_ref().map_or(0, |json| json.len());
-        let size = drafts.filter_map(|draft| draft.body.as_ref()).map(Bytes::len).sum::<usize>() + outbox_row;
+        let size =
+            messages.filter_map(|draft| draft.body.as_ref()).map(Bytes::len).sum::<usize>() + outbox_row;
         if count > 0 && bytes + size > BYTES {
             break;
         }
@@ -181,20 +188,20 @@ fn one_statement(rows: &[NewRow]) -> usize {
     count
 }
 
-/// A detail as the table can hold it: it may quote the broker, and no text of Postgres holds a NUL.
-pub(super) fn words(detail: &str) -> String {
+/// Replaces NUL, which a broker's error text may contain and PostgreSQL rejects.
+pub(super) fn without_nul(detail: &str) -> String {
     detail.replace('\0', "\u{FFFD}")
 }
 
-/// Microseconds since the Unix epoch as a time; exact.
+/// Converts microseconds since the Unix epoch without loss.
 fn time(unix_us: i64) -> SystemTime {
-    let away = Duration::from_micros(unix_us.unsigned_abs());
-    if unix_us < 0 { UNIX_EPOCH - away } else { UNIX_EPOCH + away }
+    let offset = Duration::from_micros(unix_us.unsigned_abs());
+    if unix_us < 0 { UNIX_EPOCH - offset } else { UNIX_EPOCH + offset }
 }
 
-/// The same back.
+/// The inverse of [`time`].
 pub(super) fn unix_us(time: SystemTime) -> i64 {
-    let us = |away: Duration| i64::try_from(away.as_micros()).unwrap_or(i64::MAX);
+    let us = |offset: Duration| i64::try_from(offset.as_micros()).unwrap_or(i64::MAX);
     match time.duration_since(UNIX_EPOCH) {
         Ok(since) => us(since),
         Err(before) => -us(before.duration()),
@@ -203,7 +210,7 @@ pub(super) fn unix_us(time: SystemTime) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use postrider_relay::quarantine::{Draft, Scope};
+    use postrider_relay::quarantine::{Scope, StoredMessage};
     use postrider_relay::{Lsn, Position, Reason};
     use proptest::prelude::*;
 
@@ -218,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_large_row_has_a_statement_of_its_own() {
-        let row = |bytes: usize| Parking {
+        let row = |bytes: usize| NewRow {
             position: Position { commit_lsn: Lsn(1), index: 0 },
             scope: Scope::Key,
             released: false,
@@ -227,11 +234,11 @@ mod tests {
             attempts: 0,
             aggregate: None,
             committed_us: 0,
-            draft: Draft { body: Some(vec![0; bytes].into()), ..Draft::default() },
+            draft: StoredMessage { body: Some(vec![0; bytes].into()), ..StoredMessage::default() },
         };
         let check = |sizes: &[usize], expected: usize| {
-            let rows: Vec<Parking> = sizes.iter().map(|&bytes| row(bytes)).collect();
-            assert_eq!(one_statement(&rows), expected, "{sizes:?}");
+            let rows: Vec<NewRow> = sizes.iter().map(|&bytes| row(bytes)).collect();
+            assert_eq!(batch_len(&rows), expected, "{sizes:?}");
         };
         check(&[0], 1);
         check(&[3 * BYTES, 1], 1);

@@ -1,8 +1,7 @@
-//! How texts are written into the table: databases of other encodings than UTF-8 do not take every character, and no text
-//! of Postgres holds a NUL.
+//! Fallback encodings for text that the database rejects: NUL, or characters outside the database's encoding.
 //!
-//! Invariant: of any row one way of writing is taken by every database. A row that could never be stored would hold the
-//! slot for ever.
+//! Every database accepts the last fallback. That matters because a row that cannot be stored would block the
+//! slot forever.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,14 +12,14 @@ use postrider_relay::quarantine::NewRow;
 use crate::connect::sqlstate;
 use crate::error::Error;
 
-/// From the best way to the last.
+/// The encodings, in the order in which they are tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TextEncoding {
-    /// As they are.
+    /// Text is unchanged.
     Utf8,
-    /// JSON has what is beyond ASCII as escapes, and says the same in every encoding.
+    /// Non-ASCII characters in JSON become `\uXXXX`.
     Escaped,
-    /// So has it, and other texts have `?` there.
+    /// Like `Escaped`, and in text columns they become `?`.
     Ascii,
 }
 
@@ -31,12 +30,12 @@ impl TextEncoding {
             return json;
         }
         let mut escaped = String::with_capacity(json.len() * 2);
-        for letter in json.chars() {
-            if letter.is_ascii() {
-                escaped.push(letter);
+        for character in json.chars() {
+            if character.is_ascii() {
+                escaped.push(character);
             } else {
-                for unit in letter.encode_utf16(&mut [0; 2]) {
-                    write!(escaped, "\\u{unit:04x}").expect("text takes text");
+                for unit in character.encode_utf16(&mut [0; 2]) {
+                    write!(escaped, "\\u{unit:04x}").expect("writing to a String cannot fail");
                 }
             }
         }
@@ -44,15 +43,15 @@ impl TextEncoding {
     }
 
     pub(super) fn text(self, text: &str) -> Cow<'_, str> {
-        let is_taken = |letter: char| letter != '\0' && letter.is_ascii();
-        if self != TextEncoding::Ascii || text.chars().all(is_taken) {
+        let is_safe = |character: char| character != '\0' && character.is_ascii();
+        if self != TextEncoding::Ascii || text.chars().all(is_safe) {
             return text.into();
         }
-        text.chars().map(|letter| if is_taken(letter) { letter } else { '?' }).collect()
+        text.chars().map(|character| if is_safe(character) { character } else { '?' }).collect()
     }
 
-    /// The texts of the row's message that their columns do not hold as they are, by the columns' names: they stand among
-    /// the headers too, which are JSON.
+    /// The message properties that this encoding would alter, by column name. Their exact values are
+    /// preserved in the JSON column `headers`.
     pub(super) fn lost(self, row: &NewRow) -> BTreeMap<&'static str, &str> {
         let draft = &row.draft;
         let texts = [
@@ -68,10 +67,10 @@ impl TextEncoding {
     }
 }
 
-/// Whether the server has refused a value and not the statement (SQLSTATE class 22, "Data Exception").
+/// Whether the server rejected a value (SQLSTATE class 22, "Data Exception").
 pub(super) fn is_data_exception(error: &Error) -> bool {
-    let said = error.to_string();
-    sqlstate::split_sqlstate(&said).is_some_and(|(_, code)| code.starts_with("22"))
+    let text = error.to_string();
+    sqlstate::split_sqlstate(&text).is_some_and(|(_, code)| code.starts_with("22"))
 }
 
 #[cfg(test)]
@@ -79,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_says_the_same_in_ascii() {
+    fn escaping_preserves_the_json_value() {
         let json = r#"{"é": "€ 😀 \u0000 \\"}"#;
         assert_eq!(TextEncoding::Utf8.json(json), json);
         let escaped = TextEncoding::Escaped.json(json);

@@ -30,8 +30,9 @@ impl Admin {
     pub async fn inbox_plan(&self) -> Result<Vec<Planned>, Error> {
         let mut plan = Vec::new();
         for object in objects() {
-            let there =
-                self.query("look what is there", Operation::Relay, object.there, &[object.name]).await?;
+            let there = self
+                .query("check for existing objects", Operation::Relay, object.there, &[object.name])
+                .await?;
             plan.push(Planned {
                 object: object.label,
                 present: !there.is_empty(),

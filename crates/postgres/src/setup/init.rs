@@ -1,7 +1,6 @@
-//! What `postrider init` makes: schema, tables, publication, then slot, and the slot's record.
+//! `postrider init`: creates the schema, tables, publication and slot, and records the slot.
 //!
-//! It creates what is missing and changes nothing that is there. The publication comes before the slot:
-//! a slot can read nothing that was written before its publication.
+//! The publication is created before the slot, because a slot cannot decode WAL older than its publication.
 
 use crate::backfill::{self, Backfill};
 use crate::connect::admin::Admin;
@@ -13,34 +12,34 @@ use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
 use crate::target::{RelayTarget, TableName, literal, quoted};
 
-/// One object of `init`, and the statement that makes it.
+/// One step of `init`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// What it is, such as `publication postrider`.
+    /// The object's kind and name, such as `publication postrider`.
     pub object: String,
-    /// It is there.
+    /// Whether the object already exists.
     pub present: bool,
     /// The statement, without a semicolon.
     pub sql: String,
-    /// Who may create it.
+    /// The privileges needed to create it.
     pub(crate) needs: Needs,
 }
 
 impl Planned {
-    /// It is in place now.
+    /// The progress report for the completed step.
     pub(crate) fn made(self) -> Progress {
         Progress::Object { object: self.object, created: !self.present }
     }
 }
 
-/// What it takes to create an object, which decides the cure of 42501.
+/// The privileges needed to create an object, which determine the advice for SQLSTATE 42501.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Needs {
     /// CREATE on the database.
     Database,
-    /// CREATE on the schema `postrider`, and what is in it for one's own.
+    /// CREATE on the schema `postrider`, and ownership of its objects.
     Schema,
-    /// CREATE on the database, and these tables for one's own.
+    /// CREATE on the database, and ownership of these tables.
     Tables(Vec<TableName>),
     /// CREATEROLE.
     Role,
@@ -49,7 +48,7 @@ pub(crate) enum Needs {
 }
 
 impl Admin {
-    /// Every object in order, for `--dry-run`.
+    /// Lists the steps of `init` without running them.
     pub async fn init_plan(&self, target: &RelayTarget, options: SlotOptions) -> Result<Vec<Planned>, Error> {
         let mut plan = self.tables(target).await?;
         plan.push(self.publication(target).await?);
@@ -83,8 +82,8 @@ impl Admin {
         self.init_with_backfill(target, options, None, on_progress).await
     }
 
-    /// The same; `existing` are rows of before the slot that are to be sent first ([`crate::BackfillReader`]). They can
-    /// be told only while the slot is created.
+    /// Like [`Self::init`], but also prepares a backfill of the rows that are older than the slot. Those rows
+    /// can be identified only while the slot is being created.
     pub async fn init_with_backfill(
         &self,
         target: &RelayTarget,
@@ -95,7 +94,7 @@ impl Admin {
         for planned in self.tables(target).await? {
             self.make(planned, on_progress).await?;
         }
-        // Tables of the user's own are the user's to create.
+        // Custom outbox tables are never created here.
         self.inspect(target).await?.check_tables(target)?;
         self.make(self.publication(target).await?, on_progress).await?;
         self.ensure_slot(target, options, backfill, on_progress).await
@@ -113,7 +112,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Creates it if it is missing.
+    /// Creates the object if it is missing.
     pub(crate) async fn create(&self, planned: &Planned) -> Result<(), Error> {
         if planned.present {
             return Ok(());
@@ -121,46 +120,42 @@ impl Admin {
         self.batch(&format!("create the {}", planned.object), Operation::Create, &planned.sql).await
     }
 
-    /// The same error; if a right is missing, with what it takes to create the object by `command`. No transaction may
-    /// be open: the server is asked who owns what.
+    /// Adds to a privilege error which role should run `command`. This queries the server, so call it outside
+    /// the failed transaction.
     pub(crate) async fn with_owner_hint(&self, error: Error, planned: &Planned, command: &str) -> Error {
         match error {
             Error::Stop(problem) if problem.reason == Reason::Rights => {
-                self.who_may(*problem, planned, command).await.map_or_else(|error| error, Error::from)
+                self.suggest_owner(*problem, planned, command).await.map_or_else(|error| error, Error::from)
             }
             other => other,
         }
     }
 
-    async fn who_may(
+    async fn suggest_owner(
         &self,
         mut problem: FatalProblem,
         planned: &Planned,
         command: &str,
     ) -> Result<FatalProblem, Error> {
-        let (things, owners) = match &planned.needs {
+        let (objects, owners) = match &planned.needs {
             Needs::Database | Needs::Replication => return Ok(problem),
             Needs::Role => {
-                problem.why = format!(
-                    "role {} may not create a role, which belongs to the whole server; somebody with CREATEROLE does",
-                    self.0.server.user
-                );
+                problem.why =
+                    format!("role {} may not create a role; that requires CREATEROLE", self.0.server.user);
                 problem.cure = vec![format!("create {} nologin", planned.object)];
                 return Ok(problem);
             }
-            Needs::Schema => {
-                ("the schema postrider and what is in it".to_owned(), OWNERS_OF_SCHEMA.to_owned())
-            }
+            Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
             Needs::Tables(tables) => {
                 let may = "select where has_database_privilege(current_database(), 'create')";
-                if self.query("look who may create", Operation::Create, may, &[]).await?.is_empty() {
+                if self.query("look up privileges", Operation::Create, may, &[]).await?.is_empty() {
                     return Ok(problem);
                 }
                 let names: Vec<String> = tables.iter().map(TableName::to_string).collect();
                 (format!("the tables {}", names.join(", ")), owners_of(tables))
             }
         };
-        let owners = self.query("look who may create", Operation::Create, &owners, &[]).await?;
+        let owners = self.query("look up owners", Operation::Create, &owners, &[]).await?;
         let owners: Vec<&str> = owners.iter().map(|row| row.get(0)).collect();
         let user = self.0.server.user.as_str();
         let who = match owners[..] {
@@ -168,14 +163,14 @@ impl Admin {
             _ => "a superuser",
         };
         problem.why = format!(
-            "role {user} may not create this; {things} belong to {}: run it as {who}",
+            "role {user} may not create this; {objects} belong to {}: run it as {who}",
             owners.join(" and ")
         );
         problem.cure = vec![command.to_owned()];
         Ok(problem)
     }
 
-    /// Creates the slot if it is missing, records it if it is not recorded, and checks the whole.
+    /// Creates and records the slot if necessary, then runs [`Admin::check`].
     pub(crate) async fn ensure_slot(
         &self,
         target: &RelayTarget,
@@ -183,21 +178,21 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        let verdict = self.inspect(target).await?.check(target);
-        let (made, recorded) = match verdict.as_ref().map_err(|problem| problem.reason) {
+        let result = self.inspect(target).await?.check(target);
+        let (made, recorded) = match result.as_ref().map_err(|problem| problem.reason) {
             Ok(()) => (false, false),
             Err(Reason::SlotUnrecorded) => (false, true),
             Err(Reason::NoSlot) => (true, true),
-            Err(_) => return verdict.map_err(Error::from),
+            Err(_) => return result.map_err(Error::from),
         };
-        let begun = recorded && self.has_started_backfill(target).await?;
-        if recorded && !made && (begun || backfill.is_some()) {
+        let backfill_started = recorded && self.has_started_backfill(target).await?;
+        if recorded && !made && (backfill_started || backfill.is_some()) {
             return Err(backfill::slot_already_exists(target).into());
         }
         if let Some(backfill) = backfill.filter(|_| recorded) {
             self.create_slot_with_backfill(target, options, backfill, on_progress).await?;
         } else if made {
-            if begun {
+            if backfill_started {
                 self.delete_backfill(target).await?;
             }
             self.create_slot(target, options, on_progress).await?;
@@ -282,7 +277,7 @@ impl Admin {
     }
 
     async fn exists(&self, statement: &str, name: &str) -> Result<bool, Error> {
-        Ok(!self.query("look what is there", Operation::Relay, statement, &[name]).await?.is_empty())
+        Ok(!self.query("check for existing objects", Operation::Relay, statement, &[name]).await?.is_empty())
     }
 }
 
@@ -291,7 +286,7 @@ const COLUMN: &str = "select from pg_attribute a join pg_class c on c.oid = a.at
     join pg_namespace n on n.oid = c.relnamespace
     where n.nspname = 'postrider' and c.relname || '.' || a.attname = $1";
 
-/// Answers the owners by name.
+/// Lists the owners of the schema `postrider` and its objects.
 const OWNERS_OF_SCHEMA: &str = "
     with ours as (select oid, nspowner from pg_namespace where nspname = 'postrider')
     select pg_get_userbyid(owner)::text from (
@@ -300,7 +295,7 @@ const OWNERS_OF_SCHEMA: &str = "
         union select proowner from pg_proc where pronamespace in (select oid from ours)) of_each (owner)
     order by 1";
 
-/// The same of tables.
+/// A query that lists the owners of these tables.
 fn owners_of(tables: &[TableName]) -> String {
     let name = |name: &TableName| format!("({}, {})", literal(&name.schema), literal(&name.table));
     let names: Vec<String> = tables.iter().map(name).collect();

@@ -1,4 +1,4 @@
-//! Replication slots as an operator sees them: list, create, drop, advance.
+//! `postrider slot`: lists, creates, drops and advances replication slots.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
 use crate::target::{RelayTarget, literal};
 
-/// One replication slot of the server, of whatever kind and database.
+/// A replication slot of any kind, in any database of the server.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Slot {
     /// Its name.
@@ -30,18 +30,18 @@ pub struct Slot {
     /// The oldest WAL it keeps.
     #[serde(deserialize_with = "lsn")]
     pub restart_lsn: Option<Lsn>,
-    /// What its consumer has confirmed.
+    /// The position that its consumer has acknowledged.
     #[serde(deserialize_with = "lsn")]
     pub confirmed_flush_lsn: Option<Lsn>,
     /// Bytes of WAL that the server keeps for it.
     pub retained_bytes: Option<i64>,
-    /// Bytes of WAL that its consumer has not confirmed: what is lost with it.
+    /// Bytes of WAL that its consumer has not acknowledged.
     pub lag_bytes: Option<i64>,
     /// Bytes of WAL until it may be lost; None where there is no limit.
     pub safe_bytes: Option<i64>,
-    /// PostgreSQL 17: kept up on standbys.
+    /// PostgreSQL 17: whether the slot is synchronized to standbys.
     pub failover: Option<bool>,
-    /// It belongs to another database than the one that was asked.
+    /// Whether it belongs to a database other than the current one.
     pub elsewhere: bool,
     /// It has a row in `postrider.relay`.
     pub recorded: bool,
@@ -50,17 +50,17 @@ pub struct Slot {
 /// Where to advance a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdvanceTo {
-    /// A position; behind it if it lies inside a transaction.
+    /// A WAL position.
     Lsn(Lsn),
     /// The end of the WAL.
     End,
 }
 
-/// Advancing reads all the WAL on the way.
+/// Advancing a slot decodes all WAL up to the new position, which can take long.
 const ADVANCE_LIMIT: Duration = Duration::from_secs(3600);
 
 impl Admin {
-    /// Every slot of the server, by name.
+    /// Lists all slots of the server, sorted by name.
     pub async fn slot_list(&self) -> Result<Vec<Slot>, Error> {
         let rows = match self.slots("exists (select from postrider.relay r where r.slot = s.slot_name)").await
         {
@@ -74,7 +74,8 @@ impl Admin {
     }
 
     async fn slots(&self, recorded: &str) -> Result<String, Error> {
-        // Names are kept in the encoding of their database, which may be another than that of ours.
+        // A database name may not be valid in the current database's encoding, so it is escaped if the two
+        // differ.
         let statement = format!(
             "select coalesce(jsonb_agg(to_jsonb(s) || jsonb_build_object('name', s.slot_name,
                'retained_bytes', case when not pg_is_in_recovery()
@@ -92,8 +93,8 @@ impl Admin {
         Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
     }
 
-    /// Creates the subject's slot and records it; also records one that exists and is not recorded,
-    /// if that is safe. Everything else must be in place: a [`Error::Stop`] says what is not.
+    /// Creates and records the target's slot, or records an existing one if that is safe. Fails with
+    /// [`Error::Stop`] if the schema or publication is missing.
     pub async fn slot_create(
         &self,
         target: &RelayTarget,
@@ -103,19 +104,18 @@ impl Admin {
         self.ensure_slot(target, options, None, on_progress).await
     }
 
-    /// Drops a slot; false if there is none. What it had not delivered is lost to the relay. Its row in
-    /// `postrider.relay` stays, so that one made by hand in its place is noticed.
+    /// Drops a slot, discarding its undelivered events. Returns false if it does not exist. Its row in
+    /// `postrider.relay` is kept, so that a manually created replacement is detected.
     pub async fn slot_drop(&self, slot: &str) -> Result<bool, Error> {
         let statement = "select pg_drop_replication_slot(slot_name)
                          from pg_replication_slots where slot_name = $1::text";
         match self.execute("drop the slot", Operation::Replicate, statement, slot).await {
             Ok(dropped) => Ok(dropped > 0),
-            Err(e) => Err(self.named(e, slot).await),
+            Err(e) => Err(self.with_holder_pid(e, slot).await),
         }
     }
 
-    /// Moves a slot forward without reading; what lies between is lost to the relay. Returns where it
-    /// then stands.
+    /// Advances a slot, skipping the events in between. Returns its new position.
     pub async fn slot_advance(&self, slot: &str, to: AdvanceTo) -> Result<Lsn, Error> {
         let position = match to {
             AdvanceTo::Lsn(lsn) => format!("{}::pg_lsn", literal(&lsn.to_string())),
@@ -129,21 +129,21 @@ impl Admin {
             .await
         {
             Ok(row) => row,
-            Err(e) => return Err(self.named(e, slot).await),
+            Err(e) => return Err(self.with_holder_pid(e, slot).await),
         };
-        let stands: &str = row.get(0);
+        let new_position: &str = row.get(0);
         match self.execute("record the advance", Operation::Relay, relay_row::ADVANCED, slot).await {
             Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {}
             recorded => drop(recorded?),
         }
-        stands.parse().map_err(|e| Error::Outage(format!("advance the slot: {e}")))
+        new_position.parse().map_err(|e| Error::Outage(format!("advance the slot: {e}")))
     }
 
-    /// The same error with the pid that holds the slot, where it can be seen.
-    async fn named(&self, error: Error, slot: &str) -> Error {
+    /// Adds the pid that holds the slot to an [`Error::Standby`].
+    async fn with_holder_pid(&self, error: Error, slot: &str) -> Error {
         let Error::Standby { pid: None } = error else { return error };
         let statement = "select active_pid from pg_replication_slots where slot_name = $1::text";
-        let rows = self.query("look who holds the slot", Operation::Replicate, statement, &[slot]).await;
+        let rows = self.query("find the slot's holder", Operation::Replicate, statement, &[slot]).await;
         Error::Standby { pid: rows.ok().and_then(|rows| rows.first()?.get(0)) }
     }
 }

@@ -1,4 +1,5 @@
-//! Creating a slot: it waits for every open transaction to end, and somebody must be told for whom.
+//! Creates a replication slot. The server first waits for all open transactions, which are reported to the
+//! user.
 
 use std::time::{Duration, Instant};
 
@@ -17,13 +18,13 @@ use crate::target::{RelayTarget, double_quoted, literal};
 pub struct SlotOptions {
     /// How long to wait for transactions that are open.
     pub wait: Duration,
-    /// PostgreSQL 17 and later: keep the slot up on standbys.
+    /// PostgreSQL 17 and later: synchronize the slot to standbys.
     pub failover: bool,
 }
 
 impl Admin {
-    /// Creates the slot on a connection of its own, which waits for every open transaction to end; says
-    /// whom it waits for; gives up after `options.wait` and leaves nothing behind.
+    /// Creates the slot on a second connection. After `options.wait` it cancels the attempt and leaves no
+    /// slot behind.
     pub(crate) async fn create_slot(
         &self,
         target: &RelayTarget,
@@ -33,10 +34,11 @@ impl Admin {
         let creator = self.second_connection().await?;
         let pid = creator.backend_pid().await?;
         creator.batch("create the slot", Operation::Replicate, "set lock_timeout = 0").await?;
-        // If we are killed while it waits, it must not be created for nobody. Not every platform has it.
-        let vigilant =
+        // Makes the server abandon the attempt if this process dies. Some platforms do not support the
+        // setting.
+        let optional =
             creator.batch("", Operation::Replicate, "set client_connection_check_interval = '1s'").await;
-        drop(vigilant);
+        drop(optional);
         let statement = self.create_slot_sql(target, options);
         let creation = creator.with_timeout(
             "create the slot",
@@ -44,11 +46,11 @@ impl Admin {
             options.wait + QUERY_TIMEOUT,
             creator.0.client.batch_execute(&statement),
         );
-        self.awaited(target, options, on_progress, pid, creation).await
+        self.wait_for_creation(target, options, on_progress, pid, creation).await
     }
 
-    /// The same, with a snapshot of what was committed before the slot: by its name another session takes it over, as
-    /// long as this one lives.
+    /// Like [`Self::create_slot`], but also exports the slot's initial snapshot and returns its name. The
+    /// snapshot can be imported for as long as the returned session is open.
     pub(crate) async fn create_slot_exporting(
         &self,
         target: &RelayTarget,
@@ -58,7 +60,7 @@ impl Admin {
         let limit = self.0.server.connect_timeout;
         let opened = timeout(limit, slot_stream::connect(self, target, Duration::from_secs(10))).await;
         let opened = opened.map_err(|_| Error::Outage("create the slot: no answer in time".to_owned()))?;
-        let (mut client, bridge, pid) = opened.map_err(|e| self.not_created(&e))?;
+        let (mut client, proxy, pid) = opened.map_err(|e| self.creation_error(&e))?;
         // PostgreSQL manual, "Streaming Replication Protocol".
         let how = match self.version() {
             ..15 => "EXPORT_SNAPSHOT",
@@ -68,19 +70,19 @@ impl Admin {
         let slot = double_quoted(target.slot());
         let statement = format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput {how}");
         let creation = async {
-            let rows = client.simple_query(&statement).await.map_err(|e| self.not_created(&e))?;
-            // Its name, its position, the snapshot, the plugin.
+            let rows = client.simple_query(&statement).await.map_err(|e| self.creation_error(&e))?;
+            // The columns are slot name, position, snapshot name and plugin.
             let snapshot = rows.first().and_then(|row| row.get(2)?.as_deref());
             let snapshot = snapshot.and_then(|text: &[u8]| std::str::from_utf8(text).ok());
             snapshot.map(str::to_owned).ok_or_else(|| {
-                Error::Outage("create the slot: the server has exported no snapshot".to_owned())
+                Error::Outage("create the slot: the server did not export a snapshot".to_owned())
             })
         };
-        let snapshot = self.awaited(target, options, on_progress, pid, creation).await?;
-        Ok(((client, bridge, pid), snapshot))
+        let snapshot = self.wait_for_creation(target, options, on_progress, pid, creation).await?;
+        Ok(((client, proxy, pid), snapshot))
     }
 
-    fn not_created(&self, error: &PgWireError) -> Error {
+    fn creation_error(&self, error: &PgWireError) -> Error {
         let text = error.to_string();
         match split_sqlstate(&text) {
             Some((message, code)) => {
@@ -90,8 +92,9 @@ impl Admin {
         }
     }
 
-    /// Waits for a creation by the session `pid`, says whom that one waits for, and cancels it after `options.wait`.
-    async fn awaited<T>(
+    /// Waits for backend `pid` to create the slot, reports what blocks it, and cancels it after
+    /// `options.wait`.
+    async fn wait_for_creation<T>(
         &self,
         target: &RelayTarget,
         options: SlotOptions,
@@ -103,7 +106,7 @@ impl Admin {
         let started = Instant::now();
         let mut blockers = Vec::new();
         loop {
-            // Created wins over waited too long.
+            // Success takes priority over the timeout.
             tokio::select! {
                 biased;
                 created = &mut creation => return created,
@@ -127,17 +130,17 @@ impl Admin {
         )
         .await?;
         match timeout(QUERY_TIMEOUT, creation).await {
-            // It came through in the last moment: then it is there, whole.
-            Ok(Ok(made)) => return Ok(made),
+            // The slot was created just before the cancel request arrived.
+            Ok(Ok(created)) => return Ok(created),
             Ok(Err(Error::Outage(_))) | Err(_) => {}
             Ok(Err(problem)) => return Err(problem),
         }
-        self.is_gone(target, pid).await?;
-        Err(gave_up(target, options, &blockers).into())
+        self.wait_for_cleanup(target, pid).await?;
+        Err(timeout_problem(target, options, &blockers).into())
     }
 
     pub(crate) fn create_slot_sql(&self, target: &RelayTarget, options: SlotOptions) -> String {
-        // The two arguments between are: not temporary, no two-phase commit.
+        // The two `false` arguments are `temporary` and `twophase`.
         let failover = if self.version() >= 17 && options.failover { ", true" } else { "" };
         format!(
             "select pg_create_logical_replication_slot({}, 'pgoutput', false, false{failover})",
@@ -145,8 +148,9 @@ impl Admin {
         )
     }
 
-    /// Waits until the creator has dropped its half of a slot: it says that it was cancelled first.
-    async fn is_gone(&self, target: &RelayTarget, creator: i32) -> Result<(), Error> {
+    /// Waits until the backend has removed the incomplete slot, which happens after it reports the
+    /// cancellation.
+    async fn wait_for_cleanup(&self, target: &RelayTarget, creator: i32) -> Result<(), Error> {
         let gone = async {
             while let Some(slot) = self.inspect(target).await?.slot {
                 if slot.active_pid != Some(creator) {
@@ -156,7 +160,7 @@ impl Admin {
             }
             Ok(())
         };
-        let late = || Error::Outage("cancel the creation of the slot: the server did not do it".to_owned());
+        let late = || Error::Outage("cancel the creation of the slot: timed out".to_owned());
         timeout(QUERY_TIMEOUT, gone).await.map_err(|_| late())?
     }
 
@@ -183,14 +187,14 @@ impl Admin {
 
     async fn backend_pid(&self) -> Result<i32, Error> {
         let rows =
-            self.query("ask for our pid", Operation::Replicate, "select pg_backend_pid()", &[]).await?;
+            self.query("read the backend pid", Operation::Replicate, "select pg_backend_pid()", &[]).await?;
         rows.first()
             .map(|row| row.get(0))
-            .ok_or_else(|| Error::Outage("ask for our pid: no answer".to_owned()))
+            .ok_or_else(|| Error::Outage("read the backend pid: no result".to_owned()))
     }
 }
 
-fn gave_up(target: &RelayTarget, options: SlotOptions, blockers: &[Blocker]) -> FatalProblem {
+fn timeout_problem(target: &RelayTarget, options: SlotOptions, blockers: &[Blocker]) -> FatalProblem {
     let names: Vec<String> = blockers.iter().map(Blocker::to_string).collect();
     let mut cure: Vec<String> = blockers
         .iter()
@@ -202,8 +206,8 @@ fn gave_up(target: &RelayTarget, options: SlotOptions, blockers: &[Blocker]) -> 
         reason: Reason::OpenTransactions,
         what: format!("the slot {} was not created", target.slot()),
         why: format!(
-            "it begins where no transaction is open, and after {} s these still were: {}; nothing is left \
-             of the attempt",
+            "creating a slot waits for all open transactions, and after {} s these were still open: {}; \
+             the attempt left nothing behind",
             options.wait.as_secs(),
             if names.is_empty() { "unknown ones".to_owned() } else { names.join(", ") }
         ),

@@ -1,34 +1,34 @@
-//! What the replication client reports, as frames.
+//! Converts pgwire-replication's events to the relay's frames.
 
 use pgwire_replication::ReplicationEvent;
 use postrider_relay::{Frame, Lsn};
 
-/// From Postgres' epoch, 2000-01-01, back to that of Unix, in microseconds.
+/// PostgreSQL's epoch (2000-01-01) in microseconds since the Unix epoch.
 const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
-/// The transaction whose frames come next.
+/// The transaction being received.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Open {
+pub(super) struct OpenTransaction {
     commit_lsn: Lsn,
     pub(super) xid: u32,
 }
 
-impl Open {
-    /// Where the slot has passed it: a transaction is left out whose commit lies before the slot.
+impl OpenTransaction {
+    /// The lowest slot position that skips this transaction: one byte after the start of its commit record.
     pub(super) fn position_after_transaction(self) -> Lsn {
         Lsn(self.commit_lsn.0 + 1)
     }
 }
 
-/// The frame that an event makes; `open` becomes the transaction whose frames come next.
-pub(super) fn frame(event: ReplicationEvent, open: &mut Option<Open>) -> Option<Frame> {
+/// Converts one event, and tracks the current transaction in `open`.
+pub(super) fn frame(event: ReplicationEvent, open: &mut Option<OpenTransaction>) -> Option<Frame> {
     let lsn = |lsn: pgwire_replication::Lsn| Lsn(lsn.as_u64());
     Some(match event {
         ReplicationEvent::KeepAlive { wal_end, reply_requested, .. } => {
             Frame::Keepalive { wal_end: lsn(wal_end), reply_requested }
         }
         ReplicationEvent::Begin { final_lsn, commit_time_micros, xid } => Frame::Begin {
-            commit_lsn: open.insert(Open { commit_lsn: lsn(final_lsn), xid }).commit_lsn,
+            commit_lsn: open.insert(OpenTransaction { commit_lsn: lsn(final_lsn), xid }).commit_lsn,
             committed_us: commit_time_micros.saturating_add(POSTGRES_EPOCH_US),
         },
         ReplicationEvent::XLogData { data, .. } => Frame::Change(data),
@@ -39,7 +39,7 @@ pub(super) fn frame(event: ReplicationEvent, open: &mut Option<Open>) -> Option<
         ReplicationEvent::Message { transactional, prefix, content, .. } => {
             Frame::Message { transactional, prefix: prefix.into(), content }
         }
-        // Only with a stop position, which we never set.
+        // Occurs only if a stop position is configured.
         ReplicationEvent::StoppedAt { .. } => return None,
     })
 }

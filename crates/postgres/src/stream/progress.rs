@@ -1,23 +1,23 @@
-//! What `postrider init` and `postrider slot` tell while they work.
+//! Progress reports of `postrider init` and `postrider slot`.
 
 use std::fmt;
 use std::time::Duration;
 
-/// What is told on the way.
+/// One progress report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// An object is in place.
+    /// An object now exists.
     Object {
-        /// What it is, such as `table postrider.outbox`.
+        /// Its kind and name, such as `table postrider.outbox`.
         object: String,
-        /// It was missing.
+        /// Whether this command created it.
         created: bool,
     },
-    /// Creating the slot waits for these transactions; told about once a second.
+    /// Slot creation is waiting for open transactions. Reported about once per second.
     Waiting {
-        /// For how long.
+        /// The time waited so far.
         waited: Duration,
-        /// Who holds them.
+        /// The open transactions.
         blockers: Vec<Blocker>,
     },
 }
@@ -27,11 +27,11 @@ pub enum Progress {
 pub struct Blocker {
     /// Its process; 0 for a prepared transaction.
     pub pid: i32,
-    /// Its role, where we may see it.
+    /// Its role, if visible to the current role.
     pub user: Option<String>,
-    /// Its `application_name`, where we may see it.
+    /// Its `application_name`, if visible.
     pub application: Option<String>,
-    /// How long it has been open, where we may see it.
+    /// How long it has been open, if visible.
     pub open_for: Option<Duration>,
 }
 
@@ -41,12 +41,12 @@ impl fmt::Display for Blocker {
             return f.write_str("a prepared transaction (see pg_prepared_xacts)");
         }
         write!(f, "pid {}", self.pid)?;
-        let words = [
+        let details = [
             self.user.as_ref().map(|user| format!("role {user}")),
             self.application.clone(),
             self.open_for.map(|open| format!("open for {} s", open.as_secs())),
         ];
-        let words: Vec<String> = words.into_iter().flatten().collect();
-        if words.is_empty() { Ok(()) } else { write!(f, " ({})", words.join(", ")) }
+        let details: Vec<String> = details.into_iter().flatten().collect();
+        if details.is_empty() { Ok(()) } else { write!(f, " ({})", details.join(", ")) }
     }
 }

@@ -1,6 +1,6 @@
-//! The slot stream: pgwire-replication on one session, as [`Frame`]s in and a [`Watermark`] out.
+//! A replication session that yields [`Frame`]s and acknowledges [`Watermark`]s, built on pgwire-replication.
 //!
-//! It never acknowledges anything but a watermark, and it starts where the slot stands (0/0).
+//! Streaming always starts at the slot's own position.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::config::ChannelBinding;
 
-use super::frame::{Open, frame};
+use super::frame::{OpenTransaction, frame};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::channel_binding::Login;
 use crate::connect::encoding::Encoding;
@@ -27,34 +27,32 @@ use crate::stream::unsendable;
 use crate::stream::watchdog::StreamWatchdog;
 use crate::target::{RelayTarget, double_quoted, quoted};
 
-/// A started stream, and its hold on the slot. Dropped without [`Self::close`], it cuts the session.
+/// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
 pub struct SlotStream {
     client: ReplicationClient,
-    /// Carries an encrypted session; empty for a plain one.
-    bridge: JoinSet<()>,
+    /// The TLS proxy task. Empty for an unencrypted session.
+    proxy: JoinSet<()>,
     admin: Admin,
     target: RelayTarget,
     walsender_pid: i32,
-    /// The transaction whose frames come now.
-    open: Option<Open>,
-    /// Why the session ended, until [`Self::next`] has asked the server what that means.
+    /// The transaction being received.
+    open: Option<OpenTransaction>,
+    /// The error that ended the session, which [`Self::next`] classifies.
     ended: Option<PgWireError>,
     silence: StreamWatchdog,
 }
 
-/// How soon a report is on its way. Who calls [`SlotStream::report`] decides what is reported and when; the client
-/// only passes it on.
+/// The longest delay between [`SlotStream::report`] and the status update that carries it.
 const REPORT_WITHIN: Duration = Duration::from_millis(10);
 
-/// Events between pgwire's task and ours; each may be large, so that this is small.
+/// The capacity of pgwire-replication's channel. It is small because an event can be large.
 const BUFFER_EVENTS: usize = 64;
 
 impl SlotStream {
-    /// Opens a replication session on the admin connection's server and starts the slot where it stands.
+    /// Starts streaming from the server that `admin` is connected to. Call [`Admin::check`] first.
     ///
-    /// `report_every`: how often the server hears of us when there is nothing to report, at most a quarter of its
+    /// `report_every` is the interval of idle status updates. It is capped at a quarter of
     /// `wal_sender_timeout`.
-    /// Call [`Admin::check`] before. Every step has a limit.
     pub async fn connect(
         admin: &Admin,
         target: &RelayTarget,
@@ -64,15 +62,15 @@ impl SlotStream {
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
         let limit = admin.0.server.connect_timeout;
         let opened = timeout(limit, open(admin, target, report_every)).await;
-        let (client, bridge, walsender_pid) = match opened {
+        let (client, proxy, walsender_pid) = match opened {
             Ok(Ok(opened)) => opened,
-            Ok(Err(e)) => return Err(explain(admin, target, &e, None).await),
+            Ok(Err(e)) => return Err(classify_error(admin, target, &e, None).await),
             Err(_) => return Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
         };
         admin.execute("record the start", Operation::Relay, relay_row::OPENED, target.slot()).await?;
         Ok(SlotStream {
             client,
-            bridge,
+            proxy,
             admin: admin.clone(),
             target: target.clone(),
             walsender_pid,
@@ -82,21 +80,21 @@ impl SlotStream {
         })
     }
 
-    /// The server's process for this session: `active_pid` of the slot while it is ours.
+    /// The pid of this session's walsender, which is the slot's `active_pid`.
     pub fn walsender_pid(&self) -> i32 {
         self.walsender_pid
     }
 
-    /// The next frame, however long it takes: an idle server says nothing. Cancel safe.
+    /// Waits for the next frame, without a timeout, because an idle server sends nothing. Cancel safe.
     pub async fn next(&mut self) -> Result<Frame, Error> {
         let mut listening = self.silence.listen();
         loop {
             if let Some(ended) = &self.ended {
-                return Err(explain(&self.admin, &self.target, ended, self.open).await);
+                return Err(classify_error(&self.admin, &self.target, ended, self.open).await);
             }
             match self.client.recv().await {
                 Ok(Some(event)) => {
-                    listening.heard();
+                    listening.on_message();
                     if let Some(frame) = frame(event, &mut self.open) {
                         return Ok(frame);
                     }
@@ -107,8 +105,8 @@ impl SlotStream {
         }
     }
 
-    /// Why the session has ended, and the frames before that: few, as they were under way. None once nothing has come for
-    /// as long as `limit`.
+    /// Reads the remaining frames of a session that is ending, and its error. Returns `None` if nothing
+    /// arrives for `limit`.
     pub async fn drain_until_error(&mut self, limit: Duration) -> Option<(Vec<Frame>, Error)> {
         let mut frames = Vec::new();
         loop {
@@ -119,8 +117,9 @@ impl SlotStream {
         }
     }
 
-    /// A frame that is there already. None also when the session has ended: [`Self::next`] says why. It came with the one
-    /// that [`Self::next`] has heard, and no clock is asked when.
+    /// Returns a buffered frame without waiting. If the session has ended, this returns `None` and
+    /// [`Self::next`] returns the error. It does not update the watchdog, which saves reading the clock for
+    /// every frame.
     pub fn try_next(&mut self) -> Option<Frame> {
         while self.ended.is_none() {
             match self.client.recv().now_or_never()? {
@@ -136,7 +135,7 @@ impl SlotStream {
         None
     }
 
-    /// Acknowledges everything below the watermark; sent within some milliseconds, never lowered.
+    /// Acknowledges everything below the watermark within a few milliseconds. The position never moves back.
     pub fn report(&self, watermark: Watermark) {
         self.client.update_applied_lsn(pgwire_replication::Lsn::from_u64(watermark.lsn().0));
     }
@@ -146,42 +145,42 @@ impl SlotStream {
         Lsn(self.client.metrics().last_applied_lsn().as_u64())
     }
 
-    /// Where a slot stands that has passed the transaction that is being sent.
+    /// The slot position that would skip the transaction being received.
     pub fn position_after_transaction(&self) -> Option<Lsn> {
-        self.open.map(Open::position_after_transaction)
+        self.open.map(OpenTransaction::position_after_transaction)
     }
 
-    /// How long nothing has come although frames were asked for.
+    /// How long the caller has waited for frames without receiving any.
     pub fn silence(&self) -> Duration {
         self.silence.so_far()
     }
 
-    /// Whether the link is dead: the server has sent what did not arrive, and for as long as its own
-    /// `wal_sender_timeout` nothing has, while frames were asked for. For after each [`Admin::check`].
+    /// Returns an error if the walsender has sent data and nothing has arrived for `wal_sender_timeout`. Call
+    /// it after each [`Admin::check`].
     ///
-    /// Only for a role with `pg_read_all_stats`; without it [`Admin::check`] sees the dead link once the server
-    /// has given it up. Silence alone says nothing: the server speaks up only when it has not heard from *us* for half of
-    /// its `wal_sender_timeout`, and it hears from us every `report_every`.
+    /// Silence alone proves nothing, because a server that receives regular status updates sends no
+    /// keepalives. The check needs `pg_read_all_stats`. Without it, [`Admin::check`] notices once the server
+    /// ends the session.
     pub fn dead_link(&self, inspection: &Inspection) -> Option<Error> {
         let sent = inspection.slot.as_ref().and_then(|slot| slot.sent_lsn)?;
         let arrived = Lsn(self.client.metrics().last_wal_end().as_u64());
         (sent > arrived && self.silence.is_too_long()).then(|| {
-            Error::Outage(format!("the server has sent up to {sent}, but nothing came since {arrived}"))
+            Error::Outage(format!("the server has sent up to {sent}, but nothing arrived after {arrived}"))
         })
     }
 
-    /// Sees `last` sent, ends the session, waits until the slot is free, and records where it stands.
+    /// Acknowledges `last`, ends the session, waits until the slot is free, and records its position.
     ///
-    /// Returns that position, or None if it could not be seen within the limit; the report may have
-    /// arrived all the same.
+    /// Returns that position, or `None` if it could not be read in time. The acknowledgement may still have
+    /// arrived.
     pub async fn close(mut self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
         if let Some(watermark) = last {
             self.report(watermark);
         }
-        timeout(limit, self.leave(last)).await.ok().flatten()
+        timeout(limit, self.shut_down(last)).await.ok().flatten()
     }
 
-    async fn leave(&mut self, last: Option<Watermark>) -> Option<Lsn> {
+    async fn shut_down(&mut self, last: Option<Watermark>) -> Option<Lsn> {
         while last.is_some_and(|watermark| self.last_acknowledged() < watermark.lsn())
             && self.client.is_running()
         {
@@ -189,31 +188,31 @@ impl SlotStream {
             sleep(Duration::from_millis(10)).await;
         }
         self.client.stop();
-        // Frames that nobody wants any more would block the stop.
+        // The client cannot stop while its channel is full.
         while self.client.is_running() {
             while self.try_next().is_some() {}
             sleep(Duration::from_millis(5)).await;
         }
-        while self.bridge.join_next().await.is_some() {}
+        while self.proxy.join_next().await.is_some() {}
         loop {
             match self.record_drain().await {
-                Ok(Some(stands)) => return Some(stands),
+                Ok(Some(position)) => return Some(position),
                 Ok(None) => sleep(Duration::from_millis(20)).await,
                 Err(e) => {
-                    tracing::warn!("failed to record where the slot stands: {e}");
+                    tracing::warn!("failed to record the slot's position: {e}");
                     return None;
                 }
             }
         }
     }
 
-    /// None while the slot is still held.
+    /// Records and returns the slot's final position, or `None` while this session still holds the slot.
     async fn record_drain(&self) -> Result<Option<Lsn>, Error> {
         let inspection = self.admin.inspect(&self.target).await?;
         let Some(facts) = &inspection.slot else { return Ok(None) };
         match facts.active_pid {
             Some(pid) if pid == self.walsender_pid => return Ok(None),
-            // Another relay has it already; where we left it is below where it stands.
+            // Another relay has taken over, so there is nothing to record.
             Some(_) => return Ok(facts.confirmed_flush_lsn),
             None => {}
         }
@@ -227,23 +226,23 @@ impl SlotStream {
 
 impl Drop for SlotStream {
     fn drop(&mut self) {
-        // Without this its task would live on, and end only when the server lets it write.
+        // Otherwise the client's task would run until the server accepts its next write.
         self.client.abort();
     }
 }
 
-/// A replication session, what carries it if it is encrypted, and the pid of its walsender.
+/// A replication client, its TLS proxy task, and the pid of its walsender.
 pub(crate) type Opened = (ReplicationClient, JoinSet<()>, i32);
 
-/// Connects, learns the walsender's pid, and starts the slot.
+/// Connects and starts streaming.
 async fn open(admin: &Admin, target: &RelayTarget, report_every: Duration) -> Result<Opened, PgWireError> {
-    let (mut client, bridge, pid) = connect(admin, target, report_every).await?;
+    let (mut client, proxy, pid) = connect(admin, target, report_every).await?;
     client.start().await?;
     client.wait_started().await?;
-    Ok((client, bridge, pid))
+    Ok((client, proxy, pid))
 }
 
-/// Connects for replication and starts nothing.
+/// Opens a replication connection without starting to stream.
 pub(crate) async fn connect(
     admin: &Admin,
     target: &RelayTarget,
@@ -252,16 +251,16 @@ pub(crate) async fn connect(
     let server = &admin.0.server;
     let secrets = server.secrets().await.map_err(|e| PgWireError::Tls(e.to_string()))?;
     let password = secrets.password.unwrap_or_default();
-    let (host, port, bridge) = match &admin.0.endpoint {
+    let (host, port, proxy) = match &admin.0.endpoint {
         endpoint if endpoint.encrypted() => {
             let opened = endpoint.open(secrets.tls.as_ref()).await;
-            let (wire, hash) = opened.map_err(|e| PgWireError::Tls(format!("{e:?}")))?;
+            let (socket, hash) = opened.map_err(|e| PgWireError::Tls(format!("{e:?}")))?;
             let hash = hash.filter(|_| server.channel_binding != ChannelBinding::Disable);
             let required = server.channel_binding == ChannelBinding::Require;
             let login = hash.map(|hash| Login { password: password.clone(), hash, required });
-            let bridge = TlsProxy::open()?;
-            let folder = bridge.folder().display().to_string();
-            (folder, PORT, bridge.carry(wire, login, server.connect_timeout))
+            let proxy = TlsProxy::open()?;
+            let folder = proxy.folder().display().to_string();
+            (folder, PORT, proxy.spawn(socket, login, server.connect_timeout))
         }
         Endpoint::Unix { folder, port } => (folder.display().to_string(), *port, JoinSet::new()),
         Endpoint::Tcp { address, .. } => (address.ip().to_string(), address.port(), JoinSet::new()),
@@ -270,7 +269,7 @@ pub(crate) async fn connect(
     let mut config = ReplicationConfig::new(
         host,
         server.user.clone(),
-        prepared(password),
+        normalized(password),
         server.database.clone(),
         target.slot(),
         publication.as_str(),
@@ -290,45 +289,51 @@ pub(crate) async fn connect(
         .and_then(|text: &[u8]| std::str::from_utf8(text).ok()?.parse().ok());
     let pid = pid.ok_or_else(|| PgWireError::Protocol("pg_backend_pid() gave no number".to_owned()))?;
     if admin.0.encoding == Encoding::SqlAscii {
-        // The server would refuse to send what is no UTF-8, for ever; an event can be put into quarantine.
+        // With UTF8, one invalid byte would block the stream forever. This way the event is quarantined
+        // instead.
         client.simple_query("set client_encoding = 'SQL_ASCII'").await?;
     }
-    Ok((client, bridge, pid))
+    Ok((client, proxy, pid))
 }
 
-/// The password as SCRAM wants it (RFC 5802, section 2.2), which the replication client sends as it is.
-fn prepared(password: String) -> String {
+/// Normalizes the password for SCRAM (RFC 5802, section 2.2), which pgwire-replication omits.
+fn normalized(password: String) -> String {
     match stringprep::saslprep(&password) {
-        Ok(Cow::Owned(prepared)) => prepared,
-        // What has no such form is sent as it is, as PostgreSQL's own clients do.
+        Ok(Cow::Owned(normalized)) => normalized,
+        // Like libpq, use a password that cannot be normalized unchanged.
         Ok(Cow::Borrowed(_)) | Err(_) => password,
     }
 }
 
-/// What the end of a session means: the SQLSTATE where it is clear, else the server's own word. `open` is the transaction
-/// that was being sent.
-async fn explain(admin: &Admin, target: &RelayTarget, ended: &PgWireError, open: Option<Open>) -> Error {
+/// Classifies the end of a session by its SQLSTATE or, if that is ambiguous, by inspecting the server. `open`
+/// is the transaction that was being received.
+async fn classify_error(
+    admin: &Admin,
+    target: &RelayTarget,
+    ended: &PgWireError,
+    open: Option<OpenTransaction>,
+) -> Error {
     let text = ended.to_string();
     let outage = || Error::Outage(format!("stream the slot {}: {text}", target.slot()));
     let (message, code) = match ended {
-        PgWireError::Server(said) => match split_sqlstate(said) {
+        PgWireError::Server(response) => match split_sqlstate(response) {
             Some(parts) => parts,
             None => return outage(),
         },
-        // The session ended without a word, or its word was lost: the server knows.
+        // No error message arrived, so only an inspection can find the cause.
         PgWireError::Task(_) | PgWireError::Internal(_) => (text.as_str(), ""),
         _ => return outage(),
     };
-    // What the server says of a row that has more than 1 GiB as text, in every language.
+    // This untranslated message means that a row exceeds 1 GiB as text.
     let code = if message.starts_with("invalid memory alloc request size") { "54000" } else { code };
     if sqlstate::is_fatal(Operation::Replicate, code) {
         let error =
             sqlstate::refused("stream the slot", Operation::Replicate, code, message, &admin.0.server);
         return match (error, open) {
             (Error::Stop(mut problem), Some(open)) if problem.reason == Reason::Unsendable => {
-                // Rows that were written under a savepoint have a later one.
+                // Rows written in a subtransaction have a higher xmin.
                 problem.why = format!(
-                    "{}; in the outbox its rows have xmin = {}, or a little more",
+                    "{}; in the outbox its rows have xmin = {}, or slightly higher",
                     problem.why, open.xid
                 );
                 problem.cure = vec![unsendable::advance_command(open.position_after_transaction())];
@@ -346,10 +351,10 @@ async fn explain(admin: &Admin, target: &RelayTarget, ended: &PgWireError, open:
     }
     match code {
         "55006" => Error::Standby { pid: inspection.slot.and_then(|slot| slot.active_pid) },
-        // The slot is there, so that it is the publication that is not: at the slot's place in history.
+        // The slot exists, so the undefined object is the publication as of the slot's position.
         "42704" => FatalProblem {
             reason: Reason::PublicationYounger,
-            what: format!("the slot {} cannot read on: {message}", target.slot()),
+            what: format!("the slot {} cannot continue: {message}", target.slot()),
             why: format!(
                 "the publication {} is younger than the WAL that the slot still reads; a new slot begins at the \
                  end of the WAL; postrider recover creates one and sends what is still in the outbox",
@@ -366,12 +371,11 @@ async fn explain(admin: &Admin, target: &RelayTarget, ended: &PgWireError, open:
 mod tests {
     use super::*;
 
-    /// Decomposed and composed letters, and the spaces that look alike, are one password (RFC 4013).
     #[test]
-    fn a_password_is_sent_as_scram_wants_it() {
+    fn passwords_are_normalized_for_scram() {
         for (written, sent) in [("pa\u{308}ss", "p\u{e4}ss"), ("a\u{a0}b", "a b"), ("pa55 w0rd", "pa55 w0rd")]
         {
-            assert_eq!(prepared(written.to_owned()), sent);
+            assert_eq!(normalized(written.to_owned()), sent);
         }
     }
 }

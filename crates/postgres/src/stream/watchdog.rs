@@ -1,17 +1,17 @@
-//! When silence on the stream means something.
+//! Measures how long the replication stream has been silent, to detect a dead connection.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long nothing has come although we listened, that is, while [`crate::SlotStream::next`] waited.
+/// Tracks the time that [`crate::SlotStream::next`] has waited without receiving anything.
 pub(crate) struct StreamWatchdog {
     limit: Duration,
     since: Instant,
     listened_until: Instant,
 }
 
-/// Without a call of [`crate::SlotStream::next`] for so long, nobody listens: frames wait, and say nothing.
+/// If `next` was not called for this long, the relay has paused reading and the silence does not count.
 const NOT_READING_AFTER: Duration = Duration::from_secs(1);
 
 impl StreamWatchdog {
@@ -40,11 +40,11 @@ impl StreamWatchdog {
     }
 }
 
-/// One call of [`crate::SlotStream::next`], until it ends or is cancelled.
+/// A guard that lives for one call of [`crate::SlotStream::next`].
 pub(crate) struct Listening<'a>(&'a mut StreamWatchdog);
 
 impl Listening<'_> {
-    pub(crate) fn heard(&mut self) {
+    pub(crate) fn on_message(&mut self) {
         self.0.since = Instant::now();
     }
 }
@@ -62,14 +62,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn silence_is_time_in_which_we_listened() {
+    async fn silence_counts_only_while_reading() {
         let mut silence = StreamWatchdog::new(Some(Duration::from_millis(200)));
         let listening = silence.listen();
-        // One long call of next, longer than the pause that makes us deaf.
+        // One long call of `next`.
         sleep(NOT_READING_AFTER + Duration::from_millis(300)).await;
         drop(listening);
         assert!(silence.so_far() > NOT_READING_AFTER && silence.is_too_long());
-        // Nobody takes frames: the server is not to blame.
+        // Reading is paused.
         sleep(NOT_READING_AFTER + Duration::from_millis(100)).await;
         assert!(silence.so_far().is_zero() && !silence.is_too_long());
     }

@@ -13,7 +13,7 @@ fn the_sqlstate_is_the_end_of_the_text() {
 }
 
 #[test]
-fn each_row_of_the_table_is_followed() {
+fn every_listed_sqlstate_is_classified_as_listed() {
     let server = Server::parse("postgres://u:hunter2@h/d").expect("a good URL");
     let refused = |operation, code: &str| refused("connect", operation, code, "m", &server);
     for (row, (start, meaning, why)) in MEANINGS.iter().enumerate() {
@@ -30,27 +30,27 @@ fn each_row_of_the_table_is_followed() {
         let is_outage =
             |error| matches!(error, Error::Outage(text) if text == format!("connect: m (SQLSTATE {code})"));
         let (stream, ours, others) = (Operation::Replicate, Operation::Relay, Operation::Create);
-        let followed = match *meaning {
+        let as_listed = match *meaning {
             Meaning::Fatal(reason) => {
                 [stream, ours, others].iter().all(|&d| is_stop(refused(d, &code), reason))
             }
-            Meaning::StopOverTables => {
+            Meaning::FatalForOwnTables => {
                 is_stop(refused(ours, &code), Reason::NoSchema) && is_outage(refused(others, &code))
             }
-            Meaning::StopOfStream(reason) => {
+            Meaning::FatalForStream(reason) => {
                 is_stop(refused(stream, &code), reason) && is_outage(refused(ours, &code))
             }
             Meaning::Standby => matches!(refused(stream, &code), Error::Standby { pid: None }),
-            Meaning::AskFirst | Meaning::Outage => {
+            Meaning::Ambiguous | Meaning::Outage => {
                 is_outage(refused(stream, &code)) && !is_fatal(stream, &code)
             }
         };
-        assert!(followed, "{code} {meaning:?}");
+        assert!(as_listed, "{code} {meaning:?}");
     }
 }
 
 #[test]
-fn a_role_without_login_is_told_so_in_any_language() {
+fn login_errors_get_the_right_fix_in_any_language() {
     let server = Server::parse("postgres://u:hunter2@h/d").expect("a good URL");
     for (message, cure) in [
         ("role \"u\" is not permitted to log in", "alter role u login"),
@@ -59,24 +59,24 @@ fn a_role_without_login_is_told_so_in_any_language() {
         ("kein pg_hba.conf-Eintrag für Host »127.0.0.1«", "select pg_reload_conf()"),
     ] {
         let Error::Stop(problem) = refused("connect", Operation::Connect, "28000", message, &server) else {
-            panic!("{message} is a stop")
+            panic!("{message} should be fatal")
         };
         assert!(problem.cure[0].starts_with(cure), "{message}: {problem}");
     }
 }
 
 #[test]
-fn who_is_another_user_of_the_system_is_told_so() {
+fn peer_authentication_failure_is_explained() {
     let server = Server::parse("postgres://u:hunter2@/d?host=/var/run/postgresql").expect("a good URL");
     let message = "Peer authentication failed for user \"u\"";
     let Error::Stop(problem) = refused("connect", Operation::Connect, "28000", message, &server) else {
-        panic!("it is a stop")
+        panic!("expected a fatal error")
     };
     assert!(problem.cure.is_empty() && problem.why.contains("run this as that user"), "{problem}");
 }
 
 #[test]
-fn what_waiting_cannot_heal_is_a_stop() {
+fn only_permanent_errors_are_fatal() {
     for (code, expected) in [
         ("28P01", Some(Reason::Password)),
         ("28000", Some(Reason::Login)),
@@ -90,6 +90,6 @@ fn what_waiting_cannot_heal_is_a_stop() {
         ("08006", None),
         ("99999", None),
     ] {
-        assert_eq!(stops(Operation::Replicate, code), expected, "{code}");
+        assert_eq!(fatal_reason(Operation::Replicate, code), expected, "{code}");
     }
 }

@@ -1,4 +1,4 @@
-//! The sslmode words against certificates that we make, in memory.
+//! In-memory TLS handshakes for each `sslmode`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{SslMode, TlsSettings};
 
-/// PEM files in a folder that goes with the value.
+/// A temporary folder of PEM files, removed on drop.
 struct Files(PathBuf);
 
 impl Files {
@@ -34,7 +34,7 @@ impl Drop for Files {
     }
 }
 
-/// A certificate that signs itself: an authority, which may also be a server.
+/// A self-signed CA certificate, which can also serve as a server certificate.
 fn authority(name: &str) -> (CertificateParams, KeyPair, String) {
     let mut params = CertificateParams::new(vec![name.to_owned()]).expect("a good name");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -71,7 +71,8 @@ fn server(pem: &str, key: &KeyPair, clients: Option<&str>) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(builder.with_single_cert(vec![der(pem)], key).expect("a server")))
 }
 
-/// Both ends of a handshake; an alert of the server comes with the first read.
+/// Runs both sides of a handshake. The client reads one byte, because that is when it sees the server's
+/// alert.
 async fn handshake(settings: &TlsSettings, acceptor: &TlsAcceptor, name: &str) -> Result<(), String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let config = settings.client_config().map_err(|e| e.to_string())?;
@@ -96,7 +97,7 @@ fn settings(mode: SslMode, root: Option<&str>) -> TlsSettings {
 }
 
 #[tokio::test]
-async fn each_mode_asks_what_libpq_asks() {
+async fn each_mode_verifies_what_libpq_verifies() {
     let files = Files::new("modes");
     let (params, key, pem) = authority("authority");
     let root = files.write("root.crt", &pem);
@@ -120,9 +121,9 @@ async fn each_mode_asks_what_libpq_asks() {
     }
 }
 
-/// What PostgreSQL's manual tells one to make: `openssl req -x509`, which says `CA:TRUE`.
+/// The PostgreSQL manual's recipe, `openssl req -x509`, creates a certificate with `CA:TRUE`.
 #[tokio::test]
-async fn a_server_that_signs_itself_is_trusted_only_by_name_of_that_certificate() {
+async fn a_self_signed_certificate_is_trusted_only_if_it_is_a_root() {
     let files = Files::new("itself");
     let (_, key, pem) = authority("db.example");
     let root = files.write("root.crt", &pem);
@@ -140,7 +141,7 @@ async fn a_server_that_signs_itself_is_trusted_only_by_name_of_that_certificate(
 }
 
 #[tokio::test]
-async fn a_client_certificate_is_shown() {
+async fn the_client_certificate_is_presented() {
     let files = Files::new("client");
     let (params, key, pem) = authority("authority");
     let root = files.write("root.crt", &pem);

@@ -1,4 +1,4 @@
-//! The table of stops: one fact changed, one rule broken.
+//! Each case changes one fact of a healthy server and expects one problem with its fix.
 
 use postrider_relay::Lsn;
 
@@ -12,7 +12,7 @@ fn target() -> RelayTarget {
     RelayTarget::new("postrider", "postrider", vec![TableName::default_outbox()]).expect("good names")
 }
 
-/// A relay drained at 0/100, and nothing has changed since.
+/// A relay shut down cleanly at 0/100, and nothing has changed since.
 fn healthy() -> Inspection {
     Inspection {
         database: "shop".to_owned(),
@@ -105,8 +105,8 @@ fn check(change: impl FnOnce(&mut Inspection)) -> Option<(Reason, Vec<String>)> 
 }
 
 #[track_caller]
-fn stops(reason: Reason, cure: &[&str], change: impl FnOnce(&mut Inspection)) {
-    let (found, steps) = check(change).expect("a stop");
+fn assert_problem(reason: Reason, cure: &[&str], change: impl FnOnce(&mut Inspection)) {
+    let (found, steps) = check(change).expect("a fatal problem");
     assert_eq!(found, reason);
     assert_eq!(steps, cure);
 }
@@ -118,9 +118,9 @@ const ACCEPT: &str = "update postrider.relay set watermark = null, decoded_txns 
     coalesce(gap_from, confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot()) where slot = 'postrider'";
 
 #[test]
-fn what_is_sound_does_not_stop() {
+fn harmless_changes_pass() {
     assert_eq!(check(|_| {}), None);
-    // A crash of the server: the slot fell back, the statistics began anew.
+    // A server crash moved the slot back and reset the statistics.
     assert_eq!(
         check(|inspection| {
             slot(inspection).confirmed_flush_lsn = Some(Lsn(0x90));
@@ -137,7 +137,7 @@ fn what_is_sound_does_not_stop() {
         }),
         None
     );
-    // A relay was killed: where it stood is not known.
+    // The relay was killed, so its last position is unknown.
     assert_eq!(
         check(|inspection| {
             record(inspection).watermark = None;
@@ -153,7 +153,7 @@ fn what_is_sound_does_not_stop() {
         }),
         None
     );
-    // Partitions under the name of their root have no logged rows of their own.
+    // A partitioned table stores no rows itself, so its persistence does not matter.
     assert_eq!(
         check(|inspection| {
             inspection.tables[0].partitioned = true;
@@ -164,17 +164,21 @@ fn what_is_sound_does_not_stop() {
 }
 
 #[test]
-fn server_and_tables() {
-    stops(Reason::WalLevel, &["alter system set wal_level = 'logical'"], |inspection| {
+fn server_and_table_problems_have_fixes() {
+    assert_problem(Reason::WalLevel, &["alter system set wal_level = 'logical'"], |inspection| {
         inspection.wal_level = "replica".to_owned();
     });
-    stops(Reason::WalLevel, &["alter system set wal_level = 'logical'", "postrider init"], |inspection| {
-        inspection.wal_level = "replica".to_owned();
-        inspection.slot = None;
-    });
-    stops(Reason::NoSchema, &["postrider init"], |inspection| inspection.schema = false);
-    stops(Reason::NoSchema, &["postrider init"], |inspection| inspection.quarantine = None);
-    stops(Reason::TableNotLogged, &["alter table postrider.outbox set logged"], |inspection| {
+    assert_problem(
+        Reason::WalLevel,
+        &["alter system set wal_level = 'logical'", "postrider init"],
+        |inspection| {
+            inspection.wal_level = "replica".to_owned();
+            inspection.slot = None;
+        },
+    );
+    assert_problem(Reason::NoSchema, &["postrider init"], |inspection| inspection.schema = false);
+    assert_problem(Reason::NoSchema, &["postrider init"], |inspection| inspection.quarantine = None);
+    assert_problem(Reason::TableNotLogged, &["alter table postrider.outbox set logged"], |inspection| {
         inspection.tables[0].logged = false;
     });
     let (reason, cure) = check(|inspection| {
@@ -191,53 +195,54 @@ fn server_and_tables() {
             large_objects: Vec::new(),
         };
     })
-    .expect("a stop");
+    .expect("a fatal problem");
     assert_eq!(reason, Reason::NoTable);
     assert!(cure[0].starts_with("create table postrider.outbox ( id uuid"), "{cure:?}");
     assert_eq!(cure[1], "alter publication postrider add table postrider.outbox");
 }
 
 #[test]
-fn check_privileges() {
+fn missing_privileges_stop_only_the_relay() {
     let mut inspection = healthy();
     assert!(inspection.check_privileges().is_ok());
     inspection.quarantine = Some(QuarantineFacts { granted: false, further: true });
-    // Who only looks is not stopped by it.
     assert!(inspection.check(&target()).is_ok());
-    let problem = inspection.check_privileges().expect_err("a stop");
+    let problem = inspection.check_privileges().expect_err("a fatal problem");
     assert_eq!(problem.reason, Reason::Rights);
     let grant = "grant select, insert, update, delete on postrider.quarantine to \"Relay\"";
     assert!(problem.cure.iter().any(|line| line == grant), "{problem}");
 }
 
 #[test]
-fn publications() {
+fn publication_problems_have_fixes() {
     let add = "alter publication postrider add table postrider.outbox";
-    stops(Reason::NoPublication, RECOVER, |inspection| {
+    assert_problem(Reason::NoPublication, RECOVER, |inspection| {
         inspection.publication = None;
     });
-    stops(Reason::NoPublication, &["postrider init"], |inspection| {
+    assert_problem(Reason::NoPublication, &["postrider init"], |inspection| {
         inspection.publication = None;
         inspection.slot = None;
     });
-    stops(Reason::PublicationReplaced, RECOVER, |inspection| publication(inspection).oid = 43);
-    // Without a slot there is nothing that could be older.
-    stops(Reason::NoSlot, RECOVER, |inspection| {
+    assert_problem(Reason::PublicationReplaced, RECOVER, |inspection| publication(inspection).oid = 43);
+    // A recreated publication matters only if the slot exists.
+    assert_problem(Reason::NoSlot, RECOVER, |inspection| {
         publication(inspection).oid = 43;
         inspection.slot = None;
     });
-    stops(
+    assert_problem(
         Reason::PublicationWithoutInsert,
         &["alter publication postrider set (publish = 'insert')"],
         |inspection| publication(inspection).insert = false,
     );
-    stops(Reason::PublicationWithoutTable, &[add], |inspection| inspection.tables[0].covered = false);
-    stops(
+    assert_problem(Reason::PublicationWithoutTable, &[add], |inspection| {
+        inspection.tables[0].covered = false;
+    });
+    assert_problem(
         Reason::PublicationNarrowed,
         &[&format!("do $$ begin alter publication postrider drop table postrider.outbox; {add}; end $$")],
         |inspection| inspection.tables[0].narrowed = true,
     );
-    stops(
+    assert_problem(
         Reason::PublicationByPartition,
         &["alter publication postrider set (publish_via_partition_root = true)"],
         |inspection| {
@@ -248,58 +253,64 @@ fn publications() {
 }
 
 #[test]
-fn slots() {
-    stops(Reason::NoSlot, RECOVER, |inspection| inspection.slot = None);
-    stops(Reason::NoSlot, &["postrider slot create"], |inspection| {
-        (inspection.slot, inspection.record) = (None, None)
+fn slot_problems_have_fixes() {
+    assert_problem(Reason::NoSlot, RECOVER, |inspection| inspection.slot = None);
+    assert_problem(Reason::NoSlot, &["postrider slot create"], |inspection| {
+        (inspection.slot, inspection.record) = (None, None);
     });
-    stops(Reason::SlotLost, RECOVER, |inspection| slot(inspection).wal_status = Some("lost".to_owned()));
-    stops(Reason::SlotLost, RECOVER, |inspection| slot(inspection).conflicting = Some(true));
-    stops(Reason::SlotLost, RECOVER, |inspection| {
+    assert_problem(Reason::SlotLost, RECOVER, |inspection| {
+        slot(inspection).wal_status = Some("lost".to_owned());
+    });
+    assert_problem(Reason::SlotLost, RECOVER, |inspection| slot(inspection).conflicting = Some(true));
+    assert_problem(Reason::SlotLost, RECOVER, |inspection| {
         slot(inspection).invalidation_reason = Some("idle_timeout".to_owned());
     });
-    stops(Reason::SlotKind, OTHER_NAME, |inspection| slot(inspection).plugin = None);
-    stops(Reason::SlotKind, OTHER_NAME, |inspection| slot(inspection).plugin = Some("wal2json".to_owned()));
-    stops(Reason::SlotKind, OTHER_NAME, |inspection| slot(inspection).database = Some("other".to_owned()));
-    stops(Reason::SlotKind, OTHER_NAME, |inspection| slot(inspection).temporary = true);
+    assert_problem(Reason::SlotKind, OTHER_NAME, |inspection| slot(inspection).plugin = None);
+    assert_problem(Reason::SlotKind, OTHER_NAME, |inspection| {
+        slot(inspection).plugin = Some("wal2json".to_owned());
+    });
+    assert_problem(Reason::SlotKind, OTHER_NAME, |inspection| {
+        slot(inspection).database = Some("other".to_owned());
+    });
+    assert_problem(Reason::SlotKind, OTHER_NAME, |inspection| slot(inspection).temporary = true);
 }
 
 #[test]
-fn identities() {
-    stops(Reason::SlotReplaced, &[ACCEPT], |inspection| {
-        slot(inspection).confirmed_flush_lsn = Some(Lsn(0x101))
+fn a_replaced_slot_is_detected() {
+    assert_problem(Reason::SlotReplaced, &[ACCEPT], |inspection| {
+        slot(inspection).confirmed_flush_lsn = Some(Lsn(0x101));
     });
-    stops(Reason::SlotReplaced, &[ACCEPT], |inspection| {
+    assert_problem(Reason::SlotReplaced, &[ACCEPT], |inspection| {
         record(inspection).watermark = None;
         slot(inspection).decoded_txns = Some(4);
     });
-    stops(
+    assert_problem(
         Reason::SlotElsewhere,
         &["update postrider.relay set system_identifier = '8', timeline = 1, watermark = null, \
            decoded_txns = 0 where slot = 'postrider'"],
         |inspection| inspection.system_identifier = "8".to_owned(),
     );
-    stops(
+    assert_problem(
         Reason::SlotElsewhere,
         &["update postrider.relay set timeline = 2, watermark = null, decoded_txns = 0, gap_from = \
            coalesce(gap_from, confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot()) \
            where slot = 'postrider'"],
         |inspection| inspection.timeline = Some(2),
     );
-    // The publication is older than all the slot still reads by, or nobody knows.
-    stops(Reason::SlotUnrecorded, &["postrider init"], |inspection| {
+    // An unrecorded slot can be adopted only if the publication is provably older.
+    assert_problem(Reason::SlotUnrecorded, &["postrider init"], |inspection| {
         inspection.record = None;
         publication(inspection).xmin_age = 11;
     });
-    stops(Reason::PublicationYounger, RECOVER, |inspection| inspection.record = None);
+    assert_problem(Reason::PublicationYounger, RECOVER, |inspection| inspection.record = None);
 }
 
 #[test]
-fn a_column_that_is_not_sent_is_none() {
+fn unpublished_columns_count_as_missing() {
     let target = target().with_columns(["id"]);
     let mut inspection = healthy();
     assert!(inspection.check_columns(&target).is_ok());
-    let problem = inspection.check_columns(&target.clone().with_further()).expect_err("a stop");
+    let problem = inspection.check_columns(&target.clone().with_further()).expect_err("a fatal problem");
     assert_eq!((problem.reason, &problem.cure[..]), (Reason::NoSchema, &["postrider init".to_owned()][..]));
     inspection.tables[0].unpublished = vec!["id".to_owned()];
     for (generated, cure) in [
@@ -308,7 +319,7 @@ fn a_column_that_is_not_sent_is_none() {
         (Some(true), &[]),
     ] {
         publication(&mut inspection).generated = generated;
-        let problem = inspection.check_columns(&target).expect_err("a stop");
+        let problem = inspection.check_columns(&target).expect_err("a fatal problem");
         assert_eq!(
             (problem.reason, &*problem.cure),
             (Reason::MissingColumn, &cure.iter().map(ToString::to_string).collect::<Vec<_>>()[..])
@@ -317,7 +328,7 @@ fn a_column_that_is_not_sent_is_none() {
 }
 
 #[test]
-fn numbers_are_no_uuids() {
+fn numeric_ids_are_rejected_when_uuids_are_required() {
     let wanted = Uuids { column: "id".to_owned(), wanted_by: "message.preset = masstransit".to_owned() };
     let (plain, target) = (target(), target().with_uuids(Some(wanted)));
     let mut inspection = healthy();
@@ -325,7 +336,7 @@ fn numbers_are_no_uuids() {
     assert_eq!(inspection.check_columns(&target), Ok(()));
     inspection.tables[0].numbers.push("id".to_owned());
     assert_eq!(inspection.check_columns(&plain), Ok(()));
-    let problem = inspection.check_columns(&target).expect_err("a stop");
+    let problem = inspection.check_columns(&target).expect_err("a fatal problem");
     assert_eq!((problem.reason, &*problem.cure), (Reason::MissingColumn, &[][..]));
     for way in ["message.id = \"{id|uuid}\"", "outbox.id"] {
         assert!(problem.why.contains(way), "{problem}");
@@ -335,28 +346,28 @@ fn numbers_are_no_uuids() {
 #[test]
 fn a_column_is_added_only_where_that_helps() {
     let wanted = target().with_columns(["listener"]);
-    let cure = |target: &RelayTarget| healthy().check_columns(target).expect_err("a stop").cure;
+    let cure = |target: &RelayTarget| healthy().check_columns(target).expect_err("a fatal problem").cure;
     assert_eq!(cure(&wanted), ["alter table postrider.outbox add column listener text"]);
-    // It would hold NULL, and no row would be an event any more.
+    // A new filter column would be NULL, which would filter out every row.
     assert_eq!(cure(&wanted.clone().with_filters(["listener"])), [""; 0]);
     assert_eq!(cure(&wanted.clone().with_filters(["listener->>name"])), [""; 0]);
 
-    let of_cap = wanted.with_layout(Some("outbox.preset = cap".to_owned()));
-    assert_eq!(cure(&of_cap), [""; 0]);
+    let with_preset = wanted.with_layout(Some("outbox.preset = cap".to_owned()));
+    assert_eq!(cure(&with_preset), [""; 0]);
     let mut inspection = healthy();
     inspection.tables[0].exists = false;
-    let problem = inspection.check(&of_cap).expect_err("a stop");
+    let problem = inspection.check(&with_preset).expect_err("a fatal problem");
     assert_eq!((problem.reason, &*problem.cure), (Reason::NoTable, &[][..]));
     assert!(problem.why.contains("outbox.preset = cap"), "{problem}");
 }
 
 #[test]
-fn a_large_object_is_no_payload() {
+fn large_object_payloads_are_rejected() {
     let mut inspection = healthy();
     inspection.tables[0].columns.push("payload".to_owned());
     inspection.tables[0].large_objects = vec!["payload".to_owned()];
     assert_eq!(inspection.check_columns(&target()), Ok(()));
-    let problem = inspection.check_columns(&target().with_payload("payload")).expect_err("a stop");
+    let problem = inspection.check_columns(&target().with_payload("payload")).expect_err("a fatal problem");
     assert_eq!(
         problem.cure,
         ["alter table postrider.outbox alter column payload type bytea using lo_get(payload)"]
