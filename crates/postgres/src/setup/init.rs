@@ -1,56 +1,21 @@
-//! `postrider init`: creates the schema, tables, publication and slot, and records the slot.
+//! `postrider init`: installs or upgrades the schema, creates the publication and slot, and records the slot.
 //!
 //! The publication is created before the slot, because a slot cannot decode WAL older than its publication.
 
+use super::plan::{Component, Needs, Planned};
 use crate::backfill::{self, Backfill};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::{Error, Reason};
 use crate::preflight::relay_row;
-use crate::schema::{self, FUNCTION, RELATION};
 use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
 use crate::target::{RelayTarget, TableName, literal, quoted};
 
-/// One step of `init`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
-    /// The object's kind and name, such as `publication postrider`.
-    pub object: String,
-    /// Whether the object already exists.
-    pub present: bool,
-    /// The statement, without a semicolon.
-    pub sql: String,
-    /// The privileges needed to create it.
-    pub(crate) needs: Needs,
-}
-
-impl Planned {
-    /// The progress report for the completed step.
-    pub(crate) fn made(self) -> Progress {
-        Progress::Object { object: self.object, created: !self.present }
-    }
-}
-
-/// The privileges needed to create an object, which determine the advice for SQLSTATE 42501.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Needs {
-    /// CREATE on the database.
-    Database,
-    /// CREATE on the schema `postrider`, and ownership of its objects.
-    Schema,
-    /// CREATE on the database, and ownership of these tables.
-    Tables(Vec<TableName>),
-    /// CREATEROLE.
-    Role,
-    /// REPLICATION.
-    Replication,
-}
-
 impl Admin {
     /// Lists the steps of `init` without running them.
     pub async fn init_plan(&self, target: &RelayTarget, options: SlotOptions) -> Result<Vec<Planned>, Error> {
-        let mut plan = self.tables(target).await?;
+        let mut plan = self.plan(Component::Relay(target)).await?;
         plan.push(self.publication(target).await?);
         let inspection = self.inspect(target).await?;
         plan.push(Planned {
@@ -72,7 +37,7 @@ impl Admin {
         Ok(plan)
     }
 
-    /// Creates what is missing, then checks everything as [`Admin::check`] does.
+    /// Creates what is missing and upgrades what is outdated, then checks everything as [`Admin::check`] does.
     pub async fn init(
         &self,
         target: &RelayTarget,
@@ -91,83 +56,37 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        for planned in self.tables(target).await? {
-            self.make(planned, on_progress).await?;
-        }
+        self.install(Component::Relay(target), "postrider init", on_progress).await?;
         // Custom outbox tables are never created here.
         self.inspect(target).await?.check_tables(target)?;
-        self.make(self.publication(target).await?, on_progress).await?;
+        let publication = self.publication(target).await?;
+        self.apply(std::slice::from_ref(&publication), "postrider init").await?;
+        on_progress(publication.progress());
         self.ensure_slot(target, options, backfill, on_progress).await
     }
 
-    async fn make(
+    /// Lists the steps of [`Self::init_roles`] without running them.
+    pub async fn roles_plan(&self, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
+        self.plan(Component::Roles(target)).await
+    }
+
+    /// Creates the roles of `roles.sql` and grants their privileges. Call [`Self::init`] first.
+    pub async fn init_roles(
         &self,
-        planned: Planned,
+        target: &RelayTarget,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        if let Err(error) = self.create(&planned).await {
-            return Err(self.with_owner_hint(error, &planned, "postrider init").await);
-        }
-        on_progress(planned.made());
-        Ok(())
+        self.install(Component::Roles(target), "postrider init --roles", on_progress).await
     }
 
-    /// Creates the object if it is missing.
-    pub(crate) async fn create(&self, planned: &Planned) -> Result<(), Error> {
-        if planned.present {
-            return Ok(());
-        }
-        self.batch(&format!("create the {}", planned.object), Operation::Create, &planned.sql).await
+    /// Lists the steps of [`Self::init_inbox`] without running them.
+    pub async fn inbox_plan(&self) -> Result<Vec<Planned>, Error> {
+        self.plan(Component::Inbox).await
     }
 
-    /// Adds to a privilege error which role should run `command`. This queries the server, so call it outside
-    /// the failed transaction.
-    pub(crate) async fn with_owner_hint(&self, error: Error, planned: &Planned, command: &str) -> Error {
-        match error {
-            Error::Stop(problem) if problem.reason == Reason::Rights => {
-                self.suggest_owner(*problem, planned, command).await.map_or_else(|error| error, Error::from)
-            }
-            other => other,
-        }
-    }
-
-    async fn suggest_owner(
-        &self,
-        mut problem: FatalProblem,
-        planned: &Planned,
-        command: &str,
-    ) -> Result<FatalProblem, Error> {
-        let (objects, owners) = match &planned.needs {
-            Needs::Database | Needs::Replication => return Ok(problem),
-            Needs::Role => {
-                problem.why =
-                    format!("role {} may not create a role; that requires CREATEROLE", self.0.server.user);
-                problem.cure = vec![format!("create {} nologin", planned.object)];
-                return Ok(problem);
-            }
-            Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
-            Needs::Tables(tables) => {
-                let may = "select where has_database_privilege(current_database(), 'create')";
-                if self.query("look up privileges", Operation::Create, may, &[]).await?.is_empty() {
-                    return Ok(problem);
-                }
-                let names: Vec<String> = tables.iter().map(TableName::to_string).collect();
-                (format!("the tables {}", names.join(", ")), owners_of(tables))
-            }
-        };
-        let owners = self.query("look up owners", Operation::Create, &owners, &[]).await?;
-        let owners: Vec<&str> = owners.iter().map(|row| row.get(0)).collect();
-        let user = self.0.server.user.as_str();
-        let who = match owners[..] {
-            [one] if one != user => one,
-            _ => "a superuser",
-        };
-        problem.why = format!(
-            "role {user} may not create this; {objects} belong to {}: run it as {who}",
-            owners.join(" and ")
-        );
-        problem.cure = vec![command.to_owned()];
-        Ok(problem)
+    /// Installs or upgrades the inbox in one transaction. It needs no publication or slot.
+    pub async fn init_inbox(&self, on_progress: &mut (dyn FnMut(Progress) + Send)) -> Result<(), Error> {
+        self.install(Component::Inbox, "postrider init --inbox", on_progress).await
     }
 
     /// Creates and records the slot if necessary, then runs [`Admin::check`].
@@ -206,59 +125,6 @@ impl Admin {
         self.check(target, None).await.map(drop)
     }
 
-    /// The schema, the tables in it, their indexes, and the function that writes into the outbox.
-    async fn tables(&self, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
-        let outbox = TableName::default_outbox();
-        let mut tables = ["command", "relay", "quarantine", "existing"].map(TableName::ours).to_vec();
-        if target.tables().contains(&outbox) {
-            tables.insert(0, outbox);
-        }
-        let mut plan = vec![Planned {
-            object: "schema postrider".to_owned(),
-            present: self.exists("select from pg_namespace where nspname = $1", "postrider").await?,
-            sql: schema::create_schema().to_owned(),
-            needs: Needs::Database,
-        }];
-        for table in tables {
-            plan.push(Planned {
-                present: self.exists(RELATION, &table.table).await?,
-                sql: schema::create_table(&table.table).to_owned(),
-                object: format!("table {table}"),
-                needs: Needs::Schema,
-            });
-        }
-        for (table, column, upgrade) in schema::upgrades() {
-            let is_old = self.exists(RELATION, table).await?
-                && !self.exists(COLUMN, &format!("{table}.{column}")).await?;
-            if is_old {
-                plan.push(Planned {
-                    object: format!("columns of the table postrider.{table}"),
-                    present: false,
-                    sql: upgrade.to_owned(),
-                    needs: Needs::Schema,
-                });
-            }
-        }
-        for (name, sql) in schema::indexes() {
-            let index = TableName::ours(name);
-            plan.push(Planned {
-                present: self.exists(RELATION, name).await?,
-                sql: sql.to_owned(),
-                object: format!("index {index}"),
-                needs: Needs::Schema,
-            });
-        }
-        if target.tables().contains(&TableName::default_outbox()) {
-            plan.push(Planned {
-                object: "function postrider.emit".to_owned(),
-                present: self.exists(FUNCTION, "emit").await?,
-                sql: schema::create_emit().to_owned(),
-                needs: Needs::Schema,
-            });
-        }
-        Ok(plan)
-    }
-
     async fn publication(&self, target: &RelayTarget) -> Result<Planned, Error> {
         let publication = target.publication();
         let tables = [target.tables(), &[TableName::ours("command")]].concat();
@@ -279,32 +145,6 @@ impl Admin {
     async fn exists(&self, statement: &str, name: &str) -> Result<bool, Error> {
         Ok(!self.query("check for existing objects", Operation::Relay, statement, &[name]).await?.is_empty())
     }
-}
-
-/// Answers a row if `postrider.relay` has a column named `$1`.
-const COLUMN: &str = "select from pg_attribute a join pg_class c on c.oid = a.attrelid
-    join pg_namespace n on n.oid = c.relnamespace
-    where n.nspname = 'postrider' and c.relname || '.' || a.attname = $1";
-
-/// Lists the owners of the schema `postrider` and its objects.
-const OWNERS_OF_SCHEMA: &str = "
-    with ours as (select oid, nspowner from pg_namespace where nspname = 'postrider')
-    select pg_get_userbyid(owner)::text from (
-        select nspowner from ours
-        union select relowner from pg_class where relnamespace in (select oid from ours)
-        union select proowner from pg_proc where pronamespace in (select oid from ours)) of_each (owner)
-    order by 1";
-
-/// A query that lists the owners of these tables.
-fn owners_of(tables: &[TableName]) -> String {
-    let name = |name: &TableName| format!("({}, {})", literal(&name.schema), literal(&name.table));
-    let names: Vec<String> = tables.iter().map(name).collect();
-    format!(
-        "select distinct pg_get_userbyid(c.relowner)::text
-         from pg_class c join pg_namespace n on n.oid = c.relnamespace
-         where (n.nspname, c.relname) in ({}) order by 1",
-        names.join(", ")
-    )
 }
 
 fn record_of(target: &RelayTarget) -> String {

@@ -1,5 +1,7 @@
 //! `postrider init` and `postrider slot`: creates and manages the database objects.
 
-pub(crate) mod inbox;
+mod apply;
 pub(crate) mod init;
+pub(crate) mod plan;
+mod script;
 pub(crate) mod slot;

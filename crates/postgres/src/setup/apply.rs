@@ -1,0 +1,132 @@
+//! Runs the steps of a plan in one transaction, and explains which role is needed if a privilege is missing.
+
+use std::time::Duration;
+
+use super::plan::{Component, Needs, Planned};
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::checks::fatal;
+use crate::stream::progress::Progress;
+use crate::target::{TableName, literal};
+
+/// Long enough to index a large table. Lock waits end much earlier, at `lock_timeout`.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Serializes concurrent runs, because `if not exists` does not see another transaction's objects.
+const LOCK: &str = "select pg_advisory_xact_lock(hashtextextended('postrider init', 0))";
+
+impl Planned {
+    /// The progress report for the completed step.
+    pub(super) fn progress(self) -> Progress {
+        Progress::Object { object: self.object, created: !self.present }
+    }
+}
+
+impl Admin {
+    /// Plans, applies and verifies a component. `command` is what the user runs to try again.
+    pub(super) async fn install(
+        &self,
+        component: Component<'_>,
+        command: &str,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<(), Error> {
+        let plan = self.plan(component).await?;
+        self.apply(&plan, command).await?;
+        // A GRANT by a role that may not grant the privilege only raises a warning.
+        let remaining = self.plan(component).await?;
+        if let Some(step) = remaining.iter().find(|step| !step.present && plan.contains(step)) {
+            let problem =
+                fatal(Reason::Rights, &format!("create the {}", step.object), "it had no effect", &[]);
+            return Err(self.with_owner_hint(problem.into(), step, command).await);
+        }
+        plan.into_iter().map(Planned::progress).for_each(on_progress);
+        Ok(())
+    }
+
+    /// Runs all pending steps, or none.
+    pub(super) async fn apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
+        self.batch("start the installation", Operation::Create, "begin").await?;
+        for step in plan.iter().filter(|step| !step.present) {
+            let (what, sql) = (format!("create the {}", step.object), format!("{LOCK}; {}", step.sql));
+            let result = self.0.client.batch_execute(&sql);
+            if let Err(error) = self.with_timeout(&what, Operation::Create, STEP_TIMEOUT, result).await {
+                // If the rollback fails, the connection is gone and the server rolls back.
+                let _ = self.batch("roll back", Operation::Create, "rollback").await;
+                return Err(self.with_owner_hint(error, step, command).await);
+            }
+        }
+        self.batch("commit the installation", Operation::Create, "commit").await
+    }
+
+    /// Adds to a privilege error which role should run `command`. This queries the server, so call it outside
+    /// the failed transaction.
+    async fn with_owner_hint(&self, error: Error, planned: &Planned, command: &str) -> Error {
+        match error {
+            Error::Stop(problem) if problem.reason == Reason::Rights => {
+                self.suggest_owner(*problem, planned, command).await.map_or_else(|error| error, Error::from)
+            }
+            other => other,
+        }
+    }
+
+    async fn suggest_owner(
+        &self,
+        mut problem: FatalProblem,
+        planned: &Planned,
+        command: &str,
+    ) -> Result<FatalProblem, Error> {
+        let (objects, owners) = match &planned.needs {
+            Needs::Database | Needs::Replication => return Ok(problem),
+            Needs::Role(statement) => {
+                problem.why =
+                    format!("role {} may not create a role; that requires CREATEROLE", self.0.server.user);
+                problem.cure = vec![statement.clone()];
+                return Ok(problem);
+            }
+            Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
+            Needs::Tables(tables) => {
+                let may = "select where has_database_privilege(current_database(), 'create')";
+                if self.query("look up privileges", Operation::Create, may, &[]).await?.is_empty() {
+                    return Ok(problem);
+                }
+                let names: Vec<String> = tables.iter().map(TableName::to_string).collect();
+                (format!("the tables {}", names.join(", ")), owners_of(tables))
+            }
+        };
+        let owners = self.query("look up owners", Operation::Create, &owners, &[]).await?;
+        let owners: Vec<&str> = owners.iter().map(|row| row.get(0)).collect();
+        let user = self.0.server.user.as_str();
+        let who = match owners[..] {
+            [one] if one != user => one,
+            _ => "a superuser",
+        };
+        problem.why = format!(
+            "role {user} may not create this; {objects} belong to {}: run it as {who}",
+            owners.join(" and ")
+        );
+        problem.cure = vec![command.to_owned()];
+        Ok(problem)
+    }
+}
+
+/// Lists the owners of the schema `postrider` and its objects.
+const OWNERS_OF_SCHEMA: &str = "
+    with ours as (select oid, nspowner from pg_namespace where nspname = 'postrider')
+    select pg_get_userbyid(owner)::text from (
+        select nspowner from ours
+        union select relowner from pg_class where relnamespace in (select oid from ours)
+        union select proowner from pg_proc where pronamespace in (select oid from ours)) of_each (owner)
+    order by 1";
+
+/// A query that lists the owners of these tables.
+fn owners_of(tables: &[TableName]) -> String {
+    let name = |name: &TableName| format!("({}, {})", literal(&name.schema), literal(&name.table));
+    let names: Vec<String> = tables.iter().map(name).collect();
+    format!(
+        "select distinct pg_get_userbyid(c.relowner)::text
+         from pg_class c join pg_namespace n on n.oid = c.relnamespace
+         where (n.nspname, c.relname) in ({}) order by 1",
+        names.join(", ")
+    )
+}

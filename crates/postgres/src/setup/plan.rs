@@ -1,0 +1,136 @@
+//! Compares the files in `sql/` with the catalog, and lists the steps that install or upgrade the schema.
+//!
+//! There are no migration scripts: a new database and one from any earlier release take the same path. The
+//! schema version only keeps an older binary from replacing a newer release's functions.
+
+use std::collections::HashSet;
+
+use super::script::{CATALOG, Kind, Object, objects};
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::schema::{INBOX_SQL, PARTITIONED_SQL, RELAY_SCRIPTS, ROLES_SQL};
+use crate::target::{RelayTarget, TableName};
+
+/// One step of `init`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Planned {
+    /// The object's kind and name, such as `publication postrider`.
+    pub object: String,
+    /// Whether the object exists and is up to date.
+    pub present: bool,
+    /// The statement, without a semicolon.
+    pub sql: String,
+    /// The privileges needed to run it.
+    pub(crate) needs: Needs,
+}
+
+/// The privileges needed to create an object, which determine the advice for SQLSTATE 42501.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Needs {
+    /// CREATE on the database.
+    Database,
+    /// CREATE on the schema `postrider`, and ownership of its objects.
+    Schema,
+    /// CREATE on the database, and ownership of these tables.
+    Tables(Vec<TableName>),
+    /// CREATEROLE, to run this statement.
+    Role(String),
+    /// REPLICATION.
+    Replication,
+}
+
+/// A set of objects that is installed in one transaction.
+#[derive(Clone, Copy)]
+pub(super) enum Component<'a> {
+    /// The relay's tables and functions, and the grants of roles that are already set up in this database.
+    Relay(&'a RelayTarget),
+    /// The roles of `roles.sql` with their grants.
+    Roles(&'a RelayTarget),
+    Inbox,
+}
+
+/// The result of [`CATALOG`].
+struct Catalog(HashSet<String>);
+
+impl Admin {
+    pub(super) async fn plan(&self, component: Component<'_>) -> Result<Vec<Planned>, Error> {
+        let rows = self.query("check for existing objects", Operation::Create, CATALOG, &[]).await?;
+        let catalog = Catalog(rows.iter().map(|row| row.get(0)).collect());
+        let mut wanted = match component {
+            Component::Inbox => objects(INBOX_SQL),
+            Component::Relay(target) | Component::Roles(target) => catalog.relay_objects(target),
+        };
+        // The version comes last, so that a partly applied `--dry-run` script does not claim to be complete.
+        wanted.sort_by_key(is_version);
+        let is_newer = wanted.iter().any(|object| is_version(object) && catalog.has_newer(object));
+        wanted.retain(|object| match (component, &object.kind) {
+            // Roles belong to the whole cluster. Their existence must not give them access to this database.
+            (Component::Relay(_), Kind::Grant(role)) => {
+                role == "public" || catalog.0.contains(&format!("grant usage postrider {role}"))
+            }
+            (Component::Relay(_), Kind::Role(_)) => false,
+            (Component::Roles(_), kind) => matches!(kind, Kind::Role(_) | Kind::Grant(_)),
+            _ => true,
+        });
+        Ok(wanted.into_iter().filter_map(|object| catalog.step(object, is_newer)).collect())
+    }
+}
+
+impl Catalog {
+    fn exists(&self, name: &str) -> bool {
+        self.0.contains(&format!("exists {name}"))
+    }
+
+    fn relay_objects(&self, target: &RelayTarget) -> Vec<Object> {
+        let mut wanted: Vec<Object> = RELAY_SCRIPTS.iter().flat_map(|script| objects(script)).collect();
+        if self.exists("drop_outbox_partition") {
+            wanted
+                .extend(objects(PARTITIONED_SQL).into_iter().filter(|object| object.kind == Kind::Function));
+        }
+        wanted.extend(objects(ROLES_SQL));
+        if !target.tables().contains(&TableName::default_outbox()) {
+            wanted.retain(|object| !matches!(&*object.name, "outbox" | "emit"));
+        }
+        wanted
+    }
+
+    /// Whether the installed version function returns a higher number than this release's.
+    fn has_newer(&self, function: &Object) -> bool {
+        let prefix = format!("body {} ", function.name);
+        let version =
+            |fact: &String| fact.strip_prefix(&prefix)?.split_whitespace().last()?.parse::<u32>().ok();
+        self.0.iter().find_map(version) > function.facts.iter().find_map(version)
+    }
+
+    /// The step for one object. Added columns and most grants are listed only if they are missing.
+    fn step(&self, object: Object, keep_functions: bool) -> Option<Planned> {
+        let Object { kind, name, facts, sql } = object;
+        let exists = self.exists(&name);
+        let present = facts.iter().all(|fact| self.0.contains(fact))
+            || (keep_functions && exists && kind == Kind::Function);
+        let object = match &kind {
+            Kind::Schema => format!("schema {name}"),
+            Kind::Table => format!("table postrider.{name}"),
+            Kind::Index => format!("index postrider.{name}"),
+            Kind::Function if exists && !present => format!("new version of the function postrider.{name}"),
+            Kind::Function => format!("function postrider.{name}"),
+            Kind::Role(_) => format!("role {name}"),
+            Kind::Grant(role) if name == "postrider" => format!("usage of the schema for {role}"),
+            Kind::Grant(role) if !present => format!("privileges on postrider.{name} for {role}"),
+            // A new table is created with all of its columns.
+            Kind::Columns if exists && !present => format!("columns of the table postrider.{name}"),
+            Kind::Grant(_) | Kind::Columns => return None,
+        };
+        let needs = match kind {
+            Kind::Schema => Needs::Database,
+            Kind::Role(statement) => Needs::Role(statement),
+            _ => Needs::Schema,
+        };
+        Some(Planned { object, present, sql, needs })
+    }
+}
+
+fn is_version(object: &Object) -> bool {
+    object.name.ends_with("schema_version")
+}

@@ -1,0 +1,190 @@
+//! Reads the objects that a file in `sql/` defines, so that `init` can compare them with the catalog.
+//!
+//! This is not a general SQL parser. It knows the idempotent statements that those files use, and a test fails
+//! if one of them contains anything else.
+
+use crate::schema::statements;
+
+/// The kind of an [`Object`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Schema,
+    Table,
+    Index,
+    /// Columns added to a table after its first release.
+    Columns,
+    Function,
+    /// A role, with its plain `create role` statement.
+    Role(String),
+    /// Privileges for this role.
+    Grant(String),
+}
+
+/// One object, and the SQL that creates or updates it.
+#[derive(Clone, Debug)]
+pub(super) struct Object {
+    pub(super) kind: Kind,
+    /// The unqualified name. For columns and grants, the name of the object that they belong to.
+    pub(super) name: String,
+    /// The rows that [`CATALOG`] returns if the object is up to date.
+    pub(super) facts: Vec<String>,
+    pub(super) sql: String,
+}
+
+/// Describes the schema `postrider` as one text per fact. It needs no privileges.
+pub(super) const CATALOG: &str = "
+with n as (select * from pg_namespace where nspname = 'postrider'),
+c as (select c.* from pg_class c join n on c.relnamespace = n.oid),
+p as (select p.* from pg_proc p join n on p.pronamespace = n.oid),
+objects (name, acl) as (
+    select nspname::text, coalesce(nspacl, acldefault('n', nspowner)) from n
+    union all select relname::text, coalesce(relacl, acldefault('r', relowner)) from c
+    union all select proname::text, coalesce(proacl, acldefault('f', proowner)) from p
+    union all select relname || '.' || attname, attacl from c join pg_attribute on attrelid = c.oid and attnum > 0)
+select 'exists ' || name from objects
+union all select 'body ' || proname || ' ' || prosrc from p
+union all select 'role ' || rolname from pg_roles where starts_with(rolname, 'postrider')
+union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
+    from objects cross join aclexplode(acl) left join pg_roles r on r.oid = grantee
+    where grantee = 0 or starts_with(rolname, 'postrider')";
+
+/// The objects of a script, in order.
+pub(super) fn objects(script: &str) -> Vec<Object> {
+    let mut objects = Vec::new();
+    for sql in statements(script) {
+        add(&mut objects, sql).unwrap_or_else(|| panic!("init does not support this statement: {sql}"));
+    }
+    objects
+}
+
+fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
+    let object = |kind, name: &str, facts| Object { kind, name: name.to_owned(), facts, sql: sql.to_owned() };
+    let name_after = |prefix| sql.strip_prefix(prefix).map(first_name);
+    let creations = [
+        ("create schema if not exists ", Kind::Schema),
+        ("create table if not exists ", Kind::Table),
+        ("create index if not exists ", Kind::Index),
+        ("create unique index if not exists ", Kind::Index),
+    ];
+    if let Some((name, kind)) =
+        creations.into_iter().find_map(|(prefix, kind)| Some((name_after(prefix)?, kind)))
+    {
+        objects.push(object(kind, name, vec![format!("exists {name}")]));
+    } else if let Some(table) = name_after("alter table ") {
+        const ADD: &str = "add column if not exists ";
+        let columns = sql.split_once(ADD)?.1.split(ADD);
+        let facts = columns.map(|column| format!("exists {table}.{}", first_name(column)));
+        objects.push(object(Kind::Columns, table, facts.collect()));
+    } else if let Some(name) = name_after("create or replace function ") {
+        objects.push(object(Kind::Function, name, vec![format!("body {name} {}", sql.split("$$").nth(1)?)]));
+    } else if let Some(rest) = sql.strip_prefix("revoke execute on function ") {
+        // The revocation is part of the function's step, so the function never exists without it.
+        for name in split_list(rest.strip_suffix("from public")?) {
+            let function = find_function(objects, first_name(name))?;
+            function.sql = format!("{};\nrevoke execute on function {name} from public", function.sql);
+        }
+    } else if sql.starts_with("grant ") {
+        for grant in grants(sql)? {
+            match find_function(objects, &grant.name) {
+                Some(function) => {
+                    function.sql = format!("{};\n{}", function.sql, grant.sql);
+                    function.facts.extend(grant.facts);
+                }
+                None => objects.push(grant),
+            }
+        }
+    } else if let Some(body) = sql.strip_prefix("do $$") {
+        // A DO block makes roles and grants conditional for psql. The planner evaluates such conditions itself.
+        let count = objects.len();
+        let code: Vec<&str> = body.lines().filter_map(|line| line.split("--").next()).collect();
+        for inner in code.join("\n").split(';') {
+            if let Some((_, role)) = inner.split_once("create role ") {
+                let (kind, name) = (Kind::Role(format!("create role {role}")), first_name(role));
+                objects.push(object(kind, name, vec![format!("role {name}")]));
+            } else if let Some(start) = inner.find("grant ") {
+                objects.extend(grants(&inner[start..])?);
+            }
+        }
+        return (objects.len() > count).then_some(());
+    } else if !matches!(sql, "begin" | "commit") {
+        return None;
+    }
+    Some(())
+}
+
+fn find_function<'a>(objects: &'a mut [Object], name: &str) -> Option<&'a mut Object> {
+    objects.iter_mut().find(|object| object.kind == Kind::Function && object.name == name)
+}
+
+/// Splits a GRANT into one object per target and role.
+fn grants(sql: &str) -> Option<Vec<Object>> {
+    let sql = sql.split_whitespace().collect::<Vec<_>>().join(" ");
+    let (privileges, rest) = sql.strip_prefix("grant ")?.split_once(" on ")?;
+    let (targets, roles) = rest.split_once(" to ")?;
+    let class = ["schema ", "function "].into_iter().find(|class| targets.starts_with(class)).unwrap_or("");
+    let mut grants = Vec::new();
+    for target in split_list(&targets[class.len()..]) {
+        let name = first_name(target);
+        for role in split_list(roles) {
+            let facts = split_list(privileges).flat_map(|privilege| match privilege.split_once(" (") {
+                Some((privilege, columns)) => split_list(columns.trim_end_matches(')'))
+                    .map(|column| format!("grant {privilege} {name}.{column} {role}"))
+                    .collect(),
+                None => vec![format!("grant {privilege} {name} {role}")],
+            });
+            grants.push(Object {
+                kind: Kind::Grant(role.to_owned()),
+                name: name.to_owned(),
+                facts: facts.collect(),
+                sql: format!("grant {privileges} on {class}{target} to {role}"),
+            });
+        }
+    }
+    Some(grants)
+}
+
+/// Splits at commas outside parentheses.
+fn split_list(list: &str) -> impl Iterator<Item = &str> {
+    let mut depth = 0;
+    let is_separator = move |c| {
+        depth += i32::from(c == '(') - i32::from(c == ')');
+        c == ',' && depth == 0
+    };
+    list.split(is_separator).map(str::trim)
+}
+
+/// The identifier at the start of `text`, without the schema.
+fn first_name(text: &str) -> &str {
+    text.trim_start_matches("postrider.").split([' ', '(', '\n']).next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::{INBOX_SQL, SQL_FILES};
+
+    #[test]
+    fn every_sql_file_is_embedded_and_understood() {
+        let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql")).expect("list sql/");
+        assert_eq!(folder.count(), SQL_FILES.len());
+        for (name, script) in SQL_FILES {
+            let functions = objects(script).iter().filter(|object| object.kind == Kind::Function).count();
+            assert_eq!(functions, script.matches("\ncreate or replace function ").count(), "{name}");
+        }
+    }
+
+    #[test]
+    fn inbox_functions_are_never_public() {
+        for function in objects(INBOX_SQL).iter().filter(|object| object.kind == Kind::Function) {
+            let revoke = format!("revoke execute on function postrider.{} from public", function.name);
+            assert!(function.sql.contains(&revoke), "{}", function.name);
+        }
+    }
+
+    #[test]
+    fn grants_are_split_by_role_and_column() {
+        let grants = objects("grant select, update (a, b)\n on postrider.t to x, y;");
+        assert_eq!(grants[0].facts, ["grant select t x", "grant update t.a x", "grant update t.b x"]);
+        assert_eq!(grants[1].sql, "grant select, update (a, b) on postrider.t to y");
+    }
+}
