@@ -1,87 +1,63 @@
-//! The pure core of Postrider: it decides, and does nothing else.
+//! Postrider's state machine. It turns a logical replication stream into AMQP messages and decides when the
+//! slot may advance. It performs no I/O and reads no clock, so it can be tested deterministically.
 //!
-//! Frames of the replication stream go in ([`Frame`]), messages for the broker come out
-//! ([`Window`]), the broker's word goes in ([`PublishResult`]), and positions that may be acknowledged
-//! come out ([`Watermark`]). There is no IO, no clock and no randomness here that is not an argument.
+//! Start with [`Relay`], which describes the calling protocol. `docs/architecture.md` has the glossary.
+//!
+//! Each module depends only on those listed after it:
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `relay` | Accepts inputs, passes them to the components below, and returns effects. |
+//! | `quarantine` | Decides which events are quarantined, and schedules the jobs that store and retry them. |
+//! | `publish` | Keeps each aggregate in order, builds windows, and retries failed events. |
+//! | `context`, `telemetry`, `settings` | State that these components share: limits, counters and notices. |
+//! | `ack` | Computes the position that may be acknowledged, and decides when to report it. |
+//! | `mapping` | Builds a message from a row. |
+//! | `outbox` | Reads the columns of outbox rows and operator requests. |
+//! | `message`, `pgoutput` | The AMQP message and the replication stream's formats. |
 
-mod aggregate;
-mod body;
-mod change;
-mod columns;
-mod command;
+mod ack;
+mod backoff;
 mod compat;
-#[cfg(test)]
-mod corpus;
-mod decode;
-mod draft;
-mod effect;
-mod exchanges;
-mod extra;
-mod frame;
-mod header_frame;
-mod header_value;
-mod headers;
-mod hold;
-mod key;
-mod kind;
-mod ledger;
-mod limits;
+mod context;
 mod lsn;
 mod mapping;
-mod member;
 mod message;
-mod outcome;
-mod pace;
-mod parked;
-mod pending;
+mod outbox;
+mod pgoutput;
+mod publish;
 pub mod quarantine;
-mod ready;
-mod reason;
-mod relation;
 mod relay;
-mod releases;
-mod replay;
-mod report;
-mod retry;
-mod routes;
-mod row;
 mod settings;
-mod snapshot;
-mod table;
-mod template;
-mod timestamp;
-mod window;
-mod works;
+mod telemetry;
 
-pub use change::{Change, Ignored, Mapper};
-pub use columns::{Columns, Role, Source};
-pub use command::{Command, OperatorAction};
-pub use decode::DecodeError;
-pub use effect::{Delivered, Effect, Notice};
-pub use extra::{Extra, ExtraError, ExtraPlace};
-pub use frame::Frame;
-pub use header_value::HeaderValue;
-pub use headers::is_own_header;
-pub use hold::HoldCause;
-pub use key::{AggregateKey, AggregateKeyError};
-pub use ledger::{ProtocolError, Watermark};
-pub use limits::APP_ID;
+pub use ack::{CheckId, CheckOutcome, ProtocolError, Watermark};
+pub use backoff::Backoff;
+pub use context::Now;
 pub use lsn::{Lsn, LsnError, Position, PositionError};
+pub use mapping::change::{Change, Ignored, Mapper};
+pub use mapping::template::{Template, TemplateError};
 pub use mapping::{
     ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Mapped, PAYLOAD,
     Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, UnmappableRow, known_names,
 };
-pub use message::{Broker, BrokerLimits, Message, PublishResult, Verdict, Window, WindowEnd, WindowId};
-pub use outcome::{Outcome, OutcomeKind};
-pub use reason::Reason;
-pub use relation::RelationName;
-pub use relay::{Now, Relay};
-pub use report::{CheckId, CheckOutcome};
-pub use retry::Backoff;
+pub use message::Message;
+pub use message::aggregate_key::{AggregateKey, AggregateKeyError};
+pub use message::header_value::HeaderValue;
+pub use message::headers::is_own_header;
+pub use message::limits::APP_ID;
+pub use message::reason::Reason;
+pub use outbox::columns::{Columns, Role, Source};
+pub use outbox::command::{Command, OperatorAction};
+pub use outbox::extra::{Extra, ExtraError, ExtraPlace};
+pub use outbox::relation::RelationName;
+pub use outbox::timestamp::{rfc3339, rfc3339_us};
+pub use pgoutput::decode::DecodeError;
+pub use pgoutput::frame::Frame;
+pub use publish::{Broker, BrokerLimits, PublishResult, Verdict, Window, WindowEnd, WindowId};
+pub use relay::{Effect, NotReadyReason, Relay, Snapshot};
 pub use settings::{QuarantineScope, Settings, Unrouted};
-pub use snapshot::{Counters, NotReadyReason, Snapshot};
-pub use template::{Template, TemplateError};
-pub use timestamp::{rfc3339, rfc3339_us};
+pub use telemetry::{Counters, Delivered, HoldCause, Notice, Outcome, OutcomeKind};
 
 #[expect(deprecated, reason = "re-exports the deprecated names")]
 pub use compat::{Answer, Checked, Fate, Further, Refused, Trouble, Verb};

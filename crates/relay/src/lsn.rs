@@ -10,7 +10,7 @@ pub struct Lsn(pub u64);
 
 /// The text is not two hexadecimal numbers joined by a slash.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("read {0:?} as an LSN: expected two hexadecimal numbers of up to 8 digits, such as 0/16B3748")]
+#[error("cannot read {0:?} as an LSN: expected two hexadecimal numbers of up to 8 digits, such as 0/16B3748")]
 pub struct LsnError(pub String);
 
 impl fmt::Display for Lsn {
@@ -33,8 +33,8 @@ impl FromStr for Lsn {
     }
 }
 
-/// Where an event stands: the LSN of its transaction's commit record, and its index among all
-/// row changes received in that transaction, from 0. Printed as `0/16B3748/3`.
+/// Identifies an event by the LSN of its transaction's commit record and its zero-based index among the row
+/// changes received for that transaction. Printed as `0/16B3748/3`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     /// The position of the commit record (not of its end).
@@ -58,7 +58,7 @@ impl FromStr for Position {
 
 /// The text is not an LSN and an index joined by a slash.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("read {0:?} as a position: expected an LSN and an index, such as 0/16B3748/3")]
+#[error("cannot read {0:?} as a position: expected an LSN and an index, such as 0/16B3748/3")]
 pub struct PositionError(pub String);
 
 impl fmt::Display for Position {
@@ -73,7 +73,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn text_that_is_no_lsn_is_refused() {
+    fn invalid_lsns_are_rejected() {
         for text in ["", "/", "0", "0/", "/0", "g/0", "0/0/0", "123456789/0", "+1/0", " 0/0", "0/-1"] {
             assert!(text.parse::<Lsn>().is_err(), "{text:?}");
         }
@@ -82,7 +82,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_lsn_reads_back(raw: u64) {
+        fn lsns_round_trip(raw: u64) {
             prop_assert_eq!(Lsn(raw).to_string().parse::<Lsn>(), Ok(Lsn(raw)));
         }
     }

@@ -1,125 +1,136 @@
-//! From an outbox row to a complete message, or to the reason why there is none.
+//! Builds a message from an outbox row.
 //!
-//! A row is never dropped and never fatal, and no part of a payload or a value gets into a
-//! refusal's text. What a message keeps is copied out of the frame, once: a slice of it would pin
-//! the whole block that was read from the network.
+//! A bad row is never dropped and never stops the relay: it becomes an [`UnmappableRow`], whose error text
+//! contains no column values. A message copies its data out of the frame, because a slice would keep the
+//! whole network buffer alive.
 
-mod address;
-mod draft;
+pub(crate) mod change;
+#[cfg(test)]
+mod corpus;
+mod destination;
 mod envelope;
-mod extras;
-mod further;
+mod extra_headers;
+mod extra_routes;
 mod logical;
-mod names;
+mod placeholders;
 mod replay;
 mod settings;
 mod shape;
+pub(crate) mod template;
+mod unmappable;
 
 use std::cell::RefCell;
 
-use crate::columns::Role;
-use crate::decode::Value;
-use crate::draft::StoredMessage;
-use crate::header_value::HeaderValue;
-use crate::headers::{
+use crate::lsn::Position;
+use crate::message::aggregate_key::AggregateKey;
+use crate::message::header_table::HeaderTable;
+use crate::message::header_value::HeaderValue;
+use crate::message::headers::{
     AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, CAUSATION_ID, EVENT_VERSION, Headers, OCCURRED_AT,
     PAYLOAD_NULL, TRACEPARENT,
 };
-use crate::key::AggregateKey;
-use crate::kind::Kind;
-use crate::limits::fitting;
-use crate::lsn::Position;
+use crate::message::limits::short_string;
+use crate::message::reason::{FirstError, MappingError, Reason};
+use crate::message::stored::StoredMessage;
 use crate::message::{Message, Parts};
-use crate::reason::{First, Reason, Refusal};
-use crate::relation::{Layout, RelationName};
-use crate::row::Row;
-use crate::table::Table;
-use crate::timestamp::Timestamp;
+use crate::outbox::column_type::ColumnType;
+use crate::outbox::columns::Role;
+use crate::outbox::relation::{Layout, RelationName};
+use crate::outbox::row::Row;
+use crate::outbox::timestamp::Timestamp;
+use crate::pgoutput::decode::Value;
 
-use address::Address;
-use envelope::Wrapped;
-use further::Route;
-use shape::{Properties, Shaping};
+use destination::Destination;
+use envelope::EncodedBody;
+use extra_routes::Route;
+use shape::{Properties, PropertyTemplates};
 
 pub use envelope::Format;
-pub(crate) use further::Part;
-pub use names::{PAYLOAD, TYPE_NAME, known_names};
+pub(crate) use extra_routes::RouteResult;
+pub use placeholders::{PAYLOAD, TYPE_NAME, known_names};
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
 
-/// An event that became a message.
+/// A successfully mapped event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapped {
     /// The message.
     pub message: Message,
     /// The aggregate it belongs to.
     pub aggregate: AggregateKey,
-    /// The names of the row's headers that were left out because they are ours; mostly empty.
+    /// The reserved names that were dropped from the row's headers.
     pub dropped_headers: Vec<Box<str>>,
-    /// What further routes make of it, the next one last.
+    /// The results of the extra routes, in reverse order.
     pub further: Vec<Result<Message, UnmappableRow>>,
 }
 
-/// An event that cannot become a message as it stands.
+/// An event for which no valid message can be built.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnmappableRow {
-    /// Why.
+    /// The kind of failure.
     pub reason: Reason,
-    /// What exactly, for logs: names and sizes, never a value.
+    /// The error text. It contains names and sizes, but no values.
     pub detail: String,
-    /// The aggregate it belongs to; without one it stands for itself.
+    /// The event's aggregate, or `None` if the row has no readable one.
     pub aggregate: Option<AggregateKey>,
-    /// What could be made of it.
+    /// The parts of the message that could be built.
     pub draft: Box<StoredMessage>,
-    /// What further routes make of it, the next one last.
+    /// The results of the extra routes, in reverse order.
     pub further: Vec<Result<Message, UnmappableRow>>,
 }
 
-/// So much of [`Scratch`] stays for the next message.
+impl UnmappableRow {
+    /// A failure for which neither the aggregate nor any part of the message is known.
+    pub(crate) fn new(reason: Reason, detail: String) -> Self {
+        Self { reason, detail, aggregate: None, draft: Box::default(), further: Vec::new() }
+    }
+}
+
+/// Larger [`Scratch`] buffers are freed, so that one large row does not hold memory indefinitely.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
-/// The settings made ready for use.
+/// The mapping settings with their templates resolved.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     pub(crate) settings: Settings,
-    address: Address,
-    wrapping: envelope::Wrapping,
-    shaping: Shaping,
+    destination: Destination,
+    encoder: envelope::BodyEncoder,
+    properties: PropertyTemplates,
     further: Vec<Route>,
-    /// Parts of an event that may be missing, but have columns that somebody has named.
-    named: Vec<Role>,
-    /// Whether some template has `{position}`.
-    names_position: bool,
-    /// The system identifier and the timeline: the beginning of ids that are made from positions.
+    /// See [`Settings::renamed_roles`].
+    renamed_roles: Vec<Role>,
+    /// Whether any template uses `{position}`.
+    uses_position: bool,
+    /// `<system identifier>/<timeline>`, the prefix of generated ids.
     origin: Box<str>,
     /// When the open transaction was committed.
     committed_us: i64,
     scratch: RefCell<Scratch>,
 }
 
-/// Memory in which one message after the other is put together.
+/// Buffers that are reused from one message to the next.
 #[derive(Debug, Default)]
 struct Scratch {
-    headers: Table,
+    headers: HeaderTable,
     routing_key: String,
     block: Vec<u8>,
 }
 
-/// What is known of a row besides its cells.
+/// A row and the values derived from it, as input for templates.
 #[derive(Clone, Copy)]
 pub(crate) struct Event<'a> {
     row: &'a Row<'a>,
     table: &'a RelationName,
-    /// The event's id, which may be made from its position.
+    /// The id from the row, or a generated one.
     id: Option<&'a str>,
     occurred_at: Option<Timestamp>,
-    /// What consumers call the event's type; `None` while that is being found out.
+    /// The value of `{type_name}`, once it has been computed.
     type_name: Option<&'a str>,
-    /// Where it stands in the log; only where a template may ask for it.
+    /// The value of `{position}`, if any template uses it.
     position: Option<&'a str>,
-    /// The payload as JSON; only in the template of a body.
+    /// The payload as JSON. Set only for the body template.
     payload: Option<&'a str>,
-    /// Its text, bytes as Base64; only there.
+    /// The payload as text, with `bytea` in Base64. Set only for the body template.
     payload_text: Option<&'a str>,
 }
 
@@ -145,23 +156,23 @@ impl<'a> Event<'a> {
 
 impl Mapping {
     /// # Panics
-    /// On a template with a placeholder that is none of [`known_names`]: whoever reads the configuration sees to it.
+    /// If a template uses a placeholder that is not in [`known_names`]. The configuration loader checks this.
     pub(crate) fn new(settings: Settings) -> Mapping {
         let extras = &settings.extras;
         let mut names = settings.templates().flat_map(|(template, _)| template.fields());
-        let names_position = names.any(|name| &**name == names::POSITION);
+        let uses_position = names.any(|name| &**name == placeholders::POSITION);
         drop(names);
         Mapping {
-            address: Address::new(&settings),
-            wrapping: envelope::Wrapping::new(
+            destination: Destination::new(&settings),
+            encoder: envelope::BodyEncoder::new(
                 &settings.format,
                 settings.shape.content_type.as_deref(),
                 extras,
             ),
-            shaping: Shaping::new(&settings.shape, extras),
+            properties: PropertyTemplates::new(&settings.shape, extras),
             further: settings.further.iter().map(Route::new).collect(),
-            named: settings.named().collect(),
-            names_position,
+            renamed_roles: settings.renamed_roles().collect(),
+            uses_position,
             origin: "0/0".into(),
             committed_us: 0,
             scratch: RefCell::default(),
@@ -169,7 +180,7 @@ impl Mapping {
         }
     }
 
-    /// Ids that are made from positions begin with this from now on.
+    /// Sets the prefix of generated message ids.
     pub(crate) fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
         self.origin = format!("{system_identifier}/{timeline}").into();
         for route in &mut self.further {
@@ -177,7 +188,7 @@ impl Mapping {
         }
     }
 
-    /// The rows that follow were committed at this time, in microseconds since the Unix epoch.
+    /// Sets the commit time of the following rows, in microseconds since the Unix epoch.
     pub(crate) fn set_commit_time(&mut self, unix_us: i64) {
         self.committed_us = unix_us;
         for route in &mut self.further {
@@ -194,48 +205,50 @@ impl Mapping {
     ) -> Result<Mapped, UnmappableRow> {
         layout.with_row(values, |row| {
             if self.further.is_empty() {
-                self.map_alone(row, &layout.table, position)
+                self.map_one_route(row, &layout.table, position)
             } else {
-                self.map_by_all(row, &layout.table, position)
+                self.map_all_routes(row, &layout.table, position)
             }
         })
     }
 
-    fn map_alone(
+    fn map_one_route(
         &self,
         row: &Row<'_>,
         table: &RelationName,
         position: Position,
     ) -> Result<Mapped, UnmappableRow> {
-        let made = row.id.is_unnamed().then(|| format!("{}/{position}", self.origin));
+        let generated_id = row.id.is_unmapped().then(|| format!("{}/{position}", self.origin));
         let refused = |(reason, detail), aggregate| UnmappableRow {
             reason,
             detail,
             aggregate,
-            draft: Box::new(self.draft(row, table, made.as_deref(), position)),
+            draft: Box::new(self.salvage(row, table, generated_id.as_deref(), position)),
             further: Vec::new(),
         };
-        let (aggregate_type, aggregate_id) = aggregate(row).map_err(|refusal| refused(refusal, None))?;
+        let (aggregate_type, aggregate_id) = aggregate(row).map_err(|error| refused(error, None))?;
         let aggregate = AggregateKey::new(aggregate_type, aggregate_id);
-        match self.message(row, table, made.as_deref(), position) {
+        match self.message(row, table, generated_id.as_deref(), position) {
             Ok((message, dropped_headers)) => {
                 Ok(Mapped { message, aggregate, dropped_headers, further: Vec::new() })
             }
-            Err(refusal) => Err(refused(refusal, Some(aggregate))),
+            Err(error) => Err(refused(error, Some(aggregate))),
         }
     }
 
-    /// Whether the row is an event at all. Where the column is missing that says so it is taken for one, and refused.
-    pub(crate) fn wants(&self, layout: &Layout, values: &[Value<'_>]) -> bool {
+    /// Whether the row matches `outbox.only`. If a filter column is missing the row matches, so that it is
+    /// quarantined instead of silently skipped.
+    pub(crate) fn matches_filters(&self, layout: &Layout, values: &[Value<'_>]) -> bool {
         let only = &self.settings.only;
         only.is_empty()
-            || layout
-                .with_row(values, |row| only.iter().all(|(number, text)| row.extra(*number).may_say(text)))
+            || layout.with_row(values, |row| {
+                only.iter().all(|(number, text)| row.extra(*number).matches_filter(text))
+            })
     }
 
-    /// That the message is not to be sent later. What is no time is taken for a delay, of which zero is none; a second is
-    /// none either, as columns of whole seconds are rounded, and clocks differ.
-    fn is_due(&self, row: &Row<'_>) -> Result<(), Refusal> {
+    /// Rejects a row that `outbox.due` schedules for after its commit. One second is tolerated, for rounding
+    /// and clock skew. A value that is not a timestamp is treated as a delay and must be zero.
+    fn check_due(&self, row: &Row<'_>) -> Result<(), MappingError> {
         let Some(cell) = self.settings.due.map(|number| row.extra(number)) else { return Ok(()) };
         let Some(text) = cell.text()?.filter(|text| !text.is_empty()) else { return Ok(()) };
         match text.parse() {
@@ -243,45 +256,44 @@ impl Mapping {
                 Ok(())
             }
             Err(_) if text.contains('0') && !text.contains(|digit| matches!(digit, '1'..='9')) => Ok(()),
-            // Another word for the beginning of time.
+            // `-infinity` is always due.
             Ok(Timestamp::Infinite) if text.starts_with('-') => Ok(()),
-            Ok(_) => Err((Reason::Scheduled, cell.bad("says that it is to be sent later").1)),
-            Err(_) => Err((Reason::Scheduled, cell.bad("is a delay, or a time that cannot be read").1)),
+            Ok(_) => Err((Reason::Scheduled, cell.bad("schedules the event for later").1)),
+            Err(_) => Err((Reason::Scheduled, cell.bad("contains a delay or an unreadable time").1)),
         }
     }
 
-    /// The message, and the names of the row's headers that it does not carry.
+    /// Returns the message and the reserved names that were dropped from the row's headers.
     fn message(
         &self,
         row: &Row<'_>,
         table: &RelationName,
-        made_id: Option<&str>,
+        generated_id: Option<&str>,
         position: Position,
-    ) -> Result<(Message, Vec<Box<str>>), Refusal> {
-        self.is_due(row)?;
-        // A logical message, which is of no schema, has the members that it needs.
-        let of_table = !table.schema.is_empty();
-        for role in self.named.iter().filter(|_| of_table) {
+    ) -> Result<(Message, Vec<Box<str>>), MappingError> {
+        self.check_due(row)?;
+        // A logical message, which has no schema, may omit any optional field.
+        let is_table_row = !table.schema.is_empty();
+        for role in self.renamed_roles.iter().filter(|_| is_table_row) {
             row.get(*role).bytes()?;
         }
         let event_type = row.event_type.required()?;
         let occurred_at = row.occurred_at.parse("timestamp")?;
-        let id = match made_id {
+        let id = match generated_id {
             Some(id) => id,
             None => row.id.required()?,
         };
-        let place = self.names_position.then(|| position.to_string());
+        let position_text = self.uses_position.then(|| position.to_string());
         let mut event = Event::new(row, table, Some(id), occurred_at);
-        event.position = place.as_deref();
+        event.position = position_text.as_deref();
         let mut type_name = String::new();
-        event.type_name = Some(self.shaping.type_name(&event, event_type, &mut type_name)?);
+        event.type_name = Some(self.properties.type_name(&event, event_type, &mut type_name)?);
         let mut scratch = self.scratch.take();
-        let made = self.compose(&event, id, event_type, position, &mut scratch)?;
-        // What one large row has needed is not kept.
+        let result = self.compose(&event, id, event_type, position, &mut scratch)?;
         if scratch.headers.capacity() + scratch.block.capacity() <= SCRATCH_BYTES_MAX {
             self.scratch.replace(scratch);
         }
-        Ok(made)
+        Ok(result)
     }
 
     fn compose(
@@ -291,43 +303,43 @@ impl Mapping {
         event_type: &str,
         position: Position,
         scratch: &mut Scratch,
-    ) -> Result<(Message, Vec<Box<str>>), Refusal> {
+    ) -> Result<(Message, Vec<Box<str>>), MappingError> {
         let row = event.row;
         let mut headers = Headers {
             all: std::mem::take(&mut scratch.headers).emptied(),
-            only_flat: self.shaping.flat_headers,
+            only_flat: self.properties.flat_headers,
             ..Headers::default()
         };
         self.add_headers(event, &mut headers)?;
-        let own = short("content type", row.content_type.text()?)?;
+        let own = optional_short_string("content type", row.content_type.text()?)?;
         let content_type = own.unwrap_or_else(|| content_type(row.payload.kind));
-        if row.payload.kind != Kind::Bytes {
-            // A database in SQL_ASCII takes any bytes; a consumer that is told JSON or UTF-8 does not.
+        if row.payload.kind != ColumnType::Bytes {
+            // A SQL_ASCII database accepts any bytes, but the content type promises UTF-8 to consumers.
             row.payload.utf8()?;
         }
         let max = self.settings.message_bytes_max;
-        let (body, content_type) = match self.wrapping.wrap(event, content_type, &mut headers, max)? {
-            Wrapped::Not => (self.shaping.body(row.payload, max)?, content_type),
-            Wrapped::In(body, content_type) => (body, content_type),
+        let (body, content_type) = match self.encoder.encode(event, content_type, &mut headers, max)? {
+            EncodedBody::Payload => (self.properties.body(row.payload, max)?, content_type),
+            EncodedBody::Envelope(body, content_type) => (body, content_type),
         };
-        self.shaping.add_headers(event, &mut headers.all)?;
-        let Properties { message_id: made_id, event_type: made_type, correlation_id } =
-            self.shaping.properties(event)?;
-        let exchange = self.address.exchange(event)?;
+        self.properties.add_headers(event, &mut headers.all)?;
+        let Properties { message_id: custom_id, event_type: custom_type, correlation_id } =
+            self.properties.render(event)?;
+        let exchange = self.destination.exchange(event)?;
         scratch.routing_key.clear();
-        self.address.routing_key(event, &mut scratch.routing_key)?;
+        self.destination.routing_key(event, &mut scratch.routing_key)?;
         let parts = Parts {
             position,
             exchange,
             routing_key: &scratch.routing_key,
-            message_id: made_id.as_deref().unwrap_or(message_id),
-            event_type: made_type.as_deref().unwrap_or(event_type),
-            correlation_id: if self.shaping.correlates() {
+            message_id: custom_id.as_deref().unwrap_or(message_id),
+            event_type: custom_type.as_deref().unwrap_or(event_type),
+            correlation_id: if self.properties.has_custom_correlation_id() {
                 correlation_id.as_deref()
             } else {
                 row.correlation_id.text()?
             },
-            content_type: self.shaping.content_type.as_deref().unwrap_or(content_type),
+            content_type: self.properties.content_type.as_deref().unwrap_or(content_type),
             timestamp_s: event.occurred_at.and_then(Timestamp::amqp),
             headers: headers.all.as_bytes(),
             body,
@@ -337,21 +349,21 @@ impl Mapping {
         Ok((message, headers.dropped))
     }
 
-    /// The headers of the contract, unless the shape does without them, and the row's own. Of those that cannot be made
-    /// the first is told; the others are there.
-    fn add_headers(&self, event: &Event<'_>, headers: &mut Headers) -> Result<(), Refusal> {
+    /// Adds the standard headers, the row's headers and those from extra columns. It continues after an
+    /// error, so that the quarantine keeps as much as possible, and returns the first error.
+    fn add_headers(&self, event: &Event<'_>, headers: &mut Headers) -> Result<(), MappingError> {
         let row = event.row;
-        let own = if self.shaping.own_headers { own_headers(event, &mut headers.all) } else { Ok(()) };
-        let of_row = row.headers.text().and_then(|json| {
+        let own = if self.properties.own_headers { own_headers(event, &mut headers.all) } else { Ok(()) };
+        let from_row = row.headers.text().and_then(|json| {
             json.map_or(Ok(()), |json| headers.add_row(json).map_err(|detail| (Reason::BadHeader, detail)))
         });
-        let of_columns = extras::add(&self.settings.extras, row, headers);
-        own.and(of_row).and(of_columns)
+        let from_columns = extra_headers::add(&self.settings.extras, row, headers);
+        own.and(from_row).and(from_columns)
     }
 }
 
-fn own_headers(event: &Event<'_>, all: &mut Table) -> Result<(), Refusal> {
-    let (row, mut first) = (event.row, First::default());
+fn own_headers(event: &Event<'_>, all: &mut HeaderTable) -> Result<(), MappingError> {
+    let (row, mut first) = (event.row, FirstError::default());
     all.push(AGGREGATE_TYPE, HeaderValue::Text(first.take(row.aggregate_type.text()).unwrap_or_default()));
     all.push(AGGREGATE_ID, HeaderValue::Text(first.take(row.aggregate_id.text()).unwrap_or_default()));
     if let Some(version) = first.take(row.event_version.parse("32-bit integer")) {
@@ -372,23 +384,23 @@ fn own_headers(event: &Event<'_>, all: &mut Table) -> Result<(), Refusal> {
     if first.take(row.payload.bytes().map(|bytes| bytes.is_none().then_some(()))).is_some() {
         all.push(PAYLOAD_NULL, HeaderValue::Bool(true));
     }
-    first.end()
+    first.finish()
 }
 
-fn content_type(payload: Kind) -> &'static str {
+fn content_type(payload: ColumnType) -> &'static str {
     match payload {
-        Kind::Json => "application/json",
-        Kind::Bytes => "application/octet-stream",
-        Kind::Text | Kind::Int | Kind::Bool => "text/plain; charset=utf-8",
+        ColumnType::Json => "application/json",
+        ColumnType::Bytes => "application/octet-stream",
+        ColumnType::Text | ColumnType::Int | ColumnType::Bool => "text/plain; charset=utf-8",
     }
 }
 
-fn aggregate<'a>(row: &Row<'a>) -> Result<(&'a str, &'a str), Refusal> {
+fn aggregate<'a>(row: &Row<'a>) -> Result<(&'a str, &'a str), MappingError> {
     Ok((row.aggregate_type.required()?, row.aggregate_id.required()?))
 }
 
-fn short<'a>(what: &str, text: Option<&'a str>) -> Result<Option<&'a str>, Refusal> {
-    text.map(|text| fitting(what, text)).transpose()
+fn optional_short_string<'a>(what: &str, text: Option<&'a str>) -> Result<Option<&'a str>, MappingError> {
+    text.map(|text| short_string(what, text)).transpose()
 }
 
 #[cfg(test)]

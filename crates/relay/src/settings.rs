@@ -1,42 +1,42 @@
-//! What a relay is told: its limits and habits.
+//! The state machine's settings.
 
 use std::time::Duration;
 
+use crate::backoff::Backoff;
 use crate::mapping;
-use crate::retry::Backoff;
 
-/// The limits and habits of a relay.
+/// The limits and policies of a relay.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// How rows become messages.
     pub mapping: mapping::Settings,
-    /// Windows at the broker at once.
+    /// The maximum number of windows in flight.
     pub lanes: usize,
-    /// Events in a window.
+    /// The maximum number of events per window.
     pub window_events: usize,
-    /// Events of one aggregate at the broker at once; more than 1 gives up the order on a rejection.
+    /// The maximum number of events in flight per aggregate. Above 1, a rejected event can be overtaken.
     pub events_per_key: usize,
-    /// Reading stops at so many outstanding events.
+    /// Reading pauses at this many outstanding events.
     pub in_flight_events: usize,
-    /// Reading stops at so many bytes of outstanding events; the last one may go over it.
+    /// Reading pauses once outstanding events use this many bytes. The last event may exceed it.
     pub in_flight_bytes: usize,
-    /// Events handed to the broker in a second, 0 for no limit.
+    /// The maximum publishing rate, or 0 for no limit.
     pub events_per_second: u32,
-    /// The slot's name: requests for other slots are not ours.
+    /// The slot's name. Requests for other slots are ignored.
     pub slot: String,
-    /// The wait after a rejection.
+    /// The delay before a failed publish is retried.
     pub backoff: Backoff,
-    /// So many rejections, nacks not counted, and the event is poisonous.
+    /// An event is undeliverable after this many failed publishes, not counting nacks.
     pub attempts: u32,
-    /// What goes into quarantine with a poisonous event.
+    /// How to handle an undeliverable event.
     pub scope: QuarantineScope,
-    /// What becomes of an event that no queue takes.
+    /// How to handle an event for which no queue is bound.
     pub unrouted: Unrouted,
-    /// So many events found poisonous without one success between, and the relay holds; 0 for no limit.
+    /// The relay holds after this many consecutive undeliverable events. 0 disables the limit.
     pub burst_events: u32,
-    /// How long rows of the quarantine that are delivered or discarded are kept, and requests; `None` is for ever.
+    /// How long requests and delivered or discarded quarantine rows are kept. `None` keeps them forever.
     pub retention: Option<Duration>,
-    /// How often slot and publication are checked and the watermark is reported.
+    /// The longest interval between checks of the slot and the publication.
     pub report_every: Duration,
     /// The seed of the jitter.
     pub seed: u64,
@@ -46,11 +46,11 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum QuarantineScope {
-    /// The later events of its aggregate are parked behind it.
+    /// Quarantine the event and the later events of its aggregate.
     Key,
-    /// Only the event.
+    /// Quarantine only the event.
     Event,
-    /// Nothing: the relay holds at the first.
+    /// Quarantine nothing, and stop publishing new events until this one is delivered.
     Halt,
 }
 
@@ -58,10 +58,10 @@ pub enum QuarantineScope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unrouted {
-    /// Quarantined, and the later events of its aggregate behind it.
+    /// Quarantine the event and the later events of its aggregate.
     Key,
-    /// Quarantined alone.
+    /// Quarantine only the event.
     Event,
-    /// Paid and counted.
+    /// Count the event and acknowledge it as if it had been delivered.
     Accept,
 }

@@ -1,7 +1,7 @@
-//! What the body of a message is: the payload alone, or the payload in an envelope.
+//! Builds the message body: the bare payload, or the payload in an envelope.
 //!
-//! A payload that is JSON is spliced in as the bytes it is: nothing reads and writes it again, so that numbers, the
-//! order of members and white space stay. CloudEvents: version 1.0 of the specification and of its JSON event format.
+//! A JSON payload is embedded byte for byte, which preserves its numbers, key order and whitespace.
+//! CloudEvents formats follow version 1.0 of the specification and of its JSON event format.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -10,32 +10,30 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
 
-use crate::body::{Body, fits};
-use crate::extra::{Extra, ExtraPlace};
-use crate::header_value::HeaderValue;
-use crate::headers::Headers;
-use crate::kind::Kind;
-use crate::limits::fitting;
-use crate::reason::Reason;
-use crate::reason::Refusal;
-use crate::row::Cell;
-use crate::template::Template;
-use crate::timestamp::Timestamp;
+use super::template::Template;
+use crate::message::body::{Body, check_body_size};
+use crate::message::header_value::HeaderValue;
+use crate::message::headers::Headers;
+use crate::message::limits::short_string;
+use crate::message::reason::{MappingError, Reason};
+use crate::outbox::column_type::ColumnType;
+use crate::outbox::extra::{Extra, ExtraPlace};
+use crate::outbox::row::Cell;
+use crate::outbox::timestamp::Timestamp;
 
 use super::Event;
-use super::names::{Name, PAYLOAD, fill, resolve};
+use super::placeholders::{PAYLOAD, Placeholder, render, resolve};
 
 const JSON: &str = "application/json";
-/// Of a payload.
-const NO_JSON: &str = "holds no JSON, as its content type says";
+const INVALID_JSON: &str = "is not valid JSON, but its content type is JSON";
 const CLOUD_EVENT: &str = "application/cloudevents+json";
 
-/// What a body is.
+/// The format of the message body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Format {
     /// The payload.
     Raw,
-    /// The payload's text as one JSON string, and `null` for NULL: what Kafka Connect's JSON converter makes of it.
+    /// The payload's text as a JSON string, or `null` for NULL, as Kafka Connect's JSON converter writes it.
     JsonString,
     /// A JSON object of `messageId`, `type`, `version`, `occurredAt`, `correlationId`, `payload`, and extra columns.
     Envelope,
@@ -43,7 +41,7 @@ pub enum Format {
     CloudEventsBinary {
         /// The attribute `source`, a URI reference.
         source: Template,
-        /// `ce-` or `cloudEvents_`, say.
+        /// For example `ce-` or `cloudEvents_`.
         prefix: Box<str>,
     },
     /// A JSON object that is a CloudEvent.
@@ -51,23 +49,22 @@ pub enum Format {
         /// The attribute `source`, a URI reference.
         source: Template,
     },
-    /// Any text, mostly JSON, in which `{payload}` stands for the payload as JSON has it.
+    /// A custom template, in which `{payload}` is the payload as JSON.
     Template(Template),
 }
 
-/// What became of a payload.
-pub(super) enum Wrapped {
-    /// It is the body.
-    Not,
-    /// This is the body, with its content type.
-    In(Body<'static>, &'static str),
+pub(super) enum EncodedBody {
+    /// The body is the unchanged payload.
+    Payload,
+    /// The envelope and its content type.
+    Envelope(Body<'static>, &'static str),
 }
 
-/// A format made ready for use.
+/// A [`Format`] with its templates resolved.
 #[derive(Debug)]
-pub(super) struct Wrapping {
+pub(super) struct BodyEncoder {
     form: Form,
-    /// Extra columns that go into the envelope, by number, and their names there.
+    /// The index and the field name of each extra column that goes into the envelope.
     members: Vec<(usize, Box<str>)>,
 }
 
@@ -77,27 +74,27 @@ enum Form {
     JsonString,
     Envelope,
     Binary {
-        source: Template<Name>,
+        source: Template<Placeholder>,
         prefix: Box<str>,
     },
     Structured {
-        source: Template<Name>,
+        source: Template<Placeholder>,
     },
-    /// `has_raw`: some part of the event stands in JSON as it is, and may break it.
+    /// `has_raw` means that a value is inserted into JSON unescaped, so the result must be validated.
     Template {
-        body: Template<Name>,
+        body: Template<Placeholder>,
         has_raw: bool,
     },
 }
 
-impl Wrapping {
-    /// `content_type` is what the body is said to be, if not what it is by itself.
-    pub(super) fn new(format: &Format, content_type: Option<&str>, extras: &[Extra]) -> Wrapping {
+impl BodyEncoder {
+    /// `content_type` is the configured override, if any.
+    pub(super) fn new(format: &Format, content_type: Option<&str>, extras: &[Extra]) -> BodyEncoder {
         let members = extras.iter().enumerate().filter_map(|(number, extra)| match &extra.place {
             ExtraPlace::Envelope(name) => Some((number, name.clone())),
             ExtraPlace::Header(_) | ExtraPlace::Template => None,
         });
-        Wrapping {
+        BodyEncoder {
             form: match format {
                 Format::Raw => Form::Raw,
                 Format::JsonString => Form::JsonString,
@@ -117,46 +114,46 @@ impl Wrapping {
         }
     }
 
-    /// The payload is the whole body, and no header belongs to it.
+    /// Whether the format adds nothing to the payload, not even headers.
     pub(super) fn is_payload(&self) -> bool {
         matches!(self.form, Form::Raw)
     }
 
-    /// The body in its envelope, of at most `max` bytes; headers that belong to it are added.
-    pub(super) fn wrap(
+    /// Builds the body, limited to `max` bytes, and adds the headers that the format requires.
+    pub(super) fn encode(
         &self,
         event: &Event<'_>,
         content_type: &str,
         headers: &mut Headers,
         max: usize,
-    ) -> Result<Wrapped, Refusal> {
+    ) -> Result<EncodedBody, MappingError> {
         let (out, content_type) = match &self.form {
-            Form::Raw => return Ok(Wrapped::Not),
+            Form::Raw => return Ok(EncodedBody::Payload),
             Form::JsonString => (json_string(event.row.payload)?, JSON),
             Form::Envelope => (self.envelope(event, content_type)?, JSON),
             Form::Binary { source, prefix } => {
                 for (name, value) in self.attributes(event, source)? {
                     let name = format!("{prefix}{name}");
-                    headers.all.set(fitting("name of a header", &name)?, HeaderValue::Text(&value));
+                    headers.all.set(short_string("name of a header", &name)?, HeaderValue::Text(&value));
                 }
-                return Ok(Wrapped::Not);
+                return Ok(EncodedBody::Payload);
             }
             Form::Structured { source } => (self.cloud_event(event, source, content_type)?, CLOUD_EVENT),
             Form::Template { body, has_raw } => {
-                let filled = filled_body(body, event, content_type)?;
-                if *has_raw && serde_json::from_slice::<IgnoredAny>(&filled).is_err() {
-                    let detail = "message.body makes no JSON of this row: text in it needs |json, and a column that \
-                                  stands there as it is holds no JSON";
+                let rendered = render_body(body, event, content_type)?;
+                if *has_raw && serde_json::from_slice::<IgnoredAny>(&rendered).is_err() {
+                    let detail = "message.body produces invalid JSON for this row: add |json to placeholders whose \
+                                  columns do not contain JSON";
                     return Err((Reason::BadValue, detail.to_owned()));
                 }
-                (filled, JSON)
+                (rendered, JSON)
             }
         };
-        fits(out.len(), max)?;
-        Ok(Wrapped::In(Body::Whole(out.into()), content_type))
+        check_body_size(out.len(), max)?;
+        Ok(EncodedBody::Envelope(Body::Owned(out.into()), content_type))
     }
 
-    fn envelope(&self, event: &Event<'_>, content_type: &str) -> Result<Vec<u8>, Refusal> {
+    fn envelope(&self, event: &Event<'_>, content_type: &str) -> Result<Vec<u8>, MappingError> {
         let row = event.row;
         let mut object = Object::new();
         object.text("messageId", event.id.unwrap_or_default());
@@ -172,7 +169,7 @@ impl Wrapping {
         }
         for (number, name) in &self.members {
             let cell = row.extra(*number);
-            if cell.is_there() {
+            if cell.is_present() {
                 object.cell(name, cell, false)?;
             }
         }
@@ -183,9 +180,9 @@ impl Wrapping {
     fn cloud_event(
         &self,
         event: &Event<'_>,
-        source: &Template<Name>,
+        source: &Template<Placeholder>,
         content_type: &str,
-    ) -> Result<Vec<u8>, Refusal> {
+    ) -> Result<Vec<u8>, MappingError> {
         let payload = event.row.payload;
         let mut object = Object::new();
         for (name, value) in self.attributes(event, source)? {
@@ -196,7 +193,7 @@ impl Wrapping {
                 object.text("datacontenttype", content_type);
             }
             match payload.kind {
-                Kind::Bytes if !is_json(content_type) => {
+                ColumnType::Bytes if !is_json(content_type) => {
                     object.text("data_base64", &STANDARD.encode(&*payload.body(usize::MAX)?));
                 }
                 _ => object.cell("data", payload, is_json(content_type))?,
@@ -205,19 +202,19 @@ impl Wrapping {
         Ok(object.end())
     }
 
-    /// The context attributes, but for `datacontenttype`.
+    /// The CloudEvents context attributes, except `datacontenttype`.
     fn attributes(
         &self,
         event: &Event<'_>,
-        source: &Template<Name>,
-    ) -> Result<Vec<(Box<str>, String)>, Refusal> {
+        source: &Template<Placeholder>,
+    ) -> Result<Vec<(Box<str>, String)>, MappingError> {
         let row = event.row;
-        let mut filled = String::new();
-        fill(source, event, &mut filled)?;
+        let mut rendered = String::new();
+        render(source, event, &mut rendered)?;
         let mut attributes: Vec<(Box<str>, String)> = vec![
             ("specversion".into(), "1.0".to_owned()),
             ("id".into(), event.id.unwrap_or_default().to_owned()),
-            ("source".into(), uri(&filled)),
+            ("source".into(), uri(&rendered)),
             ("type".into(), row.event_type.required()?.to_owned()),
         ];
         let optional = [
@@ -233,56 +230,60 @@ impl Wrapping {
             let cell = row.extra(*number);
             let Some(text) = cell.text()? else { continue };
             let text = match (cell.kind, text) {
-                (Kind::Bool, "t") => "true",
-                (Kind::Bool, _) => "false",
+                (ColumnType::Bool, "t") => "true",
+                (ColumnType::Bool, _) => "false",
                 (_, text) => text,
             };
             attributes.push((name.clone(), text.to_owned()));
         }
         for (name, value) in &attributes {
-            let wrong = if value.is_empty() {
+            let problem = if value.is_empty() {
                 "is empty"
             } else if value.chars().any(char::is_control) {
-                "holds a control character"
+                "contains a control character"
             } else {
                 continue;
             };
-            return Err((Reason::BadValue, format!("the CloudEvents attribute {name} {wrong}")));
+            return Err((Reason::BadValue, format!("the CloudEvents attribute {name} {problem}")));
         }
         Ok(attributes)
     }
 }
 
-/// The text with everything percent-encoded that a URI reference cannot hold (RFC 3986, appendix A).
+/// Percent-encodes the characters that are not allowed in a URI reference (RFC 3986, appendix A).
 fn uri(text: &str) -> String {
     let mut uri = String::with_capacity(text.len());
     for (at, byte) in text.bytes().enumerate() {
         let is_encoded =
             || text.as_bytes()[at + 1..].iter().take(2).filter(|b| b.is_ascii_hexdigit()).count() == 2;
-        let stands = match byte {
+        let is_allowed = match byte {
             b'%' => is_encoded(),
             _ => byte.is_ascii_alphanumeric() || b"-._~:/?#[]@!$&'()*+,;=".contains(&byte),
         };
-        if stands {
+        if is_allowed {
             uri.push(char::from(byte));
         } else {
-            write!(uri, "%{byte:02X}").expect("text takes text");
+            write!(uri, "%{byte:02X}").expect("writing to a String cannot fail");
         }
     }
     uri
 }
 
-/// The template's text, in which the payload stands as JSON has it.
-fn filled_body(template: &Template<Name>, event: &Event<'_>, content_type: &str) -> Result<Vec<u8>, Refusal> {
+/// Renders the body template.
+fn render_body(
+    template: &Template<Placeholder>,
+    event: &Event<'_>,
+    content_type: &str,
+) -> Result<Vec<u8>, MappingError> {
     let cell = event.row.payload;
     let mut payload = Object { out: Vec::new() };
-    let payload = if template.fields().any(|name| *name == Name::Payload) {
+    let payload = if template.fields().any(|name| *name == Placeholder::Payload) {
         payload.value(cell, is_json(content_type))?;
-        Some(String::from_utf8(payload.out).expect("JSON is text"))
+        Some(String::from_utf8(payload.out).expect("the JSON was checked to be UTF-8"))
     } else {
         None
     };
-    let payload_text = if template.fields().any(|name| *name == Name::PayloadText) {
+    let payload_text = if template.fields().any(|name| *name == Placeholder::PayloadText) {
         text(cell, is_json(content_type))?
     } else {
         None
@@ -290,32 +291,32 @@ fn filled_body(template: &Template<Name>, event: &Event<'_>, content_type: &str)
     let length = payload.as_ref().map_or(0, String::len) + payload_text.as_ref().map_or(0, |text| text.len());
     let mut out = String::with_capacity(length + 256);
     let event = Event { payload: payload.as_deref(), payload_text: payload_text.as_deref(), ..*event };
-    fill(template, &event, &mut out)?;
+    render(template, &event, &mut out)?;
     Ok(out.into_bytes())
 }
 
 /// A cell's text as a JSON string, bytes as Base64.
-fn json_string(cell: Cell<'_>) -> Result<Vec<u8>, Refusal> {
-    Ok(serde_json::to_vec(&text(cell, false)?).expect("memory takes text"))
+fn json_string(cell: Cell<'_>) -> Result<Vec<u8>, MappingError> {
+    Ok(serde_json::to_vec(&text(cell, false)?).expect("serializing a string cannot fail"))
 }
 
 /// A cell's text, bytes as Base64 unless they are JSON.
-fn text(cell: Cell<'_>, is_json: bool) -> Result<Option<Cow<'_, str>>, Refusal> {
+fn text(cell: Cell<'_>, is_json: bool) -> Result<Option<Cow<'_, str>>, MappingError> {
     Ok(match (cell.utf8()?, cell.kind) {
-        (Some(_), Kind::Bytes) if is_json => Some(json_of_bytes(cell)?.into()),
-        (Some(_), Kind::Bytes) => Some(STANDARD.encode(&*cell.body(usize::MAX)?).into()),
+        (Some(_), ColumnType::Bytes) if is_json => Some(json_of_bytes(cell)?.into()),
+        (Some(_), ColumnType::Bytes) => Some(STANDARD.encode(&*cell.body(usize::MAX)?).into()),
         (text, _) => text.map(Cow::from),
     })
 }
 
-/// The text of bytes that hold JSON.
-fn json_of_bytes(cell: Cell<'_>) -> Result<String, Refusal> {
+/// Decodes a `bytea` value that must contain JSON.
+fn json_of_bytes(cell: Cell<'_>) -> Result<String, MappingError> {
     let text = std::str::from_utf8(&cell.body(usize::MAX)?).map(str::to_owned);
     let json = text.ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
-    json.ok_or_else(|| cell.bad(NO_JSON))
+    json.ok_or_else(|| cell.bad(INVALID_JSON))
 }
 
-/// A media type of JSON (RFC 8259, RFC 6839 section 3.1).
+/// Whether this is a JSON media type (RFC 8259, RFC 6839 section 3.1).
 pub(super) fn is_json(content_type: &str) -> bool {
     let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     essence == "application/json" || essence == "text/json" || essence.ends_with("+json")
@@ -345,7 +346,7 @@ impl Object {
     }
 
     fn string(&mut self, text: &str) {
-        serde_json::to_writer(&mut self.out, text).expect("memory takes text");
+        serde_json::to_writer(&mut self.out, text).expect("serializing a string cannot fail");
     }
 
     fn text(&mut self, name: &str, text: &str) {
@@ -358,36 +359,37 @@ impl Object {
         self.out.extend_from_slice(json);
     }
 
-    /// A member with a cell's value.
-    fn cell(&mut self, name: &str, cell: Cell<'_>, text_is_json: bool) -> Result<(), Refusal> {
+    /// Writes a field whose value comes from a column.
+    fn cell(&mut self, name: &str, cell: Cell<'_>, text_is_json: bool) -> Result<(), MappingError> {
         self.name(name);
         self.value(cell, text_is_json)
     }
 
-    /// A cell by its type; text and bytes are JSON themselves if its content type says so.
-    fn value(&mut self, cell: Cell<'_>, text_is_json: bool) -> Result<(), Refusal> {
+    /// Writes a column's value as JSON. With `text_is_json`, text and `bytea` are validated and embedded
+    /// unquoted.
+    fn value(&mut self, cell: Cell<'_>, text_is_json: bool) -> Result<(), MappingError> {
         let Some(printed) = cell.bytes()? else {
             self.out.extend_from_slice(b"null");
             return Ok(());
         };
         match cell.kind {
-            Kind::Bytes if text_is_json => self.out.extend_from_slice(json_of_bytes(cell)?.as_bytes()),
-            Kind::Bytes => self.string(&STANDARD.encode(&*cell.body(usize::MAX)?)),
-            Kind::Bool => self.out.extend_from_slice(if printed == b"t" { b"true" } else { b"false" }),
-            Kind::Int => self.out.extend_from_slice(printed),
-            Kind::Json => {
-                // Nobody else sees to the encoding where the database's is SQL_ASCII.
+            ColumnType::Bytes if text_is_json => self.out.extend_from_slice(json_of_bytes(cell)?.as_bytes()),
+            ColumnType::Bytes => self.string(&STANDARD.encode(&*cell.body(usize::MAX)?)),
+            ColumnType::Bool => self.out.extend_from_slice(if printed == b"t" { b"true" } else { b"false" }),
+            ColumnType::Int => self.out.extend_from_slice(printed),
+            ColumnType::Json => {
+                // In a SQL_ASCII database, even a json column can contain invalid UTF-8.
                 cell.utf8()?;
                 self.out.extend_from_slice(printed);
             }
-            Kind::Text => {
+            ColumnType::Text => {
                 let text = cell.utf8()?.unwrap_or_default();
                 if !text_is_json {
                     self.string(text);
                 } else if serde_json::from_str::<IgnoredAny>(text).is_ok() {
                     self.out.extend_from_slice(printed);
                 } else {
-                    return Err(cell.bad(NO_JSON));
+                    return Err(cell.bad(INVALID_JSON));
                 }
             }
         }

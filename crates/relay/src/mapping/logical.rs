@@ -7,57 +7,53 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use crate::columns::Role;
-use crate::decode::Value;
-use crate::draft::StoredMessage;
-use crate::kind::Kind;
 use crate::lsn::Position;
-use crate::reason::Reason;
-use crate::relation::{Layout, RelationName};
+use crate::message::reason::Reason;
+use crate::message::stored::StoredMessage;
+use crate::outbox::column_type::ColumnType;
+use crate::outbox::columns::Role;
+use crate::outbox::relation::{Layout, RelationName};
+use crate::pgoutput::decode::Value;
 
 use super::{Mapped, Mapping, UnmappableRow};
 
-/// A member's value as a column would print it.
-struct Member {
+/// A JSON field, converted to the text that PostgreSQL would print for a column.
+struct Field {
     printed: Option<String>,
-    kind: Kind,
+    kind: ColumnType,
 }
 
 impl Mapping {
     /// Whether transactional messages of this prefix are events.
     pub(crate) fn is_event(&self, prefix: &[u8]) -> bool {
-        self.settings.message_prefix.as_ref().is_some_and(|ours| ours.as_bytes() == prefix)
+        self.settings.message_prefix.as_ref().is_some_and(|configured| configured.as_bytes() == prefix)
     }
 
-    /// Maps the content of one message. Without an id it has one made from its position.
+    /// Maps the content of one message. If it has no id, one is generated from its position.
     pub(crate) fn map_message(&self, content: &[u8], position: Position) -> Result<Mapped, UnmappableRow> {
-        let members = match read(content) {
-            Ok(members) => members,
+        let fields = match read(content) {
+            Ok(fields) => fields,
             Err(why) => {
                 let body = Some(Bytes::copy_from_slice(content));
-                return Err(UnmappableRow {
-                    reason: Reason::BadValue,
-                    detail: format!("the logical message {why}"),
-                    aggregate: None,
-                    draft: Box::new(StoredMessage { body, ..StoredMessage::default() }),
-                    further: Vec::new(),
-                });
+                let draft = Box::new(StoredMessage { body, ..StoredMessage::default() });
+                let detail = format!("the logical message {why}");
+                return Err(UnmappableRow { draft, ..UnmappableRow::new(Reason::BadValue, detail) });
             }
         };
         let columns = &self.settings.columns;
         let is_payload = |name: &str| *name == *columns.get(Role::Payload).column;
-        let there: Vec<_> = members.iter().map(|(name, member)| (name.as_bytes(), member.kind)).collect();
+        let present: Vec<_> = fields.iter().map(|(name, field)| (name.as_bytes(), field.kind)).collect();
         let table = RelationName::new("", self.settings.message_prefix.as_deref().unwrap_or_default());
-        let mut layout = Layout::new(table, &there, columns, &self.settings.extras);
-        // Whatever JSON it is, it is the body as it stands there.
-        layout.places.payload.kind = Kind::Json;
-        let id = &mut layout.places.id;
+        let mut layout = Layout::new(table, &present, columns, &self.settings.extras);
+        // The payload is sent as the JSON that was written, even if it is a string or a number.
+        layout.columns.payload.kind = ColumnType::Json;
+        let id = &mut layout.columns.id;
         if id.index.is_none() && id.default.is_none() {
             id.name = "".into();
         }
-        let mut values = Vec::with_capacity(members.len());
-        for (name, member) in &members {
-            values.push(match &member.printed {
+        let mut values = Vec::with_capacity(fields.len());
+        for (name, field) in &fields {
+            values.push(match &field.printed {
                 None => Value::Null,
                 Some(_) if is_payload(name) => Value::Text(payload(content, name)),
                 Some(printed) => Value::Text(printed.as_bytes()),
@@ -67,40 +63,40 @@ impl Mapping {
     }
 }
 
-/// The member's bytes as they stand in the content, which has been read before.
+/// Returns the raw JSON of a field. `content` has already been validated.
 fn payload<'a>(content: &'a [u8], name: &str) -> &'a [u8] {
     let object: BTreeMap<Box<str>, &'a RawValue> = serde_json::from_slice(content).unwrap_or_default();
     object.get(name).map_or(b"null", |raw| raw.get().as_bytes())
 }
 
-fn read(content: &[u8]) -> Result<BTreeMap<Box<str>, Member>, &'static str> {
-    let text = std::str::from_utf8(content).map_err(|_| "is no UTF-8")?;
+fn read(content: &[u8]) -> Result<BTreeMap<Box<str>, Field>, &'static str> {
+    let text = std::str::from_utf8(content).map_err(|_| "is not valid UTF-8")?;
     let object: BTreeMap<Box<str>, &RawValue> =
-        serde_json::from_str(text).map_err(|_| "is no JSON object")?;
-    let member = |raw: &RawValue| -> Result<Member, &'static str> {
+        serde_json::from_str(text).map_err(|_| "is not a JSON object")?;
+    let field = |raw: &RawValue| -> Result<Field, &'static str> {
         let raw = raw.get();
         Ok(match raw.as_bytes().first() {
-            Some(b'n') => Member { printed: None, kind: Kind::Text },
-            Some(b't') => Member { printed: Some("t".to_owned()), kind: Kind::Bool },
-            Some(b'f') => Member { printed: Some("f".to_owned()), kind: Kind::Bool },
+            Some(b'n') => Field { printed: None, kind: ColumnType::Text },
+            Some(b't') => Field { printed: Some("t".to_owned()), kind: ColumnType::Bool },
+            Some(b'f') => Field { printed: Some("f".to_owned()), kind: ColumnType::Bool },
             Some(b'"') => {
-                let text: String = serde_json::from_str(raw).map_err(|_| "has text that is no Unicode")?;
-                Member { printed: Some(text), kind: Kind::Text }
+                let text: String = serde_json::from_str(raw).map_err(|_| "contains invalid Unicode")?;
+                Field { printed: Some(text), kind: ColumnType::Text }
             }
-            Some(b'{' | b'[') => Member { printed: Some(raw.to_owned()), kind: Kind::Json },
-            _ if raw.parse::<i64>().is_ok() => Member { printed: Some(raw.to_owned()), kind: Kind::Int },
-            _ => Member { printed: Some(raw.to_owned()), kind: Kind::Text },
+            Some(b'{' | b'[') => Field { printed: Some(raw.to_owned()), kind: ColumnType::Json },
+            _ if raw.parse::<i64>().is_ok() => Field { printed: Some(raw.to_owned()), kind: ColumnType::Int },
+            _ => Field { printed: Some(raw.to_owned()), kind: ColumnType::Text },
         })
     };
-    object.into_iter().map(|(name, raw)| Ok((name, member(raw)?))).collect()
+    object.into_iter().map(|(name, raw)| Ok((name, field(raw)?))).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::header_value::HeaderValue;
     use crate::lsn::Lsn;
     use crate::mapping::Settings;
+    use crate::message::header_value::HeaderValue;
 
     const POSITION: Position = Position { commit_lsn: Lsn(0x16B_3748), index: 2 };
 
@@ -114,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_an_event_like_a_row() {
+    fn a_logical_message_maps_like_a_row() {
         let mapped = map(
             r#"{"aggregate_type": "order", "aggregate_id": 42, "event_type": "pl\u00e4ced", "event_version": 2,
                 "payload": {"total":  1E400, "a": 1, "a": 2}, "headers": {"x": true}, "correlation_id": null}"#,
@@ -130,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_event_is_refused_and_not_shown() {
+    fn errors_do_not_quote_the_content() {
         let check = |content: &str, expected: (Reason, &str)| {
             let (reason, detail) = map(content).unwrap_err();
             assert_eq!((reason, &*detail), expected, "{content}");
         };
-        check("secret", (Reason::BadValue, "the logical message is no JSON object"));
-        check("[]", (Reason::BadValue, "the logical message is no JSON object"));
+        check("secret", (Reason::BadValue, "the logical message is not a JSON object"));
+        check("[]", (Reason::BadValue, "the logical message is not a JSON object"));
         check("{}", (Reason::MissingColumn, "the table has no column aggregate_type"));
         check(
             r#"{"aggregate_type": "a", "aggregate_id": null, "event_type": "b", "payload": 1}"#,
@@ -145,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_its_own_and_any_payload_are_kept() {
+    fn an_explicit_id_and_any_json_payload_are_kept() {
         for payload in ["1", "\"text\"", "[1 , 2]", "true", "null"] {
             let content = format!(
                 r#"{{"id": "E-1", "aggregate_type": "a", "aggregate_id": "1", "event_type": "b", "payload": {payload}}}"#

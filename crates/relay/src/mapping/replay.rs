@@ -1,57 +1,64 @@
-//! An event that is sent again is mapped like the row it was, with a header that says so.
+//! Maps a replayed row like the original, and adds the header `postrider_replay`.
 
 use std::sync::Arc;
 
-use crate::decode::Value;
-use crate::headers::REPLAY;
-use crate::key::AggregateKey;
-use crate::kind::Kind;
 use crate::lsn::Position;
 use crate::message::Message;
-use crate::relation::{Layout, RelationName};
-use crate::replay::Replay;
-use crate::table::Table;
+use crate::message::aggregate_key::AggregateKey;
+use crate::message::header_table::HeaderTable;
+use crate::message::headers::REPLAY;
+use crate::outbox::column_type::ColumnType;
+use crate::outbox::command::Replay;
+use crate::outbox::relation::{Layout, RelationName};
+use crate::pgoutput::decode::Value;
 
-use super::{Mapped, Mapping, Part, UnmappableRow};
+use super::{Mapped, Mapping, RouteResult, UnmappableRow};
 
 impl Mapping {
-    /// Maps a row that is sent again; its position is that of the request.
+    /// Maps the row in a replay request. `position` is the request's position.
     pub(crate) fn replay(&self, replay: &Replay, position: Position) -> Result<Mapped, UnmappableRow> {
         let (schema, name) = &replay.table;
-        let kind = |type_id: &u32| Kind::built_in(*type_id).unwrap_or(Kind::Text);
-        let there = replay.columns.iter().map(|(name, type_id, _)| (name.as_bytes(), kind(type_id)));
-        let there: Vec<_> = there.collect();
+        let kind = |type_id: &u32| ColumnType::built_in(*type_id).unwrap_or(ColumnType::Text);
+        let present = replay.columns.iter().map(|(name, type_id, _)| (name.as_bytes(), kind(type_id)));
+        let present: Vec<_> = present.collect();
         let table = RelationName::new(schema, name);
-        let layout = Layout::new(table, &there, &self.settings.columns, &self.settings.extras);
+        let layout = Layout::new(table, &present, &self.settings.columns, &self.settings.extras);
         let texts = replay.columns.iter().map(|(_, _, text)| text.as_deref());
         let values: Vec<_> =
             texts.map(|text| text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))).collect();
         let mapped = self.map(&layout, &values, position).map_err(|mut refused| {
-            // Whoever has asked for it looks for what became of it.
-            refused.draft.headers.push((REPLAY.into(), self.shaping.flag().owned()));
+            // The header lets the `replay` command find its event in the quarantine.
+            refused.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
             refused
         });
         let Mapped { message, aggregate, dropped_headers, further } = mapped?;
         let (exchange, sent_as, further) = match &replay.exchange {
             None => {
-                let again = |part: Part| part.and_then(|message| self.again(&message, None, &aggregate));
-                (None, aggregate.clone(), further.into_iter().map(again).collect())
+                let mark_replayed = |result: RouteResult| {
+                    result.and_then(|message| self.mark_replayed(&message, None, &aggregate))
+                };
+                (None, aggregate.clone(), further.into_iter().map(mark_replayed).collect())
             }
             Some(exchange) => {
-                // In order among themselves, and no hindrance for those that go where they always do.
+                // A separate aggregate keeps these replays in order without blocking the live events.
                 let (kind, id) = aggregate.parts();
                 (Some(&**exchange), AggregateKey::new(&format!("{exchange}:{kind}"), id), Vec::new())
             }
         };
-        let message = self.again(&message, exchange, &aggregate)?;
+        let message = self.mark_replayed(&message, exchange, &aggregate)?;
         Ok(Mapped { message, aggregate: sent_as, dropped_headers, further })
     }
 
-    /// The message with the header that says so, to this exchange if there is one.
-    fn again(&self, message: &Message, exchange: Option<&str>, aggregate: &AggregateKey) -> Part {
-        let mut headers = Table::default();
+    /// Adds the replay header and applies the exchange override, if any.
+    fn mark_replayed(
+        &self,
+        message: &Message,
+        exchange: Option<&str>,
+        aggregate: &AggregateKey,
+    ) -> RouteResult {
+        let mut headers = HeaderTable::default();
         message.headers().for_each(|(name, value)| headers.push(name, value));
-        headers.push(REPLAY, self.shaping.flag());
+        headers.push(REPLAY, self.properties.flag());
         let exchange = exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
         message.with(exchange, headers.as_bytes()).map_err(|(reason, detail)| {
             let draft = Box::new(message.into());
@@ -63,10 +70,10 @@ impl Mapping {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::header_value::HeaderValue;
     use crate::lsn::Lsn;
     use crate::mapping::Settings;
-    use crate::reason::Reason;
+    use crate::message::header_value::HeaderValue;
+    use crate::message::reason::Reason;
 
     const POSITION: Position = Position { commit_lsn: Lsn(9), index: 3 };
 
@@ -83,7 +90,7 @@ mod tests {
         ["event_type", 25, "placed"]"#;
 
     #[test]
-    fn an_event_is_what_it_was_and_says_that_it_comes_again() {
+    fn a_replay_keeps_the_event_and_adds_its_header() {
         let columns = format!(r#"{KEY}, ["payload", 17, "\\x00ff"], ["aggregate_seq", 20, "7"]"#);
         let Mapped { message, aggregate, .. } = replay(&columns, "null").unwrap();
         assert_eq!(aggregate.parts(), ("order", "42"));
@@ -102,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_is_refused_like_any_event() {
+    fn an_invalid_replay_is_unmappable() {
         let text = format!(r#"{{"slot": "p", "table": ["a", "b"], "columns": [{KEY}], "exchange": null}}"#);
         let mapping = Mapping::new(Settings::default());
         let refused = mapping.replay(&serde_json::from_str(&text).unwrap(), POSITION).unwrap_err();

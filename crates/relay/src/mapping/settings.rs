@@ -1,10 +1,10 @@
-//! How rows become messages, as the configuration has it.
+//! The settings that control how rows become messages.
 
-use crate::columns::{Columns, Role, Source};
-use crate::extra::Extra;
-use crate::member::columns_of;
-use crate::relation::RelationName;
-use crate::template::Template;
+use super::template::Template;
+use crate::outbox::columns::{Columns, Role, Source};
+use crate::outbox::extra::Extra;
+use crate::outbox::json_path::columns_of;
+use crate::outbox::relation::RelationName;
 
 use super::envelope::Format;
 use super::shape::{HeaderTemplate, Shape};
@@ -27,34 +27,33 @@ deserialize_from_str!(Template, HeaderTemplate, Extra);
 pub struct Settings {
     /// The outbox tables, as the publication names them.
     pub tables: Vec<RelationName>,
-    /// The table of operators' commands, whose rows are no events.
+    /// The table of operator requests.
     pub command: Option<RelationName>,
-    /// The prefix of logical messages that are events (`pg_logical_emit_message`); without one, none is.
+    /// Logical messages (`pg_logical_emit_message`) with this prefix are events.
     pub message_prefix: Option<Box<str>>,
-    /// The prefix of logical messages that are test events, and the queue that they go to; without one, none is.
+    /// Logical messages with this prefix are test events, and are sent to the queue of the same name.
     pub canary: Option<Box<str>>,
     /// Where each part of an event comes from.
     pub columns: Columns,
-    /// Further columns.
+    /// Additional columns.
     pub extras: Vec<Extra>,
-    /// Only rows with these texts in these extra columns, by number, are events.
+    /// A row is an event only if each of these columns, given as an index into `extras`, has the given text.
     pub only: Vec<(usize, Box<str>)>,
-    /// The extra column, by number, that says when a row's message is to be sent: one that is due after its commit is
-    /// not sent by itself.
+    /// The index into `extras` of the column that schedules a row. A row due after its commit is quarantined.
     pub due: Option<usize>,
-    /// Makes the exchange for rows that name none.
+    /// The exchange, unless the row overrides it.
     pub exchange: Template,
-    /// Makes the routing key for rows that bring none.
+    /// The routing key, unless the row overrides it.
     pub routing_key: Template,
-    /// What is different for single tables.
+    /// Overrides for individual tables.
     pub routes: Vec<TableRoute>,
-    /// What the body is.
+    /// The format of the body.
     pub format: Format,
-    /// What the message says beside its route and its body.
+    /// The properties and headers.
     pub shape: Shape,
-    /// The largest body that the broker takes, in bytes.
+    /// The maximum body size in bytes.
     pub message_bytes_max: usize,
-    /// Where events go as well, in order.
+    /// Extra routes, in publishing order.
     pub further: Vec<ExtraRoute>,
 }
 
@@ -63,26 +62,26 @@ pub struct Settings {
 pub struct TableRoute {
     /// The table.
     pub table: RelationName,
-    /// In place of [`Settings::exchange`].
+    /// Overrides [`Settings::exchange`].
     pub exchange: Option<Template>,
-    /// In place of [`Settings::routing_key`].
+    /// Overrides [`Settings::routing_key`].
     pub routing_key: Option<Template>,
 }
 
-/// A further route: events that it is for go there as well.
+/// A route that publishes an additional message for matching events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtraRoute {
-    /// Which events, as `AGGREGATE_TYPE.EVENT_TYPE`, in which `*` is any text; without one, all.
+    /// `AGGREGATE_TYPE.EVENT_TYPE` patterns with `*` as a wildcard. An empty list matches all events.
     pub events: Vec<Box<str>>,
-    /// Its events go by no later route, and not as the settings around it say.
+    /// Matching events skip the main mapping and all later routes.
     pub instead: bool,
-    /// How it makes messages; a row's own exchange and routing key are not for it.
+    /// The route's mapping. It ignores the row's `exchange` and `routing_key` columns.
     pub mapping: Settings,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        let template = |text: &str| text.parse().expect("a template");
+        let template = |text: &str| text.parse().expect("the default template is valid");
         Settings {
             tables: vec![RelationName::new("postrider", "outbox")],
             command: Some(RelationName::new("postrider", "command")),
@@ -104,7 +103,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Every template, each with whether the payload may stand in it.
+    /// Every template, and whether it may use `{payload}`.
     pub fn templates(&self) -> impl Iterator<Item = (&Template, bool)> {
         let routes = self.routes.iter().flat_map(|route| route.exchange.iter().chain(&route.routing_key));
         let format = match &self.format {
@@ -121,18 +120,18 @@ impl Settings {
         others.map(|template| (template, false)).chain(format)
     }
 
-    /// The parts of an event that may be missing, but have columns of other names than usual: whoever names a column
-    /// relies on it.
-    pub(crate) fn named(&self) -> impl Iterator<Item = Role> {
+    /// The optional roles that are configured with a custom column name and no default. Their columns must
+    /// exist, because the user evidently relies on them.
+    pub(crate) fn renamed_roles(&self) -> impl Iterator<Item = Role> {
         Role::ALL.into_iter().filter(|role| {
             let Source { column, default } = self.columns.get(*role);
             !role.is_required() && default.is_none() && !column.is_empty() && &**column != role.as_str()
         })
     }
 
-    /// The columns that each outbox table has to have.
+    /// The columns that every outbox table must have.
     pub fn required_columns(&self) -> Vec<&str> {
-        let roles = Role::ALL.into_iter().filter(|role| role.is_required()).chain(self.named());
+        let roles = Role::ALL.into_iter().filter(|role| role.is_required()).chain(self.renamed_roles());
         let sources = roles.map(|role| self.columns.get(role));
         let columns = sources.filter(|source| source.default.is_none() && !source.column.is_empty());
         let extras = self.extras.iter().filter(|extra| extra.required);

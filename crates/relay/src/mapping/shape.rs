@@ -1,54 +1,54 @@
-//! What a message says of an event beside its body, for consumers that want something else than the contract has.
+//! Customizes message properties and headers, for frameworks that expect their own conventions.
 //!
-//! What is as in the contract costs nothing: only the templates that differ from [`Shape::default`] are filled.
+//! Only templates that differ from [`Shape::default`] are rendered, so the default format costs nothing
+//! extra.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use crate::body::Body;
-use crate::extra::Extra;
-use crate::header_value::HeaderValue;
-use crate::headers::is_own_header;
-use crate::limits::fitting;
-use crate::reason::Reason;
-use crate::reason::Refusal;
-use crate::row::Cell;
-use crate::table::{Table, read};
-use crate::template::{Template, TemplateError};
-use crate::timestamp::Timestamp;
+use super::template::{Template, TemplateError};
+use crate::message::body::Body;
+use crate::message::header_table::{HeaderTable, read};
+use crate::message::header_value::HeaderValue;
+use crate::message::headers::is_own_header;
+use crate::message::limits::short_string;
+use crate::message::reason::{MappingError, Reason};
+use crate::outbox::extra::Extra;
+use crate::outbox::row::Cell;
+use crate::outbox::timestamp::Timestamp;
 
 use super::Event;
 use super::envelope::is_json;
-use super::names::{Name, fill, resolve};
+use super::placeholders::{Placeholder, render, resolve};
 
-/// Everything of a message but its route and its body.
+/// The settings for a message's properties and headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// Makes the property `message_id`.
+    /// The property `message_id`.
     pub message_id: Template,
-    /// Makes the property `type`; an empty text is none.
+    /// The property `type`. It is omitted if the result is empty.
     pub event_type: Template,
-    /// Makes the property `correlation_id`; there is none if a part of it is NULL.
+    /// The property `correlation_id`. It is omitted if a placeholder is NULL.
     pub correlation_id: Template,
-    /// In place of what the payload or the format says.
+    /// Overrides the content type derived from the payload or the format.
     pub content_type: Option<Box<str>>,
-    /// Whether the headers of the contract are there; `postrider_position` always is.
+    /// Whether to add the standard headers. `postrider_position` is always added.
     pub own_headers: bool,
-    /// Whether the values of all headers are text.
+    /// Whether to convert all header values to text.
     pub text_headers: bool,
-    /// Whether the row's headers that are lists or objects are left out; else such a row is refused.
+    /// Whether to drop row headers that are arrays or objects, instead of quarantining the row.
     pub flat_headers: bool,
-    /// Further headers.
+    /// Additional headers.
     pub headers: Vec<HeaderTemplate>,
-    /// What `{type_name}` stands for, by event type.
+    /// The value of `{type_name}` for specific event types.
     pub type_names: BTreeMap<Box<str>, Box<str>>,
-    /// The same for all other event types.
+    /// The value of `{type_name}` for all other event types.
     pub type_name: Template,
 }
 
 impl Default for Shape {
     fn default() -> Shape {
-        let template = |text: &str| text.parse().expect("a template");
+        let template = |text: &str| text.parse().expect("the default template is valid");
         Shape {
             message_id: template("{id}"),
             event_type: template("{event_type}"),
@@ -64,18 +64,19 @@ impl Default for Shape {
     }
 }
 
-/// A header made for each event, written `NAME=[long:|bool:]TEMPLATE`. It is left out if a part of it is NULL.
+/// A configured header, written `NAME=[text:|long:|bool:|timestamp:]TEMPLATE`. It is omitted if a placeholder
+/// is NULL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeaderTemplate<T = Template> {
     /// Its name, at most 255 bytes.
     pub name: Box<str>,
     /// Its AMQP type.
     pub kind: HeaderKind,
-    /// Makes its value.
+    /// The template for its value.
     pub value: T,
 }
 
-/// The type of such a header.
+/// The AMQP type of a [`HeaderTemplate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderKind {
     /// A long string.
@@ -88,16 +89,16 @@ pub enum HeaderKind {
     Timestamp,
 }
 
-/// What is wrong with such a header, for people.
+/// An error in a `message.headers` entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderTemplateError {
-    /// It is not written as expected.
-    #[error("it is not written NAME=TEMPLATE")]
+    /// The name or the `=` is missing.
+    #[error("expected NAME=TEMPLATE")]
     Form,
-    /// Nobody may set a header of this name.
+    /// The name is reserved or too long.
     #[error("a header {0:?} cannot be set")]
     Name(String),
-    /// Its template cannot be read.
+    /// The template is invalid.
     #[error(transparent)]
     Template(#[from] TemplateError),
 }
@@ -125,84 +126,84 @@ impl FromStr for HeaderTemplate {
     }
 }
 
-/// A shape made ready for use; `None` where it is as in the contract.
+/// A [`Shape`] with its templates resolved. A template is `None` if it is the default.
 #[derive(Debug)]
-pub(super) struct Shaping {
-    message_id: Option<Template<Name>>,
-    event_type: Option<Template<Name>>,
-    correlation_id: Option<Template<Name>>,
+pub(super) struct PropertyTemplates {
+    message_id: Option<Template<Placeholder>>,
+    event_type: Option<Template<Placeholder>>,
+    correlation_id: Option<Template<Placeholder>>,
     pub(super) content_type: Option<Box<str>>,
     pub(super) own_headers: bool,
     text_headers: bool,
     pub(super) flat_headers: bool,
-    headers: Vec<HeaderTemplate<Template<Name>>>,
+    headers: Vec<HeaderTemplate<Template<Placeholder>>>,
     type_names: BTreeMap<Box<str>, Box<str>>,
-    type_name: Option<Template<Name>>,
+    type_name: Option<Template<Placeholder>>,
 }
 
-impl Shaping {
-    pub(super) fn new(shape: &Shape, extras: &[Extra]) -> Shaping {
-        let usual = Shape::default();
-        let unusual =
-            |template: &Template, usual: &Template| (template != usual).then(|| resolve(template, extras));
+impl PropertyTemplates {
+    pub(super) fn new(shape: &Shape, extras: &[Extra]) -> PropertyTemplates {
+        let default = Shape::default();
+        let if_custom = |template: &Template, default: &Template| {
+            (template != default).then(|| resolve(template, extras))
+        };
         let headers = shape.headers.iter().map(|header| HeaderTemplate {
             name: header.name.clone(),
             kind: header.kind,
             value: resolve(&header.value, extras),
         });
-        Shaping {
-            message_id: unusual(&shape.message_id, &usual.message_id),
-            event_type: unusual(&shape.event_type, &usual.event_type),
-            correlation_id: unusual(&shape.correlation_id, &usual.correlation_id),
+        PropertyTemplates {
+            message_id: if_custom(&shape.message_id, &default.message_id),
+            event_type: if_custom(&shape.event_type, &default.event_type),
+            correlation_id: if_custom(&shape.correlation_id, &default.correlation_id),
             content_type: shape.content_type.clone(),
             own_headers: shape.own_headers,
             text_headers: shape.text_headers,
             flat_headers: shape.flat_headers,
             headers: headers.collect(),
             type_names: shape.type_names.clone(),
-            type_name: unusual(&shape.type_name, &usual.type_name),
+            type_name: if_custom(&shape.type_name, &default.type_name),
         }
     }
 
-    /// What `{type_name}` stands for; `out` is memory for it.
+    /// Returns the value of `{type_name}`, using `out` as a buffer.
     pub(super) fn type_name<'a>(
         &'a self,
         event: &Event<'_>,
         event_type: &'a str,
         out: &'a mut String,
-    ) -> Result<&'a str, Refusal> {
+    ) -> Result<&'a str, MappingError> {
         match (self.type_names.get(event_type), &self.type_name) {
             (Some(name), _) => Ok(name),
             (None, None) => Ok(event_type),
             (None, Some(template)) => {
-                fill(template, event, out)?;
+                render(template, event, out)?;
                 Ok(out)
             }
         }
     }
 
-    /// The payload as the whole body. Where all bodies are said to be JSON so is that of NULL: some consumers take no notice
-    /// of an empty one, and others fail on it.
-    pub(super) fn body<'a>(&self, payload: Cell<'a>, max: usize) -> Result<Body<'a>, Refusal> {
+    /// Returns the bare payload. If `message.content_type` is JSON, a NULL payload is sent as `null`, because
+    /// some consumers ignore an empty body and others fail on it.
+    pub(super) fn body<'a>(&self, payload: Cell<'a>, max: usize) -> Result<Body<'a>, MappingError> {
         match payload.bytes()? {
-            None if self.content_type.as_deref().is_some_and(is_json) => Ok(Body::Slice(b"null")),
+            None if self.content_type.as_deref().is_some_and(is_json) => Ok(Body::Borrowed(b"null")),
             _ => payload.body(max),
         }
     }
 
-    /// Whether the property `correlation_id` is not as in the contract.
-    pub(super) fn correlates(&self) -> bool {
+    pub(super) fn has_custom_correlation_id(&self) -> bool {
         self.correlation_id.is_some()
     }
 
-    /// The properties `message_id`, `type` and `correlation_id`, where they are not as in the contract.
-    pub(super) fn properties(&self, event: &Event<'_>) -> Result<Properties, Refusal> {
-        let made = |template: &Option<Template<Name>>| {
-            template.as_ref().map(|template| filled(template, event)).transpose()
+    /// Renders the properties that have a custom template.
+    pub(super) fn render(&self, event: &Event<'_>) -> Result<Properties, MappingError> {
+        let render_custom = |template: &Option<Template<Placeholder>>| {
+            template.as_ref().map(|template| rendered(template, event)).transpose()
         };
         Ok(Properties {
-            message_id: made(&self.message_id)?,
-            event_type: made(&self.event_type)?,
+            message_id: render_custom(&self.message_id)?,
+            event_type: render_custom(&self.event_type)?,
             correlation_id: match &self.correlation_id {
                 Some(template) => optional(template, event)?,
                 None => None,
@@ -210,12 +211,13 @@ impl Shaping {
         })
     }
 
-    /// Adds the headers of the shape, each in place of one of the same name.
-    pub(super) fn add_headers(&self, event: &Event<'_>, table: &mut Table) -> Result<(), Refusal> {
+    /// Adds the configured headers, replacing any of the same name.
+    pub(super) fn add_headers(&self, event: &Event<'_>, table: &mut HeaderTable) -> Result<(), MappingError> {
         for header in &self.headers {
             let Some(text) = optional(&header.value, event)? else { continue };
-            let bad =
-                |what| (Reason::BadHeader, format!("the value of the header {} is no {what}", header.name));
+            let bad = |what| {
+                (Reason::BadHeader, format!("the value of the header {} is not a valid {what}", header.name))
+            };
             let value = match header.kind {
                 HeaderKind::Text => HeaderValue::Text(&*text),
                 HeaderKind::Long => {
@@ -231,7 +233,7 @@ impl Shaping {
                     HeaderValue::Timestamp(time.ok_or_else(|| bad("time since 1970"))?)
                 }
             };
-            table.set(fitting("name of a header", &header.name)?, value);
+            table.set(short_string("name of a header", &header.name)?, value);
         }
         if self.text_headers {
             *table = as_text(table);
@@ -239,38 +241,38 @@ impl Shaping {
         Ok(())
     }
 
-    /// The value of a header of ours that is no text.
+    /// `true` as a header value, respecting `text_headers`.
     pub(super) fn flag(&self) -> HeaderValue<&'static str> {
         if self.text_headers { HeaderValue::Text("true") } else { HeaderValue::Bool(true) }
     }
 }
 
-/// What [`Shaping::properties`] makes; `None` where the contract's holds.
+/// Rendered properties. A field is `None` if its template is the default.
 #[derive(Default)]
 pub(super) struct Properties {
     pub(super) message_id: Option<String>,
     pub(super) event_type: Option<String>,
-    /// Of a shape that [`Shaping::correlates`].
+    /// Also `None` if a placeholder was NULL.
     pub(super) correlation_id: Option<String>,
 }
 
-fn filled(template: &Template<Name>, event: &Event<'_>) -> Result<String, Refusal> {
+fn rendered(template: &Template<Placeholder>, event: &Event<'_>) -> Result<String, MappingError> {
     let mut out = String::new();
-    fill(template, event, &mut out)?;
+    render(template, event, &mut out)?;
     Ok(out)
 }
 
-/// The same, and nothing where a part of it is NULL or not there.
-fn optional(template: &Template<Name>, event: &Event<'_>) -> Result<Option<String>, Refusal> {
-    match filled(template, event) {
+/// Renders a template, or returns `None` if one of its columns is NULL or missing.
+fn optional(template: &Template<Placeholder>, event: &Event<'_>) -> Result<Option<String>, MappingError> {
+    match rendered(template, event) {
         Ok(text) => Ok(Some(text)),
         Err((Reason::NullColumn | Reason::MissingColumn, _)) => Ok(None),
-        Err(refusal) => Err(refusal),
+        Err(error) => Err(error),
     }
 }
 
-fn as_text(table: &Table) -> Table {
-    let mut texts = Table::default();
+fn as_text(table: &HeaderTable) -> HeaderTable {
+    let mut texts = HeaderTable::default();
     for (name, value) in read(table.as_bytes()) {
         let printed = match value {
             HeaderValue::Text(text) => {
@@ -292,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_says_its_name_its_type_and_its_value() {
+    fn parses_header_name_type_and_template() {
         let check = |text: &str, expected: Result<(&str, HeaderKind, &str), &str>| {
             let read = text.parse::<HeaderTemplate>().map_err(|error| error.to_string());
             let found = read.as_ref().map(|header| (&*header.name, header.kind, header.value.to_string()));
@@ -308,8 +310,8 @@ mod tests {
         );
         check("x=timestamp:{occurred_at}", Ok(("x", HeaderKind::Timestamp, "{occurred_at}")));
         check("x=bool:true", Ok(("x", HeaderKind::Bool, "true")));
-        check("x", Err("it is not written NAME=TEMPLATE"));
-        check("=x", Err("it is not written NAME=TEMPLATE"));
+        check("x", Err("expected NAME=TEMPLATE"));
+        check("=x", Err("expected NAME=TEMPLATE"));
         check("postrider_position=1", Err("a header \"postrider_position\" cannot be set"));
         check("CC=1", Err("a header \"CC\" cannot be set"));
         check("x={", Err("the brace at byte 0 is not closed (write {{ for a brace)"));

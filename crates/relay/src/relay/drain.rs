@@ -1,53 +1,46 @@
-//! How a relay ends: what is out is waited for, and nothing new begins.
+//! Graceful shutdown: finish the work in progress and start no new transaction.
 
 use super::Relay;
-use crate::aggregate::Course;
-use crate::message::Broker;
 
 impl Relay {
-    /// The relay ends: it reads no more than the rest of a transaction that is out in part, publishes what is
-    /// complete, and reports at once.
+    /// Starts a shutdown. The relay reads the rest of a partly published transaction, publishes the complete
+    /// transactions that it has, and reports progress without delay.
     pub fn drain(&mut self) {
         self.draining = true;
-        self.reports.hasten();
+        self.reporter.report_at_once();
     }
 
-    /// How many events some of their routes have delivered and others have not: a relay that starts anew sends all their
-    /// messages again.
+    /// The number of events for which only some routes have been delivered. After a restart, all messages of
+    /// such an event are sent again.
     pub fn partly_delivered(&self) -> usize {
-        self.aggregates.queued().filter(|(_, pending)| pending.begun).count()
+        self.scheduler.partly_delivered()
     }
 
-    /// Whether a drain has nothing left to wait for: nothing is at the broker, nothing can be handed to
-    /// it, and what was reached is reported.
+    /// Whether the drain is finished: no confirm is awaited, nothing can be published now, and progress has
+    /// been reported.
     pub fn drained(&self) -> bool {
-        let ready = matches!(self.broker, Broker::Ready(_));
-        let fresh = self.aggregates.has(Course::Fresh) && !self.hold.stops_fresh();
-        let suspect = self.aggregates.has(Course::Suspect) || self.aggregates.has(Course::Trial);
-        let publishable = ready && (fresh || suspect);
-        let reported = self.ledger.watermark() <= self.reports.reported().watermark;
-        let stored = !self.works.owes() && !self.releases.has_delivered();
-        let idle = self.windows.live() == 0 && !publishable && stored;
-        self.draining && idle && !self.accepting() && reported
+        self.draining && self.scheduler.is_idle() && !self.accepting() && self.is_progress_saved()
     }
 
-    /// Whether all that was read is settled, and reported as far as it is whole: the open transaction may have no end.
+    /// Whether every event read so far is complete and every fully read transaction has been reported.
     pub fn caught_up(&self) -> bool {
-        let reported = self.ledger.watermark() <= self.reports.reported().watermark;
-        let stored = !self.works.owes() && !self.releases.has_delivered();
-        !self.ledger.owes() && reported && stored
+        !self.cx.acks.has_pending() && self.is_progress_saved()
     }
 
-    /// The session has sent all that it can, and the open transaction has no end.
+    /// Records that the stream has ended, so that a drain does not wait for the open transaction's commit.
     pub fn on_stream_cut(&mut self) {
         self.transaction.is_cut_off = true;
     }
 
-    /// A drain follows a transaction to its end if some of it is out already: without its end that could not be
-    /// acknowledged, and would arrive again.
-    pub(super) fn finishing(&self) -> bool {
-        let ready = matches!(self.broker, Broker::Ready(_));
-        let ends = !self.transaction.is_cut_off && self.ledger.open().is_some();
-        self.draining && ready && self.transaction.is_out && ends
+    /// A drain keeps reading only to finish a partly published transaction. Without its commit that
+    /// transaction could not be acknowledged, and its events would be delivered again.
+    pub(super) fn wants_frames(&self) -> bool {
+        let can_finish = self.scheduler.is_broker_ready() && !self.transaction.is_cut_off;
+        !self.draining || (can_finish && self.cx.acks.is_open_partly_published())
+    }
+
+    fn is_progress_saved(&self) -> bool {
+        self.cx.acks.progress().watermark <= self.reporter.reported().watermark
+            && !self.quarantine.has_pending_writes()
     }
 }

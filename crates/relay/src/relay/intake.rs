@@ -1,143 +1,168 @@
-//! From a row change to an outstanding event: to the broker, or at once to the quarantine.
+//! Turns replication frames into outstanding events, and passes each to the scheduler or the quarantine.
 
-use super::Relay;
-use super::sentence::place;
-use crate::change::{Change, Ignored};
-use crate::command::{Command, OperatorAction};
-use crate::effect::Notice;
-use crate::key::AggregateKey;
-use crate::ledger::ProtocolError;
+use super::{Relay, Transaction};
+use crate::ack::ProtocolError;
+use crate::context::{Context, Now};
 use crate::lsn::Position;
-use crate::mapping::{Mapped, UnmappableRow};
-use crate::pending::{Condemned, Pending};
-use crate::quarantine::{AggregateHash, Job};
-use crate::reason::Reason;
-use crate::relation::RelationName;
-use crate::works::Item;
+use crate::mapping::change::{Change, Ignored};
+use crate::mapping::{Mapped, RouteResult, UnmappableRow};
+use crate::message::aggregate_key::AggregateKey;
+use crate::message::body::Body;
+use crate::message::reason::Reason;
+use crate::message::{Message, Parts};
+use crate::outbox::relation::RelationName;
+use crate::pgoutput::frame::Frame;
+use crate::publish::{AckTarget, OutstandingEvent};
+use crate::telemetry::Notice;
 
 impl Relay {
-    /// A logical message of the open transaction.
-    pub(super) fn logical(&mut self, prefix: &[u8], content: &[u8]) -> Result<(), ProtocolError> {
-        if self.is_canary(prefix) {
-            return self.canary(content);
+    /// Handles one frame of the replication stream. After an error the caller must start a new session.
+    pub fn on_frame(&mut self, now: Now, frame: Frame) -> Result<(), ProtocolError> {
+        match frame {
+            Frame::Begin { commit_lsn, committed_us } => {
+                self.cx.acks.begin(now.mono, commit_lsn, committed_us)?;
+                self.transaction = Transaction { committed_us, ..Transaction::default() };
+                self.mapper.set_commit_time(committed_us);
+            }
+            Frame::Skip(rows) => self.transaction.index = self.transaction.index.saturating_add(rows),
+            Frame::Change(bytes) => self.read_change(&bytes)?,
+            Frame::Message { transactional: true, prefix, content } => {
+                self.read_message(&prefix, &content)?;
+            }
+            Frame::Message { transactional: false, .. } => self.count_ignored(Ignored::Message),
+            Frame::Commit { commit_lsn, end_lsn } => self.cx.acks.commit(commit_lsn, end_lsn)?,
+            Frame::Keepalive { wal_end, reply_requested } => {
+                self.cx.acks.keepalive(wal_end);
+                if reply_requested {
+                    self.reporter.on_reply_request(now.mono);
+                }
+            }
         }
-        if let Some(change) = self.mapper.read_message(prefix, content, self.position()) {
-            return self.changed(change);
+        if !self.is_full() {
+            self.cx.buffer.last_progress = now.mono;
         }
-        self.ignored(Ignored::Message);
         Ok(())
     }
 
-    /// Where the next row change stands.
-    pub(super) fn position(&self) -> Position {
-        Position { commit_lsn: self.ledger.open().unwrap_or_default(), index: self.transaction.index }
+    fn next_position(&self) -> Position {
+        Position { commit_lsn: self.cx.acks.open().unwrap_or_default(), index: self.transaction.index }
     }
 
-    pub(super) fn change(&mut self, bytes: &[u8]) -> Result<(), ProtocolError> {
-        let position = self.position();
-        let change = match self.mapper.read(bytes, position) {
+    fn read_change(&mut self, bytes: &[u8]) -> Result<(), ProtocolError> {
+        let change = match self.mapper.read(bytes, self.next_position()) {
             Ok(change) => change,
-            // It is a row, so it may be an event: outstanding, and never skipped.
-            Err(error) if bytes.first() == Some(&b'I') => {
-                let detail = format!("its row cannot be read: {error}");
-                let draft = Box::default();
-                let further = Vec::new();
-                Change::Refused(UnmappableRow {
-                    reason: Reason::BadValue,
-                    detail,
-                    aggregate: None,
-                    draft,
-                    further,
-                })
-            }
+            // An undecodable INSERT may be an event, so it is quarantined instead of skipped.
+            Err(error) if bytes.first() == Some(&b'I') => Change::Refused(UnmappableRow::new(
+                Reason::BadValue,
+                format!("the row cannot be read: {error}"),
+            )),
             Err(error) => return Err(ProtocolError::Malformed(error.to_string())),
         };
-        self.changed(change)
+        self.apply(change)
     }
 
-    fn changed(&mut self, change: Change) -> Result<(), ProtocolError> {
-        let position = self.position();
+    /// Handles a transactional logical decoding message, which may be an event or a canary.
+    fn read_message(&mut self, prefix: &[u8], content: &[u8]) -> Result<(), ProtocolError> {
+        let position = self.next_position();
+        let canary_queue = self.cx.settings.mapping.canary.as_deref();
+        let Some(queue) = canary_queue.filter(|queue| queue.as_bytes() == prefix) else {
+            let change = self.mapper.read_message(prefix, content, position);
+            return self.apply(change.unwrap_or(Change::Ignored(Ignored::Message)));
+        };
+        self.cx.acks.open().ok_or(ProtocolError::Outside("a canary"))?;
+        match canary_message(queue, content, position) {
+            Some(message) => {
+                self.transaction.index += 1;
+                self.admit(position, None, Ok(message), Vec::new(), AckTarget::Canary);
+            }
+            None => self.count_ignored(Ignored::Message),
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, change: Change) -> Result<(), ProtocolError> {
+        let position = self.next_position();
+        let Context { settings, acks, telemetry, .. } = &mut self.cx;
         let change = match change {
-            Change::Replay { slot, event } if slot == self.settings.slot => *event,
+            Change::Replay { slot, event } if slot == settings.slot => *event,
             other => other,
         };
         if change.is_row() {
-            self.ledger.open().ok_or(ProtocolError::Outside("a row change"))?;
+            acks.open().ok_or(ProtocolError::Outside("a row change"))?;
             self.transaction.index += 1;
         }
         match change {
             Change::Event(Mapped { message, aggregate, dropped_headers, further }) => {
-                self.counters.headers_dropped += dropped_headers.len() as u64;
+                telemetry.counters.headers_dropped += dropped_headers.len() as u64;
                 for name in dropped_headers {
-                    self.tell_once(&name, Notice::HeaderDropped { name: name.to_string() });
+                    telemetry.notify_once(&name, Notice::HeaderDropped { name: name.to_string() });
                 }
-                let ticket = self.ledger.issue()?;
-                let pending = Pending::event(message, further, ticket, self.transaction.committed_us);
-                self.admit(Some(aggregate), pending);
+                let target = AckTarget::Slot(acks.track()?);
+                self.admit(position, Some(aggregate), Ok(message), further, target);
             }
-            Change::Refused(mut refused) => {
-                let (ticket, aggregate) = (self.ledger.issue()?, refused.aggregate.take());
-                let committed_us = self.transaction.committed_us;
-                self.admit(aggregate, Pending::refused(position, refused, ticket, committed_us));
+            Change::Refused(mut row) => {
+                let (target, further) = (AckTarget::Slot(acks.track()?), std::mem::take(&mut row.further));
+                self.admit(position, row.aggregate.take(), Err(row), further, target);
             }
-            Change::Command(command) => self.command(command)?,
-            Change::Replay { .. } => self.ignored(Ignored::Command),
+            Change::Command(command) if command.slot == settings.slot => {
+                // A request holds the slot back like an event, so it survives a restart.
+                let ack = acks.track()?;
+                self.quarantine.submit(&mut self.cx, command, ack);
+            }
+            Change::Command(_) | Change::Replay { .. } => self.count_ignored(Ignored::Command),
             Change::BadCommand(why) => {
-                self.ignored(Ignored::Command);
-                self.tell(Notice::BadCommand { position, why });
+                telemetry.notify(Notice::BadCommand { position, why });
+                self.count_ignored(Ignored::Command);
             }
             Change::Ignored(ignored) => {
                 if let Ignored::Unknown(letter) = ignored {
-                    self.tell_once(&format!("letter {letter}"), Notice::UnknownMessage { letter });
+                    telemetry.notify_once(&format!("letter {letter}"), Notice::UnknownMessage { letter });
                 }
-                self.ignored(ignored);
+                self.count_ignored(ignored);
             }
             Change::Description => {}
-            Change::ColumnsLost(columns) => self.tell(Notice::ColumnsLost { columns }),
+            Change::ColumnsLost(columns) => telemetry.notify(Notice::ColumnsLost { columns }),
             Change::OtherTable(RelationName { schema, name }) => {
                 let table = format!("{schema}.{name}");
-                self.tell_once(&format!("table {table}"), Notice::OtherTable { table: table.clone() });
+                telemetry.notify_once(&format!("table {table}"), Notice::OtherTable { table });
             }
         }
         Ok(())
     }
 
-    pub(super) fn admit(&mut self, aggregate: Option<AggregateKey>, mut pending: Pending) {
-        self.events += 1;
-        self.bytes += pending.bytes;
-        if self.parked.has_row(pending.position) {
-            self.counters.stored_before += 1;
-            self.release_room(pending.bytes);
-            self.settle_debt(pending.debt, pending.position, pending.bytes);
-        } else if self.parked.parks(aggregate.as_ref(), pending.position) {
-            let poison = self.own_poison(&mut pending);
-            let (key, scope) = place(&poison, aggregate.as_ref().map(AggregateHash::of));
-            let condemned = Condemned { pending, aggregate, key, scope, poison };
-            self.works.push(Item::Row(Box::new(condemned)));
-        } else {
-            self.aggregates.push(aggregate, pending);
+    fn admit(
+        &mut self,
+        position: Position,
+        aggregate: Option<AggregateKey>,
+        first: RouteResult,
+        more: Vec<RouteResult>,
+        target: AckTarget,
+    ) {
+        let event = OutstandingEvent::new(position, first, more, target, self.transaction.committed_us);
+        self.cx.buffer.add(event.bytes);
+        if let Some(event) = self.quarantine.intercept(&mut self.cx, aggregate.as_ref(), event) {
+            self.scheduler.push(aggregate, event);
         }
     }
 
-    /// A request holds the slot back like an event, so that it is followed even if the relay ends before.
-    fn command(&mut self, command: Command) -> Result<(), ProtocolError> {
-        let Command { slot, verb, request } = command;
-        if slot != self.settings.slot {
-            self.ignored(Ignored::Command);
-            return Ok(());
-        }
-        let ticket = self.ledger.issue()?;
-        let bytes = size_of::<Item>()
-            + request.aggregates.len() * size_of::<AggregateHash>()
-            + request.positions.len() * size_of::<Position>();
-        self.events += 1;
-        self.bytes += bytes;
-        let work = match verb {
-            OperatorAction::Retry => Job::Release(request),
-            OperatorAction::Discard => Job::Discard(request),
-            OperatorAction::Park => Job::Park(request),
-        };
-        self.works.push(Item::Request(work, ticket, bytes));
-        Ok(())
+    fn count_ignored(&mut self, ignored: Ignored) {
+        *self.cx.telemetry.counters.ignored.entry(ignored.as_str()).or_default() += 1;
     }
+}
+
+/// Builds a test message that goes straight to `queue`. Returns `None` if `id` is too long for a message id.
+fn canary_message(queue: &str, id: &[u8], position: Position) -> Option<Message> {
+    let parts = Parts {
+        position,
+        exchange: "".into(),
+        routing_key: queue,
+        message_id: std::str::from_utf8(id).unwrap_or_default(),
+        event_type: "canary",
+        correlation_id: None,
+        content_type: "text/plain",
+        timestamp_s: None,
+        headers: &[],
+        body: Body::Borrowed(&[]),
+    };
+    Message::new(parts, &mut Vec::new()).ok()
 }

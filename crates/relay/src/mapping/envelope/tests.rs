@@ -1,9 +1,11 @@
+//! Tests each body format with each type of payload.
+
 use super::*;
-use crate::columns::Columns;
-use crate::decode::Value;
 use crate::lsn::{Lsn, Position};
 use crate::mapping::{Mapped, Mapping, Settings, UnmappableRow};
-use crate::relation::{Layout, Place, RelationName};
+use crate::outbox::columns::Columns;
+use crate::outbox::relation::{ColumnRef, Layout, RelationName};
+use crate::pgoutput::decode::Value;
 
 const POSITION: Position = Position { commit_lsn: Lsn(1), index: 0 };
 const COLUMNS: [&str; 8] = [
@@ -20,27 +22,27 @@ const COLUMNS: [&str; 8] = [
 fn try_map(
     format: Format,
     extras: &[&str],
-    payload: (Kind, Value<'_>),
-    tenant: (Kind, Value<'_>),
+    payload: (ColumnType, Value<'_>),
+    tenant: (ColumnType, Value<'_>),
     content_type: Value<'_>,
 ) -> Result<Mapped, UnmappableRow> {
     let extras: Vec<Extra> = extras.iter().map(|extra| extra.parse().unwrap()).collect();
-    let place = |name: &str| Place {
+    let place = |name: &str| ColumnRef {
         name: name.into(),
         index: COLUMNS.iter().position(|column| *column == name),
         kind: match name {
             "payload" => payload.0,
             "tenant" => tenant.0,
-            _ => Kind::Text,
+            _ => ColumnType::Text,
         },
         default: None,
     };
     let layout = Layout {
         table: RelationName::new("public", "outbox"),
-        places: Columns::default().map(|source| place(&source.column)),
+        columns: Columns::default().map(|source| place(&source.column)),
         extras: extras.iter().map(|extra| place(&extra.column)).collect(),
         width: COLUMNS.len(),
-        members: Vec::new(),
+        json_paths: Vec::new(),
     };
     let text = |text: &'static str| Value::Text(text.as_bytes());
     let row = [
@@ -60,8 +62,8 @@ fn try_map(
 fn map(
     format: Format,
     extras: &[&str],
-    payload: (Kind, Value<'_>),
-    tenant: (Kind, Value<'_>),
+    payload: (ColumnType, Value<'_>),
+    tenant: (ColumnType, Value<'_>),
     content_type: Value<'_>,
 ) -> Result<Mapped, (Reason, String)> {
     let mapped = try_map(format, extras, payload, tenant, content_type);
@@ -69,13 +71,15 @@ fn map(
 }
 
 #[test]
-fn a_payload_without_its_envelope_is_kept_and_is_no_message() {
-    let null = (Kind::Text, Value::Null);
-    let payload = (Kind::Text, Value::Text(b"plain"));
+fn a_payload_that_cannot_be_wrapped_is_stored_without_a_content_type() {
+    let null = (ColumnType::Text, Value::Null);
+    let payload = (ColumnType::Text, Value::Text(b"plain"));
     let template = || Format::Template("{{\"a\":{payload}}}".parse().unwrap());
     let json = Value::Text(b"application/json");
     for format in [Format::Envelope, template()] {
-        let Err(refused) = try_map(format, &[], payload, null, json) else { panic!("it is no JSON") };
+        let Err(refused) = try_map(format, &[], payload, null, json) else {
+            panic!("the payload is not JSON")
+        };
         assert_eq!(refused.reason, Reason::BadValue);
         assert_eq!((refused.draft.body.as_deref(), refused.draft.content_type), (Some(&b"plain"[..]), None));
     }
@@ -85,35 +89,40 @@ fn a_payload_without_its_envelope_is_kept_and_is_no_message() {
 fn a_template_can_hold_the_payload_as_text() {
     let check_as = |content_type: &str, kind, payload, expected: &str| {
         let template = Format::Template("{{\"a\":{payload|json}}}".parse().unwrap());
-        let null = (Kind::Text, Value::Null);
+        let null = (ColumnType::Text, Value::Null);
         let content_type = Value::Text(content_type.as_bytes());
         let mapped = map(template, &[], (kind, payload), null, content_type).unwrap();
         assert_eq!(std::str::from_utf8(mapped.message.body()).unwrap(), expected);
     };
     let check = |kind, payload, expected| check_as("application/json", kind, payload, expected);
-    check(Kind::Text, Value::Text(b"hello"), r#"{"a":"hello"}"#);
-    check(Kind::Json, Value::Text(b"{\"b\": 1.0}"), r#"{"a":"{\"b\": 1.0}"}"#);
-    check(Kind::Bytes, Value::Text(b"\\x7b7d"), r#"{"a":"{}"}"#);
-    check_as("image/png", Kind::Bytes, Value::Text(b"\\x00ff"), r#"{"a":"AP8="}"#);
-    check(Kind::Text, Value::Null, r#"{"a":null}"#);
+    check(ColumnType::Text, Value::Text(b"hello"), r#"{"a":"hello"}"#);
+    check(ColumnType::Json, Value::Text(b"{\"b\": 1.0}"), r#"{"a":"{\"b\": 1.0}"}"#);
+    check(ColumnType::Bytes, Value::Text(b"\\x7b7d"), r#"{"a":"{}"}"#);
+    check_as("image/png", ColumnType::Bytes, Value::Text(b"\\x00ff"), r#"{"a":"AP8="}"#);
+    check(ColumnType::Text, Value::Null, r#"{"a":null}"#);
 }
 
 #[test]
-fn a_template_that_makes_no_json_of_a_row_is_refused() {
+fn a_row_that_renders_invalid_json_is_rejected() {
     let check = |tenant, expected: Result<&str, Reason>| {
         let template = Format::Template("{{\"a\":{payload},\"b\":{tenant}}}".parse().unwrap());
-        let payload = (Kind::Text, Value::Text(b"1"));
-        let tenant = (Kind::Text, Value::Text(tenant));
+        let payload = (ColumnType::Text, Value::Text(b"1"));
+        let tenant = (ColumnType::Text, Value::Text(tenant));
         let mapped = map(template, &["tenant"], payload, tenant, Value::Text(b"application/json"));
         let body = mapped.as_ref().map(|mapped| std::str::from_utf8(mapped.message.body()).unwrap());
-        assert_eq!(body.map_err(|refusal| refusal.0), expected);
+        assert_eq!(body.map_err(|error| error.0), expected);
     };
     check(b"{\"c\": 2}", Ok(r#"{"a":1,"b":{"c": 2}}"#));
     check(b"{c", Err(Reason::BadValue));
     check(b"", Err(Reason::BadValue));
 }
 
-fn body_of(format: Format, payload: (Kind, &str), tenant: (Kind, &str), content_type: &str) -> String {
+fn body_of(
+    format: Format,
+    payload: (ColumnType, &str),
+    tenant: (ColumnType, &str),
+    content_type: &str,
+) -> String {
     let cell = |text| Value::Text(str::as_bytes(text));
     let content_type = if content_type.is_empty() { Value::Null } else { cell(content_type) };
     let (payload, tenant) = ((payload.0, cell(payload.1)), (tenant.0, cell(tenant.1)));
@@ -124,52 +133,62 @@ fn body_of(format: Format, payload: (Kind, &str), tenant: (Kind, &str), content_
 const ODD: &str = r#"{ "n":12345678901234567890.123456789, "big": 1E400,"a":1,"a": 2 , "é": null}"#;
 
 #[test]
-fn an_envelope_holds_the_payload_as_the_bytes_it_is() {
+fn an_envelope_embeds_the_payload_verbatim() {
     let check = |payload, tenant, content_type, expected: &str| {
         let body = body_of(Format::Envelope, payload, tenant, content_type);
         let head = r#"{"messageId":"E-1","type":"placed","occurredAt":"2026-11-29T18:11:38.500000Z","#;
         assert_eq!(body, format!("{head}{expected}}}"));
         serde_json::from_str::<IgnoredAny>(&body).unwrap();
     };
-    let acme = (Kind::Text, "ac\"me");
+    let acme = (ColumnType::Text, "ac\"me");
     let tenant = r#""tenant":"ac\"me""#;
-    check((Kind::Json, ODD), acme, "", &format!(r#"{tenant},"payload":{ODD}"#));
-    check((Kind::Text, "{\n}"), acme, "", &format!(r#"{tenant},"payload":"{{\n}}""#));
-    check((Kind::Text, "{ }"), acme, "application/vnd.x+json; v=1", &format!(r#"{tenant},"payload":{{ }}"#));
-    check((Kind::Bytes, "\\x00ff10"), acme, "", &format!(r#"{tenant},"payload":"AP8Q""#));
-    check((Kind::Bytes, "\\x7b207d"), acme, "application/json", &format!(r#"{tenant},"payload":{{ }}"#));
-    check((Kind::Int, "7"), (Kind::Bool, "t"), "", r#""tenant":true,"payload":7"#);
-    check((Kind::Bool, "f"), (Kind::Int, "-3"), "", r#""tenant":-3,"payload":false"#);
+    check((ColumnType::Json, ODD), acme, "", &format!(r#"{tenant},"payload":{ODD}"#));
+    check((ColumnType::Text, "{\n}"), acme, "", &format!(r#"{tenant},"payload":"{{\n}}""#));
+    check(
+        (ColumnType::Text, "{ }"),
+        acme,
+        "application/vnd.x+json; v=1",
+        &format!(r#"{tenant},"payload":{{ }}"#),
+    );
+    check((ColumnType::Bytes, "\\x00ff10"), acme, "", &format!(r#"{tenant},"payload":"AP8Q""#));
+    check(
+        (ColumnType::Bytes, "\\x7b207d"),
+        acme,
+        "application/json",
+        &format!(r#"{tenant},"payload":{{ }}"#),
+    );
+    check((ColumnType::Int, "7"), (ColumnType::Bool, "t"), "", r#""tenant":true,"payload":7"#);
+    check((ColumnType::Bool, "f"), (ColumnType::Int, "-3"), "", r#""tenant":-3,"payload":false"#);
 }
 
 #[test]
 fn a_json_string_holds_the_payload_as_text() {
     let check = |kind, payload: Value<'_>, expected: &str| {
-        let null = (Kind::Text, Value::Null);
+        let null = (ColumnType::Text, Value::Null);
         let message = map(Format::JsonString, &[], (kind, payload), null, Value::Null).unwrap().message;
         assert_eq!((message.content_type(), message.body()), ("application/json", expected.as_bytes()));
     };
-    check(Kind::Json, Value::Text(br#"{"n": 1.0, "t": "\n"}"#), r#""{\"n\": 1.0, \"t\": \"\\n\"}""#);
-    check(Kind::Text, Value::Text("é\n".as_bytes()), r#""é\n""#);
-    check(Kind::Text, Value::Text(b""), r#""""#);
-    check(Kind::Bytes, Value::Text(b"\\x00ff"), r#""AP8=""#);
-    check(Kind::Bytes, Value::Null, "null");
-    check(Kind::Json, Value::Null, "null");
-    check(Kind::Json, Value::Text(b"null"), r#""null""#);
+    check(ColumnType::Json, Value::Text(br#"{"n": 1.0, "t": "\n"}"#), r#""{\"n\": 1.0, \"t\": \"\\n\"}""#);
+    check(ColumnType::Text, Value::Text("é\n".as_bytes()), r#""é\n""#);
+    check(ColumnType::Text, Value::Text(b""), r#""""#);
+    check(ColumnType::Bytes, Value::Text(b"\\x00ff"), r#""AP8=""#);
+    check(ColumnType::Bytes, Value::Null, "null");
+    check(ColumnType::Json, Value::Null, "null");
+    check(ColumnType::Json, Value::Text(b"null"), r#""null""#);
 }
 
 #[test]
-fn null_is_null_and_no_json_is_refused() {
-    let null = (Kind::Text, Value::Null);
+fn an_envelope_accepts_null_and_rejects_invalid_json() {
+    let null = (ColumnType::Text, Value::Null);
     let mapped = map(Format::Envelope, &[], null, null, Value::Null).unwrap();
     assert!(mapped.message.body().ends_with(br#""payload":null}"#));
     assert!(mapped.message.headers().any(|header| header == ("payload_null", HeaderValue::Bool(true))));
-    let no_json = (Kind::Text, Value::Text(b"{secret"));
+    let no_json = (ColumnType::Text, Value::Text(b"{secret"));
     let json = Value::Text(b"application/json");
-    let no_text = (Kind::Bytes, Value::Text(b"\\x22ff22"));
+    let no_text = (ColumnType::Bytes, Value::Text(b"\\x22ff22"));
     for payload in [no_json, no_text] {
         let refused = map(Format::Envelope, &[], payload, null, json).unwrap_err();
-        let detail = "the column payload holds no JSON, as its content type says".to_owned();
+        let detail = "the column payload is not valid JSON, but its content type is JSON".to_owned();
         assert_eq!(refused, (Reason::BadValue, detail));
     }
 }
@@ -182,18 +201,18 @@ fn structured() -> Format {
 fn a_structured_cloud_event_has_its_attributes_and_data() {
     let head = r#"{"specversion":"1.0","id":"E-1","source":"/shop/order/outbox","type":"placed","subject":"42","time":"2026-11-29T18:11:38.500000Z","#;
     let check = |payload, content_type, expected: &str| {
-        let body = body_of(structured(), payload, (Kind::Text, "acme"), content_type);
+        let body = body_of(structured(), payload, (ColumnType::Text, "acme"), content_type);
         assert_eq!(body, format!("{head}\"tenant\":\"acme\",{expected}}}"));
     };
     let json = r#""datacontenttype":"application/json","data":"#;
-    check((Kind::Json, ODD), "", &format!("{json}{ODD}"));
-    check((Kind::Text, "hi"), "", r#""datacontenttype":"text/plain; charset=utf-8","data":"hi""#);
+    check((ColumnType::Json, ODD), "", &format!("{json}{ODD}"));
+    check((ColumnType::Text, "hi"), "", r#""datacontenttype":"text/plain; charset=utf-8","data":"hi""#);
     check(
-        (Kind::Bytes, "\\x00ff"),
+        (ColumnType::Bytes, "\\x00ff"),
         "",
         r#""datacontenttype":"application/octet-stream","data_base64":"AP8=""#,
     );
-    let null = (Kind::Json, Value::Null);
+    let null = (ColumnType::Json, Value::Null);
     let mapped = map(structured(), &[], null, null, Value::Null).unwrap();
     assert_eq!(mapped.message.content_type(), "application/cloudevents+json");
     assert_eq!(mapped.message.body(), format!("{}}}", head.trim_end_matches(',')).as_bytes());
@@ -202,8 +221,8 @@ fn a_structured_cloud_event_has_its_attributes_and_data() {
 #[test]
 fn a_binary_cloud_event_has_headers_and_the_bare_payload() {
     let format = Format::CloudEventsBinary { source: "/shop".parse().unwrap(), prefix: "ce-".into() };
-    let payload = (Kind::Json, Value::Text(ODD.as_bytes()));
-    let tenant = (Kind::Bool, Value::Text(b"f"));
+    let payload = (ColumnType::Json, Value::Text(ODD.as_bytes()));
+    let tenant = (ColumnType::Bool, Value::Text(b"f"));
     let mapped = map(format, &["tenant:envelope:vip"], payload, tenant, Value::Null).unwrap();
     let message = mapped.message;
     assert_eq!((message.content_type(), message.body()), ("application/json", ODD.as_bytes()));
@@ -223,10 +242,10 @@ fn a_binary_cloud_event_has_headers_and_the_bare_payload() {
 }
 
 #[test]
-fn an_attribute_is_neither_empty_nor_a_control_character() {
-    let payload = (Kind::Json, Value::Text(b"{}"));
-    for (tenant, wrong) in [("", "is empty"), ("a\tb", "holds a control character")] {
-        let cell = (Kind::Text, Value::Text(tenant.as_bytes()));
+fn empty_attributes_and_control_characters_are_rejected() {
+    let payload = (ColumnType::Json, Value::Text(b"{}"));
+    for (tenant, wrong) in [("", "is empty"), ("a\tb", "contains a control character")] {
+        let cell = (ColumnType::Text, Value::Text(tenant.as_bytes()));
         let refused = map(structured(), &["tenant:envelope:tenant"], payload, cell, Value::Null);
         let detail = format!("the CloudEvents attribute tenant {wrong}");
         assert_eq!(refused.unwrap_err(), (Reason::BadValue, detail));

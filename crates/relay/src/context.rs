@@ -1,0 +1,65 @@
+//! State that the relay lends to the scheduler and the quarantine for the duration of a call.
+
+use std::time::Duration;
+
+use crate::ack::AckTracker;
+use crate::settings::Settings;
+use crate::telemetry::Telemetry;
+
+/// The current time, supplied by the caller.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// Monotonic time since an arbitrary origin.
+    pub mono: Duration,
+    /// Microseconds since the Unix epoch.
+    pub unix_us: i64,
+}
+
+impl Now {
+    /// Wall-clock time elapsed since `unix_us`, or zero if that is in the future.
+    pub(crate) fn since(self, unix_us: i64) -> Duration {
+        Duration::from_micros(u64::try_from(self.unix_us.saturating_sub(unix_us)).unwrap_or(0))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) settings: Settings,
+    pub(crate) acks: AckTracker,
+    pub(crate) buffer: BufferUsage,
+    pub(crate) telemetry: Telemetry,
+    random: fastrand::Rng,
+}
+
+impl Context {
+    pub(crate) fn new(settings: Settings) -> Self {
+        let (acks, buffer, telemetry) = Default::default();
+        Self { random: fastrand::Rng::with_seed(settings.seed), settings, acks, buffer, telemetry }
+    }
+
+    /// The jittered delay after `failures` consecutive failures.
+    pub(crate) fn backoff(&mut self, failures: u32) -> Duration {
+        self.settings.backoff.wait(failures, &mut self.random)
+    }
+}
+
+/// The outstanding events and requests that count against the in-flight limits.
+#[derive(Debug, Default)]
+pub(crate) struct BufferUsage {
+    pub(crate) events: usize,
+    pub(crate) bytes: usize,
+    /// When an event last completed or the buffer last had room.
+    pub(crate) last_progress: Duration,
+}
+
+impl BufferUsage {
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.events += 1;
+        self.bytes += bytes;
+    }
+
+    pub(crate) fn remove(&mut self, bytes: usize) {
+        self.events -= 1;
+        self.bytes -= bytes;
+    }
+}

@@ -1,0 +1,121 @@
+//! Maps one row to several messages (`[[route]]`), for example while consumers migrate to another framework.
+//!
+//! The messages share the event's position. The event completes when the last of them does.
+
+use crate::lsn::Position;
+use crate::message::Message;
+use crate::outbox::relation::RelationName;
+use crate::outbox::row::Row;
+
+use super::{ExtraRoute, Mapped, Mapping, UnmappableRow};
+
+/// The message that one route builds from a row.
+pub(crate) type RouteResult = Result<Message, UnmappableRow>;
+
+/// An [`ExtraRoute`] with its templates resolved.
+#[derive(Debug)]
+pub(super) struct Route {
+    events: Vec<Box<str>>,
+    instead: bool,
+    pub(super) mapping: Mapping,
+}
+
+impl Route {
+    pub(super) fn new(further: &ExtraRoute) -> Route {
+        let mut mapping = Mapping::new(further.mapping.clone());
+        mapping.destination.row_overrides = false;
+        Route { events: further.events.clone(), instead: further.instead, mapping }
+    }
+
+    /// A row without a readable type matches no extra route, so only the main mapping reports it.
+    fn accepts(&self, row: &Row<'_>) -> bool {
+        let (Ok(aggregate_type), Ok(event_type)) = (row.aggregate_type.required(), row.event_type.required())
+        else {
+            return false;
+        };
+        let name = format!("{aggregate_type}.{event_type}");
+        self.events.is_empty() || self.events.iter().any(|pattern| matches(pattern, &name))
+    }
+}
+
+impl Mapping {
+    /// Maps a row with the main mapping and each matching extra route.
+    pub(super) fn map_all_routes(
+        &self,
+        row: &Row<'_>,
+        table: &RelationName,
+        position: Position,
+    ) -> Result<Mapped, UnmappableRow> {
+        let mut routes = Vec::new();
+        for route in self.further.iter().filter(|route| route.accepts(row)) {
+            routes.push(&route.mapping);
+            if route.instead {
+                return map_with(routes, row, table, position);
+            }
+        }
+        routes.insert(0, self);
+        map_with(routes, row, table, position)
+    }
+}
+
+/// Returns the first route's result, with those of the other routes attached in reverse order.
+fn map_with(
+    routes: Vec<&Mapping>,
+    row: &Row<'_>,
+    table: &RelationName,
+    position: Position,
+) -> Result<Mapped, UnmappableRow> {
+    let mut results = routes.into_iter().map(|route| route.map_one_route(row, table, position));
+    let first = results.next().expect("an event has a route");
+    let mut further: Vec<RouteResult> = results.map(|results| results.map(|mapped| mapped.message)).collect();
+    further.reverse();
+    match first {
+        Ok(mapped) => Ok(Mapped { further, ..mapped }),
+        Err(refused) => Err(UnmappableRow { further, ..refused }),
+    }
+}
+
+/// Matches `text` against a pattern in which `*` matches any sequence of characters.
+fn matches(pattern: &str, text: &str) -> bool {
+    let Some((head, rest)) = pattern.split_once('*') else { return pattern == text };
+    let Some(mut remaining) = text.strip_prefix(head) else { return false };
+    let mut pieces = rest.split('*').peekable();
+    while let Some(piece) = pieces.next() {
+        if pieces.peek().is_none() {
+            return remaining.ends_with(piece);
+        }
+        let Some(at) = remaining.find(piece) else { return false };
+        remaining = &remaining[at + piece.len()..];
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_star_matches_any_text() {
+        let check = |pattern: &str, text: &str, expected: bool| {
+            assert_eq!(matches(pattern, text), expected, "{pattern} {text}");
+        };
+        for (pattern, expected) in [
+            ("order.placed", true),
+            ("order.*", true),
+            ("*.placed", true),
+            ("*", true),
+            ("o*.*d", true),
+            ("order.placed*", true),
+            ("*r.*la*", true),
+            ("order.place", false),
+            ("order", false),
+            ("*.place", false),
+            ("Order.*", false),
+            ("o*x*d", false),
+        ] {
+            check(pattern, "order.placed", expected);
+        }
+        check("aba*aba", "aba", false);
+        check("", "", true);
+    }
+}

@@ -1,0 +1,88 @@
+//! Builds what the quarantine stores for a row that cannot be mapped.
+
+use crate::lsn::Position;
+use crate::message::body::Body;
+use crate::message::header_table::read;
+use crate::message::headers::Headers;
+use crate::message::stored::{StoredMessage, owned};
+use crate::outbox::relation::RelationName;
+use crate::outbox::row::{Cell, Row};
+use crate::outbox::timestamp::Timestamp;
+
+use super::envelope::EncodedBody;
+use super::shape::Properties;
+use super::{Event, Mapping, content_type};
+
+impl Mapping {
+    /// Builds as many parts of the message as possible, ignoring size limits, and attaches the row's columns.
+    pub(super) fn salvage(
+        &self,
+        row: &Row<'_>,
+        table: &RelationName,
+        generated_id: Option<&str>,
+        position: Position,
+    ) -> StoredMessage {
+        let text = |cell: Cell<'_>| cell.text().ok().flatten().map(Box::<str>::from);
+        let occurred_at = row.occurred_at.parse::<Timestamp>("timestamp").ok().flatten();
+        let id = generated_id.or_else(|| row.id.text().ok().flatten());
+        let without_headers = row.without_headers();
+        let mut event = Event::new(&without_headers, table, id, occurred_at);
+        let position_text = self.uses_position.then(|| position.to_string());
+        event.position = position_text.as_deref();
+        let mut type_name = String::new();
+        if let Ok(event_type) = row.event_type.required() {
+            event.type_name = self.properties.type_name(&event, event_type, &mut type_name).ok();
+        }
+        let required = [row.aggregate_type, row.aggregate_id, row.event_type];
+        let routable = required.into_iter().all(|cell| cell.required().is_ok());
+        let mut headers = Headers { only_flat: self.properties.flat_headers, ..Headers::default() };
+        // Headers that cannot be built are omitted. The caller already has the error.
+        let _ = self.add_headers(&event, &mut headers);
+        if let Ok(Some(json)) = row.headers.text() {
+            headers.add_row_leniently(json);
+        }
+        let content_type =
+            row.content_type.text().ok().flatten().unwrap_or_else(|| content_type(row.payload.kind));
+        let wrapped = if routable {
+            self.encoder.encode(&event, content_type, &mut headers, usize::MAX).ok()
+        } else {
+            None
+        };
+        let mut is_complete = wrapped.is_some() || self.encoder.is_payload();
+        let (body, content_type) = match wrapped {
+            Some(EncodedBody::Envelope(body, content_type)) => (Some(body), content_type),
+            Some(EncodedBody::Payload) | None => {
+                (self.properties.body(row.payload, usize::MAX).ok(), content_type)
+            }
+        };
+        is_complete &= self.properties.add_headers(&event, &mut headers.all).is_ok();
+        let Properties { message_id, event_type, correlation_id } =
+            self.properties.render(&event).unwrap_or_default();
+        let mut routing_key = String::new();
+        let routed = routable && self.destination.routing_key(&event, &mut routing_key).is_ok();
+        StoredMessage {
+            exchange: self.destination.exchange(&event).ok(),
+            routing_key: Some(row.routing_key)
+                .filter(|_| self.destination.row_overrides)
+                .and_then(text)
+                .or_else(|| routed.then(|| routing_key.into())),
+            message_id: message_id.map(Box::from).or_else(|| id.map(Box::from)),
+            event_type: event_type.map(Box::from).or_else(|| text(row.event_type)),
+            correlation_id: if self.properties.has_custom_correlation_id() {
+                correlation_id.map(Box::from)
+            } else {
+                text(row.correlation_id)
+            },
+            // If the envelope or its headers could not be built, the missing content type stops a retry from
+            // sending the bare payload.
+            content_type: is_complete
+                .then(|| self.properties.content_type.as_deref().unwrap_or(content_type).into()),
+            timestamp_s: occurred_at.and_then(Timestamp::amqp),
+            headers: owned(read(headers.all.as_bytes())),
+            bad_headers: headers.bad,
+            body: body.map(Body::into_bytes),
+            row: Some(row.to_json().into()),
+            further: Vec::new(),
+        }
+    }
+}

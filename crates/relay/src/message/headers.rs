@@ -1,0 +1,225 @@
+//! Reserved header names, and the conversion of a row's JSON headers to AMQP headers.
+//!
+//! A row cannot set a reserved header. Otherwise it could forge `postrider_position`, which matches a
+//! returned message to its event.
+
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+
+use super::header_table::HeaderTable;
+use super::header_value::HeaderValue;
+
+/// The headers of a message under construction.
+#[derive(Debug, Default)]
+pub(crate) struct Headers {
+    pub(crate) all: HeaderTable,
+    /// The reserved names that were dropped from the row's headers.
+    pub(crate) dropped: Vec<Box<str>>,
+    /// Silently drop arrays and objects instead of rejecting the row.
+    pub(crate) only_flat: bool,
+    /// Row headers that AMQP cannot represent, with their JSON text.
+    pub(crate) bad: Vec<(Box<str>, Box<str>)>,
+}
+
+pub(crate) const AGGREGATE_TYPE: &str = "aggregate_type";
+pub(crate) const AGGREGATE_ID: &str = "aggregate_id";
+pub(crate) const EVENT_VERSION: &str = "event_version";
+pub(crate) const AGGREGATE_SEQ: &str = "aggregate_seq";
+pub(crate) const CAUSATION_ID: &str = "causation_id";
+pub(crate) const OCCURRED_AT: &str = "occurred_at";
+pub(crate) const TRACEPARENT: &str = "traceparent";
+pub(crate) const PAYLOAD_NULL: &str = "payload_null";
+pub(crate) const REPLAY: &str = "postrider_replay";
+
+/// Whether `name` is reserved for Postrider, so that rows and columns cannot set it.
+pub fn is_own_header(name: &str) -> bool {
+    const RESERVED: [&str; 8] = [
+        AGGREGATE_TYPE,
+        AGGREGATE_ID,
+        EVENT_VERSION,
+        AGGREGATE_SEQ,
+        CAUSATION_ID,
+        OCCURRED_AT,
+        TRACEPARENT,
+        PAYLOAD_NULL,
+    ];
+    name.starts_with("postrider_") || RESERVED.contains(&name)
+}
+
+impl Headers {
+    /// Adds a row's headers from a flat JSON object. For a duplicate name the last value wins. The error text
+    /// contains no header value.
+    pub(crate) fn add_row(&mut self, json: &str) -> Result<(), String> {
+        self.convert(json, |_, _, _, why| Err(why))
+    }
+
+    /// Adds the valid headers and collects the others in `bad`.
+    pub(crate) fn add_row_leniently(&mut self, json: &str) {
+        let keep_invalid = |headers: &mut Headers, name: Box<str>, raw: &str, _| {
+            headers.bad.push((name, raw.into()));
+            Ok(())
+        };
+        if self.convert(json, keep_invalid).is_err() {
+            self.bad.push(("headers".into(), json.into()));
+        }
+    }
+
+    fn convert(
+        &mut self,
+        json: &str,
+        mut on_invalid: impl FnMut(&mut Headers, Box<str>, &str, String) -> Result<(), String>,
+    ) -> Result<(), String> {
+        // Some ORMs write JSON `null` for an absent object.
+        let object: Option<BTreeMap<Box<str>, &RawValue>> =
+            serde_json::from_str(json).map_err(|_| "the row's headers are not a JSON object".to_owned())?;
+        for (name, raw) in object.unwrap_or_default() {
+            let raw = raw.get();
+            if self.only_flat && raw.starts_with(['{', '[']) {
+                continue;
+            }
+            if name.len() > u8::MAX.into() {
+                let why = format!("a header's name has {} bytes, the limit is 255", name.len());
+                on_invalid(self, name, raw, why)?;
+            } else if matches!(&*name, "CC" | "BCC") {
+                let why = format!("the header {name} would make the broker route copies of the message");
+                on_invalid(self, name, raw, why)?;
+            } else if is_own_header(&name) {
+                self.dropped.push(name);
+            } else {
+                match scalar(raw) {
+                    Ok(Some(value)) => self.all.push(&name, value.borrowed()),
+                    Ok(None) => {}
+                    Err(what) => {
+                        let why = format!("the header {name:?} {what}");
+                        on_invalid(self, name, raw, why)?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Converts a JSON scalar, returning `None` for null. A number that is not a 64-bit integer keeps its text.
+fn scalar(raw: &str) -> Result<Option<HeaderValue>, &'static str> {
+    match raw.as_bytes().first() {
+        Some(b'n') => Ok(None),
+        Some(b't') => Ok(Some(HeaderValue::Bool(true))),
+        Some(b'f') => Ok(Some(HeaderValue::Bool(false))),
+        Some(b'"') => match serde_json::from_str(raw) {
+            Ok(text) => Ok(Some(HeaderValue::Text(text))),
+            Err(_) => Err("is not valid Unicode"),
+        },
+        Some(b'{' | b'[') => Err("is nested"),
+        _ => Ok(Some(raw.parse().map_or_else(|_| HeaderValue::Text(raw.into()), HeaderValue::Long))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::header_table::read;
+    use HeaderValue::{Bool, Long, Text};
+
+    #[test]
+    fn row_headers_keep_their_types() {
+        let check = |json: &str, expected: Vec<(&str, HeaderValue)>, dropped: &[&str]| {
+            let mut headers = Headers::default();
+            headers.add_row(json).unwrap();
+            let expected: Vec<_> = expected.iter().map(|(name, value)| (*name, value.borrowed())).collect();
+            assert_eq!(read(headers.all.as_bytes()).collect::<Vec<_>>(), expected, "{json}");
+            assert_eq!(headers.dropped.iter().map(|name| &**name).collect::<Vec<_>>(), dropped, "{json}");
+        };
+        check("{}", vec![], &[]);
+        check(" { } ", vec![], &[]);
+        check("null", vec![], &[]);
+        check(
+            r#"{"a": "x", "b": null, "c": true, "d": false}"#,
+            vec![("a", Text("x".into())), ("c", Bool(true)), ("d", Bool(false))],
+            &[],
+        );
+        check(
+            r#"{"max": 9223372036854775807, "min": -9223372036854775808, "zero": 0}"#,
+            vec![("max", Long(i64::MAX)), ("min", Long(i64::MIN)), ("zero", Long(0))],
+            &[],
+        );
+        check(
+            r#"{"big": 9223372036854775808, "e": 1E5, "fine": 1.10, "whole": 1.0}"#,
+            vec![
+                ("big", Text("9223372036854775808".into())),
+                ("e", Text("1E5".into())),
+                ("fine", Text("1.10".into())),
+                ("whole", Text("1.0".into())),
+            ],
+            &[],
+        );
+        check(
+            r#"{"": "\u00e9\n\ud83d\ude00", "é": ""}"#,
+            vec![("", Text("é\n😀".into())), ("é", Text("".into()))],
+            &[],
+        );
+        check(r#"{"twice": 1, "twice": 2}"#, vec![("twice", Long(2))], &[]);
+        check(
+            r#"{"aggregate_id": 1, "payload_null": {}, "postrider_position": "0/0/0", "postrider_x": [], "x": 1}"#,
+            vec![("x", Long(1))],
+            &["aggregate_id", "payload_null", "postrider_position", "postrider_x"],
+        );
+        check(
+            r#"{"Aggregate_id": 1, "cc": 2, "postrider": 3}"#,
+            vec![("Aggregate_id", Long(1)), ("cc", Long(2)), ("postrider", Long(3))],
+            &[],
+        );
+        check(
+            r#"{"$serde_json::private::RawValue": 1}"#,
+            vec![("$serde_json::private::RawValue", Long(1))],
+            &[],
+        );
+    }
+
+    #[test]
+    fn lists_and_objects_can_be_left_out() {
+        let mut headers = Headers { only_flat: true, ..Headers::default() };
+        headers.add_row(r#"{"a": ["x"], "b": {}, "c": "[1]", "CC": []}"#).unwrap();
+        assert_eq!(read(headers.all.as_bytes()).collect::<Vec<_>>(), [("c", Text("[1]"))]);
+    }
+
+    #[test]
+    fn invalid_headers_are_kept_verbatim_for_the_quarantine() {
+        let check = |json: &str, all: &[&str], bad: &[(&str, &str)]| {
+            let mut headers = Headers::default();
+            headers.add_row_leniently(json);
+            assert_eq!(read(headers.all.as_bytes()).map(|(name, _)| name).collect::<Vec<_>>(), all, "{json}");
+            let found: Vec<_> = headers.bad.iter().map(|(name, raw)| (&**name, &**raw)).collect();
+            assert_eq!(found, bad, "{json}");
+        };
+        check(
+            r#"{"a": {"b":  1}, "c": 1, "CC": "x", "d": null, "e": "\ud800", "aggregate_id": []}"#,
+            &["c"],
+            &[("CC", r#""x""#), ("a", r#"{"b":  1}"#), ("e", r#""\ud800""#)],
+        );
+        check("[1]", &[], &[("headers", "[1]")]);
+        check("null", &[], &[]);
+    }
+
+    #[test]
+    fn invalid_headers_are_rejected() {
+        let check = |json: &str, expected: &str| {
+            let refused = Headers::default().add_row(json);
+            assert_eq!(refused, Err(expected.to_owned()), "{json}");
+        };
+        let no_object = "the row's headers are not a JSON object";
+        for json in ["", "nil", "[]", "1", "\"secret\"", "{", "{}{}", r#"{"a":}"#, r#"{"a": 01}"#] {
+            check(json, no_object);
+        }
+        check(r#"{"a": {"secret": 1}}"#, r#"the header "a" is nested"#);
+        check(r#"{"a": []}"#, r#"the header "a" is nested"#);
+        check(r#"{"a": "\ud800"}"#, r#"the header "a" is not valid Unicode"#);
+        check(r#"{"CC": "x"}"#, "the header CC would make the broker route copies of the message");
+        check(r#"{"BCC": null}"#, "the header BCC would make the broker route copies of the message");
+        let long = format!(r#"{{"{}": 1}}"#, "é".repeat(128));
+        check(&long, "a header's name has 256 bytes, the limit is 255");
+        let deep = format!(r#"{{"a": {}}}"#, "[".repeat(100_000));
+        check(&deep, no_object);
+    }
+}

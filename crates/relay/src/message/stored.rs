@@ -1,0 +1,180 @@
+//! The form in which the quarantine stores a message. It may be incomplete or exceed AMQP's limits, so that
+//! an unmappable row can be kept in full and repaired.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::body::{Body, check_body_size};
+use super::header_table::HeaderTable;
+use super::header_value::HeaderValue;
+use super::limits::SHORT_STRING_BYTES_MAX;
+use super::reason::{MappingError, Reason};
+use crate::lsn::Position;
+use crate::message::{Message, Parts};
+
+/// A message whose parts may be missing or invalid.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredMessage {
+    /// The exchange. An empty name means the default exchange.
+    pub exchange: Option<Arc<str>>,
+    /// The routing key.
+    pub routing_key: Option<Box<str>>,
+    /// The property `message_id`.
+    pub message_id: Option<Box<str>>,
+    /// The property `type`.
+    pub event_type: Option<Box<str>>,
+    /// The property `correlation_id`.
+    pub correlation_id: Option<Box<str>>,
+    /// The property `content_type`.
+    pub content_type: Option<Arc<str>>,
+    /// The property `timestamp`, whole seconds since the Unix epoch.
+    pub timestamp_s: Option<u64>,
+    /// All headers except `postrider_position`.
+    pub headers: Vec<(Arc<str>, HeaderValue)>,
+    /// Row headers that AMQP cannot represent, with their JSON text. The message cannot be sent until this is
+    /// empty.
+    pub bad_headers: Vec<(Box<str>, Box<str>)>,
+    /// The body, or `None` if the row had no readable payload.
+    pub body: Option<Bytes>,
+    /// For an unmappable row, all mapped columns except the payload, as a JSON object of strings and nulls.
+    pub row: Option<Box<str>>,
+    /// The event's remaining messages for extra routes, in order.
+    pub further: Vec<StoredMessage>,
+}
+
+impl From<&Message> for StoredMessage {
+    fn from(message: &Message) -> StoredMessage {
+        StoredMessage {
+            exchange: Some(Arc::clone(&message.exchange)),
+            routing_key: Some(message.routing_key().into()),
+            message_id: Some(message.message_id().into()),
+            event_type: Some(message.event_type().into()),
+            correlation_id: message.correlation_id().map(Box::from),
+            content_type: Some(message.content_type().into()),
+            timestamp_s: message.timestamp_s,
+            headers: owned(message.headers()),
+            bad_headers: Vec::new(),
+            body: Some(message.to_body()),
+            row: None,
+            further: Vec::new(),
+        }
+    }
+}
+
+/// Copies headers out of an encoded table.
+pub(crate) fn owned<'a>(
+    headers: impl Iterator<Item = (&'a str, HeaderValue<&'a str>)>,
+) -> Vec<(Arc<str>, HeaderValue)> {
+    headers.map(|(name, value)| (name.into(), value.owned())).collect()
+}
+
+impl StoredMessage {
+    /// Validates the parts and builds the message. The size of the header frame is checked later, against the
+    /// connection's `frame_max`.
+    pub fn complete(self, position: Position, message_bytes_max: usize) -> Result<Message, MappingError> {
+        fn required<T>(what: &str, part: Option<T>) -> Result<T, MappingError> {
+            part.ok_or_else(|| {
+                (
+                    Reason::NullColumn,
+                    format!(
+                        "the quarantined message has no {what}: discard it and replay the event, if its row \
+                         is still in the outbox"
+                    ),
+                )
+            })
+        }
+        let body = required("body", self.body)?;
+        check_body_size(body.len(), message_bytes_max)?;
+        if let Some((name, _)) = self.bad_headers.first() {
+            return Err((Reason::BadHeader, format!("the header {name:?} cannot be represented in AMQP")));
+        }
+        let mut headers = HeaderTable::default();
+        for (name, value) in &self.headers {
+            if name.len() > SHORT_STRING_BYTES_MAX {
+                return Err((Reason::BadHeader, format!("a header's name has {} bytes", name.len())));
+            }
+            headers.push(name, value.borrowed());
+        }
+        let parts = Parts {
+            position,
+            exchange: required("exchange", self.exchange)?,
+            routing_key: required("routing key", self.routing_key.as_deref())?,
+            message_id: required("message id", self.message_id.as_deref())?,
+            event_type: required("type", self.event_type.as_deref())?,
+            correlation_id: self.correlation_id.as_deref(),
+            content_type: required("content type", self.content_type.as_deref())?,
+            timestamp_s: self.timestamp_s,
+            headers: headers.as_bytes(),
+            body: Body::Owned(body),
+        };
+        Message::new(parts, &mut Vec::new())
+    }
+
+    /// The approximate memory usage in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let texts = [&self.routing_key, &self.message_id, &self.event_type, &self.correlation_id, &self.row];
+        let texts = texts.into_iter().flatten().map(|text| text.len() + 16).sum::<usize>();
+        let headers = self.headers.iter().map(|(_, value)| match value {
+            HeaderValue::Text(text) => 64 + text.len(),
+            HeaderValue::Bool(_) | HeaderValue::Int(_) | HeaderValue::Long(_) | HeaderValue::Timestamp(_) => {
+                64
+            }
+        });
+        let bad = self.bad_headers.iter().map(|(name, raw)| 32 + name.len() + raw.len()).sum::<usize>();
+        let further = self.further.iter().map(StoredMessage::memory_bytes).sum::<usize>();
+        let body = self.body.as_ref().map_or(0, Bytes::len);
+        size_of::<Self>() + texts + bad + headers.sum::<usize>() + body + further
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsn::Lsn;
+
+    #[test]
+    fn missing_or_oversized_parts_are_rejected() {
+        let text = || Some("x".into());
+        let valid = StoredMessage {
+            exchange: Some("x".into()),
+            routing_key: text(),
+            message_id: text(),
+            event_type: text(),
+            content_type: Some("x".into()),
+            body: Some(Bytes::new()),
+            ..StoredMessage::default()
+        };
+        let position = Position { commit_lsn: Lsn(1), index: 0 };
+        let check = |stored: StoredMessage, expected: Result<(), (Reason, &str)>| {
+            let result = stored.complete(position, 4);
+            assert_eq!(result.as_ref().map(drop).map_err(|(reason, detail)| (*reason, &**detail)), expected);
+        };
+        check(valid.clone(), Ok(()));
+        let long = || Some("k".repeat(256).into());
+        let short_string = |detail| Err((Reason::ShortString, detail));
+        check(
+            StoredMessage { routing_key: long(), ..valid.clone() },
+            short_string("the routing key has 256 bytes, the limit is 255"),
+        );
+        check(
+            StoredMessage { correlation_id: long(), ..valid.clone() },
+            short_string("the correlation id has 256 bytes, the limit is 255"),
+        );
+        let header = (Arc::from("h".repeat(256)), HeaderValue::Bool(true));
+        let refused = Err((Reason::BadHeader, "a header's name has 256 bytes"));
+        check(StoredMessage { headers: vec![header], ..valid.clone() }, refused);
+        let refused = Err((
+            Reason::NullColumn,
+            "the quarantined message has no type: discard it and replay the event, if its row is still in the outbox",
+        ));
+        check(StoredMessage { event_type: None, ..valid.clone() }, refused);
+        let refused = Err((
+            Reason::NullColumn,
+            "the quarantined message has no body: discard it and replay the event, if its row is still in the outbox",
+        ));
+        check(StoredMessage { body: None, ..valid.clone() }, refused);
+        let refused = Err((Reason::MessageTooLarge, "the body has 5 bytes, the limit is 4"));
+        check(StoredMessage { body: Some(Bytes::from_static(b"12345")), ..valid }, refused);
+    }
+}

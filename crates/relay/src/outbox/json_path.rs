@@ -1,0 +1,112 @@
+//! Uses a field of a JSON column as if it were a column, for tables that store the whole event in one
+//! document.
+//!
+//! The syntax is SQL's without the quotes: `Content->Headers->>cap-msg-id` selects text and `Content->Value`
+//! selects JSON. `A|B` selects the first alternative that is not NULL.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+
+use super::column_type::ColumnType;
+use crate::pgoutput::decode::Value;
+
+const ARROW: &str = "->";
+const OR: char = '|';
+
+/// A path into a JSON column.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct JsonPath {
+    /// The column's index in a row.
+    column: usize,
+    /// Empty for the column itself.
+    path: Vec<Box<str>>,
+    /// The last operator was `->>`, so a string is unquoted.
+    is_text: bool,
+    /// The alternative to use if this path yields NULL.
+    or: Option<Box<JsonPath>>,
+}
+
+pub(crate) fn is_json_path(name: &str) -> bool {
+    name.contains(ARROW)
+}
+
+/// The table columns that a configured name refers to.
+pub(crate) fn columns_of(name: &str) -> impl Iterator<Item = &str> {
+    name.split(OR).map(|one| one.split(ARROW).next().unwrap_or_default())
+}
+
+impl JsonPath {
+    /// Parses `name`. Returns `None` if it is a plain column name or if `index` does not find one of its
+    /// columns.
+    pub(crate) fn named(name: &str, index: impl Fn(&str) -> Option<usize>) -> Option<JsonPath> {
+        if let Some((first, rest)) = name.split_once(OR) {
+            let alternative = |name: &str| match index(name) {
+                Some(column) => Some(JsonPath { column, path: Vec::new(), is_text: true, or: None }),
+                None => JsonPath::named(name, &index as &dyn Fn(&str) -> Option<usize>),
+            };
+            return Some(JsonPath { or: Some(Box::new(alternative(rest)?)), ..alternative(first)? });
+        }
+        let (column, path) = name.split_once(ARROW)?;
+        let is_text = name.rfind(ARROW).is_some_and(|last| name[last..].starts_with("->>"));
+        let path = path.split(ARROW).map(|step| step.strip_prefix('>').unwrap_or(step).into());
+        Some(JsonPath { column: index(column)?, path: path.collect(), is_text, or: None })
+    }
+
+    pub(crate) fn kind(&self) -> ColumnType {
+        if self.is_text { ColumnType::Text } else { ColumnType::Json }
+    }
+
+    /// Returns the selected value, or `None` if it is missing or JSON null.
+    pub(crate) fn read<'a>(&self, values: &[Value<'a>]) -> Option<Cow<'a, str>> {
+        self.read_own(values).or_else(|| self.or.as_ref()?.read(values))
+    }
+
+    fn read_own<'a>(&self, values: &[Value<'a>]) -> Option<Cow<'a, str>> {
+        let Some(Value::Text(document)) = values.get(self.column) else { return None };
+        if self.path.is_empty() {
+            return std::str::from_utf8(document).ok().map(Cow::Borrowed);
+        }
+        let mut found: &'a RawValue = serde_json::from_slice(document).ok()?;
+        for step in &self.path {
+            let mut object: BTreeMap<Cow<'a, str>, &'a RawValue> = serde_json::from_str(found.get()).ok()?;
+            found = object.remove(&**step)?;
+        }
+        match found.get() {
+            "null" => None,
+            text if self.is_text && text.starts_with('"') => serde_json::from_str(text).ok().map(Cow::Owned),
+            text => Some(Cow::Borrowed(text)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_select_json_fields() {
+        let document = br#"{"Headers": {"id": "5\u00e4", "n": 1.50, "none": null}, "Value": {"a":  [1, "x"]}, "s": "\"q\""}"#;
+        let values = [Value::Null, Value::Text(document)];
+        let check = |name: &str, expected: Option<(&str, ColumnType)>| {
+            let path = JsonPath::named(name, |column| (column == "Content").then_some(1));
+            let found = path.as_ref().and_then(|path| Some((path.read(&values)?, path.kind())));
+            assert_eq!(found.as_ref().map(|(text, kind)| (&**text, *kind)), expected, "{name}");
+        };
+        check("Content->Headers->>id", Some(("5ä", ColumnType::Text)));
+        check("Content->Headers->>n", Some(("1.50", ColumnType::Text)));
+        check("Content->Headers->>none", None);
+        check("Content->Value", Some((r#"{"a":  [1, "x"]}"#, ColumnType::Json)));
+        check("Content->s", Some((r#""\"q\"""#, ColumnType::Json)));
+        check("Content->>s", Some((r#""q""#, ColumnType::Text)));
+        check("Content->>gone", None);
+        check("Content->>s->>t", None);
+        check("Other->>s", None);
+        check("Content", None);
+        check("Content->>gone|Content->>s", Some((r#""q""#, ColumnType::Text)));
+        check("Content->Headers->>n|Content->>s", Some(("1.50", ColumnType::Text)));
+        check("Content->>s|Other", None);
+        assert!(columns_of("Content->>s|id").eq(["Content", "id"]));
+    }
+}

@@ -1,0 +1,185 @@
+//! Caches the relation and type messages of a session, and locates the configured columns in each outbox
+//! table.
+//!
+//! The server sends a relation message before a table's first row and again after DDL, so each row is read
+//! with the columns it was written with.
+
+use std::collections::HashMap;
+
+use super::column_type::ColumnType;
+use super::columns::{Columns, Role};
+use super::command::CommandLayout;
+use super::extra::Extra;
+use super::json_path::JsonPath;
+use crate::pgoutput::decode::RelationMessage;
+
+/// The relations and types of one session.
+#[derive(Debug, Default)]
+pub(crate) struct Relations {
+    relations: HashMap<u32, Relation>,
+    /// The types that are not built in, by OID.
+    types: HashMap<u32, ColumnType>,
+}
+
+/// A schema-qualified name as it is stored in the catalog, without SQL quoting or case folding.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RelationName {
+    /// The schema.
+    pub schema: Box<str>,
+    /// The table name.
+    pub name: Box<str>,
+}
+
+impl RelationName {
+    /// Creates a name from its unquoted parts.
+    pub fn new(schema: &str, name: &str) -> RelationName {
+        RelationName { schema: schema.into(), name: name.into() }
+    }
+}
+
+/// The result of [`Relations::describe`].
+#[derive(Debug)]
+pub(crate) enum Described {
+    /// An outbox or command table with nothing to report.
+    Known,
+    /// An outbox table that no longer has these columns.
+    ColumnsLost(Vec<Box<str>>),
+    /// A table that the relay does not read.
+    Other(RelationName),
+}
+
+/// How the relay treats a table's rows.
+#[derive(Debug)]
+pub(crate) enum Relation {
+    /// An outbox table.
+    Outbox(Box<Layout>),
+    /// The table of operator requests.
+    Command(CommandLayout),
+    /// Any other table of the publication.
+    Other,
+}
+
+/// The location of the configured columns in an outbox table's rows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Layout {
+    pub(crate) table: RelationName,
+    pub(crate) columns: Columns<ColumnRef>,
+    /// The extra columns, in the order of the settings.
+    pub(crate) extras: Vec<ColumnRef>,
+    /// The number of columns in the table.
+    pub(crate) width: usize,
+    /// The values of these paths are appended to each row as virtual columns.
+    pub(crate) json_paths: Vec<JsonPath>,
+}
+
+/// A configured column. `index` is `None` if the table does not have it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ColumnRef {
+    pub(crate) name: Box<str>,
+    pub(crate) index: Option<usize>,
+    pub(crate) kind: ColumnType,
+    /// The value to use if the column is NULL or missing.
+    pub(crate) default: Option<Box<str>>,
+}
+
+impl Layout {
+    /// Locates `columns` and `extras` among the table's `present` columns.
+    pub(crate) fn new(
+        table: RelationName,
+        present: &[(&[u8], ColumnType)],
+        columns: &Columns,
+        extras: &[Extra],
+    ) -> Layout {
+        let mut json_paths = Vec::new();
+        let mut locate = |name: &str, default: Option<&str>| {
+            let index = |name: &str| present.iter().position(|(column, _)| *column == name.as_bytes());
+            let (index, kind) = if let Some(at) = index(name) {
+                (Some(at), present[at].1)
+            } else if let Some(path) = JsonPath::named(name, index) {
+                let kind = path.kind();
+                json_paths.push(path);
+                (Some(present.len() + json_paths.len() - 1), kind)
+            } else {
+                (None, ColumnType::Text)
+            };
+            ColumnRef { name: name.into(), index, kind, default: default.map(Box::from) }
+        };
+        let columns = columns.map(|source| locate(&source.column, source.default.as_deref()));
+        let extras = extras.iter().map(|extra| locate(&extra.column, None)).collect();
+        Layout { table, columns, extras, width: present.len(), json_paths }
+    }
+
+    /// The configured columns that `before` had and this layout lacks.
+    fn lost(&self, before: &Layout) -> Vec<Box<str>> {
+        let mut lost = Vec::new();
+        let mut compare = |before: &ColumnRef, now: &ColumnRef| {
+            if before.index.is_some() && now.index.is_none() {
+                lost.push(before.name.clone());
+            }
+        };
+        for role in Role::ALL {
+            compare(before.columns.get(role), self.columns.get(role));
+        }
+        before.extras.iter().zip(&self.extras).for_each(|(before, now)| compare(before, now));
+        lost
+    }
+}
+
+impl Relations {
+    /// Records a type message. For a domain, `name` is the name of its base type.
+    pub(crate) fn add_type(&mut self, id: u32, schema: &[u8], name: &[u8]) {
+        let kind = match (schema, name) {
+            // pgoutput writes pg_catalog as the empty name.
+            (b"" | b"pg_catalog", b"json" | b"jsonb") => ColumnType::Json,
+            (b"" | b"pg_catalog", b"bytea") => ColumnType::Bytes,
+            (b"" | b"pg_catalog", b"int2" | b"int4" | b"int8") => ColumnType::Int,
+            (b"" | b"pg_catalog", b"bool") => ColumnType::Bool,
+            _ => ColumnType::Text,
+        };
+        self.types.insert(id, kind);
+    }
+
+    /// Records a relation message.
+    pub(crate) fn describe(
+        &mut self,
+        message: &RelationMessage<'_>,
+        outboxes: &[RelationName],
+        columns: &Columns,
+        extras: &[Extra],
+        command: Option<&RelationName>,
+    ) -> Described {
+        let is_this_table = |table: &&RelationName| {
+            table.name.as_bytes() == message.name && table.schema.as_bytes() == message.schema
+        };
+        let relation = if let Some(table) = outboxes.iter().find(is_this_table) {
+            let present = message.columns.iter().map(|column| (column.name, self.kind(column.type_id)));
+            let present: Vec<_> = present.collect();
+            Relation::Outbox(Box::new(Layout::new(table.clone(), &present, columns, extras)))
+        } else if command.is_some_and(|command| is_this_table(&command)) {
+            Relation::Command(CommandLayout::of(message))
+        } else {
+            Relation::Other
+        };
+        match (self.relations.insert(message.id, relation), self.relations.get(&message.id)) {
+            (Some(Relation::Outbox(before)), Some(Relation::Outbox(now))) => {
+                let lost = now.lost(&before);
+                if lost.is_empty() { Described::Known } else { Described::ColumnsLost(lost) }
+            }
+            (_, Some(Relation::Other)) => {
+                let text = |bytes| String::from_utf8_lossy(bytes);
+                Described::Other(RelationName::new(&text(message.schema), &text(message.name)))
+            }
+            _ => Described::Known,
+        }
+    }
+
+    /// The relation of this id, if it was described in this session.
+    pub(crate) fn by_id(&self, id: u32) -> Option<&Relation> {
+        self.relations.get(&id)
+    }
+
+    fn kind(&self, type_id: u32) -> ColumnType {
+        let named = || self.types.get(&type_id).copied().unwrap_or(ColumnType::Text);
+        ColumnType::built_in(type_id).unwrap_or_else(named)
+    }
+}

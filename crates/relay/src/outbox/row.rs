@@ -1,0 +1,213 @@
+//! Typed access to the columns of one outbox row. Errors name the column and never include its value.
+
+use std::str::FromStr;
+
+use super::column_type::ColumnType;
+use super::columns::Columns;
+use super::json_path::is_json_path;
+use super::relation::{ColumnRef, Layout};
+use crate::message::body::{Body, check_body_size};
+use crate::message::reason::{MappingError, Reason};
+use crate::pgoutput::decode::Value;
+
+/// A row of an outbox table: its columns by role, and the extra ones.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Row<'a> {
+    cells: Columns<Cell<'a>>,
+    extras: &'a [ColumnRef],
+    values: &'a [Value<'a>],
+}
+
+/// The value of one configured column in a row.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cell<'a> {
+    /// The column's name in the table.
+    name: &'a str,
+    /// `None` if the table does not have the column.
+    value: Option<Value<'a>>,
+    pub(crate) kind: ColumnType,
+    /// The value is the configured default.
+    is_default: bool,
+}
+
+impl Layout {
+    /// Calls `f` with the row for `values`, including the virtual columns for JSON paths.
+    pub(crate) fn with_row<T>(&self, values: &[Value<'_>], f: impl FnOnce(&Row<'_>) -> T) -> T {
+        if self.json_paths.is_empty() {
+            return f(&self.row(values));
+        }
+        let json_paths: Vec<_> = self.json_paths.iter().map(|path| path.read(values)).collect();
+        let json_paths = json_paths
+            .iter()
+            .map(|text| text.as_ref().map_or(Value::Null, |text| Value::Text(text.as_bytes())));
+        let all: Vec<_> = values.iter().copied().chain(json_paths).collect();
+        f(&self.row(&all))
+    }
+
+    fn row<'a>(&'a self, values: &'a [Value<'a>]) -> Row<'a> {
+        Row { cells: self.columns.map(|column| column.cell(values)), extras: &self.extras, values }
+    }
+}
+
+impl ColumnRef {
+    fn cell<'a>(&'a self, values: &[Value<'a>]) -> Cell<'a> {
+        let value = self.index.and_then(|index| values.get(index).copied());
+        let cell = Cell { name: &self.name, value, kind: self.kind, is_default: false };
+        match (&self.default, value) {
+            (Some(default), None | Some(Value::Null)) => {
+                Cell { value: Some(Value::Text(default.as_bytes())), is_default: true, ..cell }
+            }
+            _ => cell,
+        }
+    }
+}
+
+impl<'a> std::ops::Deref for Row<'a> {
+    type Target = Columns<Cell<'a>>;
+
+    fn deref(&self) -> &Columns<Cell<'a>> {
+        &self.cells
+    }
+}
+
+impl<'a> Row<'a> {
+    /// The extra column with this index in the settings.
+    pub(crate) fn extra(&self, number: usize) -> Cell<'a> {
+        self.extras[number].cell(self.values)
+    }
+
+    /// A copy of the row in which the `headers` column is NULL.
+    pub(crate) fn without_headers(&self) -> Row<'a> {
+        Row { cells: Columns { headers: self.headers.with_null(), ..self.cells }, ..*self }
+    }
+
+    /// All mapped columns except the payload, as a JSON object of strings and nulls. Invalid UTF-8 is
+    /// replaced.
+    pub(crate) fn to_json(self) -> String {
+        let mut object = serde_json::Map::new();
+        let mut add = |cell: &Cell<'_>| {
+            let value = match cell.value {
+                None | Some(Value::Unchanged | Value::Binary(_)) => return,
+                Some(_) if cell.is_default => return,
+                Some(Value::Null) => serde_json::Value::Null,
+                Some(Value::Text(bytes)) => String::from_utf8_lossy(bytes).into(),
+            };
+            object.insert(cell.name.to_owned(), value);
+        };
+        for number in 0..self.extras.len() {
+            add(&self.extra(number));
+        }
+        let payload = Cell { value: None, ..self.payload };
+        Columns { payload, ..self.cells }.map(&mut add);
+        serde_json::Value::from(object).to_string()
+    }
+}
+
+impl<'a> Cell<'a> {
+    fn with_null(self) -> Cell<'a> {
+        Cell { value: self.value.map(|_| Value::Null), ..self }
+    }
+
+    /// The bytes as PostgreSQL prints them, or `None` for NULL. Fails if the column is missing.
+    pub(crate) fn bytes(self) -> Result<Option<&'a [u8]>, MappingError> {
+        match self.value {
+            None => Err((Reason::MissingColumn, format!("the table has no column {}", self.name))),
+            Some(Value::Null) => Ok(None),
+            Some(Value::Text(bytes)) => Ok(Some(bytes)),
+            Some(Value::Unchanged | Value::Binary(_)) => Err(self.bad("was not sent as text")),
+        }
+    }
+
+    /// The value as a message body of at most `max` bytes. `bytea` is decoded, and other types keep their
+    /// exact text.
+    pub(crate) fn body(self, max: usize) -> Result<Body<'a>, MappingError> {
+        let Some(printed) = self.bytes()? else { return Ok(Body::Borrowed(&[])) };
+        match self.kind {
+            ColumnType::Json | ColumnType::Text | ColumnType::Int | ColumnType::Bool => {
+                check_body_size(printed.len(), max)?;
+                Ok(Body::Borrowed(printed))
+            }
+            ColumnType::Bytes => {
+                let digits = printed.strip_prefix(b"\\x").ok_or_else(|| self.bad("is not printed in hex"))?;
+                check_body_size(digits.len() / 2, max)?;
+                let mut bytes = vec![0; digits.len() / 2];
+                hex::decode_to_slice(digits, &mut bytes).map_err(|_| self.bad("is not printed in hex"))?;
+                Ok(Body::Owned(bytes.into()))
+            }
+        }
+    }
+
+    /// The text, or `None` if the column is NULL or missing. A JSON field can contain a NUL character. That
+    /// is an error, because neither AMQP short strings nor the quarantine table allow one.
+    pub(crate) fn text(self) -> Result<Option<&'a str>, MappingError> {
+        if self.value.is_none() {
+            return Ok(None);
+        }
+        let text = self.utf8()?;
+        if text.is_some_and(|text| text.contains('\0')) {
+            return Err(self.bad("contains a NUL character"));
+        }
+        Ok(text)
+    }
+
+    /// The text, which may contain NUL characters. Fails if the column is missing.
+    pub(crate) fn utf8(self) -> Result<Option<&'a str>, MappingError> {
+        let bytes = self.bytes()?;
+        bytes.map(std::str::from_utf8).transpose().map_err(|_| self.bad("is not valid UTF-8"))
+    }
+
+    /// The text. Fails if the column is NULL or missing.
+    pub(crate) fn required(self) -> Result<&'a str, MappingError> {
+        self.bytes()?;
+        self.text()?.ok_or_else(|| self.null())
+    }
+
+    /// Parses the text. `what` names the expected type in the error.
+    pub(crate) fn parse<T: FromStr>(self, what: &str) -> Result<Option<T>, MappingError> {
+        let text = self.text()?;
+        text.map(str::parse).transpose().map_err(|_| self.bad(&format!("is not a valid {what}")))
+    }
+
+    /// Whether the settings give neither a column nor a default.
+    pub(crate) fn is_unmapped(self) -> bool {
+        self.name.is_empty() && self.value.is_none()
+    }
+
+    /// Compares the value with an `outbox.only` filter. Booleans are compared by value, `char(n)` padding is
+    /// ignored, and NULL equals the empty string. A missing column always matches.
+    pub(crate) fn matches_filter(self, wanted: &str) -> bool {
+        let actual = match self.text() {
+            _ if !self.is_present() => return true,
+            Ok(text) => text.unwrap_or_default(),
+            Err(_) => return false,
+        };
+        let as_bool = |word: &str| match word.to_ascii_lowercase().as_str() {
+            "t" | "true" => Some(true),
+            "f" | "false" => Some(false),
+            _ => None,
+        };
+        match self.kind {
+            ColumnType::Bool if !actual.is_empty() => as_bool(actual) == as_bool(wanted),
+            _ => actual.trim_end_matches(' ') == wanted.trim_end_matches(' '),
+        }
+    }
+
+    /// Whether the table has the column, or it has a default.
+    pub(crate) fn is_present(self) -> bool {
+        self.value.is_some()
+    }
+
+    /// The error for a required value that is NULL or missing.
+    pub(crate) fn null(self) -> MappingError {
+        let more = if is_json_path(self.name) { ", or its parent is not a JSON object" } else { "" };
+        match self.bytes() {
+            Err(error) => error,
+            Ok(_) => (Reason::NullColumn, format!("the column {} is NULL{more}", self.name)),
+        }
+    }
+
+    /// The error for an invalid value.
+    pub(crate) fn bad(self, how: &str) -> MappingError {
+        (Reason::BadValue, format!("the column {} {how}", self.name))
+    }
+}

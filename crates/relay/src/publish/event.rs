@@ -1,0 +1,194 @@
+//! An event that has been read but not yet delivered or quarantined.
+
+use crate::ack::PendingAck;
+use crate::context::Context;
+use crate::lsn::Position;
+use crate::mapping::{RouteResult, UnmappableRow};
+use crate::message::Message;
+use crate::message::aggregate_key::{AggregateHash, AggregateKey};
+use crate::message::header_value::HeaderValue;
+use crate::message::headers::{AGGREGATE_ID, AGGREGATE_TYPE};
+use crate::message::reason::Reason;
+use crate::message::stored::StoredMessage;
+use crate::telemetry::{Outcome, OutcomeKind};
+
+/// An event with its retry state. With extra routes it has several messages, which are sent one at a time.
+#[derive(Debug)]
+pub(crate) struct OutstandingEvent {
+    pub(crate) position: Position,
+    /// The message to send next, or what could be built from an unmappable row.
+    content: Result<Message, Box<StoredMessage>>,
+    /// The remaining messages, in reverse order.
+    more_messages: Vec<RouteResult>,
+    pub(crate) target: AckTarget,
+    /// The commit time in microseconds since the Unix epoch.
+    pub(crate) committed_us: i64,
+    /// The memory used by the event and all its messages.
+    pub(crate) bytes: usize,
+    /// The size of the current message's header frame.
+    pub(super) header_bytes: usize,
+    /// Failed publishes, which lengthen the backoff. A broker outage does not count.
+    pub(super) failures: u32,
+    /// Failures that count against `retry.attempts`. A nack is back-pressure and does not.
+    pub(crate) attempts: u32,
+    /// How often the broker closed the connection with an error while this message was in flight.
+    pub(super) connections_closed: u32,
+    /// The message is suspected of closing a channel or connection, so it gets a window to itself.
+    pub(super) send_alone: bool,
+    /// The event would be quarantined if the relay were not holding.
+    pub(super) held: bool,
+    /// Set once the event is known to be undeliverable.
+    pub(crate) failure: Option<Box<DeliveryFailure>>,
+    /// An earlier message of this event has been delivered.
+    pub(super) partly_delivered: bool,
+}
+
+/// What to update when an event completes.
+#[derive(Debug)]
+pub(crate) enum AckTarget {
+    Slot(PendingAck),
+    /// The quarantine row that is being retried. The value is [`RetriedRow::order_key`].
+    QuarantineRow(Option<AggregateHash>),
+    /// Nothing. A canary is a test event: it is never retried or quarantined, does not hold the slot back, and
+    /// does not end a hold.
+    Canary,
+}
+
+/// Identifies a quarantine row that was loaded for a retry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RetriedRow {
+    pub(crate) position: Position,
+    /// The aggregate within which the row is ordered, or `None` if it is independent.
+    pub(crate) order_key: Option<AggregateHash>,
+    pub(crate) bytes: usize,
+}
+
+/// Why an event cannot be delivered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DeliveryFailure {
+    pub(crate) reason: Reason,
+    pub(crate) detail: String,
+}
+
+impl OutstandingEvent {
+    pub(crate) fn new(
+        position: Position,
+        first: RouteResult,
+        more_messages: Vec<RouteResult>,
+        target: AckTarget,
+        committed_us: i64,
+    ) -> Self {
+        let heap_bytes = |result: &RouteResult| match result {
+            Ok(message) => message.heap_bytes(),
+            Err(row) => row.draft.memory_bytes(),
+        };
+        let more_bytes = size_of_val(&*more_messages) + more_messages.iter().map(heap_bytes).sum::<usize>();
+        let bytes = size_of::<Self>() + heap_bytes(&first) + more_bytes;
+        let (content, failure) = match first {
+            Ok(message) => (Ok(message), None),
+            Err(UnmappableRow { reason, detail, draft, .. }) => {
+                (Err(draft), Some(Box::new(DeliveryFailure { reason, detail })))
+            }
+        };
+        Self {
+            position,
+            header_bytes: content.as_ref().map_or(0, Message::header_frame_bytes),
+            content,
+            more_messages,
+            target,
+            committed_us,
+            bytes,
+            failures: 0,
+            attempts: 0,
+            connections_closed: 0,
+            send_alone: false,
+            held: false,
+            failure,
+            partly_delivered: false,
+        }
+    }
+
+    pub(super) fn message(&self) -> Option<&Message> {
+        self.content.as_ref().ok()
+    }
+
+    pub(super) fn is_canary(&self) -> bool {
+        matches!(self.target, AckTarget::Canary)
+    }
+
+    pub(super) fn is_last_message(&self) -> bool {
+        self.more_messages.is_empty()
+    }
+
+    /// After two closed connections, the message is sent with nothing else in flight to see if it is the cause.
+    pub(super) fn needs_own_connection(&self) -> bool {
+        self.connections_closed >= 2
+    }
+
+    /// Moves on to the next route's message, with fresh retry state.
+    pub(super) fn into_next_message(mut self) -> Self {
+        let message = self.more_messages.pop().expect("the caller checked that another message follows");
+        let next = Self::new(self.position, message, self.more_messages, self.target, self.committed_us);
+        Self { bytes: self.bytes, partly_delivered: true, ..next }
+    }
+
+    pub(super) fn count_attempt(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+        self.attempts = self.attempts.saturating_add(1);
+    }
+
+    /// Marks the event as undeliverable.
+    pub(super) fn fail(&mut self, reason: Reason, detail: String) {
+        self.failure = Some(Box::new(DeliveryFailure { reason, detail }));
+    }
+
+    /// Lets the slot advance past the event and frees its buffer space. A retried row affects neither.
+    pub(crate) fn complete(self, cx: &mut Context) {
+        match self.target {
+            AckTarget::Slot(ack) => cx.acks.complete(ack),
+            AckTarget::Canary => {}
+            AckTarget::QuarantineRow(_) => return,
+        }
+        cx.buffer.remove(self.bytes);
+    }
+
+    pub(crate) fn retried_row(&self) -> Option<RetriedRow> {
+        let AckTarget::QuarantineRow(order_key) = self.target else { return None };
+        Some(RetriedRow { position: self.position, order_key, bytes: self.bytes })
+    }
+
+    /// The undelivered messages in the form that the quarantine stores.
+    pub(crate) fn to_stored(&self) -> StoredMessage {
+        let further = self.more_messages.iter().rev().map(|result| match result {
+            Ok(message) => StoredMessage::from(message),
+            Err(row) => (*row.draft).clone(),
+        });
+        let first = self.content.as_ref().map_or_else(|stored| (**stored).clone(), StoredMessage::from);
+        StoredMessage { further: further.collect(), ..first }
+    }
+
+    /// Records an outcome if the caller has asked for them.
+    pub(crate) fn record(&self, cx: &mut Context, key: Option<&AggregateKey>, kind: OutcomeKind) {
+        if !cx.telemetry.wants_outcomes {
+            return;
+        }
+        let (message_id, event_type) = match &self.content {
+            Ok(message) => (Some(message.message_id().into()), Some(message.event_type().into())),
+            Err(stored) => (stored.message_id.clone(), stored.event_type.clone()),
+        };
+        // A retried row has only a hash of its aggregate, but the headers usually name it.
+        let from_headers =
+            || Some(AggregateKey::new(self.header(AGGREGATE_TYPE)?, self.header(AGGREGATE_ID)?));
+        let aggregate = key.cloned().or_else(from_headers);
+        let Self { position, committed_us, .. } = *self;
+        let outcome = Outcome { position, message_id, aggregate, event_type, committed_us, fate: kind };
+        cx.telemetry.outcomes.push(outcome);
+    }
+
+    fn header(&self, wanted: &str) -> Option<&str> {
+        self.message()?.headers().find_map(|header| match header {
+            (name, HeaderValue::Text(text)) if name == wanted => Some(text),
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,197 @@
+//! Chooses the events for the next window.
+
+use std::time::Duration;
+
+use super::Scheduler;
+use super::aggregates::{AggregateId, Next, SendClass, Taken};
+use super::event::{AckTarget, OutstandingEvent};
+use super::exchanges::{ExchangeStatus, Exchanges};
+use super::protocol::{Broker, Window};
+use super::routes::{RouteStatus, Routes};
+use crate::context::Context;
+use crate::message::reason::Reason;
+use crate::settings::Unrouted;
+
+/// A window is closed once it reaches this size, because the publisher copies it into a write buffer.
+const WINDOW_BYTES: usize = 1 << 20;
+
+/// Whether an event may join the window that is being built, and if not, why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Decision {
+    Send,
+    SendAlone,
+    /// The relay is draining and will not acknowledge this transaction, so sending would cause a duplicate.
+    Withhold,
+    RouteWaiting,
+    RouteGivenUp(Reason),
+    ExchangeUnverified,
+    ExchangeBeingVerified,
+    HeadersTooLarge {
+        frame_max: u32,
+    },
+    Unmappable,
+}
+
+/// The inputs of a [`Decision`].
+struct SendRules<'a> {
+    cx: &'a Context,
+    routes: &'a Routes,
+    exchanges: &'a Exchanges,
+    class: SendClass,
+    frame_max: u32,
+    now: Duration,
+    withhold_open: bool,
+    is_holding: bool,
+}
+
+impl SendRules<'_> {
+    fn decide(&self, event: &OutstandingEvent) -> Decision {
+        if self.withhold_open && is_in_open_transaction(self.cx, event) {
+            return Decision::Withhold;
+        }
+        let Some(message) = event.message() else { return Decision::Unmappable };
+        if event.header_bytes > self.frame_max as usize {
+            return Decision::HeadersTooLarge { frame_max: self.frame_max };
+        }
+        if event.send_alone && !self.class.is_alone() {
+            return Decision::SendAlone;
+        }
+        match self.exchanges.status(message) {
+            ExchangeStatus::Probe if !self.class.is_alone() => return Decision::SendAlone,
+            ExchangeStatus::Verified | ExchangeStatus::Probe => {}
+            ExchangeStatus::Unverified => return Decision::ExchangeUnverified,
+            ExchangeStatus::ProbePending => return Decision::ExchangeBeingVerified,
+        }
+        let accepts_unrouted = self.cx.settings.unrouted == Unrouted::Accept;
+        match self.routes.status(message, self.now) {
+            // A probe may never be confirmed, so it must not delay other events.
+            Some(RouteStatus::Probe) if !self.class.is_alone() => Decision::SendAlone,
+            None | Some(RouteStatus::Probe) => Decision::Send,
+            Some(RouteStatus::GivenUp(Reason::Unrouted)) if accepts_unrouted => Decision::Send,
+            // A retried row may return to the quarantine even during a hold.
+            Some(RouteStatus::GivenUp(reason)) if !self.is_holding || event.retried_row().is_some() => {
+                Decision::RouteGivenUp(reason)
+            }
+            Some(RouteStatus::GivenUp(_) | RouteStatus::Wait) => Decision::RouteWaiting,
+        }
+    }
+}
+
+fn is_in_open_transaction(cx: &Context, event: &OutstandingEvent) -> bool {
+    matches!(&event.target, AckTarget::Slot(ack) if cx.acks.is_open(ack))
+}
+
+impl Scheduler {
+    /// Builds a window if a lane is free and an event is eligible. With `withhold_open`, events of the
+    /// transaction that is still being read are not sent.
+    pub(crate) fn next_window(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        withhold_open: bool,
+    ) -> Option<Window> {
+        use SendClass::{AloneOnChannel, AloneOnConnection, New, Retry};
+
+        let (busy, lanes) = (self.windows.busy_lanes(), cx.settings.lanes);
+        if busy >= lanes || self.windows.is_connection_reserved() {
+            return None;
+        }
+        if self.aggregates.has(AloneOnConnection) {
+            // Wait for the other lanes, so that a closed connection identifies this event. Detached windows
+            // were written too long ago to be the cause.
+            return if busy == 0 { self.build(cx, now, AloneOnConnection, withhold_open) } else { None };
+        }
+        let may_retry = self.windows.retry_lanes() < (lanes / 2).max(1);
+        let may_send_new = !self.hold.blocks_new_events();
+        // `AloneOnChannel` is tried again last, because trying another class can move events into it.
+        let classes = if self.retries_first {
+            [AloneOnChannel, Retry, New, AloneOnChannel]
+        } else {
+            [New, AloneOnChannel, Retry, AloneOnChannel]
+        };
+        for class in classes {
+            let allowed = if class == New { may_send_new } else { may_retry };
+            if allowed && let Some(window) = self.build(cx, now, class, withhold_open) {
+                self.retries_first = class == New;
+                return Some(window);
+            }
+        }
+        None
+    }
+
+    fn build(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        class: SendClass,
+        withhold_open: bool,
+    ) -> Option<Window> {
+        let Broker::Ready(limits) = self.broker else { return None };
+        let allowance =
+            self.rate.allowance(now, if class.is_alone() { 1 } else { cx.settings.window_events });
+        let mut items = Vec::with_capacity(allowance.min(self.aggregates.ready_len()));
+        let mut bytes = 0;
+        while items.len() < allowance && bytes < WINDOW_BYTES {
+            let per_aggregate = cx.settings.events_per_key.min(allowance - items.len());
+            let (routes, exchanges) = (&self.routes, &self.exchanges);
+            let (frame_max, is_holding) = (limits.frame_max, self.hold.cause().is_some());
+            let rules = SendRules { cx, routes, exchanges, class, frame_max, now, withhold_open, is_holding };
+            let may_send = |event: &OutstandingEvent| rules.decide(event) == Decision::Send;
+            let taken = self.aggregates.take(class, per_aggregate, may_send, |id, event| {
+                bytes += event.bytes;
+                items.push(Some((id, event)));
+            });
+            match taken {
+                Taken::Events => {}
+                Taken::Nothing => break,
+                Taken::Blocked(id) => {
+                    let decision = rules.decide(self.aggregates.head(id));
+                    self.handle_blocked_head(id, decision);
+                }
+            }
+        }
+        if items.is_empty() {
+            return None;
+        }
+        self.rate.spend(items.len());
+        if items.iter().flatten().any(|(_, event)| is_in_open_transaction(cx, event)) {
+            cx.acks.mark_open_partly_published();
+        }
+        let mut messages = Vec::with_capacity(items.len());
+        messages.extend(items.iter().flatten().filter_map(|(_, event)| event.message().cloned()));
+        Some(Window { id: self.windows.insert(items, class), messages })
+    }
+
+    /// Reschedules an aggregate whose head could not join the window.
+    fn handle_blocked_head(&mut self, id: AggregateId, decision: Decision) {
+        let head = self.aggregates.head_mut(id);
+        let message = head.message().expect("an unmappable head is never scheduled for sending");
+        match decision {
+            // The relay is about to exit, so the aggregate stays unscheduled.
+            Decision::Withhold => {}
+            Decision::SendAlone => self.aggregates.resume(id, Next::Alone),
+            Decision::RouteWaiting => {
+                let waiters = self.exchanges.cancel_probe(message);
+                self.aggregates.resume_all(waiters);
+                self.wait_for_route(id);
+            }
+            Decision::ExchangeUnverified => {
+                self.exchanges.start_probe(message);
+                self.aggregates.resume(id, Next::Alone);
+            }
+            Decision::ExchangeBeingVerified => self.exchanges.wait(message, id),
+            Decision::RouteGivenUp(reason) => {
+                let route = message.describe_route();
+                head.fail(reason, format!("not tried, because earlier events on its route failed: {route}"));
+                self.aggregates.resume(id, Next::Ready);
+            }
+            Decision::HeadersTooLarge { frame_max } => {
+                let size = head.header_bytes;
+                let detail = format!("its headers take {size} bytes, the broker's frame_max is {frame_max}");
+                head.fail(Reason::HeaderTooLarge, detail);
+                self.aggregates.resume(id, Next::Ready);
+            }
+            Decision::Send | Decision::Unmappable => unreachable!("{decision:?} does not block a head"),
+        }
+    }
+}

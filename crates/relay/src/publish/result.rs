@@ -1,0 +1,236 @@
+//! Applies a publish result: each event is completed, queued for a retry, or marked as undeliverable.
+
+use std::time::Duration;
+
+use super::Scheduler;
+use super::aggregates::{AggregateId, Next};
+use super::event::{OutstandingEvent, RetriedRow};
+use super::protocol::{PublishResult, Verdict, WindowEnd};
+use crate::context::{Context, Now};
+use crate::message::Message;
+use crate::message::reason::Reason;
+use crate::settings::Unrouted;
+use crate::telemetry::{Delivered, Notice, OutcomeKind, Record};
+
+/// Nacks are logged only after this many, because a queue nacks briefly while it elects a leader.
+const NACKS_BEFORE_NOTICE: u32 = 3;
+
+impl Scheduler {
+    /// Applies `result` and returns the quarantine rows that it delivered.
+    pub(crate) fn on_result(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        result: &PublishResult,
+    ) -> Vec<RetriedRow> {
+        let Some(mut window) = self.windows.remove(result.window) else {
+            cx.telemetry.counters.dead_answers += 1;
+            return Vec::new();
+        };
+        if window.items.is_empty() {
+            cx.telemetry.counters.dead_answers += 1;
+        } else {
+            assert_eq!(window.items.len(), result.verdicts.len(), "a result has one verdict per message");
+        }
+        let was_alone = match result.end {
+            WindowEnd::ConnectionClosed { .. } => window.reserves_connection(),
+            _ => window.items.len() == 1,
+        };
+        let mut delivery = Vec::with_capacity(result.verdicts.len());
+        let first_outcome = cx.telemetry.outcomes.len();
+        let mut handler =
+            Handler { scheduler: self, cx, now: now.mono, end: &result.end, was_alone, rows: Vec::new() };
+        // Newest first, so that requeued events end up at the front of their queues in order.
+        for (item, &verdict) in window.items.iter_mut().zip(&result.verdicts).rev() {
+            let Some((id, event)) = item.take() else { continue };
+            match verdict {
+                Verdict::Unanswered if result.end == WindowEnd::Stalled => {
+                    handler.on_stall(published(&event));
+                    *item = Some((id, event));
+                }
+                Verdict::Confirmed => {
+                    if !event.is_canary() && event.is_last_message() {
+                        delivery.push(now.since(event.committed_us));
+                    }
+                    handler.on_confirm(id, event);
+                }
+                _ if event.is_canary() => {
+                    handler.end_probes(published(&event));
+                    handler.finish_message(id, event);
+                }
+                _ => handler.on_failure(id, event, verdict),
+            }
+        }
+        let rows = handler.rows;
+        cx.telemetry.outcomes[first_outcome..].reverse();
+        if !delivery.is_empty() {
+            cx.telemetry.counters.published += delivery.len() as u64;
+            cx.telemetry.records.push_back(Record::Delivered(Delivered { publish: result.took, delivery }));
+        }
+        if result.end == WindowEnd::Stalled {
+            self.windows.detach(result.window, window);
+        }
+        rows
+    }
+}
+
+/// Handles the events of one result.
+struct Handler<'a> {
+    scheduler: &'a mut Scheduler,
+    cx: &'a mut Context,
+    now: Duration,
+    end: &'a WindowEnd,
+    /// The event was the only one on the channel or connection, so it is the cause if that was closed.
+    was_alone: bool,
+    /// The quarantine rows delivered so far.
+    rows: Vec<RetriedRow>,
+}
+
+impl Handler<'_> {
+    fn on_confirm(&mut self, id: AggregateId, event: OutstandingEvent) {
+        let Scheduler { aggregates, routes, exchanges, hold, .. } = self.scheduler;
+        aggregates.resume_all(routes.confirmed(published(&event)));
+        aggregates.resume_all(exchanges.verified(published(&event)));
+        if !event.is_canary() && hold.record_success() {
+            self.cx.telemetry.notify(Notice::Resumed);
+            aggregates.resume_paused();
+            // The fix may cover other routes too, so probe them before quarantining anything else.
+            routes.probe_now(self.now);
+        }
+        if event.held {
+            self.cx.telemetry.notify(Notice::Released { position: event.position });
+        }
+        if event.is_last_message() {
+            event.record(self.cx, aggregates.key(id), OutcomeKind::Delivered);
+        }
+        self.finish_message(id, event);
+    }
+
+    /// Completes the event, or queues its next message.
+    fn finish_message(&mut self, id: AggregateId, event: OutstandingEvent) {
+        self.cx.buffer.last_progress = self.now;
+        self.scheduler.hold.events -= usize::from(event.held);
+        if event.is_last_message() {
+            self.rows.extend(event.retried_row());
+            event.complete(self.cx);
+            self.scheduler.aggregates.finish_in_flight(id);
+        } else {
+            self.scheduler.aggregates.requeue(id, event.into_next_message(), Next::Ready);
+        }
+    }
+
+    fn on_stall(&mut self, message: &Message) {
+        self.scheduler.routes.stalled(message, self.now);
+        // The broker would have closed the channel by now if the exchange were missing.
+        self.exchange_exists(message);
+    }
+
+    fn on_failure(&mut self, id: AggregateId, mut event: OutstandingEvent, verdict: Verdict) {
+        let next = match (verdict, self.end) {
+            (Verdict::Nacked, _) => return self.on_nack(id, event),
+            (Verdict::Returned { code }, _) => {
+                let cause = format!("returned with {code}: no queue is bound for its route");
+                return self.on_route_failure(id, event, Reason::Unrouted, &cause);
+            }
+            (_, WindowEnd::Complete | WindowEnd::Stalled | WindowEnd::Overdue) => {
+                return self.on_route_failure(id, event, Reason::Unconfirmed, "not confirmed in time");
+            }
+            (_, WindowEnd::Disconnected) => Next::Ready,
+            (_, WindowEnd::ChannelClosed { code, text }) => {
+                self.count_retry(id, &event, Reason::ChannelClosed);
+                if self.was_alone {
+                    event.send_alone = true;
+                    event.count_attempt();
+                    event.fail(Reason::ChannelClosed, format!("RabbitMQ closed the channel: {code} {text}"));
+                }
+                Next::Alone
+            }
+            (_, WindowEnd::ConnectionClosed { code, text }) => {
+                self.count_retry(id, &event, Reason::ConnectionClosed);
+                event.connections_closed += 1;
+                event.send_alone |= event.needs_own_connection();
+                if self.was_alone {
+                    event.count_attempt();
+                    let detail = format!("RabbitMQ closed the connection: {code} {text}");
+                    event.fail(Reason::ConnectionClosed, detail);
+                }
+                if event.send_alone { Next::Alone } else { Next::Ready }
+            }
+        };
+        self.end_probes(published(&event));
+        self.scheduler.aggregates.requeue(id, event, next);
+    }
+
+    /// A nack is back-pressure, such as a full queue, so the event is retried without limit.
+    fn on_nack(&mut self, id: AggregateId, mut event: OutstandingEvent) {
+        self.count_retry(id, &event, Reason::Nacked);
+        event.failures = event.failures.saturating_add(1);
+        let message = published(&event);
+        if event.failures == NACKS_BEFORE_NOTICE {
+            self.notify_route(message, Reason::Nacked, false);
+        }
+        self.scheduler.routes.cancel_probe(message);
+        self.exchange_exists(message);
+        let retry_at = self.now + self.cx.backoff(event.failures);
+        self.scheduler.aggregates.requeue(id, event, Next::RetryAt(retry_at));
+    }
+
+    /// Handles a returned or unconfirmed message. It uses one attempt and marks the route as failing.
+    fn on_route_failure(
+        &mut self,
+        id: AggregateId,
+        mut event: OutstandingEvent,
+        reason: Reason,
+        cause: &str,
+    ) {
+        self.count_retry(id, &event, reason);
+        event.count_attempt();
+        let (message, routes, settings) = (published(&event), &mut self.scheduler.routes, &self.cx.settings);
+        let give_up = event.attempts >= settings.attempts || routes.is_given_up(message, reason);
+        let due = self.now + if give_up { settings.backoff.max } else { self.cx.backoff(event.attempts) };
+        let update = routes.failed(message, reason, due, give_up);
+        self.scheduler.aggregates.resume_all(update.woken);
+        self.exchange_exists(message);
+        if update.changed {
+            self.notify_route(message, reason, give_up);
+        }
+        if give_up && reason == Reason::Unrouted && self.cx.settings.unrouted == Unrouted::Accept {
+            self.cx.telemetry.counters.unrouted += 1;
+            event.record(self.cx, self.scheduler.aggregates.key(id), OutcomeKind::Unrouted);
+            return self.finish_message(id, event);
+        }
+        if give_up {
+            let detail = format!("{cause}: {}", message.describe_route());
+            event.fail(reason, detail);
+        }
+        let next = if update.tracked { Next::WaitForRoute } else { Next::RetryAt(due) };
+        self.scheduler.aggregates.requeue(id, event, next);
+    }
+
+    fn exchange_exists(&mut self, message: &Message) {
+        self.scheduler.aggregates.resume_all(self.scheduler.exchanges.verified(message));
+    }
+
+    /// Ends the probes of a message whose result says nothing about its route.
+    fn end_probes(&mut self, message: &Message) {
+        if matches!(self.end, WindowEnd::ChannelClosed { .. }) {
+            self.scheduler.aggregates.resume_all(self.scheduler.exchanges.invalidate(message));
+        }
+        self.scheduler.cancel_probes(message);
+    }
+
+    fn count_retry(&mut self, id: AggregateId, event: &OutstandingEvent, reason: Reason) {
+        event.record(self.cx, self.scheduler.aggregates.key(id), OutcomeKind::Retried(reason));
+        *self.cx.telemetry.counters.retried.entry(reason).or_default() += 1;
+    }
+
+    fn notify_route(&mut self, message: &Message, reason: Reason, settled: bool) {
+        let (exchange, routing_key) = (message.exchange.clone(), Box::from(message.routing_key()));
+        let key = format!("route {reason} {settled} {exchange} {routing_key}");
+        self.cx.telemetry.notify_once(&key, Notice::BadRoute { exchange, routing_key, reason, settled });
+    }
+}
+
+fn published(event: &OutstandingEvent) -> &Message {
+    event.message().expect("a published event has a message")
+}

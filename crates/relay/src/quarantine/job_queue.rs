@@ -1,0 +1,300 @@
+//! Orders the jobs on the quarantine table.
+//!
+//! One job runs at a time and is repeated until it succeeds. Events and requests are processed in stream
+//! order, so a request sees every row quarantined before it. A request that parks or discards rows waits
+//! until none of them is in flight.
+
+use std::collections::VecDeque;
+use std::collections::hash_map::{Entry, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::index::{PAGE_POSITIONS, QuarantineIndex};
+use super::job::{Job, JobId, NewRow, Scope};
+use super::retry::RetryBatch;
+use crate::ack::PendingAck;
+use crate::lsn::Position;
+use crate::message::aggregate_key::{AggregateHash, AggregateKey};
+use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
+
+/// A [`Job::Store`] batch ends at this many rows, or once it reaches this many bytes.
+const STORE_ROWS: usize = 500;
+const STORE_BYTES: usize = 4 << 20;
+
+/// The interval between prune jobs. It needs no deadline, because the relay is polled far more often.
+const PRUNE_EVERY: Duration = Duration::from_secs(3600);
+
+#[derive(Debug)]
+pub(super) struct EventToQuarantine {
+    pub(super) event: OutstandingEvent,
+    pub(super) aggregate: Option<AggregateKey>,
+    /// The aggregate within which the row is ordered, or `None` if it is independent.
+    pub(super) key: Option<AggregateHash>,
+    pub(super) scope: Scope,
+    pub(super) failure: DeliveryFailure,
+}
+
+/// A queued write.
+#[derive(Debug)]
+pub(super) enum Item {
+    /// An event to store.
+    Row(Box<EventToQuarantine>),
+    /// An operator's request, with the buffer bytes that it occupies.
+    Request(Job, PendingAck, usize),
+    /// A failed retry, with the loaded rows that are parked again.
+    PutBack(Job, Vec<RetriedRow>),
+}
+
+/// What to do when the running job has committed.
+#[derive(Debug)]
+pub(super) enum OnFinish {
+    Nothing,
+    CompleteEvents(Vec<EventToQuarantine>),
+    CompleteRequest(PendingAck, usize),
+    UnloadRows(Vec<RetriedRow>),
+}
+
+#[derive(Debug)]
+struct RunningJob {
+    id: JobId,
+    job: Arc<Job>,
+    on_finish: OnFinish,
+}
+
+/// Determines which jobs may start.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Preconditions {
+    /// The relay still reads the stream, so it needs the index.
+    pub(super) is_reading: bool,
+    /// Released rows could be published now.
+    pub(super) can_publish: bool,
+    /// No row cancelled after [`JobQueue::start_cancel`] is still in flight.
+    pub(super) cancel_finished: bool,
+    /// `None` disables pruning.
+    pub(super) retention: Option<Duration>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct JobQueue {
+    items: VecDeque<Item>,
+    running: Option<RunningJob>,
+    /// The number of rows per aggregate that are queued or being stored.
+    rows: HashMap<AggregateHash, usize>,
+    /// The running job's consecutive failures.
+    failures: u32,
+    retry_at: Option<Duration>,
+    /// [`JobQueue::start_cancel`] has returned the first item.
+    cancel_started: bool,
+    prune_due: Duration,
+    prune_after: Option<Position>,
+    last_id: u64,
+    round_robin: u8,
+}
+
+impl JobQueue {
+    pub(super) fn push(&mut self, item: Item) {
+        if let Item::Row(row) = &item
+            && let Some(key) = row.key
+        {
+            *self.rows.entry(key).or_default() += 1;
+        }
+        match item {
+            // Queued requests must find these rows parked, so this goes first.
+            Item::PutBack(..) => self.push_front(item),
+            Item::Row(_) | Item::Request(..) => self.items.push_back(item),
+        }
+    }
+
+    fn push_front(&mut self, item: Item) {
+        self.cancel_started = false;
+        self.items.push_front(item);
+    }
+
+    /// If the next item parks or discards rows, returns it once so that the caller can cancel their retry.
+    pub(super) fn start_cancel(&mut self) -> Option<&Job> {
+        let may_start = self.running.is_none() && !self.cancel_started;
+        let job = self.items.front().filter(|_| may_start).and_then(cancelling_job)?;
+        self.cancel_started = true;
+        Some(job)
+    }
+
+    /// Drops all jobs for a new session. The result of the running job will be ignored.
+    pub(super) fn reset(&mut self) {
+        *self = Self { last_id: self.last_id, ..Self::default() };
+    }
+
+    /// Returns the next job, or the failed one again once its backoff has expired.
+    pub(super) fn poll(
+        &mut self,
+        now: Duration,
+        index: &QuarantineIndex,
+        retries: &mut RetryBatch,
+        preconditions: Preconditions,
+    ) -> Option<(JobId, Arc<Job>)> {
+        if let Some(running) = &mut self.running {
+            self.retry_at.take_if(|retry_at| *retry_at <= now)?;
+            self.last_id += 1;
+            running.id = JobId(self.last_id);
+            return Some((running.id, Arc::clone(&running.job)));
+        }
+        let (job, on_finish) = self.next(now, index, retries, preconditions)?;
+        self.last_id += 1;
+        let (id, job) = (JobId(self.last_id), Arc::new(job));
+        self.running = Some(RunningJob { id, job: Arc::clone(&job), on_finish });
+        Some((id, job))
+    }
+
+    fn next(
+        &mut self,
+        now: Duration,
+        index: &QuarantineIndex,
+        retries: &mut RetryBatch,
+        preconditions: Preconditions,
+    ) -> Option<(Job, OnFinish)> {
+        let Preconditions { is_reading, can_publish, cancel_finished, retention } = preconditions;
+        if !index.is_loaded() {
+            return is_reading.then_some((Job::Open { positions: PAGE_POSITIONS }, OnFinish::Nothing));
+        }
+        if let Some(after) = index.next_page_start().filter(|_| is_reading) {
+            return Some((Job::Positions { after, positions: PAGE_POSITIONS }, OnFinish::Nothing));
+        }
+        let front_cancels = self.items.front().and_then(cancelling_job).is_some();
+        // Rotate among three kinds of job, so that a steady stream of new rows does not starve the retries.
+        for _ in 0..3 {
+            self.round_robin = (self.round_robin + 1) % 3;
+            let next = match self.round_robin {
+                0 if can_publish && !front_cancels => {
+                    retries.next_page().map(|page| (page, OnFinish::Nothing))
+                }
+                0 => None,
+                1 => mark_delivered(retries.take_delivered()),
+                _ if front_cancels && !(self.cancel_started && cancel_finished) => None,
+                _ => self.next_item(index, retries),
+            };
+            if next.is_some() {
+                return next;
+            }
+        }
+        let keep = retention.filter(|_| is_reading && self.items.is_empty() && self.prune_due <= now)?;
+        Some((Job::Prune { after: self.prune_after, keep }, OnFinish::Nothing))
+    }
+
+    fn next_item(&mut self, index: &QuarantineIndex, retries: &mut RetryBatch) -> Option<(Job, OnFinish)> {
+        let changes_state = matches!(self.items.front()?, Item::PutBack(..) | Item::Request(..));
+        // Mark confirmed rows first, so that they are not parked or discarded with the rest.
+        if changes_state && let Some(first) = mark_delivered(retries.take_delivered()) {
+            return Some(first);
+        }
+        self.cancel_started = false;
+        match self.items.pop_front()? {
+            Item::Row(row) => Some(self.store(*row, index)),
+            Item::Request(job, ack, bytes) => Some((job, OnFinish::CompleteRequest(ack, bytes))),
+            Item::PutBack(job, rows) => Some((job, OnFinish::UnloadRows(rows))),
+        }
+    }
+
+    fn store(&mut self, first: EventToQuarantine, index: &QuarantineIndex) -> (Job, OnFinish) {
+        let mut bytes = first.event.bytes;
+        let mut rows = vec![first];
+        while rows.len() < STORE_ROWS
+            && bytes < STORE_BYTES
+            && matches!(self.items.front(), Some(Item::Row(_)))
+        {
+            let Some(Item::Row(row)) = self.items.pop_front() else {
+                unreachable!("the first item is a row")
+            };
+            bytes += row.event.bytes;
+            rows.push(*row);
+        }
+        let new_rows = rows.iter().map(|row| new_row(row, index)).collect();
+        (Job::Store(new_rows), OnFinish::CompleteEvents(rows))
+    }
+
+    /// Removes the running job after it has committed. Returns `None` if `id` is stale.
+    pub(super) fn finish(&mut self, id: JobId) -> Option<(Arc<Job>, OnFinish)> {
+        let running = self.running.take_if(|running| running.id == id && self.retry_at.is_none())?;
+        self.failures = 0;
+        if let OnFinish::CompleteEvents(rows) = &running.on_finish {
+            for key in rows.iter().filter_map(|row| row.key) {
+                if let Entry::Occupied(mut count) = self.rows.entry(key) {
+                    *count.get_mut() -= 1;
+                    if *count.get() == 0 {
+                        count.remove();
+                    }
+                }
+            }
+        }
+        Some((running.job, running.on_finish))
+    }
+
+    /// Schedules the running job to be repeated. `next_attempt` computes the time from the number of
+    /// failures.
+    pub(super) fn failed(&mut self, now: Duration, id: JobId, next_attempt: impl FnOnce(u32) -> Duration) {
+        let is_prune =
+            |running: &mut RunningJob| running.id == id && matches!(*running.job, Job::Prune { .. });
+        if self.running.take_if(is_prune).is_some() {
+            // Nothing waits for a prune job, so it is simply postponed.
+            self.pruned(now, None);
+        } else if self.running.as_ref().is_some_and(|running| running.id == id) && self.retry_at.is_none() {
+            self.failures = self.failures.saturating_add(1);
+            self.retry_at = Some(next_attempt(self.failures));
+        }
+    }
+
+    /// Continues pruning after `next`, or schedules the next run if the scan is finished.
+    pub(super) fn pruned(&mut self, now: Duration, next: Option<Position>) {
+        self.prune_after = next;
+        if next.is_none() {
+            self.prune_due = now + PRUNE_EVERY;
+        }
+    }
+
+    /// Whether the last attempt has failed.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
+    /// Whether any write other than pruning is queued or running.
+    pub(super) fn has_pending(&self) -> bool {
+        let is_write = |running: &RunningJob| !matches!(running.on_finish, OnFinish::Nothing);
+        self.running.as_ref().is_some_and(is_write) || !self.items.is_empty()
+    }
+
+    /// Whether an event of the aggregate waits to be stored.
+    pub(super) fn is_storing(&self, key: AggregateHash) -> bool {
+        self.rows.contains_key(&key)
+    }
+
+    /// When the failed job is repeated.
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        self.retry_at
+    }
+}
+
+/// Returns the item's job if it parks or discards rows, which may be in flight.
+fn cancelling_job(item: &Item) -> Option<&Job> {
+    match item {
+        Item::Request(job @ (Job::Discard(_) | Job::Park(_)), ..) => Some(job),
+        Item::Request(..) | Item::Row(_) | Item::PutBack(..) => None,
+    }
+}
+
+fn mark_delivered(rows: Vec<RetriedRow>) -> Option<(Job, OnFinish)> {
+    let positions: Vec<_> = rows.iter().map(|row| row.position).collect();
+    (!rows.is_empty()).then_some((Job::Delivered(positions), OnFinish::UnloadRows(rows)))
+}
+
+fn new_row(row: &EventToQuarantine, index: &QuarantineIndex) -> NewRow {
+    let EventToQuarantine { event, aggregate, key, scope, failure } = row;
+    NewRow {
+        position: event.position,
+        scope: *scope,
+        released: key.is_some_and(|key| index.is_releasing(key)),
+        reason: failure.reason,
+        detail: failure.detail.clone(),
+        attempts: event.attempts,
+        aggregate: aggregate.clone(),
+        committed_us: event.committed_us,
+        draft: event.to_stored(),
+    }
+}

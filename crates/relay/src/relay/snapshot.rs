@@ -1,0 +1,123 @@
+//! The state machine's status, for metrics, `/status` and `/readyz`.
+
+use std::time::Duration;
+
+use super::Relay;
+use crate::ack::Watermark;
+use crate::context::{Context, Now};
+use crate::publish::Broker;
+use crate::telemetry::{Counters, HoldCause};
+
+/// The relay's state at one point in time.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    /// The state of the broker connection.
+    pub broker: Broker,
+    /// Events that have been read and are neither delivered nor quarantined.
+    pub in_flight_events: usize,
+    /// The memory used by those events, in bytes.
+    pub in_flight_bytes: usize,
+    /// Aggregates with outstanding events.
+    pub aggregates: usize,
+    /// Undeliverable events that are kept in memory because the relay is holding.
+    pub held_events: usize,
+    /// Why the relay holds, if it does.
+    pub hold: Option<HoldCause>,
+    /// The quarantine index is not loaded yet, or the last quarantine job failed.
+    pub quarantine_away: bool,
+    /// Rows of the quarantine that are parked or released.
+    pub quarantine_events: u64,
+    /// Aggregates whose new events go straight to the quarantine.
+    pub parked_aggregates: usize,
+    /// Routes whose messages are returned or not confirmed.
+    pub bad_routes: usize,
+    /// The memory used by events, retried rows and the quarantine index, in bytes.
+    pub memory_bytes: usize,
+    /// The time since the oldest outstanding transaction began to arrive.
+    pub oldest: Option<Duration>,
+    /// The time since that transaction committed. Clock skew against the server affects it.
+    pub lag: Option<Duration>,
+    /// Completed events that have not been reported, and would be read again after a crash.
+    pub unreported_events: u64,
+    /// The highest position that may be acknowledged.
+    pub reached: Option<Watermark>,
+    /// The highest position that was reported.
+    pub reported: Option<Watermark>,
+    /// Windows in flight, including stalled ones.
+    pub windows: usize,
+    /// Stalled windows that have given up their lanes and still await confirms.
+    pub strays: usize,
+    /// The buffer is full and no event has completed for a second.
+    pub saturated: bool,
+    /// The relay is shutting down.
+    pub draining: bool,
+    /// Totals since the process started.
+    pub counters: Counters,
+}
+
+impl Relay {
+    /// Returns the current status.
+    pub fn snapshot(&self, now: Now) -> Snapshot {
+        let Context { acks, buffer, telemetry, .. } = &self.cx;
+        let (scheduler, quarantine) = (self.scheduler.stats(), self.quarantine.stats());
+        Snapshot {
+            broker: scheduler.broker,
+            in_flight_events: buffer.events,
+            in_flight_bytes: buffer.bytes,
+            aggregates: scheduler.aggregates,
+            held_events: scheduler.held_events,
+            hold: scheduler.hold,
+            quarantine_away: quarantine.is_unavailable,
+            quarantine_events: quarantine.undelivered_rows,
+            parked_aggregates: quarantine.parked_aggregates,
+            bad_routes: scheduler.failing_routes,
+            memory_bytes: buffer.bytes + quarantine.memory_bytes,
+            oldest: acks.oldest().map(|(since, _)| now.mono.saturating_sub(since)),
+            lag: acks.oldest().map(|(_, committed_us)| now.since(committed_us)),
+            unreported_events: acks.completed() - self.reporter.reported().events,
+            reached: acks.progress().watermark,
+            reported: self.reporter.reported().watermark,
+            windows: scheduler.windows,
+            strays: scheduler.detached_windows,
+            saturated: self.is_full()
+                && now.mono.saturating_sub(buffer.last_progress) > Duration::from_secs(1),
+            draining: self.draining,
+            counters: telemetry.counters.clone(),
+        }
+    }
+}
+
+/// Why the state machine is not ready, in order of precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotReadyReason {
+    /// The relay is shutting down.
+    Draining,
+    /// No connection to the broker.
+    Broker,
+    /// The broker is blocked.
+    Blocked,
+    /// The quarantine table is unavailable.
+    Quarantine,
+    /// The relay is holding undeliverable events.
+    Held,
+    /// An outstanding event is older than allowed.
+    Stalled,
+    /// The buffer is full and no event is completing.
+    Saturated,
+}
+
+impl Snapshot {
+    /// Returns why the relay is not ready, or `None` if it is ready.
+    pub fn trouble(&self, stalled_after: Duration) -> Option<NotReadyReason> {
+        let reasons = [
+            (self.draining, NotReadyReason::Draining),
+            (self.broker == Broker::Down, NotReadyReason::Broker),
+            (self.broker == Broker::Blocked, NotReadyReason::Blocked),
+            (self.quarantine_away, NotReadyReason::Quarantine),
+            (self.hold.is_some(), NotReadyReason::Held),
+            (self.oldest.is_some_and(|age| age > stalled_after), NotReadyReason::Stalled),
+            (self.saturated, NotReadyReason::Saturated),
+        ];
+        reasons.into_iter().find(|(applies, _)| *applies).map(|(_, trouble)| trouble)
+    }
+}
