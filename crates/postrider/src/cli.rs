@@ -1,4 +1,4 @@
-//! The command line: what can be asked, and in which words.
+//! Command-line arguments. The doc comments are the `--help` text and the source of `docs/cli.md`.
 
 mod inbox;
 mod parked;
@@ -16,29 +16,25 @@ use clap_complete::Shell;
 use postrider_relay::Lsn;
 
 pub(crate) use inbox::Inbox;
-pub(crate) use parked::{Parked, Pick, Which};
+pub(crate) use parked::{ActionArgs, Parked, Selection};
 pub(crate) use prune::Prune;
-pub(crate) use quarantine::{Ask, Look, Quarantine};
+pub(crate) use quarantine::{ListArgs, Quarantine, RequestArgs};
 pub(crate) use replay::{Recover, Replay};
 pub(crate) use tail::{Status, Tail};
 
 use crate::output::color::Color;
 
-/// Carries events from an outbox table in Postgres to `RabbitMQ`.
+/// Publishes events from a PostgreSQL outbox table to RabbitMQ
 #[derive(Debug, Parser)]
-#[command(
-    version,
-    about = "Carries events from an outbox table in Postgres to RabbitMQ",
-    max_term_width = 100
-)]
+#[command(version, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// Read the configuration from this file (also: `POSTRIDER_CONFIG`)
+    /// Read the configuration from this file instead of `POSTRIDER_CONFIG`
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Set one key of the configuration; repeatable, wins over file and environment
+    /// Set a configuration key, overriding the file and the environment (repeatable)
     #[arg(long, global = true, value_name = "SECTION.KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Colours in logs and tables
+    /// When to use colour in logs and tables: auto, always or never
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto", hide_possible_values = true)]
     pub(crate) color: Color,
     #[command(subcommand)]
@@ -47,51 +43,51 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// The relay: until SIGTERM or SIGINT, then drain, report, exit
+    /// Run the relay until it receives SIGTERM or SIGINT
     Run,
-    /// Create what is missing in the database: schema, tables, publication, slot
+    /// Create the schema, tables, publication and replication slot if they are missing
     Init(Init),
-    /// Check both sides; each finding with the statement that mends it
+    /// Check PostgreSQL and RabbitMQ and suggest a fix for each problem
     Doctor(Doctor),
-    /// Slot, lag, quarantine and the relay's health on one screen
+    /// Show the state of the slot, the quarantine and the running relay
     Status(Status),
-    /// Print events as they pass the relay, and what became of each
+    /// Print the outcome of each event as the relay publishes it
     Tail(Tail),
-    /// Look at or change the replication slot
+    /// List, create, drop or advance replication slots
     #[command(subcommand)]
     Slot(Slot),
-    /// Look at events that could not be delivered, send them again, or give them up
+    /// Inspect, retry or discard events that could not be delivered
     #[command(subcommand)]
     Quarantine(Quarantine),
-    /// Send events of the outbox table again, with their own ids
+    /// Publish events from the outbox table again, with their original ids
     Replay(Replay),
-    /// After the slot was lost, dropped or left behind: create a new one and send what the old one had not delivered
+    /// Replace a lost replication slot and publish the events it had not delivered
     Recover(Recover),
-    /// Look into the inbox of a consumer's database, let messages be handled afresh, delete old rows
+    /// Inspect and maintain the inbox table in a consumer's database
     #[command(subcommand)]
     Inbox(Inbox),
-    /// Look at messages that consumers have parked, send them back with their own ids, or give them up
+    /// Inspect, retry or discard messages in a consumer's parking queue
     #[command(subcommand)]
     Parked(Parked),
-    /// Delete old rows of the outbox whose events are delivered
+    /// Delete old outbox rows whose events have been delivered
     Prune(Prune),
-    /// Print the effective configuration, secrets masked
+    /// Print the effective configuration with passwords masked
     Config {
-        /// Print the commented default file instead
+        /// Print a commented configuration file with the default values
         #[arg(long)]
         example: bool,
-        /// Print what a preset sets instead, to copy and change it
+        /// Print the settings that a preset applies
         #[arg(long, value_name = "NAME", conflicts_with = "example")]
         preset: Option<String>,
     },
-    /// Print the script that completes these commands in a shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// The shell to generate the script for
         shell: Shell,
     },
-    /// Write the manual pages, one a command, into a folder
+    /// Write a man page for each command
     Man {
-        /// Created if it does not exist
+        /// The output directory, which is created if necessary
         #[arg(value_name = "FOLDER")]
         folder: PathBuf,
     },
@@ -99,60 +95,60 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// Only say what is there and what would be created
+    /// Print the SQL for the missing objects without running it
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Create the inbox instead, in the database of a consumer: no publication, no slot
+    /// Create only the inbox tables and functions, for a consumer's database
     #[arg(long, conflicts_with_all = ["wait", "no_failover", "existing"])]
     pub(crate) inbox: bool,
-    /// What becomes of rows that are in the outbox before the slot is created; without it they are skipped
+    /// What to do with rows that are already in the outbox (default: skip them)
     #[arg(long, value_name = "publish|skip")]
     pub(crate) existing: Option<Existing>,
     #[command(flatten)]
-    pub(crate) creation: Creation,
+    pub(crate) creation: SlotCreation,
 }
 
-/// What becomes of rows that are older than the slot.
+/// What `init` does with rows that were committed before the slot was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Existing {
-    /// They are sent before anything else; interrupted, the same command goes on
+    /// Publish them before any new event. If this is interrupted, run it again to resume
     Publish,
-    /// They are not sent; of an interrupted sending the rest is not
+    /// Do not publish them, and abandon an interrupted `--existing publish`
     Skip,
 }
 
-/// How long to wait for the relay.
+/// Options of the commands that submit a request to the running relay.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Waiting {
-    /// Wait so long for what becomes of them
+pub(crate) struct WaitArgs {
+    /// How long to wait for the result
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86400))]
     wait: u64,
-    /// Do not wait: the request stands in the log
+    /// Submit the request and exit without waiting for the result
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
 }
 
-impl Waiting {
-    /// None is not at all.
+impl WaitArgs {
+    /// Returns `None` for `--no-wait`.
     pub(crate) fn limit(self) -> Option<Duration> {
         (!self.no_wait).then(|| Duration::from_secs(self.wait))
     }
 }
 
-/// How a slot is created.
+/// Options of the commands that create a slot.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Creation {
-    /// Give up when open transactions hold up the slot's creation for so long
+pub(crate) struct SlotCreation {
+    /// How long to wait for open transactions that block the creation of the slot
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86400))]
     pub(crate) wait: u64,
-    /// Create the slot without `failover`, which PostgreSQL 17 and later would keep on a standby
+    /// Create the slot without the `failover` option of PostgreSQL 17 and later
     #[arg(long)]
     pub(crate) no_failover: bool,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Output {
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -161,7 +157,7 @@ pub(crate) struct Output {
 pub(crate) struct Doctor {
     #[command(flatten)]
     pub(crate) output: Output,
-    /// Print what would mend it as a script for psql, and change nothing
+    /// Print the suggested fixes as a psql script, without applying them
     #[arg(long, conflicts_with = "json")]
     pub(crate) fix: bool,
 }
@@ -170,33 +166,33 @@ pub(crate) struct Doctor {
 pub(crate) enum Slot {
     /// List the replication slots of the server
     List(Output),
-    /// Create the slot, and record it for the relay
+    /// Create a slot and record its identity for the relay
     Create {
-        /// Default: postgres.slot
+        /// The slot name (default: `postgres.slot`)
         name: Option<String>,
         #[command(flatten)]
-        creation: Creation,
+        creation: SlotCreation,
         #[command(flatten)]
         output: Output,
     },
-    /// Drop the slot: what it has not delivered is lost to it
+    /// Drop a slot, including the events it has not delivered
     Drop {
-        /// Default: postgres.slot
+        /// The slot name (default: `postgres.slot`)
         name: Option<String>,
-        /// Do it
+        /// Confirm that undelivered events may be lost
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// Move the slot forward: what lies between is never delivered
+    /// Move a slot forward, skipping the events before the new position
     Advance {
-        /// Default: postgres.slot
+        /// The slot name (default: `postgres.slot`)
         name: Option<String>,
-        /// An LSN such as 0/16B3748, or `end` for the server's present position
+        /// An LSN such as 0/16B3748, or `end` for the current end of the WAL
         #[arg(long, value_name = "LSN|end")]
         to: Target,
-        /// Do it
+        /// Confirm that the skipped events will not be delivered
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -204,11 +200,11 @@ pub(crate) enum Slot {
     },
 }
 
-/// Where a slot is moved to.
+/// The argument of `slot advance --to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     Lsn(Lsn),
-    /// Where the server writes now.
+    /// The current end of the WAL.
     End,
 }
 
@@ -220,8 +216,8 @@ impl std::str::FromStr for Target {
     }
 }
 
-/// A name or an id. An empty one is nobody's: it stands there when a script's variable is not set.
-fn named() -> NonEmptyStringValueParser {
+/// Rejects an empty name or id, which usually comes from an unset shell variable.
+fn non_empty() -> NonEmptyStringValueParser {
     NonEmptyStringValueParser::new()
 }
 
@@ -232,12 +228,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn argument_definitions_are_consistent() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn what_the_contract_names_is_understood() {
+    fn valid_arguments_parse_and_invalid_ones_exit_with_2() {
         for line in [
             "run",
             "--config f run --set a.b=c",
@@ -286,8 +282,8 @@ mod tests {
             "replay --aggregate order/42 --since 2026-01-01 --until 2026-02-01T00:00:00Z --dry-run",
             "replay --all --no-wait",
         ] {
-            let words = ["postrider"].into_iter().chain(line.split(' '));
-            Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));
+            let args = ["postrider"].into_iter().chain(line.split(' '));
+            Cli::try_parse_from(args).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
         for line in [
             "",
@@ -333,8 +329,8 @@ mod tests {
             "tail --verdict lost",
             "tail --color blue",
         ] {
-            let words = ["postrider"].into_iter().chain(line.split(' '));
-            assert_eq!(Cli::try_parse_from(words).expect_err(line).exit_code(), 2, "{line}");
+            let args = ["postrider"].into_iter().chain(line.split(' '));
+            assert_eq!(Cli::try_parse_from(args).expect_err(line).exit_code(), 2, "{line}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The commands besides `run`: each asks or does one thing and ends.
+//! Implementations of all subcommands except `run`.
 
 mod backfill;
 mod completions;
@@ -20,7 +20,7 @@ pub(crate) use completions::{completions, man};
 pub(crate) use config::{config, example, preset};
 pub(crate) use doctor::doctor;
 #[cfg(test)]
-pub(crate) use doctor::readme_rows;
+pub(crate) use doctor::findings_reference;
 pub(crate) use inbox::inbox;
 pub(crate) use init::init;
 pub(crate) use live::live;
@@ -33,5 +33,5 @@ pub(crate) use slot::slot;
 pub(crate) use status::status;
 pub(crate) use tail::tail;
 
-/// The exit code of wrong words, `--yes` not among them: nothing was done.
-const NOT_ASKED: u8 = 2;
+/// The exit code for a usage error, such as a missing `--yes`. Nothing has been changed.
+const EXIT_USAGE: u8 = 2;

@@ -1,20 +1,21 @@
-//! The configuration: what every key means to the program, and how it is read.
+//! The configuration: its keys, how it is loaded, and its typed form.
 //!
-//! One list of keys ([`keys::KEYS`]) carries names, forms, defaults and meanings; the structs here are
-//! its typed side. Sources are laid over each other by [`overlay`], rules between keys live in
-//! [`check`]. Units are types in here and stand in the names outside.
+//! [`keys`] declares every key with its type, default and description. [`load`] merges the file, the
+//! environment and `--set`, validates each value, and deserialises the result into the structs below, whose
+//! fields are documented by their keys. [`check`] enforces the rules that involve several keys, and [`build`]
+//! derives the settings of the library crates.
 
 pub(crate) mod age;
 pub(crate) mod build;
 mod check;
 mod document;
-mod example;
 mod key;
 mod keys;
+mod load;
 mod origin;
 mod outbox;
-mod overlay;
 mod preset;
+mod render;
 mod route;
 mod secret;
 mod syntax;
@@ -25,19 +26,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_credentials::Password;
+use postrider_relay::{HeaderTemplate, QuarantineScope, Template, Unrouted};
 use serde::{Deserialize, Deserializer};
 
 use crate::config::age::age;
 
-#[cfg(test)]
-pub(crate) use example::readme_rows;
-pub(crate) use example::{effective, example, meanings};
-pub(crate) use outbox::{Outbox, Route};
-pub(crate) use overlay::{Loaded, Sources};
+pub(crate) use load::{Loaded, Sources};
+pub(crate) use outbox::{Outbox, TableRoute};
 pub(crate) use preset::print as print_preset;
+#[cfg(test)]
+pub(crate) use render::keys_reference;
+pub(crate) use render::{descriptions, effective, example};
 pub(crate) use secret::{Secret, SecretUrl};
 
-/// The effective configuration; complete and checked.
+/// The complete, validated configuration.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Config {
@@ -52,30 +54,30 @@ pub(crate) struct Config {
     pub(crate) canary: Canary,
     pub(crate) http: Http,
     pub(crate) log: Log,
-    /// Each `[[route]]`.
+    /// The `[[route]]` sections.
     #[serde(skip)]
-    pub(crate) routes: Vec<FurtherRoute>,
+    pub(crate) routes: Vec<ExtraRoute>,
 }
 
-/// A further route of events.
+/// A `[[route]]` section, which publishes an additional message for matching events.
 #[derive(Clone, Debug)]
-pub(crate) struct FurtherRoute {
-    /// Which events, as `AGGREGATE_TYPE.EVENT_TYPE` with `*` for any text; all, if it names none.
+pub(crate) struct ExtraRoute {
+    /// Patterns for `AGGREGATE_TYPE.EVENT_TYPE` with `*` as a wildcard. An empty list matches every event.
     pub(crate) events: Vec<String>,
-    /// They go by no later route, and not as the sections above say.
+    /// Matching events skip the default route and all later routes.
     pub(crate) instead: bool,
-    /// How it makes messages.
+    /// The configuration with the route's own message settings applied.
     pub(crate) config: Config,
 }
 
-/// Where the outbox is, and by which slot it is read.
+/// The `[postgres]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Postgres {
-    /// As libpq would take it; without it only `config` runs.
+    /// Optional because some commands do not need a database.
     pub(crate) url: Option<SecretUrl>,
     pub(crate) password_file: Option<PathBuf>,
-    /// What `password_file` holds.
+    /// Reads `password_file` at each login.
     #[serde(skip)]
     pub(crate) password: Option<Password>,
     pub(crate) slot: String,
@@ -84,40 +86,38 @@ pub(crate) struct Postgres {
     pub(crate) report_every: Duration,
 }
 
-/// What a message looks like; templates and lists as written.
+/// The `[message]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Message {
     pub(crate) format: MessageFormat,
-    pub(crate) body: String,
-    pub(crate) id: String,
+    pub(crate) body: Template,
+    pub(crate) id: Template,
     #[serde(rename = "type")]
-    pub(crate) event_type: String,
-    pub(crate) correlation_id: String,
-    /// Empty for that of the payload.
+    pub(crate) event_type: Template,
+    pub(crate) correlation_id: Template,
     pub(crate) content_type: String,
     pub(crate) own_headers: bool,
     pub(crate) text_headers: bool,
     pub(crate) flat_headers: bool,
-    pub(crate) headers: Vec<String>,
+    pub(crate) headers: Vec<HeaderTemplate>,
     pub(crate) type_names: Vec<String>,
-    pub(crate) type_name: String,
-    /// The template as written.
-    pub(crate) source: String,
+    pub(crate) type_name: Template,
+    pub(crate) source: Template,
     pub(crate) cloudevents_prefix: String,
-    /// The preset that makes UUIDs from ids that are none, where nobody has set `message.id`.
+    /// The name of the preset, if it converts ids to UUIDs and the user has not overridden `message.id`.
     #[serde(skip)]
-    pub(crate) uuids_by: Option<&'static str>,
+    pub(crate) uuid_preset: Option<&'static str>,
 }
 
-/// `EVENT_TYPE=NAME`.
+/// Splits an item of `message.type_names`, which has the form `EVENT_TYPE=NAME`.
 pub(crate) fn split_type_name(text: &str) -> Option<(&str, &str)> {
     let (event_type, name) = text.split_once('=')?;
     let (event_type, name) = (event_type.trim(), name.trim());
     (!event_type.is_empty() && !name.is_empty()).then_some((event_type, name))
 }
 
-/// What a body is.
+/// The values of `message.format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum MessageFormat {
@@ -131,27 +131,25 @@ pub(crate) enum MessageFormat {
     Template,
 }
 
-/// Where events go.
+/// The `[rabbitmq]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RabbitMq {
     pub(crate) url: Option<SecretUrl>,
-    /// Empty unless set, like `url`; [`RabbitMq::brokers`] reads both.
+    /// The alternative to `url`. Use [`RabbitMq::brokers`] to read whichever is set.
     #[serde(default)]
     pub(crate) urls: Vec<SecretUrl>,
     pub(crate) password_file: Option<PathBuf>,
-    /// What `password_file` holds.
+    /// Reads `password_file` at each login.
     #[serde(skip)]
     pub(crate) password: Option<Password>,
-    /// Where `doctor` asks about queues; nowhere, unless set.
     pub(crate) management_url: Option<SecretUrl>,
-    pub(crate) exchange: String,
+    pub(crate) exchange: Template,
     pub(crate) exchange_type: String,
     pub(crate) declare: bool,
-    /// The template as written.
-    pub(crate) routing_key: String,
-    /// As written; each reads as a [`Route`].
-    pub(crate) routes: Vec<String>,
+    pub(crate) routing_key: Template,
+    #[serde(deserialize_with = "parse_each")]
+    pub(crate) routes: Vec<TableRoute>,
     pub(crate) lanes: usize,
     pub(crate) window_events: usize,
     pub(crate) events_per_key: usize,
@@ -167,21 +165,26 @@ impl RabbitMq {
     pub(crate) fn brokers(&self) -> &[SecretUrl] {
         if self.urls.is_empty() { self.url.as_slice() } else { &self.urls }
     }
+
+    /// Returns the exchange's name, or an empty string if it depends on the event.
+    pub(crate) fn fixed_exchange(&self) -> &str {
+        self.exchange.constant().unwrap_or_default()
+    }
 }
 
-/// How much may be in flight, how fast, and how long a shutdown may take.
+/// The `[limits]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Limits {
     pub(crate) in_flight_events: usize,
     pub(crate) in_flight_bytes: usize,
-    /// 0 is no limit.
+    /// 0 means unlimited.
     pub(crate) events_per_second: u32,
     #[serde(rename = "drain_timeout_ms", deserialize_with = "milliseconds")]
     pub(crate) drain_timeout: Duration,
 }
 
-/// How an event is tried again; the pause doubles from `first` to `max`.
+/// The `[retry]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Retry {
@@ -190,88 +193,60 @@ pub(crate) struct Retry {
     pub(crate) first: Duration,
     #[serde(rename = "max_ms", deserialize_with = "milliseconds")]
     pub(crate) max: Duration,
-    /// The share of a pause that is random, 0.0 to 1.0.
     pub(crate) jitter: f64,
 }
 
-/// What happens to an event that cannot be delivered.
+/// The `[quarantine]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Quarantine {
-    pub(crate) scope: Scope,
+    pub(crate) scope: QuarantineScope,
     pub(crate) unrouted: Unrouted,
     pub(crate) burst_events: u32,
-    /// How long what is settled is kept; 0 days are for ever.
+    /// `None` keeps finished rows indefinitely.
     #[serde(rename = "retention_days", deserialize_with = "days_or_never")]
     pub(crate) retention: Option<Duration>,
 }
 
-/// How far a poison event reaches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Scope {
-    /// Later events of the aggregate are parked behind it.
-    Key,
-    /// Only the event.
-    Event,
-    /// The relay holds at the first and stores nothing.
-    Halt,
-}
-
-/// What becomes of an event that no queue is bound for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Unrouted {
-    /// Quarantined with its aggregate.
-    Key,
-    /// Quarantined alone.
-    Event,
-    /// Counted as delivered.
-    Accept,
-}
-
-/// When `run` deletes old rows of the outbox.
+/// The `[prune]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Prune {
-    /// Never, if nothing is set.
+    /// `None` disables scheduled pruning.
     #[serde(deserialize_with = "age_or_never")]
     pub(crate) older_than: Option<Duration>,
     #[serde(rename = "every_s", deserialize_with = "seconds")]
     pub(crate) every: Duration,
 }
 
-/// Test events that go round.
+/// The `[canary]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Canary {
-    /// None are sent, if nothing is set.
+    /// `None` disables the canary.
     #[serde(rename = "every_s", deserialize_with = "seconds_or_never")]
     pub(crate) every: Option<Duration>,
 }
 
-/// The four pages for machines.
+/// The `[http]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Http {
-    /// `address:port`; empty is off, port 0 is any.
     pub(crate) listen: String,
-    /// Holds what clients have to send for all pages but the probes'.
     pub(crate) token_file: Option<PathBuf>,
     #[serde(rename = "stalled_after_ms", deserialize_with = "milliseconds")]
     pub(crate) stalled_after: Duration,
 }
 
-/// What is written to stderr.
+/// The `[log]` section.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Log {
     pub(crate) format: LogFormat,
-    /// A level, or a level and overrides by target.
     pub(crate) level: String,
 }
 
-/// How a log line looks.
+/// The values of `log.format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum LogFormat {
@@ -279,17 +254,22 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// A configuration that cannot be used: exit code 2. Fits "failed to {e}" and never holds a secret.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An invalid configuration or command line, which makes the process exit with code 2.
+///
+/// The message is printed after "failed to" and must not contain a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub(crate) struct ConfigError(pub(crate) String);
 
-impl std::fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
+/// Deserialises a list of strings through `FromStr`.
+fn parse_each<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: std::str::FromStr<Err: std::fmt::Display>,
+{
+    let items = Vec::<String>::deserialize(deserializer)?;
+    items.iter().map(|item| item.parse().map_err(serde::de::Error::custom)).collect()
 }
-
-impl std::error::Error for ConfigError {}
 
 fn milliseconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     u64::deserialize(deserializer).map(Duration::from_millis)

@@ -41,9 +41,9 @@ fn main() -> ExitCode {
         Err(error) => {
             match error.downcast_ref() {
                 // A fatal problem already includes its cause and its fix.
-                Some(Error::Stop(stop)) => output::table::note(&format!("postrider: {stop}")),
+                Some(Error::Stop(stop)) => output::table::print_stderr(&format!("postrider: {stop}")),
                 Some(Error::Standby { .. } | Error::Outage(_)) | None => {
-                    output::table::note(&format!("postrider: failed to {error:#}"));
+                    output::table::print_stderr(&format!("postrider: failed to {error:#}"));
                 }
             }
             // Usage and configuration errors exit with 2, all other failures with 1.

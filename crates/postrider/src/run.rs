@@ -44,7 +44,7 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
     info!(
         slot = config.postgres.slot,
         postgres = server.redacted(),
-        exchange = config.rabbitmq.exchange,
+        exchange = config.rabbitmq.exchange.to_string(),
         "postrider {} starts",
         env!("CARGO_PKG_VERSION")
     );

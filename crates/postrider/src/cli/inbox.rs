@@ -1,87 +1,87 @@
-//! The words of `postrider inbox`.
+//! Arguments of `postrider inbox`.
 
 use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::{Output, named};
+use super::{Output, non_empty};
 use crate::config::age::age;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Inbox {
-    /// List the messages that failed, are being handled, or wait for somebody to reconcile them
+    /// List messages that failed, are being processed, or need reconciliation
     List {
-        /// Only this consumer's
-        #[arg(long, value_name = "NAME", value_parser = named())]
+        /// Only list this consumer's messages
+        #[arg(long, value_name = "NAME", value_parser = non_empty())]
         consumer: Option<String>,
-        /// Only of this id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = named())]
+        /// Only list messages with this id
+        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
         id: Option<String>,
-        /// Completed ones as well
+        /// Include completed messages
         #[arg(long)]
         all_states: bool,
-        /// At most so many, the oldest first
+        /// The maximum number of rows to list, oldest first
         #[arg(long, value_name = "ROWS", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         output: Output,
     },
-    /// Show one message with all that stands in the inbox
+    /// Show all stored details of one message
     Show {
-        /// The consumer
-        #[arg(long, value_name = "NAME", value_parser = named())]
+        /// The consumer name
+        #[arg(long, value_name = "NAME", value_parser = non_empty())]
         consumer: String,
-        /// The message's id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = named())]
+        /// The message id
+        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
         id: String,
-        /// Its source, where several have sent this id
+        /// The message source, needed if several sources used this id
         #[arg(long, value_name = "SOURCE")]
         source: Option<String>,
         #[command(flatten)]
         output: Output,
     },
-    /// Let a message that failed, or that nobody reconciled, be handled afresh when it is sent again
+    /// Reset a failed or unreconciled message so that its next delivery is processed
     Retry {
-        /// The consumer
-        #[arg(long, value_name = "NAME", value_parser = named())]
+        /// The consumer name
+        #[arg(long, value_name = "NAME", value_parser = non_empty())]
         consumer: String,
-        /// The message's id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = named())]
+        /// The message id
+        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
         id: String,
-        /// Its source, where the consumer gives one
+        /// The message source, if the consumer sets one
         #[arg(long, value_name = "SOURCE", default_value = "")]
         source: String,
     },
-    /// Delete what the inbox knows of a message that failed, or that nobody reconciled, and that never comes again
+    /// Delete the row of a failed or unreconciled message that will not be delivered again
     Discard {
-        /// The consumer
-        #[arg(long, value_name = "NAME", value_parser = named())]
+        /// The consumer name
+        #[arg(long, value_name = "NAME", value_parser = non_empty())]
         consumer: String,
-        /// The message's id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = named())]
+        /// The message id
+        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
         id: String,
-        /// Its source, where the consumer gives one
+        /// The message source, if the consumer sets one
         #[arg(long, value_name = "SOURCE", default_value = "")]
         source: String,
-        /// Do it
+        /// Confirm the deletion
         #[arg(long)]
         yes: bool,
     },
-    /// Delete completed rows, which protect from duplicates; never inside the duplicate window
+    /// Delete completed rows that are older than the duplicate window
     Prune {
-        /// Completed for longer than this, such as 30d, by the consumer's own activity
+        /// The minimum age, such as 30d, measured back from the consumer's latest activity
         #[arg(long, value_name = "AGE", value_parser = age)]
         older_than: Duration,
-        /// Only this consumer's
-        #[arg(long, value_name = "NAME", value_parser = named())]
+        /// Only delete this consumer's rows
+        #[arg(long, value_name = "NAME", value_parser = non_empty())]
         consumer: Option<String>,
-        /// Rows that failed, instead: those that were first seen longer ago than that
+        /// Delete failed rows instead, by the time they were first received
         #[arg(long)]
         failed: bool,
-        /// Only say how many
+        /// Count the rows without deleting them
         #[arg(long, conflicts_with = "yes")]
         dry_run: bool,
-        /// Do it
+        /// Confirm the deletion
         #[arg(long)]
         yes: bool,
     },

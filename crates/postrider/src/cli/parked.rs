@@ -1,88 +1,88 @@
-//! The words of `postrider parked`.
+//! Arguments of `postrider parked`.
 
 use clap::{Args, Subcommand};
 
-use super::{Output, named};
+use super::{Output, non_empty};
 use crate::config::ConfigError;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Parked {
-    /// List the first messages of a parking queue, which keeps them
+    /// List messages in a parking queue without removing them
     List {
         #[command(flatten)]
-        which: Which,
+        selection: Selection,
         #[command(flatten)]
         output: Output,
     },
-    /// Show messages in full, without their payload unless it is asked for
+    /// Show the properties and headers of parked messages
     Show {
         /// Print the payload as well
         #[arg(long)]
         payload: bool,
         #[command(flatten)]
-        which: Which,
+        selection: Selection,
         #[command(flatten)]
         output: Output,
     },
-    /// Send messages back with their own ids, to the queue from which they were parked
+    /// Send parked messages back to their original queue, with their original ids
     Retry {
-        /// Let this consumer's inbox forget their attempts
-        #[arg(long, value_name = "NAME", value_parser = named())]
+        /// Reset the attempt count of these messages in this consumer's inbox
+        #[arg(long, value_name = "NAME", value_parser = non_empty())]
         consumer: Option<String>,
-        /// Send them to this queue instead
-        #[arg(long, value_name = "NAME", value_parser = named(), conflicts_with = "by_exchange")]
+        /// Send the messages to this queue instead
+        #[arg(long, value_name = "NAME", value_parser = non_empty(), conflicts_with = "by_exchange")]
         to_queue: Option<String>,
-        /// Send them to the exchange and with the routing key by which they came: every bound queue gets them
+        /// Publish with the original exchange and routing key, which reaches every bound queue
         #[arg(long)]
         by_exchange: bool,
         #[command(flatten)]
-        pick: Pick,
+        args: ActionArgs,
     },
-    /// Take messages out of the queue: nobody will handle them
+    /// Permanently delete parked messages
     Discard {
-        /// Do it
+        /// Confirm the deletion
         #[arg(long)]
         yes: bool,
-        /// Also those that do not say that they were parked: by another program, or this is no parking queue
+        /// Also delete messages without an `inbox_parked_reason` header
         #[arg(long)]
         unmarked: bool,
         #[command(flatten)]
-        pick: Pick,
+        args: ActionArgs,
     },
 }
 
-/// Which messages of which queue.
+/// Selects messages from a parking queue.
 #[derive(Debug, Args)]
-pub(crate) struct Which {
+pub(crate) struct Selection {
     /// The parking queue
-    #[arg(long, value_name = "NAME", value_parser = named())]
+    #[arg(long, value_name = "NAME", value_parser = non_empty())]
     pub(crate) queue: String,
-    /// By the message's id; repeatable
-    #[arg(long, value_name = "MESSAGE_ID", value_parser = named())]
+    /// Select the message with this id (repeatable)
+    #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
     pub(crate) id: Vec<String>,
-    /// Look at so many messages at most, the first of the queue
+    /// The maximum number of messages to read from the head of the queue
     #[arg(long, value_name = "MESSAGES", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub(crate) limit: u16,
 }
 
-/// The same, where that it is every one has to be said.
+/// Arguments of the commands that remove messages from the queue.
 #[derive(Debug, Args)]
-pub(crate) struct Pick {
+pub(crate) struct ActionArgs {
     #[command(flatten)]
-    which: Which,
-    /// Every message
+    selection: Selection,
+    /// Select all messages
     #[arg(long, conflicts_with = "id")]
     all: bool,
     #[command(flatten)]
     pub(crate) output: Output,
 }
 
-impl Pick {
-    /// Which. That it is every one has to be said.
-    pub(crate) fn which(&self, doing: &str) -> Result<&Which, ConfigError> {
-        if self.which.id.is_empty() && !self.all {
-            return Err(ConfigError(format!("see what to {doing}: give one or more --id, or --all")));
+impl ActionArgs {
+    /// Returns the selection. Fails unless `--id` or `--all` was given.
+    pub(crate) fn selection(&self, action: &str) -> Result<&Selection, ConfigError> {
+        if self.selection.id.is_empty() && !self.all {
+            return Err(ConfigError(format!("select messages to {action}: give one or more --id, or --all")));
         }
-        Ok(&self.which)
+        Ok(&self.selection)
     }
 }

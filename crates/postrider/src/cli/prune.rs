@@ -1,4 +1,4 @@
-//! The words of `postrider prune`.
+//! Arguments of `postrider prune`.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use crate::config::age::age;
 
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
-    /// Rows older than this, such as 7d, by the time of the event, or else of its commit
+    /// The minimum age, such as 7d, by `occurred_at` or else by commit time
     #[arg(long, value_name = "AGE", value_parser = age)]
     pub(crate) older_than: Duration,
-    /// Only say how many
+    /// Count the rows without deleting them
     #[arg(long, conflicts_with = "yes")]
     pub(crate) dry_run: bool,
-    /// Do it
+    /// Confirm the deletion
     #[arg(long)]
     pub(crate) yes: bool,
     #[command(flatten)]

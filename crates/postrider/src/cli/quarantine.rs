@@ -1,4 +1,4 @@
-//! The words of `postrider quarantine`.
+//! Arguments of `postrider quarantine`.
 
 use std::time::Duration;
 
@@ -6,111 +6,111 @@ use clap::{Args, Subcommand};
 use postrider_postgres as postgres;
 use postrider_relay::{AggregateKey, Position, Reason};
 
-use super::{Output, Waiting};
+use super::{Output, WaitArgs};
 use crate::config::ConfigError;
 use crate::config::age::age;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quarantine {
-    /// List the events that are parked, or released and being sent
-    List(Look),
-    /// Show events in full, without their payload unless it is asked for
+    /// List events that are parked (waiting) or released (being retried)
+    List(ListArgs),
+    /// Show all stored details of quarantined events
     Show {
         /// Print the payload as well
         #[arg(long)]
         payload: bool,
         #[command(flatten)]
-        look: Look,
+        args: ListArgs,
     },
-    /// Ask the relay to send parked events, each with its aggregate's events that wait behind it
-    Retry(Ask),
-    /// Ask the relay to stop sending events that are released: they are parked again, with their aggregates'
-    Park(Ask),
-    /// Ask the relay never to send events that are parked or released: they are lost to the consumers
+    /// Publish parked events again, followed by the later events of their aggregates
+    Retry(RequestArgs),
+    /// Cancel a retry and park the released events of those aggregates again
+    Park(RequestArgs),
+    /// Discard parked or released events so that they are never published
     Discard {
-        /// Do it
+        /// Confirm that consumers will not receive these events
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        ask: Ask,
+        args: RequestArgs,
     },
 }
 
-/// Which events are looked at, and how.
+/// Arguments of `list` and `show`.
 #[derive(Debug, Args)]
-pub(crate) struct Look {
-    /// Delivered and discarded events as well
+pub(crate) struct ListArgs {
+    /// Include delivered and discarded events
     #[arg(long)]
     pub(crate) all_states: bool,
-    /// At most so many events, the lowest positions first
+    /// The maximum number of events to print, in commit order
     #[arg(long, value_name = "EVENTS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) limit: u64,
     #[command(flatten)]
     pub(crate) output: Output,
-    // Last, because its heading is over all that follows.
+    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
     filter: Filter,
 }
 
-impl Look {
-    /// Which; without a filter, every one.
+impl ListArgs {
+    /// Returns the filter, which matches every event if none was given.
     pub(crate) fn filter(&self) -> postgres::Filter {
-        self.filter.meaning()
+        self.filter.to_query()
     }
 }
 
-/// Which events are meant, and how long to wait for the relay.
+/// Arguments of `retry`, `park` and `discard`.
 #[derive(Debug, Args)]
-pub(crate) struct Ask {
+pub(crate) struct RequestArgs {
     #[command(flatten)]
-    pub(crate) waiting: Waiting,
+    pub(crate) waiting: WaitArgs,
     #[command(flatten)]
     pub(crate) output: Output,
-    // Last, because its heading is over all that follows.
+    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
     filter: Filter,
 }
 
-impl Ask {
-    /// Which. That it is every one has to be said.
-    pub(crate) fn filter(&self, doing: &str) -> Result<postgres::Filter, ConfigError> {
-        let filter = self.filter.meaning();
+impl RequestArgs {
+    /// Returns the filter. Fails unless a filter or `--all` was given.
+    pub(crate) fn filter(&self, action: &str) -> Result<postgres::Filter, ConfigError> {
+        let filter = self.filter.to_query();
         if filter.is_everything() && !self.filter.all {
             return Err(ConfigError(format!(
-                "see what to {doing}: give one or more of --id, --aggregate, --reason, --older-than and \
-                 --position, or --all"
+                "select events to {action}: give one or more of --id, --aggregate, --reason, --older-than \
+                 and --position, or --all"
             )));
         }
         Ok(filter)
     }
 }
 
-/// Several values of one filter are alternatives; several filters must all hold.
+/// An event must match every filter, and any one value of a repeated filter.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Which events (several filters must all hold, of each one value)")]
+#[command(next_help_heading = "Filters (an event must match all of them)")]
 struct Filter {
-    /// By the event's id; repeatable
+    /// Select by event id (repeatable)
     #[arg(long, value_name = "MESSAGE_ID")]
     id: Vec<String>,
-    /// By aggregate, such as order/42; repeatable
+    /// Select by aggregate, such as order/42 (repeatable)
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Vec<AggregateKey>,
-    /// By reason, such as unrouted; repeatable
-    #[arg(long, value_name = "WORD", value_parser = reason)]
+    /// Select by quarantine reason, such as unrouted (repeatable)
+    #[arg(long, value_name = "REASON", value_parser = reason)]
     reason: Vec<Reason>,
-    /// Parked for longer than this, such as 7d, 12h, 30m or 45s
+    /// Select events parked for longer than this, such as 7d, 12h, 30m or 45s
     #[arg(long, value_name = "AGE", value_parser = age)]
     older_than: Option<Duration>,
-    /// By position, such as 0/16B3748/3; repeatable
+    /// Select by position, such as 0/16B3748/3 (repeatable)
     #[arg(long, value_name = "POSITION")]
     position: Vec<Position>,
-    /// Every event
+    /// Select all events
     #[arg(long, conflicts_with_all = ["id", "aggregate", "reason", "older_than", "position"])]
     all: bool,
 }
 
 impl Filter {
-    fn meaning(&self) -> postgres::Filter {
+    fn to_query(&self) -> postgres::Filter {
         postgres::Filter {
             ids: self.id.clone(),
             aggregates: self.aggregate.clone(),
@@ -123,8 +123,8 @@ impl Filter {
 
 fn reason(text: &str) -> Result<Reason, String> {
     let found = Reason::ALL.into_iter().find(|reason| reason.as_str() == text);
-    let words = || Reason::ALL.map(Reason::as_str).join(", ");
-    found.ok_or_else(|| format!("expected one of {}", words()))
+    let names = || Reason::ALL.map(Reason::as_str).join(", ");
+    found.ok_or_else(|| format!("expected one of {}", names()))
 }
 
 #[cfg(test)]
@@ -132,10 +132,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_is_a_word() {
+    fn every_reason_can_be_parsed() {
         for known in Reason::ALL {
             assert_eq!(reason(known.as_str()), Ok(known));
         }
-        assert!(reason("Unrouted").is_err_and(|words| words.contains("unrouted, nacked")));
+        assert!(reason("Unrouted").is_err_and(|names| names.contains("unrouted, nacked")));
     }
 }

@@ -1,4 +1,4 @@
-//! The words of `postrider replay` and `postrider recover`.
+//! Arguments of `postrider replay` and `postrider recover`.
 
 use std::time::Duration;
 
@@ -6,76 +6,77 @@ use clap::Args;
 use postrider_postgres as postgres;
 use postrider_relay::AggregateKey;
 
-use super::{Creation, Output, Waiting, named};
+use super::{Output, SlotCreation, WaitArgs, non_empty};
 use crate::config::ConfigError;
 use crate::config::age::age;
 
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
-    /// Send them to this exchange instead of their own
-    #[arg(long, value_name = "NAME", value_parser = named())]
+    /// Publish to this exchange instead of the configured one
+    #[arg(long, value_name = "NAME", value_parser = non_empty())]
     pub(crate) exchange: Option<String>,
-    /// Only say how many events are meant
+    /// Count the matching events without publishing them
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
-    pub(crate) waiting: Waiting,
+    pub(crate) waiting: WaitArgs,
     #[command(flatten)]
     pub(crate) output: Output,
-    // Last, because its heading is over all that follows.
+    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
     filter: Filter,
 }
 
-/// Several values of one filter are alternatives; several filters must all hold.
+/// An event must match every filter, and any one value of a repeated filter.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Which events (several filters must all hold, of each one value)")]
+#[command(next_help_heading = "Filters (an event must match all of them)")]
 struct Filter {
-    /// By the event's id; repeatable
-    #[arg(long, value_name = "ID", value_parser = named())]
+    /// Select by event id (repeatable)
+    #[arg(long, value_name = "ID", value_parser = non_empty())]
     id: Vec<String>,
-    /// By aggregate, such as order/42; repeatable
+    /// Select by aggregate, such as order/42 (repeatable)
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Vec<AggregateKey>,
-    /// From this time on, as Postgres reads it; without an offset it is UTC
-    #[arg(long, value_name = "TIME", value_parser = named())]
+    /// Select events from this time on, in PostgreSQL timestamp syntax (UTC by default)
+    #[arg(long, value_name = "TIME", value_parser = non_empty())]
     since: Option<String>,
-    /// Before this time
-    #[arg(long, value_name = "TIME", value_parser = named())]
+    /// Select events before this time
+    #[arg(long, value_name = "TIME", value_parser = non_empty())]
     until: Option<String>,
-    /// Every event that is in the outbox
+    /// Select all events in the outbox
     #[arg(long, conflicts_with_all = ["id", "aggregate", "since", "until"])]
     all: bool,
 }
 
 impl Replay {
-    /// Which events. That it is every one has to be said.
-    pub(crate) fn meaning(&self) -> Result<postgres::Replay, ConfigError> {
+    /// Returns the filter. Fails unless a filter or `--all` was given.
+    pub(crate) fn filter(&self) -> Result<postgres::Replay, ConfigError> {
         let Filter { id, aggregate, since, until, all } = &self.filter;
-        let meaning = postgres::Replay {
+        let filter = postgres::Replay {
             ids: id.clone(),
             aggregates: aggregate.clone(),
             since: since.clone(),
             until: until.clone(),
         };
-        if meaning == postgres::Replay::default() && !all {
+        if filter == postgres::Replay::default() && !all {
             return Err(ConfigError(
-                "see what to send again: give one or more of --id, --aggregate, --since and --until, or --all"
+                "select events to replay: give one or more of --id, --aggregate, --since and --until, or \
+                 --all"
                     .to_owned(),
             ));
         }
-        Ok(meaning)
+        Ok(filter)
     }
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
-    /// Only say what is found, and how many events would be sent
+    /// Report the problem and count the events without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Where only the events' times tell what was delivered: send those of so long before again
+    /// When recovering by event time, start this long before the last checkpoint
     #[arg(long, value_name = "AGE", default_value = "1h", value_parser = age)]
     pub(crate) margin: Duration,
     #[command(flatten)]
-    pub(crate) creation: Creation,
+    pub(crate) creation: SlotCreation,
 }

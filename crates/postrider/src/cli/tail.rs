@@ -1,57 +1,57 @@
-//! The words of `postrider tail`, and of `postrider status --watch`.
+//! Arguments of `postrider tail` and `postrider status`.
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use postrider_relay::{AggregateKey, Fate};
+use postrider_relay::{AggregateKey, OutcomeKind};
 
-use super::{Output, named};
+use super::{Output, non_empty};
 use crate::http::events::Filter;
 
 #[derive(Debug, Args)]
 pub(crate) struct Tail {
-    /// The relay's HTTP address; default: http.listen
-    #[arg(long, value_name = "ADDRESS", value_parser = named())]
+    /// The relay's HTTP address (default: `http.listen`)
+    #[arg(long, value_name = "ADDRESS", value_parser = non_empty())]
     pub(crate) relay: Option<String>,
-    /// Print the payload as well, read from the outbox table, as far as the row is still there
+    /// Also print the payload, if its row is still in the outbox table
     #[arg(long)]
     pub(crate) payload: bool,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
-    // Last, because its heading is over all that follows.
+    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
-    which: Which,
+    selection: Selection,
 }
 
-/// Several values of one filter are alternatives; several filters must all hold.
+/// An event must match every filter, and any one value of a repeated filter.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Which events (several filters must all hold, of each one value)")]
-struct Which {
-    /// By aggregate, such as order/42; repeatable
+#[command(next_help_heading = "Filters (an event must match all of them)")]
+struct Selection {
+    /// Select by aggregate, such as order/42 (repeatable)
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Vec<AggregateKey>,
-    /// By the event's type; repeatable
-    #[arg(long = "type", value_name = "EVENT_TYPE", value_parser = named())]
+    /// Select by event type (repeatable)
+    #[arg(long = "type", value_name = "EVENT_TYPE", value_parser = non_empty())]
     types: Vec<String>,
-    /// By what became of them; repeatable
-    #[arg(long, value_name = "WORD", value_parser = PossibleValuesParser::new(Fate::WORDS))]
+    /// Select by outcome (repeatable)
+    #[arg(long, value_name = "VERDICT", value_parser = PossibleValuesParser::new(OutcomeKind::WORDS))]
     verdict: Vec<String>,
 }
 
 impl Tail {
-    /// Which; without a filter, every one.
+    /// Returns the filter, which matches every event if none was given.
     pub(crate) fn filter(&self) -> Filter {
-        let Which { aggregate, types, verdict } = &self.which;
+        let Selection { aggregate, types, verdict } = &self.selection;
         Filter { aggregates: aggregate.clone(), types: types.clone(), verdicts: verdict.clone() }
     }
 }
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Status {
-    /// Look again every so many seconds, until Ctrl-C
+    /// Refresh until interrupted, every 2 seconds unless an interval is given
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", value_parser = clap::value_parser!(u64).range(1..=86400))]
     pub(crate) watch: Option<u64>,
-    /// Only tell, by the exit code, whether the relay of this machine lives: for health checks of containers
+    /// Only check that the relay is alive and set the exit code, for container health checks
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub(crate) live: bool,
     #[command(flatten)]

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::http::health::HealthState;
 use crate::http::metrics::Metrics;
 use crate::output::progress::Progress;
-use crate::output::table::{note, say};
+use crate::output::table::{print, print_stderr};
 use crate::run::main_loop::{Exit, MainLoop};
 use crate::run::source::backfill::BackfillSource;
 use crate::signals::Signals;
@@ -38,7 +38,7 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
     }
     match admin.inspect(target).await?.backfill() {
         Some(now) if !now.is_all() => {
-            note(&format!(
+            print_stderr(&format!(
                 "postrider: {} of {rows} existing rows are sent; run the same command again to send the rest",
                 now.sent
             ));
@@ -48,10 +48,10 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
             admin.finish_backfill(target).await?;
             let quarantined = quarantined(&health_state);
             if quarantined == 0 {
-                say(&format!("existing rows: {rows} sent\n"))?;
+                print(&format!("existing rows: {rows} sent\n"))?;
             } else {
                 let sent = rows.saturating_sub(quarantined);
-                say(&format!(
+                print(&format!(
                     "existing rows: {sent} sent, {quarantined} in quarantine (postrider quarantine list)\n"
                 ))?;
             }
@@ -77,6 +77,6 @@ async fn show_progress(health_state: &HealthState, rows: u64) -> Infallible {
             .relay
             .as_ref()
             .map_or(0, |relay| relay.counters.published + relay.counters.unrouted);
-        progress.reach((delivered + quarantined(health_state)).min(rows));
+        progress.set_done((delivered + quarantined(health_state)).min(rows));
     }
 }

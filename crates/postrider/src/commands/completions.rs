@@ -1,4 +1,4 @@
-//! `postrider completions` and `postrider man`: the command line itself, for shells and readers.
+//! `postrider completions` and `postrider man`: generates shell completions and man pages.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,13 +13,13 @@ use clap_mangen::roff::{Roff, bold, roman};
 
 use crate::cli::Cli;
 use crate::config;
-use crate::output::table::say;
+use crate::output::table::print;
 
-/// Prints the script that completes our words in this shell.
+/// Prints the completion script for `shell`.
 pub(crate) fn completions(shell: Shell) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "postrider", &mut script);
-    say(&String::from_utf8(script).context("write a script of text")?)?;
+    print(&String::from_utf8(script).context("generate the completion script")?)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -28,17 +28,17 @@ pub(crate) fn man(folder: &Path) -> anyhow::Result<ExitCode> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
-    pages(&command, folder)?;
+    write_pages(&command, folder)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn pages(command: &Command, folder: &Path) -> anyhow::Result<()> {
+fn write_pages(command: &Command, folder: &Path) -> anyhow::Result<()> {
     let name = command.get_display_name().unwrap_or_else(|| command.get_name()).to_owned();
     let man = Man::new(command.clone()).title(&name).manual("Postrider");
     let mut page = Vec::new();
     man.render(&mut page).context("write a page")?;
     if name == "postrider" {
-        more().to_writer(&mut page).context("write a page")?;
+        extra_sections().to_writer(&mut page).context("write a page")?;
     }
     let path = folder.join(format!("{name}.1"));
     let write = || fs::File::create(&path)?.write_all(&page);
@@ -46,32 +46,33 @@ fn pages(command: &Command, folder: &Path) -> anyhow::Result<()> {
     command
         .get_subcommands()
         .filter(|command| !command.is_hide_set())
-        .try_for_each(|command| pages(command, folder))
+        .try_for_each(|command| write_pages(command, folder))
 }
 
-/// What the words do not tell: where the configuration comes from, and how it ends.
-fn more() -> Roff {
+/// Builds the CONFIGURATION and EXIT STATUS sections, which clap does not generate.
+fn extra_sections() -> Roff {
     let mut page = Roff::new();
     page.control("SH", ["CONFIGURATION"]);
     page.text([roman(
-        "The file, then the environment (POSTRIDER_<SECTION>_<KEY>), then --set; the last one counts. postgres.url and \
-         rabbitmq.url are enough. `postrider config` prints what holds, `postrider config --example` the defaults.",
+        "Settings are read from the configuration file, the environment (POSTRIDER_<SECTION>_<KEY>) and \
+         --set. Later sources override earlier ones. Only postgres.url and rabbitmq.url are required. \
+         `postrider config` prints the effective values and `postrider config --example` the defaults.",
     )]);
-    for (key, meaning) in config::meanings() {
+    for (key, description) in config::descriptions() {
         page.control("TP", []);
         page.text([bold(key)]);
-        page.text([roman(meaning)]);
+        page.text([roman(description)]);
     }
     page.control("SH", ["EXIT STATUS"]);
-    for (code, meaning) in [
-        ("0", "Done."),
-        ("1", "It failed, or the relay met something that a person must mend: the log names the cure."),
-        ("2", "Wrong usage or configuration; nothing was done."),
-        ("130", "The relay was told twice to end, and did so at once."),
+    for (code, description) in [
+        ("0", "Success."),
+        ("1", "The command failed, or the relay stopped on a problem that an operator must fix."),
+        ("2", "Invalid arguments or configuration. Nothing was changed."),
+        ("130", "The relay received a second signal during shutdown and exited immediately."),
     ] {
         page.control("TP", []);
         page.text([bold(code)]);
-        page.text([roman(meaning)]);
+        page.text([roman(description)]);
     }
     page
 }

@@ -1,24 +1,24 @@
-//! `postrider config`: the configuration as text.
+//! `postrider config`: prints the effective configuration, the defaults or a preset.
 
 use std::process::ExitCode;
 
 use crate::config::{self, Loaded};
-use crate::output::table::say;
+use crate::output::table::print;
 
-/// Prints what holds, secrets masked.
+/// Prints the effective configuration with passwords masked.
 pub(crate) fn config(loaded: &Loaded) -> anyhow::Result<ExitCode> {
-    say(&config::effective(loaded))?;
+    print(&config::effective(loaded))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the commented default file.
 pub(crate) fn example() -> anyhow::Result<ExitCode> {
-    say(&config::example())?;
+    print(&config::example())?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints a preset's file.
 pub(crate) fn preset(name: &str) -> anyhow::Result<ExitCode> {
-    say(&config::print_preset(name)?)?;
+    print(&config::print_preset(name)?)?;
     Ok(ExitCode::SUCCESS)
 }

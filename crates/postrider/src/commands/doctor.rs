@@ -1,4 +1,4 @@
-//! `postrider doctor`: whether a relay could run safely here, and what mends it where it could not.
+//! `postrider doctor`: checks whether a relay can run safely, and suggests a fix for each problem.
 
 mod certificates;
 mod clock;
@@ -18,19 +18,19 @@ use crate::output::table;
 use finding::{Level, report};
 
 #[cfg(test)]
-pub(crate) use list::readme_rows;
+pub(crate) use list::findings_reference;
 
-/// Looks at both sides at once; exit code 1 if there is an error among the findings.
-pub(crate) async fn doctor(config: &Config, how: Doctor) -> anyhow::Result<ExitCode> {
-    let (mut findings, broker) = tokio::join!(postgres::look(config), rabbitmq::look(config));
+/// Checks PostgreSQL and RabbitMQ concurrently. Exits with 1 if any finding is an error.
+pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<ExitCode> {
+    let (mut findings, broker) = tokio::join!(postgres::check(config), rabbitmq::check(config));
     findings.extend(broker);
-    if how.output.json {
+    if args.output.json {
         table::print_json(&findings)?;
-    } else if how.fix {
+    } else if args.fix {
         let database = build::server(config).map(|server| server.database().to_owned());
-        table::say(&fix::script(&findings, &database.unwrap_or_default()))?;
+        table::print(&fix::script(&findings, &database.unwrap_or_default()))?;
     } else {
-        table::say(&report(&findings))?;
+        table::print(&report(&findings))?;
     }
     let safe = findings.iter().all(|finding| finding.level != Level::Error);
     Ok(if safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })

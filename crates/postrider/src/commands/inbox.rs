@@ -1,23 +1,22 @@
-//! `postrider inbox`: what became of messages in a consumer's database.
+//! `postrider inbox`: inspects and maintains the inbox table in a consumer's database.
 
 use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::{Admin, InboxFilter, InboxRecord, InboxRow, Prunable};
 
-use super::NOT_ASKED;
+use super::EXIT_USAGE;
 use crate::cli::Inbox;
 use crate::config::Config;
 use crate::config::build;
-use crate::output::table::{self, note, or_dash, plain, say};
+use crate::output::table::{self, escape, or_dash, print, print_stderr};
 
 const HEADER: [&str; 7] = ["consumer", "source", "id", "status", "attempts", "received", "error"];
 
-/// What is the matter with such a database: more often than not it is the sender's.
-pub(super) const NO_INBOX: &str = "find an inbox in this database: set postgres.url to the consumer's database, where \
-                                   its inbox is; if it has none yet, make it there with `postrider init --inbox`";
+/// The usual cause is that `postgres.url` still points to the producer's database.
+pub(super) const NO_INBOX: &str = "find an inbox in this database: set postgres.url to the consumer's database, or create the inbox with \
+     `postrider init --inbox`";
 
-/// Does what the command says.
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
     let admin = Admin::connect(&build::server(config)?).await?;
     if !admin.has_inbox().await? {
@@ -31,25 +30,25 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
             if output.json {
                 return table::print_json(&rows);
             }
-            table::print(&HEADER, &rows.iter().map(cells).collect::<Vec<_>>())?;
+            table::print_table(&HEADER, &rows.iter().map(cells).collect::<Vec<_>>())?;
         }
         Inbox::Show { consumer, id, source, output } => {
             let records = admin.inbox_records(consumer, id, source.as_deref()).await?;
-            let record = only(&records)?;
+            let record = single(&records)?;
             if output.json {
                 return table::print_json(record);
             }
-            say(&page(record))?;
+            print(&page(record))?;
         }
         Inbox::Retry { consumer, id, source } => {
             if !admin.inbox_retry(consumer, source, id).await? {
-                bail!("find such a message that failed or is to be reconciled: see `postrider inbox list`");
+                bail!("find a failed or unreconciled message with this id: see `postrider inbox list`");
             }
-            say("it is handled afresh when it is delivered again\n")?;
+            print("the message will be processed on its next delivery\n")?;
         }
         Inbox::Discard { consumer, id, source, yes } => {
             let records = admin.inbox_records(consumer, id, Some(source)).await?;
-            return discard(&admin, only(&records)?, *yes).await;
+            return discard(&admin, single(&records)?, *yes).await;
         }
         Inbox::Prune { older_than, consumer, failed, dry_run, yes } => {
             let rows = Prunable { older_than: *older_than, consumer: consumer.clone(), failed: *failed };
@@ -59,39 +58,42 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
     Ok(ExitCode::SUCCESS)
 }
 
-/// Forgets one message that nobody will handle.
+/// Deletes the row of a failed or unreconciled message.
 async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> anyhow::Result<ExitCode> {
     let row = &record.row;
     match row.status.as_str() {
         "completed" => bail!(
-            "discard a completed row: it protects from duplicates, and `postrider inbox prune` deletes it in its time"
+            "discard a completed row: it protects from duplicates; use `postrider inbox prune` to delete \
+             old rows"
         ),
         "processing" => bail!(
-            "discard a message that a worker has until {}: afterwards, or when it has failed",
+            "discard a message that a worker has leased until {}: try again after the lease expires or the \
+             attempt fails",
             or_dash(record.lease_until.as_deref())
         ),
         _ => {}
     }
     if !yes {
         let lost = match row.status.as_str() {
-            "reconcile" => "that its effect outside may have taken place, which nobody has looked at",
-            _ => "how often it failed, and why",
+            "reconcile" => "the record that its external effect may already have happened",
+            _ => "its failure history",
         };
-        note(&format!(
-            "postrider: the row of message {} of consumer {} ({}, {} attempts, last error: {}) would be lost, and with it \
-             {lost}; if the message is delivered again, it is new; nothing was deleted, do it with --yes",
-            plain(&row.message_id),
-            plain(&row.consumer),
+        print_stderr(&format!(
+            "postrider: the row of message {} of consumer {} ({}, {} attempts, last error: {}) would be \
+             lost, including {lost}; a later delivery would count as new; nothing was deleted, add --yes \
+             to confirm",
+            escape(&row.message_id),
+            escape(&row.consumer),
             row.status,
             row.attempts,
-            or_dash(row.last_error.as_deref().map(plain))
+            or_dash(row.last_error.as_deref().map(escape))
         ));
-        return Ok(ExitCode::from(NOT_ASKED));
+        return Ok(ExitCode::from(EXIT_USAGE));
     }
     if !admin.inbox_discard(&row.consumer, &row.source, &row.message_id).await? {
-        bail!("discard the row: it has changed meanwhile, see `postrider inbox show`");
+        bail!("discard the row: it changed concurrently; see `postrider inbox show`");
     }
-    say(&format!("deleted the row of {}\n", plain(&row.message_id)))?;
+    print(&format!("deleted the row of {}\n", escape(&row.message_id)))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -99,19 +101,19 @@ async fn prune(admin: &Admin, rows: &Prunable, dry_run: bool, yes: bool) -> anyh
     let kind = if rows.failed { "failed" } else { "completed" };
     if dry_run {
         let count = admin.inbox_prunable(rows).await?;
-        say(&format!("would delete {count} {kind} rows\n"))?;
+        print(&format!("would delete {count} {kind} rows\n"))?;
         return Ok(ExitCode::SUCCESS);
     }
     if !yes {
         let lost = if rows.failed {
-            "how often a message failed is forgotten with its row"
+            "deleting a failed row resets the message's attempt count"
         } else {
-            "a message whose row is gone is handled again if it is delivered again"
+            "after its row is deleted, a redelivered message is processed again"
         };
-        note(&format!(
-            "postrider: {lost}; nothing was deleted: see how many with --dry-run, do it with --yes"
+        print_stderr(&format!(
+            "postrider: {lost}; nothing was deleted: use --dry-run to count the rows, or --yes to confirm"
         ));
-        return Ok(ExitCode::from(NOT_ASKED));
+        return Ok(ExitCode::from(EXIT_USAGE));
     }
     let mut total = 0;
     loop {
@@ -120,29 +122,32 @@ async fn prune(admin: &Admin, rows: &Prunable, dry_run: bool, yes: bool) -> anyh
             pruned => total += pruned,
         }
     }
-    say(&format!("deleted {total} {kind} rows\n"))?;
+    print(&format!("deleted {total} {kind} rows\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// The one that is meant.
-fn only(records: &[InboxRecord]) -> anyhow::Result<&InboxRecord> {
+/// Returns the only record, or an error that explains how to select one.
+fn single(records: &[InboxRecord]) -> anyhow::Result<&InboxRecord> {
     match records {
         [] => bail!("find such a message: see `postrider inbox list --all-states`"),
         [record] => Ok(record),
         several => {
             let sources = several.iter().map(|record| format!("{:?}", record.row.source)).collect::<Vec<_>>();
-            bail!("choose one of several: say --source with one of {}", sources.join(", "))
+            bail!(
+                "choose between several messages with this id: give --source with one of {}",
+                sources.join(", ")
+            )
         }
     }
 }
 
-/// For people: one column a line.
+/// Formats a record with one field per line.
 fn page(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -> String {
-    let text = |text: &Option<String>| or_dash(text.as_deref().map(plain));
+    let text = |text: &Option<String>| or_dash(text.as_deref().map(escape));
     let lines = [
-        ("consumer", plain(&row.consumer)),
-        ("source", plain(&row.source)),
-        ("id", plain(&row.message_id)),
+        ("consumer", escape(&row.consumer)),
+        ("source", escape(&row.source)),
+        ("id", escape(&row.message_id)),
         ("status", row.status.clone()),
         ("attempts", row.attempts.to_string()),
         ("received", row.received_at.clone()),
@@ -154,17 +159,17 @@ fn page(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -
         ("outcome", text(&row.outcome)),
         ("last error", text(&row.last_error)),
     ];
-    table::page(&lines)
+    table::properties(&lines)
 }
 
 fn cells(row: &InboxRow) -> Vec<String> {
     vec![
-        plain(&row.consumer),
-        plain(&row.source),
-        plain(&row.message_id),
+        escape(&row.consumer),
+        escape(&row.source),
+        escape(&row.message_id),
         row.status.clone(),
         row.attempts.to_string(),
         row.received_at.clone(),
-        or_dash(row.last_error.as_deref().map(plain)),
+        or_dash(row.last_error.as_deref().map(escape)),
     ]
 }

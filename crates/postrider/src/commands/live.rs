@@ -1,4 +1,4 @@
-//! `postrider status --live`: for who starts a relay anew when it hangs, and has no other program in its image.
+//! `postrider status --live`: a liveness probe for container images that have no curl.
 
 use std::process::ExitCode;
 
@@ -8,13 +8,13 @@ use super::status::relay_address;
 use crate::config::Config;
 use crate::http;
 
-/// Exit code 0 while the relay's main loop turns, whatever Postgres and `RabbitMQ` do.
+/// Exits with 0 while the relay's main loop is running, regardless of PostgreSQL and RabbitMQ.
 pub(crate) async fn live(config: &Config) -> anyhow::Result<ExitCode> {
-    let asked = |error| anyhow!("ask the relay: {error}");
-    let address = relay_address(config).map_err(asked)?;
-    let answer = http::fetch(&config.http, &address, "/livez").await;
-    let (code, page) =
-        answer.map_err(|error| asked(format!("no relay answers on http://{address}: {error}")))?;
-    ensure!(code == 200, "find the relay alive: {}", page.trim());
+    let request_error = |error| anyhow!("ask the relay: {error}");
+    let address = relay_address(config).map_err(request_error)?;
+    let response = http::fetch(&config.http, &address, "/livez").await;
+    let (code, body) =
+        response.map_err(|error| request_error(format!("no relay answers on http://{address}: {error}")))?;
+    ensure!(code == 200, "find the relay alive: {}", body.trim());
     Ok(ExitCode::SUCCESS)
 }

@@ -1,6 +1,7 @@
-//! `postrider parked`: what consumers have parked is listed, shown, sent back or given up.
+//! `postrider parked`: lists, shows, retries or discards messages in a consumer's parking queue.
 //!
-//! A look takes messages and hands them back, each in its place: the queue loses nothing when this is killed.
+//! Messages are read without being acknowledged and requeued at the end, so killing the command loses
+//! nothing.
 
 mod page;
 mod send_back;
@@ -10,62 +11,67 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use postrider_rabbitmq::{ParkedMessage, ParkingQueue};
 
-use super::NOT_ASKED;
-use crate::cli::{Parked, Pick, Which};
+use super::EXIT_USAGE;
+use crate::cli::{ActionArgs, Parked, Selection};
 use crate::config::Config;
 use crate::config::build;
 use crate::output::table::{self, JsonArray};
 use page::Summary;
-use send_back::{Became, Desk, Report, Road};
+use send_back::{Destination, InboxCheck, Outcome, Report};
 
-/// Does what the command says.
 pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCode> {
     match command {
-        Parked::List { which, output } => list(Shelf::open(config, which).await?, output.json).await,
-        Parked::Show { payload, which, output } => {
-            show(Shelf::open(config, which).await?, *payload, output.json).await
+        Parked::List { selection, output } => {
+            list(QueueReader::open(config, selection).await?, output.json).await
         }
-        Parked::Retry { consumer, to_queue, by_exchange, pick } => {
-            let which = pick.which("retry")?;
-            let desk = Desk::open(config, consumer.as_deref()).await?;
-            let road = Road { to_queue: to_queue.as_deref(), by_exchange: *by_exchange };
-            retry(Shelf::open(config, which).await?, &desk, &road, pick).await
+        Parked::Show { payload, selection, output } => {
+            show(QueueReader::open(config, selection).await?, *payload, output.json).await
         }
-        Parked::Discard { yes, unmarked, pick } => {
-            let shelf = Shelf::open(config, pick.which("discard")?).await?;
-            if *yes { discard(shelf, *unmarked, pick).await } else { warn(shelf, *unmarked, pick).await }
+        Parked::Retry { consumer, to_queue, by_exchange, args } => {
+            let selection = args.selection("retry")?;
+            let inbox = InboxCheck::open(config, consumer.as_deref()).await?;
+            let destination = Destination { to_queue: to_queue.as_deref(), by_exchange: *by_exchange };
+            retry(QueueReader::open(config, selection).await?, &inbox, &destination, args).await
+        }
+        Parked::Discard { yes, unmarked, args } => {
+            let reader = QueueReader::open(config, args.selection("discard")?).await?;
+            if *yes {
+                discard(reader, *unmarked, args).await
+            } else {
+                preview_discard(reader, *unmarked, args).await
+            }
         }
     }
 }
 
-/// So many times a quorum queue has handed a message out when it is worth a word.
-const DELIVERIES_MANY: i64 = 10;
+/// The delivery count at which to warn about the delivery limit of quorum queues.
+const DELIVERY_COUNT_WARNING: i64 = 10;
 
-/// The parking queue, and which of its messages are meant.
-struct Shelf<'a> {
+/// Reads the selected messages from a parking queue.
+struct QueueReader<'a> {
     queue: ParkingQueue,
-    which: &'a Which,
-    looked: u32,
+    selection: &'a Selection,
+    read: u32,
     found: u32,
     deliveries: i64,
 }
 
-impl<'a> Shelf<'a> {
-    async fn open(config: &Config, which: &'a Which) -> anyhow::Result<Self> {
+impl<'a> QueueReader<'a> {
+    async fn open(config: &Config, selection: &'a Selection) -> anyhow::Result<Self> {
         let settings = postrider_rabbitmq::Settings {
             connection_name: "postrider parked".to_owned(),
             ..build::publisher(config)?
         };
-        let queue = Box::pin(ParkingQueue::open(&settings, &which.queue, which.limit)).await?;
-        Ok(Self { queue, which, looked: 0, found: 0, deliveries: 0 })
+        let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, selection.limit)).await?;
+        Ok(Self { queue, selection, read: 0, found: 0, deliveries: 0 })
     }
 
-    /// The next message that is meant.
+    /// Returns the next message that matches the selection.
     async fn next(&mut self) -> anyhow::Result<Option<ParkedMessage>> {
         while let Some(message) = self.queue.next().await? {
-            self.looked += 1;
+            self.read += 1;
             self.deliveries = self.deliveries.max(message.deliveries().unwrap_or(0));
-            let ids = &self.which.id;
+            let ids = &self.selection.id;
             if ids.is_empty() || ids.iter().any(|id| message.message_id() == Some(id)) {
                 self.found += 1;
                 return Ok(Some(message));
@@ -74,147 +80,155 @@ impl<'a> Shelf<'a> {
         Ok(None)
     }
 
-    /// Hands back what was looked at, and says what a person should know.
+    /// Requeues the unacknowledged messages and prints any warnings.
     async fn close(self) -> anyhow::Result<()> {
-        let Self { queue, looked, deliveries, .. } = self;
+        let Self { queue, read, deliveries, .. } = self;
         let waiting = queue.waiting();
         queue.close().await?;
-        if waiting > looked {
-            table::note(&format!(
-                "postrider: these are of the first {looked} of {waiting} messages; more with --limit"
+        if waiting > read {
+            table::print_stderr(&format!(
+                "postrider: read the first {read} of {waiting} messages; raise --limit to read more"
             ));
         }
-        if deliveries >= DELIVERIES_MANY {
-            table::note(&format!(
-                "postrider: the queue has handed a message out {deliveries} times, to those who looked too; if it \
-                 has an x-delivery-limit (from RabbitMQ 4.0 on 20, unless it is set) it drops the message there"
+        if deliveries >= DELIVERY_COUNT_WARNING {
+            table::print_stderr(&format!(
+                "postrider: a message has been delivered {deliveries} times, including reads by this \
+                 command; the queue drops it at its x-delivery-limit (20 by default since RabbitMQ 4.0)"
             ));
         }
         Ok(())
     }
 }
 
-async fn list(mut shelf: Shelf<'_>, json: bool) -> anyhow::Result<ExitCode> {
+async fn list(mut reader: QueueReader<'_>, json: bool) -> anyhow::Result<ExitCode> {
     let mut messages = Vec::new();
-    while let Some(message) = shelf.next().await? {
+    while let Some(message) = reader.next().await? {
         messages.push(Summary::of(&message));
     }
-    shelf.close().await?;
+    reader.close().await?;
     if json {
         return table::print_json(&messages);
     }
-    table::print(&page::HEADER, &messages.iter().map(Summary::cells).collect::<Vec<_>>())?;
+    table::print_table(&page::HEADER, &messages.iter().map(Summary::cells).collect::<Vec<_>>())?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn show(mut shelf: Shelf<'_>, payload: bool, json: bool) -> anyhow::Result<ExitCode> {
+async fn show(mut reader: QueueReader<'_>, payload: bool, json: bool) -> anyhow::Result<ExitCode> {
     let mut array = json.then(JsonArray::default);
-    while let Some(message) = shelf.next().await? {
+    while let Some(message) = reader.next().await? {
         match &mut array {
-            Some(array) => array.print(&[page::Document::of(&message, payload)])?,
-            None => table::say(&page::page(&message, payload, shelf.found == 1))?,
+            Some(array) => array.print(&[page::Details::of(&message, payload)])?,
+            None => table::print(&page::page(&message, payload, reader.found == 1))?,
         }
     }
     if let Some(array) = array {
         array.end()?;
     }
-    end(shelf).await
+    end(reader).await
 }
 
-async fn retry(mut shelf: Shelf<'_>, desk: &Desk, road: &Road<'_>, pick: &Pick) -> anyhow::Result<ExitCode> {
-    let mut report = Report::new(pick.output.json);
+async fn retry(
+    mut reader: QueueReader<'_>,
+    inbox: &InboxCheck,
+    destination: &Destination<'_>,
+    args: &ActionArgs,
+) -> anyhow::Result<ExitCode> {
+    let mut report = Report::new(args.output.json);
     let sent = async {
-        while let Some(message) = shelf.next().await? {
-            let became = send_back::send(&mut shelf.queue, desk, road, &message).await?;
-            report.tell(&message, became)?;
+        while let Some(message) = reader.next().await? {
+            let outcome = send_back::send(&mut reader.queue, inbox, destination, &message).await?;
+            report.record(&message, outcome)?;
         }
         anyhow::Ok(())
     };
     let sent = sent.await;
     let left = report.end()?;
     sent.context(
-        "send parked messages back; what is not said to be sent stays parked, a copy may have gone out",
+        "send parked messages back; messages not listed as sent stay parked, but a copy may have been \
+         published",
     )?;
-    let code = end(shelf).await?;
+    let code = end(reader).await?;
     Ok(if left > 0 { ExitCode::FAILURE } else { code })
 }
 
-/// A message without the mark stays, unless that is asked for: the queue's name may be mistyped, and its messages may
-/// be waiting for their consumer.
-async fn discard(mut shelf: Shelf<'_>, unmarked: bool, pick: &Pick) -> anyhow::Result<ExitCode> {
-    let mut report = Report::new(pick.output.json);
-    while let Some(message) = shelf.next().await? {
+/// Deletes the selected messages. Those without the parking header are kept unless `unmarked` is set, because
+/// a mistyped queue name could otherwise empty a consumer's work queue.
+async fn discard(mut reader: QueueReader<'_>, unmarked: bool, args: &ActionArgs) -> anyhow::Result<ExitCode> {
+    let mut report = Report::new(args.output.json);
+    while let Some(message) = reader.next().await? {
         if message.is_marked() || unmarked {
-            shelf.queue.discard(&message).await?;
-            report.tell(&message, Became::Discarded)?;
+            reader.queue.discard(&message).await?;
+            report.record(&message, Outcome::Discarded)?;
         } else {
             let why = format!(
-                "it has no header inbox_parked_reason: see whether {:?} is a parking queue; to discard it \
-                 nevertheless, say --unmarked",
-                shelf.which.queue
+                "it has no header inbox_parked_reason: check that {:?} is a parking queue, and add \
+                 --unmarked to discard it anyway",
+                reader.selection.queue
             );
-            report.tell(&message, Became::Left { why })?;
+            report.record(&message, Outcome::Left { why })?;
         }
     }
     let left = report.end()?;
-    let code = end(shelf).await?;
+    let code = end(reader).await?;
     Ok(if left > 0 { ExitCode::FAILURE } else { code })
 }
 
-/// Says what `discard` would lose, and does nothing.
-async fn warn(mut shelf: Shelf<'_>, unmarked: bool, pick: &Pick) -> anyhow::Result<ExitCode> {
-    let (mut marked, mut others) = (Heap::default(), Heap::default());
-    while let Some(message) = shelf.next().await? {
-        let heap = if message.is_marked() { &mut marked } else { &mut others };
-        heap.messages += 1;
-        heap.bytes += message.body().len();
+/// Reports what `discard --yes` would delete.
+async fn preview_discard(
+    mut reader: QueueReader<'_>,
+    unmarked: bool,
+    args: &ActionArgs,
+) -> anyhow::Result<ExitCode> {
+    let (mut marked, mut others) = (Totals::default(), Totals::default());
+    while let Some(message) = reader.next().await? {
+        let totals = if message.is_marked() { &mut marked } else { &mut others };
+        totals.messages += 1;
+        totals.bytes += message.body().len();
     }
-    if shelf.found == 0 {
-        Report::new(pick.output.json).end()?;
-        return end(shelf).await;
+    if reader.found == 0 {
+        Report::new(args.output.json).end()?;
+        return end(reader).await;
     }
-    let queue = &shelf.which.queue;
-    shelf.close().await?;
+    let queue = &reader.selection.queue;
+    reader.close().await?;
     if marked.messages > 0 {
-        table::note(&format!(
-            "postrider: discarding loses {} parked messages ({}) for ever: nobody will handle them; to do it, say \
-             --yes",
+        table::print_stderr(&format!(
+            "postrider: discarding loses {} parked messages ({}) permanently; add --yes to confirm",
             marked.messages,
             marked.size()
         ));
     }
     if others.messages > 0 {
-        let (does, to_do_it) =
+        let (effect, flags) =
             if unmarked { ("loses", "--yes") } else { ("does not touch", "--unmarked and --yes") };
-        table::note(&format!(
-            "postrider: discarding {does} {} messages ({}) that have no header inbox_parked_reason: see whether \
-             {queue:?} is a parking queue; to discard them, say {to_do_it}",
+        table::print_stderr(&format!(
+            "postrider: discarding {effect} {} messages ({}) that have no header inbox_parked_reason: check \
+             that {queue:?} is a parking queue; to discard them, add {flags}",
             others.messages,
             others.size()
         ));
     }
-    Ok(ExitCode::from(NOT_ASKED))
+    Ok(ExitCode::from(EXIT_USAGE))
 }
 
-/// Messages that are counted.
 #[derive(Default)]
-struct Heap {
+struct Totals {
     messages: u32,
     bytes: usize,
 }
 
-impl Heap {
+impl Totals {
     fn size(&self) -> String {
         table::bytes(i64::try_from(self.bytes).unwrap_or(i64::MAX))
     }
 }
 
-/// The end of a command that needs a message.
-async fn end(shelf: Shelf<'_>) -> anyhow::Result<ExitCode> {
-    let (found, looked, queue) = (shelf.found, shelf.looked, &shelf.which.queue);
-    shelf.close().await?;
+/// Closes the reader. Fails if no message matched.
+async fn end(reader: QueueReader<'_>) -> anyhow::Result<ExitCode> {
+    let (found, read, queue) = (reader.found, reader.read, &reader.selection.queue);
+    reader.close().await?;
     if found == 0 {
-        bail!("find such a message among the first {looked} of queue {queue:?}");
+        bail!("find such a message among the first {read} of queue {queue:?}");
     }
     Ok(ExitCode::SUCCESS)
 }

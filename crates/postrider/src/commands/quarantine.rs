@@ -1,6 +1,6 @@
-//! `postrider quarantine`: events that could not be delivered, listed, shown, sent again or given up.
+//! `postrider quarantine`: lists, shows, retries or discards events that could not be delivered.
 //!
-//! Rows are read and printed page by page, whatever the table holds.
+//! Rows are fetched and printed in pages, so memory use does not depend on the size of the table.
 
 mod request;
 mod show;
@@ -9,107 +9,123 @@ use std::collections::VecDeque;
 use std::process::ExitCode;
 
 use postrider_postgres::{Admin, Filter, ParkedEvent};
-use postrider_relay::{Position, Verb};
+use postrider_relay::{OperatorAction, Position};
 
 use crate::cli;
 use crate::config::Config;
 use crate::config::build;
-use crate::output::table::{self, JsonArray, Sheet, Size};
+use crate::output::table::{self, JsonArray, Size, Table};
 
-/// Does what the command says.
 pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
     let connect = async || anyhow::Ok(Admin::connect(&build::server(config)?).await?);
-    let heard = async || {
+    let connect_for_request = async || {
         let admin = connect().await?;
-        admin.is_heard(&build::subject(config)?).await?;
+        admin.check_relay_reads_requests(&build::target(config)?).await?;
         anyhow::Ok(admin)
     };
     match command {
-        cli::Quarantine::List(look) => list(&connect().await?, slot, look).await,
-        cli::Quarantine::Show { look, payload } => show::show(&connect().await?, slot, look, *payload).await,
-        cli::Quarantine::Retry(ask) => {
-            let filter = ask.filter("retry")?;
-            request::ask(&heard().await?, slot, Verb::Retry, &filter, ask).await
+        cli::Quarantine::List(args) => list(&connect().await?, slot, args).await,
+        cli::Quarantine::Show { args, payload } => show::show(&connect().await?, slot, args, *payload).await,
+        cli::Quarantine::Retry(args) => {
+            let filter = args.filter("retry")?;
+            request::submit(&connect_for_request().await?, slot, OperatorAction::Retry, &filter, args).await
         }
-        cli::Quarantine::Park(ask) => {
-            let filter = ask.filter("park")?;
-            request::ask(&heard().await?, slot, Verb::Park, &filter, ask).await
+        cli::Quarantine::Park(args) => {
+            let filter = args.filter("park")?;
+            request::submit(&connect_for_request().await?, slot, OperatorAction::Park, &filter, args).await
         }
-        cli::Quarantine::Discard { ask, yes: true } => {
-            let filter = ask.filter("discard")?;
-            request::ask(&heard().await?, slot, Verb::Discard, &filter, ask).await
+        cli::Quarantine::Discard { args, yes: true } => {
+            let filter = args.filter("discard")?;
+            request::submit(&connect_for_request().await?, slot, OperatorAction::Discard, &filter, args).await
         }
-        cli::Quarantine::Discard { ask, yes: false } => {
-            let filter = ask.filter("discard")?;
-            request::warn(&connect().await?, slot, &filter, ask.output.json).await
+        cli::Quarantine::Discard { args, yes: false } => {
+            let filter = args.filter("discard")?;
+            request::preview_discard(&connect().await?, slot, &filter, args.output.json).await
         }
     }
 }
 
-/// Positions that are read at once.
-const POSITIONS: u32 = 50_000;
+/// The number of positions fetched per query.
+const POSITION_BATCH: u32 = 50_000;
 
-/// Rows that are read at once.
-const PAGE: usize = 500;
+/// The number of full rows fetched per query.
+const PAGE_ROWS: usize = 500;
 
-/// Positions page by page, up to a limit. They are read many at a time, because finding them may take a look at
-/// every row; their rows are not, because these may be large.
+/// Iterates over the positions that match a filter, one page at a time.
+///
+/// Positions are fetched in large batches because each query may scan the whole table. Pages are small
+/// because the caller then fetches the rows, which may be large.
 struct Pages<'a> {
     admin: &'a Admin,
     slot: &'a str,
     filter: Filter,
     all_states: bool,
-    read: VecDeque<Position>,
+    buffered: VecDeque<Position>,
     after: Option<Position>,
-    /// How many more may be read.
-    left: u64,
-    /// There are others behind the limit.
-    more: bool,
+    /// The remainder of `--limit`.
+    remaining: u64,
+    /// More rows match than `--limit` allows.
+    truncated: bool,
     complete: bool,
 }
 
 impl<'a> Pages<'a> {
-    fn new(admin: &'a Admin, slot: &'a str, look: &cli::Look) -> Self {
-        let (filter, all_states, left) = (look.filter(), look.all_states, look.limit);
-        let (read, after) = (VecDeque::new(), None);
-        Self { admin, slot, filter, all_states, read, after, left, more: false, complete: false }
+    fn new(admin: &'a Admin, slot: &'a str, args: &cli::ListArgs) -> Self {
+        let (filter, all_states, remaining) = (args.filter(), args.all_states, args.limit);
+        let (buffered, after) = (VecDeque::new(), None);
+        Self {
+            admin,
+            slot,
+            filter,
+            all_states,
+            buffered,
+            after,
+            remaining,
+            truncated: false,
+            complete: false,
+        }
     }
 
-    /// The next positions, never an empty page; none at the end, and at the limit.
+    /// Returns the next non-empty page, or `None` after the last one.
     async fn next(&mut self) -> anyhow::Result<Option<Vec<Position>>> {
-        if self.read.is_empty() && !self.complete {
-            self.read().await?;
+        if self.buffered.is_empty() && !self.complete {
+            self.fetch().await?;
         }
-        let page: Vec<_> = self.read.drain(..self.read.len().min(PAGE)).collect();
+        let page: Vec<_> = self.buffered.drain(..self.buffered.len().min(PAGE_ROWS)).collect();
         Ok(Some(page).filter(|page| !page.is_empty()))
     }
 
-    async fn read(&mut self) -> anyhow::Result<()> {
-        // One more, to see whether it is there.
-        let rows = POSITIONS.min(u32::try_from(self.left.saturating_add(1)).unwrap_or(POSITIONS));
+    async fn fetch(&mut self) -> anyhow::Result<()> {
+        // Fetch one extra row to detect whether the limit truncates the result.
+        let rows =
+            POSITION_BATCH.min(u32::try_from(self.remaining.saturating_add(1)).unwrap_or(POSITION_BATCH));
         let Self { admin, slot, filter, all_states, after, .. } = self;
         let mut found = admin.parked_positions(slot, filter, *all_states, *after, rows).await?;
         self.complete = found.len() < usize::try_from(rows)?;
-        let left = usize::try_from(self.left).unwrap_or(usize::MAX);
-        if found.len() > left {
-            found.truncate(left);
-            (self.more, self.complete) = (true, true);
+        let remaining = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+        if found.len() > remaining {
+            found.truncate(remaining);
+            (self.truncated, self.complete) = (true, true);
         }
-        self.left -= u64::try_from(found.len())?;
+        self.remaining -= u64::try_from(found.len())?;
         self.after = found.last().copied().or(self.after);
-        self.read = found.into();
+        self.buffered = found.into();
         Ok(())
     }
 
-    /// Ends the document, if it is one, and says what a person should know beside the rows; `found` of them were
-    /// there.
+    /// Closes the JSON array, if any, and prints a hint if the result was truncated or empty.
     fn end(&self, array: Option<JsonArray>, found: u64) -> anyhow::Result<ExitCode> {
         array.map_or(Ok(()), JsonArray::end)?;
-        if self.more {
-            table::note(&format!("postrider: these are the first {found} events; more with --limit"));
+        if self.truncated {
+            table::print_stderr(&format!(
+                "postrider: these are the first {found} events; raise --limit to see more"
+            ));
         } else if found == 0 && !self.all_states {
-            table::note("postrider: no such event is parked or released; the others with --all-states");
+            table::print_stderr(
+                "postrider: no such event is parked or released; add --all-states to include delivered and \
+                 discarded events",
+            );
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -118,10 +134,10 @@ impl<'a> Pages<'a> {
 const HEADER: [&str; 10] =
     ["position", "state", "reason", "aggregate", "id", "type", "attempts", "bytes", "parked", "detail"];
 
-async fn list(admin: &Admin, slot: &str, look: &cli::Look) -> anyhow::Result<ExitCode> {
-    let mut pages = Pages::new(admin, slot, look);
-    let mut sheet = Sheet::new(&HEADER);
-    let mut array = look.output.json.then(JsonArray::default);
+async fn list(admin: &Admin, slot: &str, args: &cli::ListArgs) -> anyhow::Result<ExitCode> {
+    let mut pages = Pages::new(admin, slot, args);
+    let mut table = Table::new(&HEADER);
+    let mut array = args.output.json.then(JsonArray::default);
     let mut found = 0;
     while let Some(positions) = pages.next().await? {
         let page = admin.parked_events(slot, &positions).await?;
@@ -129,17 +145,17 @@ async fn list(admin: &Admin, slot: &str, look: &cli::Look) -> anyhow::Result<Exi
         match &mut array {
             Some(array) => array.print(&page)?,
             None if page.is_empty() => {}
-            None => sheet.print(&page.iter().map(cells).collect::<Vec<_>>())?,
+            None => table.print(&page.iter().map(cells).collect::<Vec<_>>())?,
         }
     }
     if array.is_none() && found == 0 {
-        sheet.print(&[])?;
+        table.print(&[])?;
     }
     pages.end(array, found)
 }
 
 fn cells(event: &ParkedEvent) -> Vec<String> {
-    let text = |text: &Option<String>| table::or_dash(text.as_deref().map(table::plain));
+    let text = |text: &Option<String>| table::or_dash(text.as_deref().map(table::escape));
     vec![
         event.position.to_string(),
         event.state.clone(),
@@ -150,16 +166,16 @@ fn cells(event: &ParkedEvent) -> Vec<String> {
         event.attempts.to_string(),
         table::or_dash(event.bytes.map(|bytes| Size::for_stdout().text(bytes))),
         event.parked_at.clone(),
-        table::plain(&event.detail),
+        table::escape(&event.detail),
     ]
 }
 
-/// As `--aggregate` takes it.
+/// Formats the aggregate in the syntax of `--aggregate`.
 fn aggregate(event: &ParkedEvent) -> String {
     match (&event.aggregate_type, &event.aggregate_id) {
         (None, None) => table::or_dash(None::<String>),
         (kind, id) => {
-            table::plain(&format!("{}/{}", table::or_dash(kind.as_ref()), table::or_dash(id.as_ref())))
+            table::escape(&format!("{}/{}", table::or_dash(kind.as_ref()), table::or_dash(id.as_ref())))
         }
     }
 }

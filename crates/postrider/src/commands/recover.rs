@@ -1,121 +1,126 @@
-//! `postrider recover`: a new slot for one that is gone, and the events that the old one had not delivered.
+//! `postrider recover`: replaces a lost slot and publishes the events that it had not delivered.
 //!
-//! What cannot be shown to be delivered is sent, with the same ids and bodies, before all that the new slot streams.
+//! Every outbox row that is not known to be delivered is published with its original id and body, before any
+//! event from the new slot.
 
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, Existing, Inspection, Proof, Reason, Sent, Stop, Subject};
+use postrider_postgres::{
+    Admin, Backfill, BackfillProgress, DeliveredBefore, FatalProblem, Inspection, Reason, RelayTarget,
+};
 
 use super::{backfill, init};
 use crate::cli::Recover;
 use crate::config::Config;
 use crate::config::build;
-use crate::output::table::{note, say};
+use crate::output::table::{print, print_stderr};
 
-/// Says what it finds, mends it, and sends what is missing.
+/// Replaces the slot, resumes an interrupted backfill or fills a recorded gap, whichever applies.
 pub(crate) async fn recover(config: &Config, recover: &Recover) -> anyhow::Result<ExitCode> {
-    let subject = build::subject(config)?;
+    let target = build::target(config)?;
     build::publisher(config)?;
     let admin = Admin::connect(&build::server(config)?).await?;
-    let seen = admin.inspect(&subject).await?;
-    let Some(loss) = lost(&seen, &subject).map_err(postrider_postgres::Error::from)? else {
-        if seen.existing_are_sent(&subject).is_err() && !recover.dry_run {
-            say("an earlier sending was interrupted: it goes on\n")?;
-            return finish(config, &admin, &subject).await;
+    let inspection = admin.inspect(&target).await?;
+    let Some(loss) = recoverable_problem(&inspection, &target).map_err(postrider_postgres::Error::from)?
+    else {
+        if inspection.check_backfill_done(&target).is_err() && !recover.dry_run {
+            print("resuming an interrupted backfill\n")?;
+            return finish(config, &admin, &target).await;
         }
-        if let Some(gap) = seen.gap() {
-            return fill(config, &admin, &subject, &seen, gap, recover.dry_run).await;
+        if let Some(gap) = inspection.gap() {
+            return fill_gap(config, &admin, &target, &inspection, gap, recover.dry_run).await;
         }
-        say(&format!("the slot {} is sound: there is nothing to recover\n", subject.slot()))?;
+        print(&format!("the slot {} is healthy: there is nothing to recover\n", target.slot()))?;
         return Ok(ExitCode::SUCCESS);
     };
-    say(&format!("found: {}\n", loss.what))?;
-    let proof = Proof::of(&seen, recover.margin);
-    let rows = Existing { columns: build::mapping(config)?.columns, delivered: Some(proof) };
-    let Sent { rows: all, sent: delivered } = admin.count_existing(&subject, &rows).await?;
-    say(&format!(
-        "in the outbox: {all} events, {} of them not shown to be delivered ({})\n",
+    print(&format!("found: {}\n", loss.what))?;
+    let delivered_before = DeliveredBefore::of(&inspection, recover.margin);
+    let rows = Backfill { columns: config.outbox.columns(), delivered: Some(delivered_before) };
+    let BackfillProgress { rows: all, sent: delivered } = admin.count_backfill(&target, &rows).await?;
+    print(&format!(
+        "in the outbox: {all} events, {} of them not known to be delivered ({})\n",
         all - delivered,
-        words(rows.delivered.as_ref())
+        describe_selection(rows.delivered.as_ref())
     ))?;
-    note(
-        "postrider: events whose rows were deleted, at once or by now, and logical messages cannot be recovered: only \
-         the lost slot knew them",
+    print_stderr(
+        "postrider: deleted rows and logical messages cannot be recovered, because only the lost slot had \
+         them",
     );
     if recover.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    if let Some(slot) = &seen.slot {
+    if let Some(slot) = &inspection.slot {
         if let Some(pid) = slot.active_pid {
-            bail!(
-                "replace the slot {}: pid {pid} of the server uses it; stop that relay first",
-                subject.slot()
-            );
+            bail!("replace the slot {}: server pid {pid} is using it; stop that relay first", target.slot());
         }
-        admin.slot_drop(subject.slot()).await?;
+        admin.slot_drop(target.slot()).await?;
     }
     let options = init::options(recover.creation);
-    admin.init_behind(&subject, options, Some(&rows), &mut |progress| init::tell(&progress)).await?;
-    finish(config, &admin, &subject).await
+    admin
+        .init_with_backfill(&target, options, Some(&rows), &mut |progress| init::print_progress(&progress))
+        .await?;
+    finish(config, &admin, &target).await
 }
 
-/// The slot is sound, and was created after an earlier one had been lost.
-async fn fill(
+/// Publishes the events committed between the loss of an earlier slot and the creation of the current one.
+async fn fill_gap(
     config: &Config,
     admin: &Admin,
-    subject: &Subject,
-    seen: &Inspection,
-    gap: Proof,
+    target: &RelayTarget,
+    inspection: &Inspection,
+    gap: DeliveredBefore,
     dry_run: bool,
 ) -> anyhow::Result<ExitCode> {
-    say(&format!("found: the slot {} was created after an earlier one was gone\n", subject.slot()))?;
-    let rows = Existing { columns: build::mapping(config)?.columns, delivered: Some(gap) };
-    let Sent { rows: all, sent: delivered } = admin.count_existing(subject, &rows).await?;
-    say(&format!("in the outbox: {all} events, {} of them of the time between\n", all - delivered))?;
+    print(&format!("found: the slot {} was created after an earlier one was lost\n", target.slot()))?;
+    let rows = Backfill { columns: config.outbox.columns(), delivered: Some(gap) };
+    let BackfillProgress { rows: all, sent: delivered } = admin.count_backfill(target, &rows).await?;
+    print(&format!("in the outbox: {all} events, {} of them in the gap\n", all - delivered))?;
     if dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    if let Some(pid) = seen.slot.as_ref().and_then(|slot| slot.active_pid) {
-        bail!("send them: pid {pid} of the server reads the slot {}; stop that relay first", subject.slot());
+    if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
+        bail!("fill the gap: server pid {pid} is reading the slot {}; stop that relay first", target.slot());
     }
-    note("postrider: later events of their aggregates may have been delivered before them");
-    admin.list_gap(subject, &rows).await?;
-    finish(config, admin, subject).await
+    print_stderr("postrider: later events of the same aggregates may already have been delivered");
+    admin.backfill_gap(target, &rows).await?;
+    finish(config, admin, target).await
 }
 
-async fn finish(config: &Config, admin: &Admin, subject: &Subject) -> anyhow::Result<ExitCode> {
-    let sent = backfill::send(config, admin, subject).await?;
+async fn finish(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
+    let sent = backfill::send(config, admin, target).await?;
     if sent == ExitCode::SUCCESS {
-        say("next: postrider run\n")?;
+        print("next: postrider run\n")?;
     }
     Ok(sent)
 }
 
-/// What is wrong with the slot, if a new one mends it; any other trouble is an error.
-fn lost(seen: &Inspection, subject: &Subject) -> Result<Option<Stop>, Stop> {
-    let Err(stop) = seen.verdict(subject) else { return Ok(None) };
-    match stop.reason {
+/// Returns the slot's problem if a new slot would fix it. Any other problem is an error.
+fn recoverable_problem(
+    inspection: &Inspection,
+    target: &RelayTarget,
+) -> Result<Option<FatalProblem>, FatalProblem> {
+    let Err(problem) = inspection.check(target) else { return Ok(None) };
+    match problem.reason {
         Reason::NoSlot
         | Reason::SlotLost
         | Reason::SlotReplaced
         | Reason::SlotElsewhere
         | Reason::NoPublication
         | Reason::PublicationReplaced
-        | Reason::PublicationYounger => Ok(Some(stop)),
-        _ => Err(stop),
+        | Reason::PublicationYounger => Ok(Some(problem)),
+        _ => Err(problem),
     }
 }
 
-fn words(proof: Option<&Proof>) -> String {
-    match proof {
-        Some(Proof::Transaction(xid)) => format!("by their transactions, from {xid} on"),
-        Some(Proof::Time { at, margin }) => {
-            format!(
-                "by their times, from {} s before {at} on; order is kept as far as these tell",
-                margin.as_secs()
-            )
+fn describe_selection(delivered_before: Option<&DeliveredBefore>) -> String {
+    match delivered_before {
+        Some(DeliveredBefore::Transaction(xid)) => format!("selected by transaction id, starting at {xid}"),
+        Some(DeliveredBefore::Time { at, margin }) => {
+            format!("selected and ordered by event time, starting {} s before {at}", margin.as_secs())
         }
-        Some(Proof::None | Proof::Gap(..)) | None => "nothing is recorded of what was delivered".to_owned(),
+        Some(DeliveredBefore::None | DeliveredBefore::Gap(..)) | None => {
+            "no checkpoint is recorded".to_owned()
+        }
     }
 }

@@ -1,10 +1,10 @@
-//! `postrider replay`: events of the outbox table, sent again by the relay with their own ids.
+//! `postrider replay`: asks the relay to publish outbox rows again with their original ids.
 
 use std::ops::Range;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, Subject};
+use postrider_postgres::{Admin, RelayTarget};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
@@ -12,108 +12,112 @@ use crate::cli::Replay;
 use crate::config::Config;
 use crate::config::build;
 use crate::output::progress::Progress;
-use crate::output::table::{self, note, say};
+use crate::output::table::{self, print, print_stderr};
 
-/// How often the slot is looked after.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What is printed with `--json`.
+/// The output of `--json`.
 #[derive(Serialize)]
-struct Document {
-    /// Events that are meant.
+struct ResultJson {
+    /// The number of matching events.
     events: usize,
-    /// Those that were asked for: 0 with `--dry-run`, and without those that were deleted meanwhile.
+    /// The number of requests submitted: 0 with `--dry-run`, and less than `events` if rows were deleted
+    /// meanwhile.
     asked: u64,
-    /// Where the log ended behind the last; null if nothing was asked for.
+    /// The WAL position after the last request, or null if none was submitted.
     end_lsn: Option<String>,
-    /// The slot has passed that: each is delivered or parked. Null without waiting.
+    /// Whether the slot has passed `end_lsn`, so that every event is delivered or quarantined. Null with
+    /// `--no-wait`.
     settled: Option<bool>,
-    /// Those that could not be delivered; null without waiting.
+    /// The number of events that were quarantined. Null with `--no-wait`.
     parked: Option<u64>,
 }
 
-/// Asks for the events, waits, and tells.
+/// Submits one request per event, waits for the relay, and prints the result.
 pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode> {
-    let meaning = replay.meaning()?;
-    let subject = build::subject(config)?;
+    let filter = replay.filter()?;
+    let target = build::target(config)?;
     let admin = Admin::connect(&build::server(config)?).await?;
-    let found = admin.replayed(&subject, &build::mapping(config)?.columns, &meaning).await?;
+    let found = admin.plan_replay(&target, &config.outbox.columns(), &filter).await?;
     let json = replay.output.json;
-    let mut document = Document { events: found.len(), asked: 0, end_lsn: None, settled: None, parked: None };
+    let mut output = ResultJson { events: found.len(), asked: 0, end_lsn: None, settled: None, parked: None };
     if found.is_empty() || replay.dry_run {
         if json {
-            return table::print_json(&document);
+            return table::print_json(&output);
         }
-        say(&format!("{} in the outbox\n", events(found.len() as u64)))?;
+        print(&format!("{} in the outbox\n", events(found.len() as u64)))?;
         return Ok(ExitCode::SUCCESS);
     }
-    admin.is_heard(&subject).await?;
-    let before = admin.log_end().await?;
-    let mut progress = Progress::begin("events asked for", found.len() as u64);
-    let mut tell = |asked| progress.reach(asked);
-    let (asked, end) = admin.replay(&subject, &found, replay.exchange.as_deref(), &mut tell).await?;
+    admin.check_relay_reads_requests(&target).await?;
+    let before = admin.wal_end().await?;
+    let mut progress = Progress::begin("requests submitted", found.len() as u64);
+    let mut on_progress = |asked| progress.set_done(asked);
+    let (asked, end) = admin.replay(&target, &found, replay.exchange.as_deref(), &mut on_progress).await?;
     drop(progress);
-    (document.asked, document.end_lsn) = (asked, Some(end.to_string()));
+    (output.asked, output.end_lsn) = (asked, Some(end.to_string()));
     if !json {
-        say(&format!("asked the relay to send {} again\n", events(asked)))?;
+        print(&format!("asked the relay to send {} again\n", events(asked)))?;
     }
     if let Some(wait) = replay.waiting.limit() {
-        document.settled = Some(settled(&admin, &subject, before..end, asked, wait).await?);
-        document.parked = Some(admin.replays_parked(&subject, before).await?);
+        output.settled = Some(wait_for_slot(&admin, &target, before..end, asked, wait).await?);
+        output.parked = Some(admin.replays_parked(&target, before).await?);
     }
     if json {
-        table::print_json(&document)?;
+        table::print_json(&output)?;
     }
-    match document.settled {
+    match output.settled {
         Some(false) => {
-            note(
-                "postrider: not known yet what became of them: the slot has not passed them. Do not ask again: a relay that \
-                 runs has sent them, or will, and an earlier event that waits may be all that holds the slot; see postrider \
-                 status and postrider quarantine list",
+            print_stderr(
+                "postrider: the result is not known yet, because the slot has not passed the requests. Do \
+                 not repeat the command: the relay has published these events or will do so, and an \
+                 earlier event may be holding the slot back. See postrider status and postrider quarantine \
+                 list",
             );
             Ok(ExitCode::FAILURE)
         }
-        Some(true) if document.parked > Some(0) => {
-            let parked = events(document.parked.unwrap_or_default());
-            note(&format!("postrider: {parked} could not be delivered: see postrider quarantine list"));
+        Some(true) if output.parked > Some(0) => {
+            let parked = events(output.parked.unwrap_or_default());
+            print_stderr(&format!(
+                "postrider: {parked} could not be delivered: see postrider quarantine list"
+            ));
             Ok(ExitCode::FAILURE)
         }
         Some(true) if !json => {
-            say("each is delivered\n")?;
+            print("all events were delivered\n")?;
             Ok(ExitCode::SUCCESS)
         }
         _ => Ok(ExitCode::SUCCESS),
     }
 }
 
-/// Waits until the slot has passed the requests, which stand in this part of the log.
-async fn settled(
+/// Waits until the slot has passed the WAL range that contains the requests. Returns false on timeout.
+async fn wait_for_slot(
     admin: &Admin,
-    subject: &Subject,
-    log: Range<Lsn>,
+    target: &RelayTarget,
+    wal: Range<Lsn>,
     asked: u64,
     wait: Duration,
 ) -> anyhow::Result<bool> {
     let deadline = Instant::now() + wait;
-    let mut progress = Progress::begin("events sent, by the slot's position", asked);
+    let mut progress = Progress::begin("events sent (estimated)", asked);
     loop {
-        let confirmed = admin.confirmed(subject).await?.unwrap_or_default();
-        if confirmed >= log.end {
+        let confirmed = admin.confirmed(target).await?.unwrap_or_default();
+        if confirmed >= wal.end {
             return Ok(true);
         }
-        progress.reach(share(asked, &log, confirmed));
+        progress.set_done(estimate_sent(asked, &wal, confirmed));
         let now = Instant::now();
         if now >= deadline {
             return Ok(false);
         }
-        tokio::time::sleep(LOOK_EVERY.min(deadline - now)).await;
+        tokio::time::sleep(POLL_INTERVAL.min(deadline - now)).await;
     }
 }
 
-/// How many of so many events stand before this position, if all are of one size.
-fn share(events: u64, log: &Range<Lsn>, position: Lsn) -> u64 {
-    let passed = u128::from(position.0.saturating_sub(log.start.0));
-    let all = u128::from(log.end.0.saturating_sub(log.start.0)).max(1);
+/// Estimates how many of the events lie before `position`, assuming that they are of equal size.
+fn estimate_sent(events: u64, wal: &Range<Lsn>, position: Lsn) -> u64 {
+    let passed = u128::from(position.0.saturating_sub(wal.start.0));
+    let all = u128::from(wal.end.0.saturating_sub(wal.start.0)).max(1);
     u64::try_from(u128::from(events) * passed / all).unwrap_or(events)
 }
 

@@ -1,21 +1,20 @@
-//! `postrider slot`: replication slots listed, created, dropped and moved.
+//! `postrider slot`: lists, creates, drops and advances replication slots.
 //!
-//! What destroys says first what would be lost, and does nothing without `--yes`.
+//! Without `--yes`, `drop` and `advance` only report what would be lost.
 
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, Waiting};
+use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, UnsendableLock};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
-use super::{NOT_ASKED, init};
+use super::{EXIT_USAGE, init};
 use crate::cli::{self, Target};
 use crate::config::build;
 use crate::config::{Config, ConfigError};
 use crate::output::table::{self, Size};
 
-/// Does what the command says.
 pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result<ExitCode> {
     let server = build::server(config)?;
     let configured = &config.postgres.slot;
@@ -34,33 +33,32 @@ pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result
     }
 }
 
-/// A slot as a document.
+/// One element of `slot list --json`.
 #[derive(Serialize)]
-struct Document<'a> {
-    /// Its name.
+struct SlotJson<'a> {
     slot: &'a str,
     /// The output plugin; null for a physical slot.
     plugin: Option<&'a str>,
     database: Option<&'a str>,
-    /// The server's process that uses it; null if nobody does.
+    /// The server process that is using the slot, if any.
     active_pid: Option<i32>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     wal_status: Option<&'a str>,
     confirmed_flush_lsn: Option<String>,
     restart_lsn: Option<String>,
-    /// What has not been confirmed, in bytes of the log.
+    /// Bytes of WAL that have not been acknowledged.
     lag_bytes: Option<i64>,
-    /// What the server keeps for it, in bytes.
+    /// Bytes of WAL that the server retains for the slot.
     retained_bytes: Option<i64>,
-    /// What may still be written before it may be lost; null without such a limit.
+    /// Bytes of WAL that can be written before the slot may be invalidated. Null if there is no limit.
     safe_bytes: Option<i64>,
-    /// Whether it is kept up on standbys; null before PostgreSQL 17.
+    /// Whether the slot is synchronised to standbys. Null before PostgreSQL 17.
     failover: Option<bool>,
-    /// Whether `init` or `slot create` made it, as a relay demands.
+    /// Whether the slot is recorded in `postrider.relay`, which the relay requires.
     recorded: bool,
 }
 
-impl<'a> From<&'a Slot> for Document<'a> {
+impl<'a> From<&'a Slot> for SlotJson<'a> {
     fn from(slot: &'a Slot) -> Self {
         Self {
             slot: &slot.name,
@@ -96,8 +94,8 @@ const HEADER: [&str; 11] = [
 async fn list(admin: &Admin, json: bool) -> anyhow::Result<ExitCode> {
     let slots = admin.slot_list().await?;
     if json {
-        let documents: Vec<Document<'_>> = slots.iter().map(Document::from).collect();
-        return table::print_json(&documents);
+        let output: Vec<SlotJson<'_>> = slots.iter().map(SlotJson::from).collect();
+        return table::print_json(&output);
     }
     let size = Size::for_stdout();
     let row = |slot: &Slot| {
@@ -115,51 +113,51 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<ExitCode> {
             if slot.recorded { "yes" } else { "no" }.to_owned(),
         ]
     };
-    table::print(&HEADER, &slots.iter().map(row).collect::<Vec<_>>())?;
+    table::print_table(&HEADER, &slots.iter().map(row).collect::<Vec<_>>())?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// What `slot create` has done.
+/// The output of `slot create --json`.
 #[derive(Serialize)]
-struct Creation<'a> {
+struct CreateJson<'a> {
     slot: &'a str,
-    /// False if it was there already.
+    /// False if the slot already existed.
     created: bool,
 }
 
 async fn create(
     config: &Config,
     name: &str,
-    creation: cli::Creation,
+    creation: cli::SlotCreation,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let subject = build::subject(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
+    let target = build::target(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
     let admin = Admin::connect(&build::server(config)?).await?;
     let mut created = false;
-    let mut tell = |progress: Progress| {
+    let mut print_progress = |progress: Progress| {
         if !json {
-            init::tell(&progress);
+            init::print_progress(&progress);
             return;
         }
-        // The first object is the slot, the second its record.
+        // Progress is reported for both the slot and its row in `postrider.relay`.
         created |=
             matches!(&progress, Progress::Object { object, created: true } if object.starts_with("slot "));
-        init::tell_waiting(&progress);
+        init::print_waiting(&progress);
     };
-    admin.slot_create(&subject, init::options(creation), &mut tell).await?;
+    admin.slot_create(&target, init::options(creation), &mut print_progress).await?;
     if json {
-        return table::print_json(&Creation { slot: name, created });
+        return table::print_json(&CreateJson { slot: name, created });
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// What `slot drop` has done.
+/// The output of `slot drop --json`.
 #[derive(Serialize)]
-struct Removal<'a> {
+struct DropJson<'a> {
     slot: &'a str,
     /// False without `--yes`.
     dropped: bool,
-    /// What it had not confirmed, in bytes of the log.
+    /// Bytes of WAL that had not been acknowledged.
     lost_bytes: Option<i64>,
 }
 
@@ -167,90 +165,92 @@ async fn drop_slot(admin: &Admin, name: &str, yes: bool, json: bool) -> anyhow::
     let slot = find(admin, name, "drop").await?;
     if slot.elsewhere {
         let database = slot.database.as_deref().unwrap_or_default();
-        bail!("drop the slot {name}: it belongs to the database {database}; connect there if it is yours");
+        bail!(
+            "drop the slot {name}: it belongs to the database {database}; connect to that database to drop \
+             it"
+        );
     }
     let lost = slot.lag_bytes.map_or_else(|| "an unknown amount".to_owned(), table::bytes);
     if !yes {
-        let standing = slot.confirmed_flush_lsn.map_or_else(String::new, |lsn| format!(" behind {lsn}"));
-        table::note(&format!(
-            "postrider: dropping the slot {name} loses every event that it has not delivered: \
-             {lost} of the log{standing}; to do it, say --yes"
+        let position = slot.confirmed_flush_lsn.map_or_else(String::new, |lsn| format!(" after {lsn}"));
+        table::print_stderr(&format!(
+            "postrider: dropping the slot {name} loses every event that it has not delivered: {lost} of \
+             WAL{position}; add --yes to confirm"
         ));
     } else if !admin.slot_drop(name).await? {
         bail!("drop the slot {name}: it does not exist");
     } else if !json {
-        table::say(&format!("slot {name}: dropped, with {lost} of the log undelivered\n"))?;
+        table::print(&format!("slot {name}: dropped, with {lost} of WAL undelivered\n"))?;
     }
     if json {
-        table::print_json(&Removal { slot: name, dropped: yes, lost_bytes: slot.lag_bytes })?;
+        table::print_json(&DropJson { slot: name, dropped: yes, lost_bytes: slot.lag_bytes })?;
     }
-    Ok(ExitCode::from(if yes { 0 } else { NOT_ASKED }))
+    Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
 }
 
-/// What `slot advance` has done.
+/// The output of `slot advance --json`.
 #[derive(Serialize)]
-struct Advance<'a> {
+struct AdvanceJson<'a> {
     slot: &'a str,
     /// False without `--yes`.
     advanced: bool,
-    /// Where it stood before.
+    /// The previous position.
     from_lsn: Option<String>,
-    /// Where it stands now, or would stand; null for the end that nobody went to.
+    /// The new or requested position. Null for `--to end` without `--yes`.
     to_lsn: Option<String>,
 }
 
 async fn advance(admin: &Admin, name: &str, to: Target, yes: bool, json: bool) -> anyhow::Result<ExitCode> {
     let slot = find(admin, name, "advance").await?;
     let from = table::or_dash(slot.confirmed_flush_lsn);
-    let (target, words) = match to {
+    let (destination, description) = match to {
         Target::Lsn(lsn) => (AdvanceTo::Lsn(lsn), lsn.to_string()),
-        Target::End => (AdvanceTo::End, "the end of the log".to_owned()),
+        Target::End => (AdvanceTo::End, "the end of the WAL".to_owned()),
     };
-    let mut stands = match to {
+    let mut new_lsn = match to {
         Target::Lsn(lsn) => Some(lsn),
         Target::End => None,
     };
     if yes {
-        if let Some(Waiting { pid, is_settled: false, .. }) = admin.waits(name).await? {
+        if let Some(UnsendableLock { pid, is_settled: false, .. }) = admin.unsendable_lock(name).await? {
             bail!(
-                "advance the slot {name}: a relay has read from it what is not delivered yet (pid {pid}), and would not read \
-                 it again: wait until its log has the cure"
+                "advance the slot {name}: a relay (pid {pid}) has read events that are not delivered yet \
+                 and could be lost; wait until the relay logs the command to run"
             );
         }
-        let now = admin.slot_advance(name, target).await?;
-        stands = Some(now);
+        let now = admin.slot_advance(name, destination).await?;
+        new_lsn = Some(now);
         if !json {
-            table::say(&format!("slot {name}: advanced from {from} to {now}\n"))?;
+            table::print(&format!("slot {name}: advanced from {from} to {now}\n"))?;
         }
     } else {
-        table::note(&format!(
-            "postrider: advancing the slot {name} from {from} to {words} loses every event between: \
-             {}; to do it, say --yes",
-            lost(&slot, to)
+        table::print_stderr(&format!(
+            "postrider: advancing the slot {name} from {from} to {description} loses every event between: {}; \
+             add --yes to confirm",
+            skipped_wal(&slot, to)
         ));
     }
     if json {
         let from_lsn = slot.confirmed_flush_lsn.map(|lsn| lsn.to_string());
-        let to_lsn = stands.map(|lsn| lsn.to_string());
-        table::print_json(&Advance { slot: name, advanced: yes, from_lsn, to_lsn })?;
+        let to_lsn = new_lsn.map(|lsn| lsn.to_string());
+        table::print_json(&AdvanceJson { slot: name, advanced: yes, from_lsn, to_lsn })?;
     }
-    Ok(ExitCode::from(if yes { 0 } else { NOT_ASKED }))
+    Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
 }
 
-/// How much of the log is passed over.
-fn lost(slot: &Slot, to: Target) -> String {
+/// Formats the amount of WAL that advancing to `to` would skip.
+fn skipped_wal(slot: &Slot, to: Target) -> String {
     let bytes = match (to, slot.confirmed_flush_lsn) {
         (Target::End, _) => slot.lag_bytes,
         (Target::Lsn(Lsn(to)), Some(Lsn(from))) => i64::try_from(to.saturating_sub(from)).ok(),
         (Target::Lsn(_), None) => None,
     };
-    bytes
-        .map_or_else(|| "an unknown amount".to_owned(), |bytes| format!("{} of the log", table::bytes(bytes)))
+    bytes.map_or_else(|| "an unknown amount".to_owned(), |bytes| format!("{} of WAL", table::bytes(bytes)))
 }
 
-async fn find(admin: &Admin, name: &str, doing: &str) -> anyhow::Result<Slot> {
+async fn find(admin: &Admin, name: &str, action: &str) -> anyhow::Result<Slot> {
     match admin.slot_list().await?.into_iter().find(|slot| slot.name == name) {
         Some(slot) => Ok(slot),
-        None => bail!("{doing} the slot {name}: it does not exist"),
+        None => bail!("{action} the slot {name}: it does not exist"),
     }
 }

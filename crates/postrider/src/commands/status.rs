@@ -1,7 +1,6 @@
-//! `postrider status`: slot, lag, quarantine and the relay's health on one screen.
+//! `postrider status`: shows the state of the slot, the quarantine and the running relay.
 //!
-//! Both sides are asked for themselves: the server about the slot, the relay about itself. One that does
-//! not answer does not hide the other.
+//! PostgreSQL and the relay are queried independently, so that either can be shown while the other is down.
 
 mod page;
 mod watch;
@@ -10,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use postrider_postgres::{Admin, Error, Inspection, Server, Stop, Subject, Undelivered};
+use postrider_postgres::{Admin, Error, FatalProblem, Inspection, RelayTarget, Server, Undelivered};
 use serde::Serialize;
 
 use crate::cli::Status;
@@ -20,28 +19,24 @@ use crate::http;
 use crate::http::status;
 use crate::output::table;
 
-/// The whole answer as a document.
+/// The collected status, and the output of `--json`.
 #[derive(Serialize)]
-struct Document {
-    /// The slot as the server has it; null if it does not exist or the server does not answer.
-    slot: Option<SlotNow>,
-    /// Why the server does not answer.
+struct Report {
+    /// Null if the slot does not exist or PostgreSQL is unreachable.
+    slot: Option<SlotStatus>,
     postgres_error: Option<String>,
-    /// What would stop a relay, if anything.
-    trouble: Option<Trouble>,
-    /// What is in quarantine and undelivered: `parked`, `released`, both by `reasons`; `complete` is false where
-    /// more are there than were counted. Null if that cannot be read.
+    /// A problem that prevents a relay from running.
+    trouble: Option<Problem>,
+    /// Counts of the undelivered events in quarantine, or null if they cannot be read.
     quarantine: Option<Undelivered>,
-    /// Why it cannot be read.
     quarantine_error: Option<String>,
-    /// The relay's own page `/status`; null if it does not answer.
+    /// The relay's `/status` response, or null if it is unreachable.
     relay: Option<status::Status>,
-    /// Why the relay does not answer.
     relay_error: Option<String>,
 }
 
 #[derive(Serialize)]
-struct SlotNow {
+struct SlotStatus {
     name: String,
     active_pid: Option<i32>,
     wal_status: Option<String>,
@@ -54,49 +49,50 @@ struct SlotNow {
 }
 
 #[derive(Serialize)]
-struct Trouble {
+struct Problem {
     what: String,
     why: String,
-    /// Statements and commands, in order.
+    /// The statements and commands that fix the problem, in order.
     cure: Vec<String>,
 }
 
-/// Exit code 1 if the server does not answer. With `--watch`, until somebody ends it.
-pub(crate) async fn status(config: &Config, words: Status) -> anyhow::Result<ExitCode> {
-    let mut look = Look::new(config)?;
-    if let Some(seconds) = words.watch {
-        return watch::watch(&mut look, Duration::from_secs(seconds), words.output.json).await;
+/// Prints the status once, or repeatedly with `--watch`. A single run exits with 1 if PostgreSQL is
+/// unreachable.
+pub(crate) async fn status(config: &Config, args: Status) -> anyhow::Result<ExitCode> {
+    let mut collector = Collector::new(config)?;
+    if let Some(seconds) = args.watch {
+        return watch::watch(&mut collector, Duration::from_secs(seconds), args.output.json).await;
     }
-    let document = look.again().await;
-    if words.output.json {
-        table::print_json(&document)?;
+    let report = collector.collect().await;
+    if args.output.json {
+        table::print_json(&report)?;
     } else {
-        table::say(&page::page(&document, look.subject.slot()))?;
+        table::print(&page::page(&report, collector.target.slot()))?;
     }
-    Ok(if document.postgres_error.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.postgres_error.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Who is asked; the connection to the server is kept for the next time.
-struct Look<'a> {
+/// Collects the status, reusing its database connection between refreshes.
+struct Collector<'a> {
     config: &'a Config,
     server: Server,
-    subject: Subject,
+    target: RelayTarget,
     admin: Option<Admin>,
 }
 
-type Seen = (Inspection, Result<Undelivered, Error>);
+type DatabaseStatus = (Inspection, Result<Undelivered, Error>);
 
-impl<'a> Look<'a> {
+impl<'a> Collector<'a> {
     fn new(config: &'a Config) -> anyhow::Result<Self> {
-        Ok(Self { config, server: build::server(config)?, subject: build::subject(config)?, admin: None })
+        Ok(Self { config, server: build::server(config)?, target: build::target(config)?, admin: None })
     }
 
-    /// Asks both sides.
-    async fn again(&mut self) -> Document {
+    /// Queries PostgreSQL and the relay concurrently.
+    async fn collect(&mut self) -> Report {
         let config = self.config;
-        let (seen, page) = tokio::join!(self.ask_server(), relay_page(config));
-        let (seen, quarantine, postgres_error) = match seen {
-            Ok((seen, quarantine)) => (Some(seen), Some(quarantine), None),
+        let (inspection, page) = tokio::join!(self.query_postgres(), local_relay_status(config));
+        let (inspection, quarantine, postgres_error) = match inspection {
+            Ok((inspection, quarantine)) => (Some(inspection), Some(quarantine), None),
             Err(error) => (None, None, Some(error.to_string())),
         };
         let (quarantine, quarantine_error) = match quarantine.transpose() {
@@ -105,15 +101,17 @@ impl<'a> Look<'a> {
         };
         let (relay, relay_error) = match page {
             Ok(page) => (Some(page), None),
-            Err(words) => (None, Some(words)),
+            Err(error) => (None, Some(error)),
         };
-        let subject = &self.subject;
-        Document {
-            slot: seen.as_ref().and_then(|seen| slot_now(subject.slot(), seen)),
-            trouble: seen
+        let target = &self.target;
+        Report {
+            slot: inspection.as_ref().and_then(|inspection| slot_status(target.slot(), inspection)),
+            trouble: inspection
                 .as_ref()
-                .and_then(|seen| seen.verdict(subject).and_then(|()| seen.existing_are_sent(subject)).err())
-                .map(Trouble::from),
+                .and_then(|inspection| {
+                    inspection.check(target).and_then(|()| inspection.check_backfill_done(target)).err()
+                })
+                .map(Problem::from),
             postgres_error,
             quarantine,
             quarantine_error,
@@ -122,85 +120,87 @@ impl<'a> Look<'a> {
         }
     }
 
-    async fn ask_server(&mut self) -> Result<Seen, Error> {
-        // The connection of the last time may be gone.
+    async fn query_postgres(&mut self) -> Result<DatabaseStatus, Error> {
+        // Reconnect if the previous connection has failed.
         if let Some(admin) = self.admin.take()
-            && let Ok(seen) = ask(&admin, &self.subject).await
+            && let Ok(inspection) = query(&admin, &self.target).await
         {
             self.admin = Some(admin);
-            return Ok(seen);
+            return Ok(inspection);
         }
         let admin = Admin::connect(&self.server).await?;
-        let seen = ask(&admin, &self.subject).await?;
+        let inspection = query(&admin, &self.target).await?;
         self.admin = Some(admin);
-        Ok(seen)
+        Ok(inspection)
     }
 }
 
-async fn ask(admin: &Admin, subject: &Subject) -> Result<Seen, Error> {
-    Ok((admin.inspect(subject).await?, admin.undelivered(subject.slot()).await))
+async fn query(admin: &Admin, target: &RelayTarget) -> Result<DatabaseStatus, Error> {
+    Ok((admin.inspect(target).await?, admin.undelivered(target.slot()).await))
 }
 
-fn slot_now(name: &str, seen: &Inspection) -> Option<SlotNow> {
-    let slot = seen.slot.as_ref()?;
-    let figures = crate::http::health::SlotFigures::of(seen);
-    Some(SlotNow {
+fn slot_status(name: &str, inspection: &Inspection) -> Option<SlotStatus> {
+    let slot = inspection.slot.as_ref()?;
+    let figures = crate::http::health::SlotFigures::of(inspection);
+    Some(SlotStatus {
         name: name.to_owned(),
         active_pid: slot.active_pid,
         wal_status: slot.wal_status.clone(),
         confirmed_flush_lsn: slot.confirmed_flush_lsn.map(|lsn| lsn.to_string()),
         restart_lsn: slot.restart_lsn.map(|lsn| lsn.to_string()),
-        server_lsn: seen.wal_lsn.to_string(),
+        server_lsn: inspection.wal_lsn.to_string(),
         lag_bytes: figures.lag_bytes(),
         retained_bytes: figures.retained_bytes(),
         safe_bytes: slot.safe_wal_size,
     })
 }
 
-impl From<Stop> for Trouble {
-    fn from(stop: Stop) -> Self {
-        Self { what: stop.what, why: stop.why, cure: stop.cure }
+impl From<FatalProblem> for Problem {
+    fn from(problem: FatalProblem) -> Self {
+        Self { what: problem.what, why: problem.why, cure: problem.cure }
     }
 }
 
-/// The relay's own word, if it can be reached from here.
-async fn relay_page(config: &Config) -> Result<status::Status, String> {
+/// Fetches the status of the relay at `http.listen` and checks that it reads the configured slot.
+async fn local_relay_status(config: &Config) -> Result<status::Status, String> {
     let address = relay_address(config)?;
-    let page = of_relay(&config.http, &address).await?;
+    let page = fetch_status(&config.http, &address).await?;
     if page.slot != config.postgres.slot {
         return Err(format!("the relay on http://{address} has another slot: {}", page.slot));
     }
     Ok(page)
 }
 
-/// Where the relay of this configuration answers.
+/// Derives the address of the local relay from `http.listen`.
 pub(super) fn relay_address(config: &Config) -> Result<String, String> {
     let listen = &config.http.listen;
     if listen.is_empty() {
-        return Err("http.listen is empty, so that no relay can be asked".to_owned());
+        return Err("http.listen is empty, so the relay cannot be contacted".to_owned());
     }
     let address = reachable(listen);
     if address.ends_with(":0") {
-        return Err("http.listen has port 0: only the relay's log says which port it took".to_owned());
+        return Err("http.listen has port 0: see the relay's log for the actual port".to_owned());
     }
     Ok(address)
 }
 
-/// The page `/status` of the relay there.
-pub(super) async fn of_relay(http: &Http, address: &str) -> Result<status::Status, String> {
+/// Fetches `/status` from the relay at `address`.
+pub(super) async fn fetch_status(http: &Http, address: &str) -> Result<status::Status, String> {
     let (code, body) = http::fetch(http, address, "/status")
         .await
         .map_err(|error| format!("no relay answers on http://{address}: {error}"))?;
     if code == 401 {
         return Err(format!(
-            "the relay on http://{address} wants a token: set http.token_file as it is set there"
+            "the relay on http://{address} requires a token: set http.token_file to the file that the \
+             relay uses"
         ));
     }
-    serde_json::from_str(&body)
-        .map_err(|_| format!("http://{address}/status answers {code}, and not as a relay does"))
+    serde_json::from_str(&body).map_err(|_| {
+        format!("http://{address}/status returned {code} with a body that is not a relay status")
+    })
 }
 
-/// An address that is listened to everywhere is asked here.
+/// Replaces a wildcard address with the loopback address.
 fn reachable(listen: &str) -> String {
     match listen.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_unspecified() => {
@@ -215,14 +215,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_relay_that_listens_everywhere_is_asked_here() {
-        for (listen, asked) in [
+    fn wildcard_listen_address_becomes_loopback() {
+        for (listen, expected) in [
             ("127.0.0.1:9465", "127.0.0.1:9465"),
             ("0.0.0.0:9465", "127.0.0.1:9465"),
             ("[::]:9465", "127.0.0.1:9465"),
             ("relay.internal:80", "relay.internal:80"),
         ] {
-            assert_eq!(reachable(listen), asked);
+            assert_eq!(reachable(listen), expected);
         }
     }
 }

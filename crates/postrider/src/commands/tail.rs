@@ -1,4 +1,4 @@
-//! `postrider tail`: events as they pass the relay, and what became of each.
+//! `postrider tail`: streams event outcomes from the relay's `/events` endpoint.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,61 +7,62 @@ use anyhow::{Context as _, anyhow};
 use postrider_postgres::{Admin, Payloads};
 use serde::Serialize;
 
-use super::status::{of_relay, relay_address};
+use super::status::{fetch_status, relay_address};
 use crate::cli::Tail;
 use crate::config::build;
 use crate::config::{Config, Http};
 use crate::http::authorization;
 use crate::http::events::{Client, Entry, Filter, Line};
 use crate::output::payload::Payload;
-use crate::output::table::{self, Sheet, note, plain, say_on};
+use crate::output::table::{self, Table, escape, print_stderr, print_while_open};
 use crate::signals::Signals;
 
-/// The pause before the relay is asked again.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Until Ctrl-C, SIGTERM, or nobody reads any more. Exit code 1 if no relay answers at first.
-pub(crate) async fn tail(config: &Config, words: &Tail) -> anyhow::Result<ExitCode> {
+/// Runs until SIGINT or SIGTERM, or until stdout is closed. Fails only if the first connection does.
+pub(crate) async fn tail(config: &Config, args: &Tail) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::listen().context("listen for signals")?;
     tokio::select! {
-        // What is being printed is finished first.
+        // Print the events that have already arrived before handling a signal.
         biased;
-        done = follow(config, words) => done?,
+        done = follow(config, args) => done?,
         _ = signals.next() => {}
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns when nobody reads any more.
-async fn follow(config: &Config, words: &Tail) -> anyhow::Result<()> {
-    let address = match &words.relay {
+/// Prints events until stdout is closed, reconnecting when necessary.
+async fn follow(config: &Config, args: &Tail) -> anyhow::Result<()> {
+    let address = match &args.relay {
         Some(address) => address.trim_start_matches("http://").trim_end_matches('/').to_owned(),
         None => {
             relay_address(config).map_err(|why| anyhow!("find the relay: {why}; name it with --relay"))?
         }
     };
-    let relay = Relay { http: &config.http, address, filter: words.filter() };
-    let mut printer = Printer::new(config, words).await?;
+    let relay = Relay { http: &config.http, address, filter: args.filter() };
+    let mut printer = Printer::new(config, args).await?;
     let mut client = relay.open().await.map_err(|error| anyhow!("follow the events: {error}"))?;
-    relay.tell_state().await;
+    relay.warn_if_not_ready().await;
     loop {
         match client.lines().await {
             Ok(lines) if printer.print(&lines).await? => {}
             Ok(_) => return Ok(()),
             Err(error) => {
-                note(&format!(
+                print_stderr(&format!(
                     "postrider: lost the relay on http://{}: {error}; trying again",
                     relay.address
                 ));
-                client = relay.open_again().await;
-                note("postrider: the relay answers again; what passed in between is not shown");
-                relay.tell_state().await;
+                client = relay.reconnect().await;
+                print_stderr(
+                    "postrider: the relay answers again; events published in the meantime are not shown",
+                );
+                relay.warn_if_not_ready().await;
             }
         }
     }
 }
 
-/// Whose events are followed, and which.
+/// The relay to connect to and the filter to request.
 struct Relay<'a> {
     http: &'a Http,
     address: String,
@@ -70,34 +71,34 @@ struct Relay<'a> {
 
 impl Relay<'_> {
     async fn open(&self) -> Result<Client, String> {
-        // Each time anew: the token may have changed.
+        // Reread the token on every connection, because it may have been rotated.
         let authorization = authorization(self.http).map_err(|error| error.to_string())?;
         Client::open(&self.address, &self.filter, &authorization).await
     }
 
-    /// Tries for as long as it takes.
-    async fn open_again(&self) -> Client {
-        let mut told = String::new();
+    /// Retries until the relay answers, printing each new error once.
+    async fn reconnect(&self) -> Client {
+        let mut last_error = String::new();
         loop {
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
             match self.open().await {
                 Ok(client) => return client,
-                Err(error) if error == told => {}
+                Err(error) if error == last_error => {}
                 Err(error) => {
-                    note(&format!("postrider: {error}"));
-                    told = error;
+                    print_stderr(&format!("postrider: {error}"));
+                    last_error = error;
                 }
             }
         }
     }
 
-    /// Why nothing may be seen: a standby, say, has no events.
-    async fn tell_state(&self) {
-        if let Ok(relay) = of_relay(self.http, &self.address).await
+    /// Warns if the relay is not ready, which explains an empty stream (from a standby, for example).
+    async fn warn_if_not_ready(&self) {
+        if let Ok(relay) = fetch_status(self.http, &self.address).await
             && let Some(reason) = relay.reason
         {
             let address = &self.address;
-            note(&format!(
+            print_stderr(&format!(
                 "postrider: the relay on http://{address} is not ready: {reason}: {}",
                 relay.detail
             ));
@@ -107,57 +108,61 @@ impl Relay<'_> {
 
 const HEADER: [&str; 6] = ["time", "position", "aggregate", "type", "verdict", "delay"];
 
-/// How events are printed.
+/// Prints events as table rows or JSON lines.
 struct Printer {
     json: bool,
-    sheet: Sheet,
-    /// Who reads payloads, and where.
+    table: Table,
+    /// Reads payloads from the outbox table. Set only with `--payload`.
     payloads: Option<(Admin, Payloads)>,
 }
 
-/// An event with its payload, as a document.
+/// One line of the `--json --payload` output.
 #[derive(Serialize)]
-struct Document<'a> {
+struct EventJson<'a> {
     #[serde(flatten)]
     event: &'a Entry<'a>,
-    /// Left out where the row is not in the outbox any more.
+    /// Omitted if the row is no longer in the outbox.
     #[serde(flatten)]
     payload: Option<Payload>,
 }
 
 impl Printer {
-    async fn new(config: &Config, words: &Tail) -> anyhow::Result<Self> {
-        let payloads = if words.payload {
+    async fn new(config: &Config, args: &Tail) -> anyhow::Result<Self> {
+        let payloads = if args.payload {
             let admin = Admin::connect(&build::server(config)?).await?;
-            let payloads = admin.payloads(&build::subject(config)?, &build::mapping(config)?.columns).await?;
+            let payloads = admin.payloads(&build::target(config)?, &config.outbox.columns()).await?;
             Some((admin, payloads))
         } else {
             None
         };
-        Ok(Self { json: words.json, sheet: Sheet::new(&HEADER), payloads })
+        Ok(Self { json: args.json, table: Table::new(&HEADER), payloads })
     }
 
-    /// Prints lines of the stream; false if nobody reads any more.
+    /// Prints lines from the stream. Returns false if stdout has been closed.
     async fn print(&mut self, lines: &str) -> anyhow::Result<bool> {
         if self.json && self.payloads.is_none() {
             let lines = lines.split_inclusive('\n').filter(|line| *line != "\n");
-            return say_on(&lines.collect::<String>());
+            return print_while_open(&lines.collect::<String>());
         }
         let mut text = String::new();
-        // Empty ones only say that the relay is there.
+        // Empty lines are keepalives.
         for line in lines.lines().filter(|line| !line.is_empty()) {
-            match serde_json::from_str(line).context("read an event: is it a relay?")? {
+            match serde_json::from_str(line)
+                .context("parse an event; check that the address belongs to a relay")?
+            {
                 Line::Event(event) => text += &self.event(&event).await?,
                 Line::Lost { .. } if self.json => text += &(line.to_owned() + "\n"),
                 Line::Lost { lost } => {
-                    if !say_on(&std::mem::take(&mut text))? {
+                    if !print_while_open(&std::mem::take(&mut text))? {
                         return Ok(false);
                     }
-                    note(&format!("postrider: {lost} more events passed, too fast to be shown"));
+                    print_stderr(&format!(
+                        "postrider: skipped {lost} events that arrived too fast to be shown"
+                    ));
                 }
             }
         }
-        say_on(&text)
+        print_while_open(&text)
     }
 
     async fn event(&mut self, event: &Entry<'_>) -> anyhow::Result<String> {
@@ -166,9 +171,9 @@ impl Printer {
             _ => None,
         };
         if self.json {
-            return Ok(serde_json::to_string(&Document { event, payload })? + "\n");
+            return Ok(serde_json::to_string(&EventJson { event, payload })? + "\n");
         }
-        let row = self.sheet.render(&[cells(event)]);
+        let row = self.table.render(&[cells(event)]);
         Ok(match (&self.payloads, payload) {
             (None, _) => row,
             (Some(_), Some(payload)) => row + &payload.lines(),
@@ -178,7 +183,7 @@ impl Printer {
 }
 
 fn cells(event: &Entry<'_>) -> Vec<String> {
-    // The day is today's.
+    // Show only the time of day, to the millisecond.
     let time = event.at.split(['T', 'Z']).nth(1).and_then(|time| time.get(..12)).unwrap_or(&event.at);
     let aggregate = event.aggregate_type.as_deref().zip(event.aggregate_id.as_deref());
     let verdict = match &event.reason {
@@ -190,11 +195,11 @@ fn cells(event: &Entry<'_>) -> Vec<String> {
         ms => format!("{} s", ms / 1000),
     };
     vec![
-        plain(time),
-        plain(&event.position),
-        table::or_dash(aggregate.map(|(kind, id)| plain(&format!("{kind}/{id}")))),
-        table::or_dash(event.event_type.as_deref().map(plain)),
-        plain(&verdict),
+        escape(time),
+        escape(&event.position),
+        table::or_dash(aggregate.map(|(kind, id)| escape(&format!("{kind}/{id}")))),
+        table::or_dash(event.event_type.as_deref().map(escape)),
+        escape(&verdict),
         delay,
     ]
 }
@@ -204,11 +209,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_row() {
+    fn event_is_formatted_as_a_table_row() {
         let line = r#"{"at":"2026-11-29T20:11:38.123456Z","position":"0/10/3","message_id":"E-1","aggregate_type":"order",
             "aggregate_id":"4\u001b2","event_type":null,"verdict":"retried","reason":"nacked","delay_ms":12345}"#;
         let Line::Event(event) = serde_json::from_str(line).expect("an event") else {
-            panic!("it is an event")
+            panic!("expected an event")
         };
         assert_eq!(
             cells(&event),

@@ -1,11 +1,11 @@
-//! Ages as people write them, such as 7d.
+//! Parses durations such as `7d`.
 
 use std::time::Duration;
 
-/// Ages are counted to a century, which no interval of Postgres is too short for.
+/// A century, which is well within the range of a PostgreSQL interval.
 const AGE_MAX_S: u64 = 100 * 365 * 86_400;
 
-/// Reads an age.
+/// Parses an integer followed by `d`, `h`, `m` or `s`.
 pub(crate) fn age(text: &str) -> Result<Duration, String> {
     let unit_s = match text.bytes().last() {
         Some(b'd') => 86_400,
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_age_has_a_unit() {
+    fn age_requires_an_integer_and_a_unit() {
         for (text, seconds) in [
             ("7d", Some(604_800)),
             ("12h", Some(43_200)),

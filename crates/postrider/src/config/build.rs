@@ -1,16 +1,14 @@
-//! From the configuration to what the core and the two edges are told.
+//! Builds the settings of the relay, PostgreSQL and RabbitMQ crates from the configuration.
 
 use std::time::Duration;
 
-use postrider_postgres::{Retention, Server, Subject, TableName, Uuids};
+use postrider_postgres::{RelayTarget, Retention, Server, TableName, Uuids};
 use postrider_rabbitmq::Endpoint;
 use postrider_relay as relay;
 
-use crate::config::{
-    Config, ConfigError, FurtherRoute, Message, MessageFormat, Route, Scope, Unrouted, split_type_name,
-};
+use crate::config::{Config, ConfigError, ExtraRoute, Message, MessageFormat, TableRoute, split_type_name};
 
-/// Where Postgres is.
+/// Returns the PostgreSQL connection settings.
 pub(crate) fn server(config: &Config) -> Result<Server, ConfigError> {
     let url =
         config.postgres.url.as_ref().ok_or_else(|| missing("postgres.url", "POSTRIDER_POSTGRES_URL"))?;
@@ -21,36 +19,40 @@ pub(crate) fn server(config: &Config) -> Result<Server, ConfigError> {
     })
 }
 
-/// What we watch there.
-pub(crate) fn subject(config: &Config) -> Result<Subject, ConfigError> {
+/// Returns the slot, publication and tables that the relay reads, with the columns it requires.
+pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let postgres = &config.postgres;
-    let subject = Subject::new(&postgres.slot, &postgres.publication, config.outbox.tables()?)
+    let target = RelayTarget::new(&postgres.slot, &postgres.publication, config.outbox.table.clone())
         .map_err(|e| ConfigError(e.to_string()))?;
-    let subject = subject.with_columns(mapping(config)?.required_columns());
-    let subject = subject.with_uuids(uuids(config)).with_filters(config.outbox.filtered());
-    let subject = subject.with_layout(config.outbox.layout.clone()).with_payload(&config.outbox.payload);
-    Ok(if config.routes.is_empty() { subject } else { subject.with_further() })
+    let target = target.with_columns(mapping(config).required_columns());
+    let target = target.with_uuids(uuids(config)).with_filters(config.outbox.filtered());
+    let target = target.with_layout(config.outbox.layout.clone()).with_payload(&config.outbox.names.payload);
+    Ok(if config.routes.is_empty() { target } else { target.with_further() })
 }
 
-/// Whether a preset needs UUIDs as ids.
+/// Returns the requirement that ids be UUIDs, if a preset imposes it.
 fn uuids(config: &Config) -> Option<Uuids> {
-    let main = config.message.uuids_by.map(|preset| format!("message.preset = {preset}"));
-    let of_route = |route: &FurtherRoute| {
-        Some(format!("a [[route]] with message.preset = {}", route.config.message.uuids_by?))
+    let main = config.message.uuid_preset.map(|preset| format!("message.preset = {preset}"));
+    let of_route = |route: &ExtraRoute| {
+        Some(format!("a [[route]] with message.preset = {}", route.config.message.uuid_preset?))
     };
     let wanted_by = main.or_else(|| config.routes.iter().find_map(of_route))?;
-    Some(Uuids { column: config.outbox.id.clone(), wanted_by })
+    Some(Uuids { column: config.outbox.names.id.clone(), wanted_by })
 }
 
-/// Which rows of the outbox are old.
+/// Returns the settings for pruning the outbox.
 pub(crate) fn retention(config: &Config, older_than: Duration) -> Retention {
-    Retention { older_than, id: config.outbox.id.clone(), occurred_at: config.outbox.occurred_at.clone() }
+    Retention {
+        older_than,
+        id: config.outbox.names.id.clone(),
+        occurred_at: config.outbox.names.occurred_at.clone(),
+    }
 }
 
-/// The longest wait between attempts to connect.
+/// The longest delay between attempts to connect to the broker.
 const RECONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// Where the broker is, and how to publish.
+/// Returns the RabbitMQ connection and publisher settings.
 pub(crate) fn publisher(config: &Config) -> Result<postrider_rabbitmq::Settings, ConfigError> {
     let rabbitmq = &config.rabbitmq;
     if rabbitmq.brokers().is_empty() {
@@ -67,17 +69,13 @@ pub(crate) fn publisher(config: &Config) -> Result<postrider_rabbitmq::Settings,
     let endpoints = rabbitmq.brokers().iter().map(endpoint).collect::<Result<_, ConfigError>>()?;
     let retry = &config.retry;
     Ok(postrider_rabbitmq::Settings {
-        // One that is made for each event is the user's to create.
-        exchange: template("rabbitmq.exchange", &rabbitmq.exchange)?
-            .constant()
-            .unwrap_or_default()
-            .to_owned(),
+        exchange: rabbitmq.fixed_exchange().to_owned(),
         exchange_type: rabbitmq.exchange_type.clone(),
         declare: rabbitmq.declare,
         lanes: rabbitmq.lanes,
         confirm_timeout: rabbitmq.confirm_timeout,
         heartbeat: rabbitmq.heartbeat,
-        // A broker that comes back is found again soon, however long its events may wait for a retry.
+        // Reconnect quickly even if `retry.max_ms` allows long delays between attempts of an event.
         backoff: postrider_rabbitmq::Backoff {
             max: retry.max.min(RECONNECT_MAX),
             first: retry.first.min(RECONNECT_MAX),
@@ -89,11 +87,11 @@ pub(crate) fn publisher(config: &Config) -> Result<postrider_rabbitmq::Settings,
     })
 }
 
-/// The limits and habits of the relay.
-pub(crate) fn relay(config: &Config) -> Result<relay::Settings, ConfigError> {
+/// Returns the settings of the relay's state machine.
+pub(crate) fn relay(config: &Config) -> relay::Settings {
     let (rabbitmq, limits, retry) = (&config.rabbitmq, &config.limits, &config.retry);
-    Ok(relay::Settings {
-        mapping: mapping(config)?,
+    relay::Settings {
+        mapping: mapping(config),
         lanes: rabbitmq.lanes,
         window_events: rabbitmq.window_events,
         events_per_key: rabbitmq.events_per_key,
@@ -103,43 +101,35 @@ pub(crate) fn relay(config: &Config) -> Result<relay::Settings, ConfigError> {
         slot: config.postgres.slot.clone(),
         backoff: relay::Backoff { first: retry.first, max: retry.max, jitter: retry.jitter },
         attempts: retry.attempts,
-        scope: match config.quarantine.scope {
-            Scope::Key => relay::QuarantineScope::Key,
-            Scope::Event => relay::QuarantineScope::Event,
-            Scope::Halt => relay::QuarantineScope::Halt,
-        },
-        unrouted: match config.quarantine.unrouted {
-            Unrouted::Key => relay::Unrouted::Key,
-            Unrouted::Event => relay::Unrouted::Event,
-            Unrouted::Accept => relay::Unrouted::Accept,
-        },
+        scope: config.quarantine.scope,
+        unrouted: config.quarantine.unrouted,
         burst_events: config.quarantine.burst_events,
         retention: config.quarantine.retention,
         report_every: config.postgres.report_every,
         seed: fastrand::u64(..),
-    })
+    }
 }
 
-/// How rows become messages.
-pub(crate) fn mapping(config: &Config) -> Result<relay::MappingSettings, ConfigError> {
+/// Returns the settings that map outbox rows to messages.
+pub(crate) fn mapping(config: &Config) -> relay::MappingSettings {
     let Config { outbox, message, rabbitmq, .. } = config;
-    let route = |text: &String| {
-        let Route { table, exchange, routing_key } =
-            text.parse().map_err(|error| ConfigError(format!("read rabbitmq.routes: {error}")))?;
-        Ok(relay::TableRoute { table: relation(&table), exchange, routing_key })
+    let route = |TableRoute { table, exchange, routing_key }| relay::TableRoute {
+        table: relation(&table),
+        exchange,
+        routing_key,
     };
-    let source = template("message.source", &message.source)?;
-    Ok(relay::MappingSettings {
-        tables: outbox.tables()?.iter().map(relation).collect(),
+    let source = message.source.clone();
+    relay::MappingSettings {
+        tables: outbox.table.iter().map(relation).collect(),
         message_prefix: Some(&*outbox.message_prefix).filter(|prefix| !prefix.is_empty()).map(Box::from),
         canary: config.canary.every.map(|_| canary(config).into()),
-        columns: outbox.columns()?,
-        extras: outbox.extras()?,
+        columns: outbox.columns(),
+        extras: outbox.extras(),
         only: outbox.only(),
         due: outbox.due(),
-        exchange: template("rabbitmq.exchange", &rabbitmq.exchange)?,
-        routing_key: template("rabbitmq.routing_key", &rabbitmq.routing_key)?,
-        routes: rabbitmq.routes.iter().map(route).collect::<Result<_, ConfigError>>()?,
+        exchange: rabbitmq.exchange.clone(),
+        routing_key: rabbitmq.routing_key.clone(),
+        routes: rabbitmq.routes.iter().cloned().map(route).collect(),
         format: match message.format {
             MessageFormat::Raw => relay::Format::Raw,
             MessageFormat::JsonString => relay::Format::JsonString,
@@ -149,60 +139,51 @@ pub(crate) fn mapping(config: &Config) -> Result<relay::MappingSettings, ConfigE
                 prefix: message.cloudevents_prefix.as_str().into(),
             },
             MessageFormat::CloudEventsStructured => relay::Format::CloudEventsStructured { source },
-            MessageFormat::Template => relay::Format::Template(template("message.body", &message.body)?),
+            MessageFormat::Template => relay::Format::Template(message.body.clone()),
         },
-        shape: shape(message)?,
+        shape: properties(message),
         message_bytes_max: rabbitmq.message_bytes_max,
-        further: config.routes.iter().map(further).collect::<Result<_, ConfigError>>()?,
+        further: config.routes.iter().map(extra_route).collect(),
         ..relay::MappingSettings::default()
-    })
+    }
 }
 
-fn further(route: &FurtherRoute) -> Result<relay::Further, ConfigError> {
-    Ok(relay::Further {
+fn extra_route(route: &ExtraRoute) -> relay::ExtraRoute {
+    relay::ExtraRoute {
         events: route.events.iter().map(|pattern| pattern.as_str().into()).collect(),
         instead: route.instead,
-        mapping: mapping(&route.config)?,
-    })
+        mapping: mapping(&route.config),
+    }
 }
 
-/// What a message says beside its route and its body.
-fn shape(message: &Message) -> Result<relay::Shape, ConfigError> {
-    let header =
-        |text: &String| text.parse().map_err(|error| ConfigError(format!("read message.headers: {error}")));
+/// Returns the templates for the message properties and headers.
+fn properties(message: &Message) -> relay::Shape {
     let type_names = message.type_names.iter().filter_map(|text| split_type_name(text));
-    Ok(relay::Shape {
-        message_id: template("message.id", &message.id)?,
-        event_type: template("message.type", &message.event_type)?,
-        correlation_id: template("message.correlation_id", &message.correlation_id)?,
+    relay::Shape {
+        message_id: message.id.clone(),
+        event_type: message.event_type.clone(),
+        correlation_id: message.correlation_id.clone(),
         content_type: Some(&*message.content_type).filter(|text| !text.is_empty()).map(Box::from),
         own_headers: message.own_headers,
         text_headers: message.text_headers,
         flat_headers: message.flat_headers,
-        headers: message.headers.iter().map(header).collect::<Result<_, _>>()?,
+        headers: message.headers.clone(),
         type_names: type_names.map(|(event_type, name)| (event_type.into(), name.into())).collect(),
-        type_name: template("message.type_name", &message.type_name)?,
-    })
+        type_name: message.type_name.clone(),
+    }
 }
 
-/// The prefix of the slot's test events in the log, and the queue that they go to.
+/// Returns the name used both as the canary's logical message prefix and as its queue.
 pub(crate) fn canary(config: &Config) -> String {
     format!("postrider.canary.{}", config.postgres.slot)
 }
 
-fn template(path: &str, text: &str) -> Result<relay::Template, ConfigError> {
-    text.parse().map_err(|error| ConfigError(format!("read {path}: {error}")))
-}
-
-/// How the stream names a table.
 fn relation(table: &TableName) -> relay::RelationName {
     relay::RelationName::new(&table.schema, &table.table)
 }
 
 fn missing(key: &str, variable: &str) -> ConfigError {
-    ConfigError(format!(
-        "find {key}: it has no default; set {variable}, or {key} in the file that --config names"
-    ))
+    ConfigError(format!("find {key}: it has no default; set {variable}, or {key} in the configuration file"))
 }
 
 #[cfg(test)]
@@ -210,9 +191,9 @@ mod tests {
     use super::*;
     use crate::config::Sources;
 
-    /// A panic prints values by their debug form.
+    /// Panic messages print values with `Debug`.
     #[test]
-    fn no_debug_form_shows_a_secret() {
+    fn debug_output_contains_no_password() {
         let variables = [
             ("POSTRIDER_POSTGRES_URL", "postgres://a:hunter2@b/c?password=hunter2"),
             ("POSTRIDER_RABBITMQ_URLS", "amqp://a:hunter2@b,amqps://a:hunter2@c"),
@@ -224,9 +205,9 @@ mod tests {
         let text = format!(
             "{loaded:?}{:?}{:?}{:?}{:?}",
             server(config).expect("a server"),
-            subject(config).expect("a subject"),
+            target(config).expect("a target"),
             publisher(config).expect("a broker"),
-            relay(config).expect("limits"),
+            relay(config),
         );
         assert!(!text.contains("hunter2") && text.contains("***"), "{text}");
     }

@@ -1,11 +1,11 @@
-//! Rules between keys; what one key alone must look like is its form's matter.
+//! Validation rules that involve more than one key.
 
-mod shape;
+mod mapping;
 
 use super::origin::{Origin, Values};
 use super::{Config, ConfigError};
 
-/// The first rule that is broken.
+/// Returns an error for the first rule that is violated.
 pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError> {
     let Config { postgres, outbox, rabbitmq, retry, .. } = config;
     for path in ["postgres.url", "rabbitmq.url", "rabbitmq.urls", "rabbitmq.management_url"] {
@@ -24,14 +24,15 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
         let origin = &values[path].1;
         ensure(*origin != Origin::Set, || {
             format!(
-                "read {path} from --set: it holds a password, which every user of the machine sees; \
-                 set it by variable or file, or use {section}.password_file"
+                "read {path} from --set: it contains a password, which other users can see in the process \
+                 list; use the environment, the configuration file or {section}.password_file"
             )
         })?;
-        // The file is the broker's; a login of its own for the management API stands beside it.
+        // `password_file` is the AMQP password. The management API may have a separate login.
         ensure(password_file.is_none() || path == "rabbitmq.management_url", || {
             format!(
-                "choose a password: {path} ({origin}) holds one, and {section}.password_file is set as well"
+                "choose a password: {path} ({origin}) contains one, and {section}.password_file is set as \
+                 well"
             )
         })?;
     }
@@ -44,16 +45,16 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
     ensure(!outbox.table.is_empty(), || {
         format!("read outbox.table from {}: it names no table", values["outbox.table"].1)
     })?;
-    shape::check(config, values)?;
+    mapping::check(config, values)?;
     ensure(retry.first <= retry.max, || {
         format!(
-            "use retry.first_ms = {} with retry.max_ms = {}: the first pause is longer than the longest",
+            "use retry.first_ms = {} with retry.max_ms = {}: the first delay exceeds the maximum",
             retry.first.as_millis(),
             retry.max.as_millis()
         )
     })
 }
 
-fn ensure(holds: bool, broken: impl FnOnce() -> String) -> Result<(), ConfigError> {
-    if holds { Ok(()) } else { Err(ConfigError(broken())) }
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), ConfigError> {
+    if condition { Ok(()) } else { Err(ConfigError(message())) }
 }

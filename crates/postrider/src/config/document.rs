@@ -1,45 +1,49 @@
-//! Values by key: the defaults, what a document says, and the typed configuration that they make.
+//! Parses TOML into values by key, applies defaults and presets, and converts the values to a [`Config`].
 
 use serde::Deserialize;
 use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
-use super::key::{Default, Key};
+use super::key::{DefaultValue, Key};
 use super::keys::KEYS;
 use super::origin::{Origin, Values};
 use super::{Config, ConfigError, preset};
 
-/// What holds when nobody sets anything.
+/// Returns the default value of every key that has one.
 pub(super) fn defaults() -> Values {
     let with_default = KEYS.iter().filter_map(|key| match key.default {
-        Default::Is(text) => {
-            let value = key.read_text(text).expect("a default is a good value");
+        DefaultValue::Is(text) => {
+            let value = key.parse_text(text).expect("defaults are valid");
             Some((key.path(), (value, Origin::Default)))
         }
-        Default::Unset(_) => None,
+        DefaultValue::Unset(_) => None,
     });
     with_default.collect()
 }
 
-/// Lays the defaults of the chosen presets under what somebody has set. What a table's preset says of messages holds
-/// unless one of messages is chosen, which would otherwise be mixed with it.
-pub(super) fn lay_presets(values: &mut Values) {
+/// Applies the selected presets to all keys that the user has not set.
+///
+/// If a message preset is selected, the `message.*` keys of the outbox preset are ignored, so that two
+/// message formats are never mixed.
+pub(super) fn apply_presets(values: &mut Values) {
     let has_message = values["message.preset"].0.as_str() != Some("none");
     for (key, presets) in preset::KEYS {
         let chosen = values[key].0.as_str().map(str::to_owned).unwrap_or_default();
         let Some(&(name, text)) = presets.iter().find(|(name, _)| *name == chosen) else { continue };
-        let mut own = Values::new();
-        read_document(text, &|_| Origin::Preset { key, name }, &mut own, &mut |_, _| Ok(()))
-            .expect("a preset is a good file");
-        let is_other = |path: &str| key == "outbox.preset" && has_message && path.starts_with("message.");
-        for (path, value) in own.into_iter().filter(|(path, _)| !is_other(path)) {
+        let mut preset_values = Values::new();
+        read_document(text, &|_| Origin::Preset { key, name }, &mut preset_values, &mut |_, _| Ok(()))
+            .expect("built-in presets are valid");
+        let is_superseded =
+            |path: &str| key == "outbox.preset" && has_message && path.starts_with("message.");
+        for (path, value) in preset_values.into_iter().filter(|(path, _)| !is_superseded(path)) {
             match (values.get_mut(&path), value) {
-                // One by one: what somebody says of one part of an event says nothing of the others.
-                (Some((Value::Array(theirs), origin)), (Value::Array(mut texts), _))
+                // Merge this list: the user's default for one column must not remove the preset's other
+                // defaults.
+                (Some((Value::Array(user_items), origin)), (Value::Array(mut items), _))
                     if path == "outbox.defaults" && !is_default(origin) =>
                 {
-                    texts.append(theirs);
-                    *theirs = texts;
+                    items.append(user_items);
+                    *user_items = items;
                 }
                 (Some((_, origin)), _) if !is_default(origin) => {}
                 (_, value) => drop(values.insert(path, value)),
@@ -52,10 +56,10 @@ fn is_default(origin: &Origin) -> bool {
     matches!(origin, Origin::Default | Origin::Preset { .. })
 }
 
-/// The values by their types; the list of keys and the structs agree, or the first test fails.
-pub(super) fn typed(values: &Values) -> Config {
+/// Converts validated values to a [`Config`]. Panics if [`KEYS`] and the structs disagree.
+pub(super) fn to_config(values: &Values) -> Config {
     let mut tables = Table::new();
-    // A preset has said what it has to say: it is in the other values.
+    // The presets have already been expanded into the other values.
     for key in KEYS.iter().filter(|key| key.name != "preset") {
         let Value::Table(section) = tables.entry(key.section).or_insert_with(|| Value::Table(Table::new()))
         else {
@@ -65,9 +69,9 @@ pub(super) fn typed(values: &Values) -> Config {
             section.insert(key.name.to_owned(), value.clone());
         }
     }
-    let mut config = Config::deserialize(tables).expect("every value has the form of its key");
+    let mut config = Config::deserialize(tables).expect("every value was validated against its key");
     if let (Value::String(id), Origin::Preset { name, .. }) = &values["message.id"] {
-        config.message.uuids_by = id.contains("|uuid").then_some(name);
+        config.message.uuid_preset = id.contains("|uuid").then_some(name);
     }
     if let Some(name) = values["outbox.preset"].0.as_str().filter(|name| *name != "none") {
         config.outbox.layout = Some(format!("outbox.preset = {name}"));
@@ -75,24 +79,26 @@ pub(super) fn typed(values: &Values) -> Config {
     config
 }
 
-/// Reads keys in their sections; `origin` says where a byte of the text stands, `route` takes each `[[route]]`.
+/// Parses a TOML document into `values`. `origin` maps a byte offset to its source, and `route` is called for
+/// each `[[route]]`.
 pub(super) fn read_document(
     text: &str,
     origin: &dyn Fn(usize) -> Origin,
     values: &mut Values,
     route: &mut dyn FnMut(&DeValue<'_>, Origin) -> Result<(), ConfigError>,
 ) -> Result<(), ConfigError> {
-    // Only the message: the parser's full report quotes the line, which may hold a password.
+    // Use only the error's message. The full report quotes the line, which may contain a password.
     let document = DeTable::parse(text).map_err(|error| {
         let span = error.span().unwrap_or_default();
-        let again = text.get(span.clone()).map(|word| word.trim_matches(['[', ']'])).filter(|word| is_section(word));
-        let cure = again.map_or(String::new(), |name| {
+        let repeated =
+            text.get(span.clone()).map(|word| word.trim_matches(['[', ']'])).filter(|word| is_section(word));
+        let hint = repeated.map_or(String::new(), |name| {
             format!(
-                ": a line above has begun this section, such as `{name}.KEY = …`; put that line below [{name}], without \
-                 the word {name}"
+                ": an earlier line such as `{name}.KEY = …` already defines this section; move that line \
+                 below [{name}] and remove the prefix `{name}.`"
             )
         });
-        ConfigError(format!("read the configuration file {}: {}{cure}", origin(span.start), error.message()))
+        ConfigError(format!("read the configuration file {}: {}{hint}", origin(span.start), error.message()))
     })?;
     for (section, table) in document.get_ref() {
         if let ("route", DeValue::Array(tables)) = (&**section.get_ref(), table.get_ref()) {
@@ -126,15 +132,15 @@ pub(super) fn read_section(
     for (name, value) in table {
         let at = origin(name.span().start);
         if is_section(name.get_ref()) && matches!(value.get_ref(), DeValue::Table(_)) {
-            // `message.preset = …` is read as a key of the section above it.
+            // TOML reads `message.preset = …` as a key of the enclosing section.
             return Err(ConfigError(format!(
-                "read {at}: this line stands below [{section}] and belongs to it: put it above the first [section] of \
-                 the file, or below [{}] without that word",
+                "read {at}: this line is inside the section [{section}]; move it above the first section \
+                 of the file, or below [{}] without the prefix",
                 name.get_ref()
             )));
         }
         let key = find(section, name.get_ref()).map_err(|error| error.within(&at.to_string()))?;
-        insert(key, key.read_toml(value.get_ref()), at, values)?;
+        insert(key, key.parse_toml(value.get_ref()), at, values)?;
     }
     Ok(())
 }
@@ -145,18 +151,19 @@ pub(super) fn insert(
     origin: Origin,
     values: &mut Values,
 ) -> Result<(), ConfigError> {
-    let value = read.map_err(|wrong| ConfigError(format!("read {} from {origin}: {wrong}", key.path())))?;
+    let value =
+        read.map_err(|problem| ConfigError(format!("read {} from {origin}: {problem}", key.path())))?;
     values.insert(key.path(), (value, origin));
     Ok(())
 }
 
-/// Two names that are less alike (Jaro-Winkler) are no slip of the pen.
-const NEAR: f64 = 0.75;
+/// The minimum Jaro-Winkler similarity at which an unknown key is treated as a typo.
+const TYPO_SIMILARITY: f64 = 0.75;
 
-/// A name nobody knows; where it stands is added by the reader.
-pub(super) struct Unknown(String);
+/// The error for an unknown key or section, before its location is added.
+pub(super) struct UnknownName(String);
 
-impl Unknown {
+impl UnknownName {
     pub(super) fn within(self, place: &str) -> ConfigError {
         ConfigError(format!("read {place}: {}", self.0))
     }
@@ -166,33 +173,34 @@ pub(super) fn is_section(name: &str) -> bool {
     KEYS.iter().any(|key| key.section == name)
 }
 
-pub(super) fn find(section: &str, name: &str) -> Result<&'static Key, Unknown> {
+pub(super) fn find(section: &str, name: &str) -> Result<&'static Key, UnknownName> {
     if !is_section(section) {
         return Err(unknown_section(section));
     }
     let found = KEYS.iter().find(|key| key.section == section && key.name == name);
     found.ok_or_else(|| {
-        // A key of another section is near only if its name is.
-        let nearness = |key: &&Key| {
-            let near = strsim::jaro_winkler(key.name, name);
-            if key.section == section { near } else { near * 0.9 }
+        // Prefer keys from the same section.
+        let similarity = |key: &&Key| {
+            let score = strsim::jaro_winkler(key.name, name);
+            if key.section == section { score } else { score * 0.9 }
         };
-        let nearest = KEYS.iter().max_by(|a, b| nearness(a).total_cmp(&nearness(b))).expect("there are keys");
-        let hint = if nearness(&nearest) < NEAR {
+        let nearest =
+            KEYS.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b))).expect("there are keys");
+        let hint = if similarity(&nearest) < TYPO_SIMILARITY {
             let all: Vec<_> = KEYS.iter().filter(|key| key.section == section).map(|key| key.name).collect();
             format!("the keys of {section} are {}", all.join(", "))
         } else {
             format!("did you mean {}?", nearest.path())
         };
-        Unknown(format!("there is no key {section}.{name}; {hint}"))
+        UnknownName(format!("there is no key {section}.{name}; {hint}"))
     })
 }
 
-pub(super) fn unknown_section(name: &str) -> Unknown {
+pub(super) fn unknown_section(name: &str) -> UnknownName {
     if matches!(name, "route" | "routes") {
-        return Unknown(format!("there is no section {name}; write [[route]] for each further route"));
+        return UnknownName(format!("there is no section {name}; write [[route]] for each additional route"));
     }
-    let nearness = |key: &&Key| strsim::jaro_winkler(key.section, name);
-    let nearest = KEYS.iter().max_by(|a, b| nearness(a).total_cmp(&nearness(b))).expect("there are keys");
-    Unknown(format!("there is no section {name}; did you mean {}?", nearest.section))
+    let similarity = |key: &&Key| strsim::jaro_winkler(key.section, name);
+    let nearest = KEYS.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b))).expect("there are keys");
+    UnknownName(format!("there is no section {name}; did you mean {}?", nearest.section))
 }

@@ -1,4 +1,4 @@
-//! What a key of the configuration is, and how its value is read from text or from the file.
+//! The definition of a configuration key, and the parsing of its value from a string or from TOML.
 
 use toml::Value;
 use toml::de::DeValue;
@@ -6,41 +6,41 @@ use toml::de::DeValue;
 use super::preset;
 
 /// One key of the configuration.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Key {
     pub(crate) section: &'static str,
     pub(crate) name: &'static str,
-    pub(crate) form: Form,
-    /// One value, or several (an array in the file, comma-separated elsewhere).
+    pub(crate) value_type: ValueType,
+    /// Whether the value is a list: an array in TOML, and comma-separated elsewhere.
     pub(crate) list: bool,
-    pub(crate) default: Default,
-    /// The text for the manual and the example file.
-    pub(crate) meaning: &'static str,
+    pub(crate) default: DefaultValue,
+    /// Shown in the reference, the man page and the example file.
+    pub(crate) description: &'static str,
 }
 
-/// What a key is when nobody sets it.
-#[derive(Debug)]
-pub(crate) enum Default {
-    /// This, as it would be written in a variable.
+/// The value of a key that is not set.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum DefaultValue {
+    /// The default, in the syntax of an environment variable.
     Is(&'static str),
-    /// Nothing; the text shows what it could be.
+    /// There is no default. The text is an example for the documentation.
     Unset(&'static str),
 }
 
-/// What a value must look like.
-#[derive(Debug)]
-pub(crate) enum Form {
-    /// Text that passes `check`, whose error says what is wrong with it.
+/// The type and allowed range of a value.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ValueType {
+    /// A string that `check` accepts. `expected` describes the syntax in error messages.
     Text { expected: &'static str, check: fn(&str) -> Result<(), String> },
-    /// The same, but it may hold a password: never shown.
+    /// Like `Text`, but never quoted in an error, because it may contain a password.
     Url { expected: &'static str, check: fn(&str) -> Result<(), String> },
-    /// A whole number in these bounds.
-    Whole { min: i64, max: i64 },
-    /// A number in these bounds.
-    Fraction { min: f64, max: f64 },
-    /// true or false.
-    Switch,
-    /// One of these words.
+    /// An integer in an inclusive range.
+    Integer { min: i64, max: i64 },
+    /// A number in an inclusive range.
+    Float { min: f64, max: f64 },
+    /// `true` or `false`.
+    Bool,
+    /// One of a fixed set of strings.
     OneOf(&'static [&'static str]),
 }
 
@@ -50,34 +50,37 @@ impl Key {
         format!("{}.{}", self.section, self.name)
     }
 
-    /// Whether a value may hold a password.
+    /// Whether the value may contain a password.
     pub(crate) fn secret(&self) -> bool {
-        matches!(self.form, Form::Url { .. })
+        matches!(self.value_type, ValueType::Url { .. })
     }
 
-    /// Reads a variable's or a flag's text; the error says what is wrong and never holds a secret.
-    pub(crate) fn read_text(&self, text: &str) -> Result<Value, String> {
+    /// Parses the value of an environment variable or `--set`. The error never contains a secret.
+    pub(crate) fn parse_text(&self, text: &str) -> Result<Value, String> {
         if !self.list {
-            return self.form.read_text(text).map_err(|wrong| self.explain(&wrong, &format!("{text:?}")));
+            return self
+                .value_type
+                .parse_text(text)
+                .map_err(|problem| self.explain(&problem, &format!("{text:?}")));
         }
-        let items = split_list(text).into_iter().map(|item| self.form.read_text(item));
+        let items = split_list(text).into_iter().map(|item| self.value_type.parse_text(item));
         items
             .collect::<Result<_, _>>()
             .map(Value::Array)
-            .map_err(|wrong| self.explain(&wrong, &format!("{text:?}")))
+            .map_err(|problem| self.explain(&problem, &format!("{text:?}")))
     }
 
-    /// Reads a value of the file in the same way; a list may be a single value there.
-    pub(crate) fn read_toml(&self, value: &DeValue<'_>) -> Result<Value, String> {
+    /// Parses a TOML value. A list key also accepts a single item.
+    pub(crate) fn parse_toml(&self, value: &DeValue<'_>) -> Result<Value, String> {
         let read = |value: &DeValue<'_>| {
-            self.form.read_toml(value).map_err(|wrong| {
+            self.value_type.parse_toml(value).map_err(|problem| {
                 let shown = match value {
                     DeValue::String(text) => format!("{text:?}"),
                     DeValue::Integer(number) => number.as_str().to_owned(),
                     DeValue::Float(number) => number.as_str().to_owned(),
                     _ => format!("one of type {}", value.type_str()),
                 };
-                self.explain(&wrong, &shown)
+                self.explain(&problem, &shown)
             })
         };
         match value {
@@ -89,69 +92,68 @@ impl Key {
         }
     }
 
-    fn explain(&self, wrong: &str, shown: &str) -> String {
-        let expected = self.form.expected();
+    fn explain(&self, problem: &str, shown: &str) -> String {
+        let expected = self.value_type.expected();
         let got = if self.secret() { String::new() } else { format!(", got {shown}") };
-        let reason = if wrong.is_empty() { String::new() } else { format!("{wrong}; ") };
+        let reason = if problem.is_empty() { String::new() } else { format!("{problem}; ") };
         format!("{reason}expected {expected}{got}")
     }
 }
 
-impl Form {
-    /// What a value must look like, in words.
+impl ValueType {
+    /// Describes the valid values, for error messages.
     pub(crate) fn expected(&self) -> String {
         match self {
-            Form::Text { expected, .. } | Form::Url { expected, .. } => (*expected).to_owned(),
-            Form::Whole { min, max } => format!("a whole number from {min} to {max}"),
-            Form::Fraction { min, max } => format!("a number from {min:?} to {max:?}"),
-            Form::Switch => "true or false".to_owned(),
-            Form::OneOf(words) => format!("one of {}", words.join(", ")),
+            ValueType::Text { expected, .. } | ValueType::Url { expected, .. } => (*expected).to_owned(),
+            ValueType::Integer { min, max } => format!("a whole number from {min} to {max}"),
+            ValueType::Float { min, max } => format!("a number from {min:?} to {max:?}"),
+            ValueType::Bool => "true or false".to_owned(),
+            ValueType::OneOf(choices) => format!("one of {}", choices.join(", ")),
         }
     }
 
-    /// An empty error: nothing to add to [`Form::expected`].
-    fn read_text(&self, text: &str) -> Result<Value, String> {
+    /// The error is empty if it has nothing to add to [`ValueType::expected`].
+    fn parse_text(&self, text: &str) -> Result<Value, String> {
         match self {
-            // What is made of it would not fit into AMQP's short strings, nor into Postgres' text.
-            Form::Text { .. } | Form::Url { .. } if text.contains('\0') => {
-                Err("it holds a NUL character".to_owned())
+            // PostgreSQL text cannot contain NUL.
+            ValueType::Text { .. } | ValueType::Url { .. } if text.contains('\0') => {
+                Err("it contains a NUL character".to_owned())
             }
-            Form::Text { check, .. } | Form::Url { check, .. } => {
+            ValueType::Text { check, .. } | ValueType::Url { check, .. } => {
                 check(text).map(|()| Value::String(text.to_owned()))
             }
-            Form::Whole { min, max } => match text.trim().parse() {
+            ValueType::Integer { min, max } => match text.trim().parse() {
                 Ok(number) if (*min..=*max).contains(&number) => Ok(Value::Integer(number)),
                 _ => Err(String::new()),
             },
-            Form::Fraction { min, max } => match text.trim().parse() {
+            ValueType::Float { min, max } => match text.trim().parse() {
                 Ok(number) if (*min..=*max).contains(&number) => Ok(Value::Float(number)),
                 _ => Err(String::new()),
             },
-            Form::Switch => text.trim().parse().map(Value::Boolean).map_err(|_| String::new()),
-            Form::OneOf(words) if words.contains(&text) => Ok(Value::String(text.to_owned())),
-            // The names of presets of messages are good ones there.
-            Form::OneOf(_) => Err(preset::why_not(text).to_owned()),
+            ValueType::Bool => text.trim().parse().map(Value::Boolean).map_err(|_| String::new()),
+            ValueType::OneOf(choices) if choices.contains(&text) => Ok(Value::String(text.to_owned())),
+            ValueType::OneOf(_) => Err(preset::unsupported_hint(text).to_owned()),
         }
     }
 
-    fn read_toml(&self, value: &DeValue<'_>) -> Result<Value, String> {
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Value, String> {
         match (self, value) {
-            (Form::Text { .. } | Form::Url { .. } | Form::OneOf(_), DeValue::String(text)) => {
-                self.read_text(text)
+            (ValueType::Text { .. } | ValueType::Url { .. } | ValueType::OneOf(_), DeValue::String(text)) => {
+                self.parse_text(text)
             }
-            (Form::Whole { .. } | Form::Fraction { .. }, DeValue::Integer(number))
+            (ValueType::Integer { .. } | ValueType::Float { .. }, DeValue::Integer(number))
                 if number.radix() == 10 =>
             {
-                self.read_text(number.as_str())
+                self.parse_text(number.as_str())
             }
-            (Form::Fraction { .. }, DeValue::Float(number)) => self.read_text(number.as_str()),
-            (Form::Switch, DeValue::Boolean(yes)) => Ok(Value::Boolean(*yes)),
+            (ValueType::Float { .. }, DeValue::Float(number)) => self.parse_text(number.as_str()),
+            (ValueType::Bool, DeValue::Boolean(yes)) => Ok(Value::Boolean(*yes)),
             _ => Err(String::new()),
         }
     }
 }
 
-/// Splits at commas outside double quotes (which quote a table's name); no text is an empty list.
+/// Splits at commas, except inside the double quotes of an SQL identifier. An empty string is an empty list.
 pub(super) fn split_list(text: &str) -> Vec<&str> {
     let mut quoted = false;
     let items = text.split(|character| {
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_read_or_the_error_says_what_is_expected() {
+    fn string_values_are_parsed_or_rejected_with_the_expected_syntax() {
         for (path, text, read) in [
             ("rabbitmq.lanes", "8", Ok("8")),
             ("rabbitmq.lanes", " 8 ", Ok("8")),
@@ -186,11 +188,9 @@ mod tests {
             (
                 "outbox.preset",
                 "wolverine",
-                Err(
-                    "its own table is not carried: write events into one of Postrider's, and set message.preset to this \
-                     name; expected one of none, axon, brighter, cap, debezium, eventuate, masstransit, modulith, rebus, \
-                     watermill, got \"wolverine\"",
-                ),
+                Err("this framework's outbox table is not supported: write to a Postrider outbox and set \
+                     message.preset to this name; expected one of none, axon, brighter, cap, debezium, \
+                     eventuate, masstransit, modulith, rebus, watermill, got \"wolverine\""),
             ),
             ("log.format", "xml", Err("expected one of text, json, got \"xml\"")),
             ("postgres.slot", "Slot", Err("expected 1 to 63 of a-z, 0-9 and _, got \"Slot\"")),
@@ -207,13 +207,13 @@ mod tests {
                 Err("its scheme is \"http\", expected amqp or amqps; expected amqp:// or amqps:// URLs"),
             ),
         ] {
-            let value = key(path).read_text(text).map(|value| value.to_string());
+            let value = key(path).parse_text(text).map(|value| value.to_string());
             assert_eq!(value, read.map(str::to_owned).map_err(str::to_owned), "{path}={text}");
         }
     }
 
     #[test]
-    fn a_value_of_the_file_has_the_type_of_its_key() {
+    fn toml_values_must_have_the_type_of_their_key() {
         for (path, toml, read) in [
             ("rabbitmq.lanes", "1_6", Ok("16")),
             ("rabbitmq.lanes", "'8'", Err("expected a whole number from 1 to 256, got \"8\"")),
@@ -223,14 +223,14 @@ mod tests {
             (
                 "rabbitmq.exchange",
                 "true",
-                Err("expected a name of at most 255 bytes, columns in braces, got one of type boolean"),
+                Err("expected a name or template of at most 255 bytes, got one of type boolean"),
             ),
             ("outbox.table", "'a.b'", Ok("[\"a.b\"]")),
             ("outbox.table", "['a.b', 'c.d']", Ok("[\"a.b\", \"c.d\"]")),
-            ("outbox.table", "[1]", Err("expected schema.table, quoted as SQL wants it, got 1")),
+            ("outbox.table", "[1]", Err("expected schema.table, with SQL quoting, got 1")),
         ] {
             let parsed = DeValue::parse(toml).expect("TOML");
-            let value = key(path).read_toml(parsed.get_ref()).map(|value| value.to_string());
+            let value = key(path).parse_toml(parsed.get_ref()).map(|value| value.to_string());
             assert_eq!(value, read.map(str::to_owned).map_err(str::to_owned), "{path} = {toml}");
         }
     }

@@ -1,156 +1,163 @@
-//! The one list of keys: the file, the variables, the flags, the example and the manual read it.
+//! Declares every configuration key. Parsing, `postrider config`, the man page and `docs/configuration.md` are
+//! all derived from this list.
 
-use super::key::{Default, Form, Key};
+use std::sync::LazyLock;
+
+use postrider_relay::{Extra, HeaderTemplate, Role, Template};
+
+use super::key::DefaultValue::{self, Is, Unset};
+use super::key::Key;
+use super::key::ValueType::{self, Bool, Float, Integer, OneOf, Text, Url};
+use super::outbox::{ColumnDefault, TableRoute};
 use super::preset;
 use super::syntax::{
-    age_or_empty, column_default, column_name, column_text, extra, header, listen, management_url, not_empty,
-    postgres_url, publication_name, rabbitmq_url, short, short_template, slot_name, table_name, table_route,
-    template, type_name,
+    age_or_empty, column_name, listen, management_url, not_empty, parses, postgres_url, publication_name,
+    rabbitmq_url, row_filter, short, short_template, slot_name, table_name, type_name,
 };
 
-/// Every key there is, by section, in the order of the manual.
-pub(crate) const KEYS: &[Key] = &[
-    Key {
-        section: "postgres",
-        name: "url",
-        form: Form::Url { expected: "a connection string as libpq takes it", check: postgres_url },
-        list: false,
-        default: Default::Unset(
-            "postgres://postrider_relay@localhost:5432/shop?sslmode=verify-full&sslrootcert=system",
-        ),
-        meaning: "The database, as libpq takes it: every sslmode, several hosts, unix sockets.",
-    },
-    Key {
-        section: "postgres",
-        name: "password_file",
-        form: TEXT,
-        list: false,
-        default: Default::Unset("/run/secrets/postgres"),
-        meaning: "A file that holds the password of `postgres.url`, instead of the URL itself; without a folder it stands beside the configuration file.",
-    },
-    Key {
-        section: "postgres",
-        name: "slot",
-        form: Form::Text { expected: "1 to 63 of a-z, 0-9 and _", check: slot_name },
-        list: false,
-        default: Default::Is("postrider"),
-        meaning: "The replication slot that is read.",
-    },
-    Key {
-        section: "postgres",
-        name: "publication",
-        form: Form::Text { expected: "a name of 1 to 63 bytes", check: publication_name },
-        list: false,
-        default: Default::Is("postrider"),
-        meaning: "The publication that names the outbox.",
-    },
-    Key {
-        section: "postgres",
-        name: "report_every_ms",
-        form: Form::Whole { min: 10, max: 60_000 },
-        list: false,
-        default: Default::Is("1000"),
-        meaning: "The longest pause between reports of the position when idle, at most a quarter of the server's `wal_sender_timeout`; what was delivered is reported within about 100 ms.",
-    },
-    Key {
-        section: "outbox",
-        name: "table",
-        form: Form::Text { expected: "schema.table, quoted as SQL wants it", check: table_name },
-        list: true,
-        default: Default::Is("postrider.outbox"),
-        meaning: "The outbox table, or several.",
-    },
-    Key {
-        section: "outbox",
-        name: "preset",
-        form: Form::OneOf(preset::OUTBOX),
-        list: false,
-        default: Default::Is("none"),
-        meaning: "A known layout: other defaults for the keys below, and for `outbox.table` and `rabbitmq.routing_key`.",
-    },
-    column(
-        "id",
-        "id",
-        "The column with the event's id; empty: the table has none, and ids are `<system id>/<timeline>/<position>`.",
+/// All keys, grouped by section in the order of the documentation.
+pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+    let columns =
+        Role::ALL.map(|role| key("outbox", role.as_str(), COLUMN, Is(role.as_str()), role.description()));
+    [
+        POSTGRES,
+        OUTBOX,
+        &columns,
+        OUTBOX_OPTIONS,
+        MESSAGE,
+        RABBITMQ,
+        LIMITS,
+        RETRY,
+        QUARANTINE,
+        PRUNE,
+        CANARY,
+        HTTP,
+        LOG,
+    ]
+    .concat()
+});
+
+const TEXT: ValueType = Text { expected: "text", check: not_empty };
+/// An AMQP short string.
+const SHORT: ValueType = Text { expected: "at most 255 bytes", check: short };
+const COLUMN: ValueType = Text { expected: "a column's name, without quotes", check: column_name };
+const TEMPLATE: ValueType =
+    Text { expected: "a template with placeholders in braces", check: parses::<Template> };
+
+const POSTGRES: &[Key] = &[
+    key(
+        "postgres",
+        "url",
+        Url { expected: "a libpq connection string", check: postgres_url },
+        Unset("postgres://postrider_relay@localhost:5432/shop?sslmode=verify-full&sslrootcert=system"),
+        "The database, as a libpq URL or connection string. Multiple hosts and Unix sockets are supported.",
     ),
-    column("aggregate_type", "aggregate_type", "The column with the first half of what is kept in order."),
-    column("aggregate_id", "aggregate_id", "The column with the second half."),
-    column("event_type", "event_type", "The column with the event's type."),
-    column("payload", "payload", "The column with the payload."),
-    column(
-        "event_version",
-        "event_version",
-        "The column with the type's version, an integer; this and the following may be missing in the table, unless you name them.",
+    key(
+        "postgres",
+        "password_file",
+        TEXT,
+        Unset("/run/secrets/postgres"),
+        "File containing the password, as an alternative to a password in the URL.",
     ),
-    column("headers", "headers", "The column with the row's own headers, a flat JSON object."),
-    column(
-        "occurred_at",
-        "occurred_at",
-        "The column with the time of the event: `timestamptz`, `timestamp` or `date` (both UTC).",
+    key(
+        "postgres",
+        "slot",
+        Text { expected: "1 to 63 of a-z, 0-9 and _", check: slot_name },
+        Is("postrider"),
+        "The replication slot to read.",
     ),
-    column(
-        "aggregate_seq",
-        "aggregate_seq",
-        "The column with the event's number in its aggregate, an integer.",
+    key(
+        "postgres",
+        "publication",
+        Text { expected: "a name of 1 to 63 bytes", check: publication_name },
+        Is("postrider"),
+        "The publication that includes the outbox tables.",
     ),
-    column("correlation_id", "correlation_id", "The column with the correlation id."),
-    column("causation_id", "causation_id", "The column with the id of what caused the event."),
-    column("traceparent", "traceparent", "The column with the W3C trace context."),
-    column("routing_key", "routing_key", "The column with a routing key of the event's own."),
-    column("exchange", "exchange", "The column with an exchange of the event's own."),
-    column("content_type", "content_type", "The column with a content type of the payload's own."),
-    Key {
-        section: "outbox",
-        name: "defaults",
-        form: Form::Text { expected: "KEY=TEXT, such as event_type=changed", check: column_default },
-        list: true,
-        default: Default::Is(""),
-        meaning: "Texts in place of NULL and of missing columns, as `event_type=changed`; a preset's hold beside them.",
-    },
-    Key {
-        section: "outbox",
-        name: "extra",
-        form: Form::Text {
+    key(
+        "postgres",
+        "report_every_ms",
+        Integer { min: 10, max: 60_000 },
+        Is("1000"),
+        "Interval between position reports while idle, capped at a quarter of `wal_sender_timeout`. \
+         Delivered events are acknowledged within about 100 ms regardless.",
+    ),
+];
+
+const OUTBOX: &[Key] = &[
+    list(
+        "outbox",
+        "table",
+        Text { expected: "schema.table, with SQL quoting", check: table_name },
+        Is("postrider.outbox"),
+        "The outbox tables.",
+    ),
+    key(
+        "outbox",
+        "preset",
+        OneOf(preset::OUTBOX),
+        Is("none"),
+        "The table layout of another framework. It changes the defaults of other keys.",
+    ),
+];
+
+const OUTBOX_OPTIONS: &[Key] = &[
+    list(
+        "outbox",
+        "defaults",
+        Text { expected: "KEY=TEXT, such as event_type=changed", check: parses::<ColumnDefault> },
+        Is(""),
+        "Values for NULL or missing columns, such as `event_type=changed`. They are merged with those of \
+         the preset.",
+    ),
+    list(
+        "outbox",
+        "extra",
+        Text {
             expected: "COLUMN[?][:header[:NAME]|:envelope[:NAME]], such as tenant:header:x-tenant",
-            check: extra,
+            check: parses::<Extra>,
         },
-        list: true,
-        default: Default::Is(""),
-        meaning: "Further columns, `COLUMN[?][:header[:NAME]|:envelope[:NAME]]`; `?`: it may be missing; without a place: for templates.",
-    },
-    Key {
-        section: "outbox",
-        name: "only",
-        form: Form::Text { expected: "COLUMN=TEXT, such as listener_id=postrider", check: column_text },
-        list: true,
-        default: Default::Is(""),
-        meaning: "Only rows with these texts are events, as `listener_id=postrider` or `live=true`; the others are ignored and counted.",
-    },
-    column(
-        "due",
-        "",
-        "The column that says when the message is to be sent, or by how much later; one that is due after its commit goes to quarantine (`scheduled`).",
+        Is(""),
+        "Additional columns, as `COLUMN[?][:header[:NAME]|:envelope[:NAME]]`. `?` allows the column to be \
+         missing. A column without a destination is available only to templates.",
     ),
-    Key {
-        section: "outbox",
-        name: "message_prefix",
-        form: Form::Text { expected: "a prefix of at most 63 bytes", check: column_name },
-        list: false,
-        default: Default::Is(""),
-        meaning: "Transactional `pg_logical_emit_message` of this prefix are events too; empty: none are.",
-    },
-    Key {
-        section: "message",
-        name: "preset",
-        form: Form::OneOf(preset::MESSAGE),
-        list: false,
-        default: Default::Is("none"),
-        meaning: "Messages as consumers of a framework read them: other defaults for the keys below, and for `rabbitmq.exchange` and `rabbitmq.routing_key`; `postrider config --preset NAME` prints each.",
-    },
-    Key {
-        section: "message",
-        name: "format",
-        form: Form::OneOf(&[
+    list(
+        "outbox",
+        "only",
+        Text { expected: "COLUMN=TEXT, such as listener_id=postrider", check: row_filter },
+        Is(""),
+        "Publish only rows with these values, such as `listener_id=postrider` or `live=true`. Other rows \
+         are ignored and counted.",
+    ),
+    key(
+        "outbox",
+        "due",
+        COLUMN,
+        Is(""),
+        "Column with the time or delay at which the message is due. An event that is due after its commit \
+         is quarantined as `scheduled`.",
+    ),
+    key(
+        "outbox",
+        "message_prefix",
+        Text { expected: "a prefix of at most 63 bytes", check: column_name },
+        Is(""),
+        "Also publish transactional `pg_logical_emit_message` calls with this prefix. Disabled if empty.",
+    ),
+];
+
+const MESSAGE: &[Key] = &[
+    key(
+        "message",
+        "preset",
+        OneOf(preset::MESSAGE),
+        Is("none"),
+        "The message format of another framework. It changes the defaults of the message keys, the \
+         exchange and the routing key.",
+    ),
+    key(
+        "message",
+        "format",
+        OneOf(&[
             "raw",
             "json-string",
             "envelope",
@@ -158,416 +165,387 @@ pub(crate) const KEYS: &[Key] = &[
             "cloudevents-structured",
             "template",
         ]),
-        list: false,
-        default: Default::Is("raw"),
-        meaning: "What the body is: the payload, its text as a JSON string (`json-string`), the payload in a JSON envelope, a CloudEvent, or what `message.body` says (`template`).",
-    },
-    Key {
-        section: "message",
-        name: "body",
-        form: Form::Text { expected: "text with columns in braces", check: template },
-        list: false,
-        default: Default::Is(""),
-        meaning: "The body of `template`: text in which `{payload}` is the payload as JSON, and `{payload|json}` that as a JSON string; braces of its own are doubled. A row of which it makes no JSON goes to quarantine, unless `message.content_type` says that it is none.",
-    },
-    Key {
-        section: "message",
-        name: "id",
-        form: Form::Text { expected: "text with columns in braces", check: template },
-        list: false,
-        default: Default::Is("{id}"),
-        meaning: "The property `message_id`; `{id|uuid}` is always a UUID.",
-    },
-    Key {
-        section: "message",
-        name: "type",
-        form: Form::Text { expected: "text with columns in braces", check: template },
-        list: false,
-        default: Default::Is("{event_type}"),
-        meaning: "The property `type`; empty: none.",
-    },
-    Key {
-        section: "message",
-        name: "correlation_id",
-        form: Form::Text { expected: "text with columns in braces", check: template },
-        list: false,
-        default: Default::Is("{correlation_id}"),
-        meaning: "The property `correlation_id`; none if a part of it is NULL.",
-    },
-    Key {
-        section: "message",
-        name: "content_type",
-        form: SHORT,
-        list: false,
-        default: Default::Is(""),
-        meaning: "The property `content_type`; empty: that of the payload or the format. Where it is JSON, a payload that is NULL is the body `null` and no empty one.",
-    },
-    Key {
-        section: "message",
-        name: "own_headers",
-        form: Form::Switch,
-        list: false,
-        default: Default::Is("true"),
-        meaning: "Whether messages carry the headers of an event (`aggregate_type`, …); `postrider_position` always is there.",
-    },
-    Key {
-        section: "message",
-        name: "text_headers",
-        form: Form::Switch,
-        list: false,
-        default: Default::Is("false"),
-        meaning: "Whether integers and booleans in headers are sent as text.",
-    },
-    Key {
-        section: "message",
-        name: "flat_headers",
-        form: Form::Switch,
-        list: false,
-        default: Default::Is("false"),
-        meaning: "Whether headers of a row that are lists or objects are left out; else such a row goes to quarantine.",
-    },
-    Key {
-        section: "message",
-        name: "headers",
-        form: Form::Text {
+        Is("raw"),
+        "How the body is built from the payload.",
+    ),
+    key(
+        "message",
+        "body",
+        TEMPLATE,
+        Is(""),
+        "Template for the body when the format is `template`. `{payload}` inserts the payload as JSON and \
+         `{payload|json}` as a JSON string. A result that is not JSON is quarantined, unless \
+         `message.content_type` names another type.",
+    ),
+    key(
+        "message",
+        "id",
+        TEMPLATE,
+        Is("{id}"),
+        "Template for the `message_id` property. `{id|uuid}` always produces a UUID.",
+    ),
+    key(
+        "message",
+        "type",
+        TEMPLATE,
+        Is("{event_type}"),
+        "Template for the `type` property, which is omitted if empty.",
+    ),
+    key(
+        "message",
+        "correlation_id",
+        TEMPLATE,
+        Is("{correlation_id}"),
+        "Template for the `correlation_id` property, which is omitted if a placeholder is NULL.",
+    ),
+    key(
+        "message",
+        "content_type",
+        SHORT,
+        Is(""),
+        "The `content_type` property. If empty, it follows from the payload or the format. With a JSON \
+         type, a NULL payload is sent as `null` instead of an empty body.",
+    ),
+    key(
+        "message",
+        "own_headers",
+        Bool,
+        Is("true"),
+        "Add the standard headers such as `aggregate_type`. `postrider_position` is always added.",
+    ),
+    key("message", "text_headers", Bool, Is("false"), "Send integer and boolean header values as strings."),
+    key(
+        "message",
+        "flat_headers",
+        Bool,
+        Is("false"),
+        "Drop row headers that are arrays or objects instead of quarantining the event.",
+    ),
+    list(
+        "message",
+        "headers",
+        Text {
             expected: "NAME=[long:|bool:|timestamp:]TEMPLATE, such as tenant={aggregate_type}",
-            check: header,
+            check: parses::<HeaderTemplate>,
         },
-        list: true,
-        default: Default::Is(""),
-        meaning: "Further headers, `NAME=[long:|bool:|timestamp:]TEMPLATE`; one is left out if a part of it is NULL.",
-    },
-    Key {
-        section: "message",
-        name: "type_names",
-        form: Form::Text { expected: "EVENT_TYPE=NAME", check: type_name },
-        list: true,
-        default: Default::Is(""),
-        meaning: "What consumers call types of events, `EVENT_TYPE=NAME`, for `{type_name}` in templates: a class, mostly.",
-    },
-    Key {
-        section: "message",
-        name: "type_name",
-        form: Form::Text { expected: "text with columns in braces", check: template },
-        list: false,
-        default: Default::Is("{event_type}"),
-        meaning: "The same for all other types.",
-    },
-    Key {
-        section: "message",
-        name: "source",
-        form: Form::Text { expected: "a URI reference, columns in braces", check: template },
-        list: false,
-        default: Default::Is("/postrider/{aggregate_type}"),
-        meaning: "The attribute `source` of CloudEvents.",
-    },
-    Key {
-        section: "message",
-        name: "cloudevents_prefix",
-        form: Form::OneOf(&["ce-", "cloudEvents_", "cloudEvents:"]),
-        list: false,
-        default: Default::Is("ce-"),
-        meaning: "How the headers of `cloudevents-binary` begin.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "url",
-        form: Form::Url { expected: "an amqp:// or amqps:// URL", check: rabbitmq_url },
-        list: false,
-        default: Default::Unset("amqps://postrider@localhost:5671/%2f"),
-        meaning: "The broker.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "urls",
-        form: Form::Url { expected: "amqp:// or amqps:// URLs", check: rabbitmq_url },
-        list: true,
-        default: Default::Unset("amqps://postrider@a:5671/%2f, amqps://postrider@b:5671/%2f"),
-        meaning: "The nodes of a cluster, tried in turn; instead of `rabbitmq.url`.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "password_file",
-        form: TEXT,
-        list: false,
-        default: Default::Unset("/run/secrets/rabbitmq"),
-        meaning: "A file that holds the password of the URL or URLs, instead of the URL itself.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "management_url",
-        form: Form::Url { expected: "an http:// URL", check: management_url },
-        list: false,
-        default: Default::Unset("http://localhost:15672"),
-        meaning: "The management API, for `postrider doctor` only; a user in it is another than the broker's.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "exchange",
-        form: Form::Text {
-            expected: "a name of at most 255 bytes, columns in braces",
-            check: short_template,
-        },
-        list: false,
-        default: Default::Is("postrider"),
-        meaning: "The exchange to publish to, unless the row names one; with columns in braces (`rabbitmq.declare` is false then) one for each event.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "exchange_type",
-        form: SHORT,
-        list: false,
-        default: Default::Is("topic"),
-        meaning: "The type the exchange is declared with.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "declare",
-        form: Form::Switch,
-        list: false,
-        default: Default::Is("true"),
-        meaning: "Whether the exchange is declared (durable) at start; if not, it must be there.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "routing_key",
-        form: Form::Text {
-            expected: "text with columns in braces, such as orders.{event_type}",
-            check: template,
-        },
-        list: false,
-        default: Default::Is("{aggregate_type}.{event_type}"),
-        meaning: "The template of the routing key, unless the row has one of its own.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "routes",
-        form: Form::Text {
-            expected: "TABLE EXCHANGE [ROUTING_KEY], such as public.audit audit",
-            check: table_route,
-        },
-        list: true,
-        default: Default::Is(""),
-        meaning: "Where the events of single tables go, `TABLE EXCHANGE [ROUTING_KEY]`; `-` keeps the exchange above.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "lanes",
-        form: Form::Whole { min: 1, max: 256 },
-        list: false,
-        default: Default::Is("8"),
-        meaning: "Channels that publish side by side, each with one window out at most.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "window_events",
-        form: Form::Whole { min: 1, max: 10_000 },
-        list: false,
-        default: Default::Is("128"),
-        meaning: "Events that go out together and are settled together.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "events_per_key",
-        form: Form::Whole { min: 1, max: 10_000 },
-        list: false,
-        default: Default::Is("1"),
-        meaning: "Events of one aggregate in flight at once; above 1, order is kept only while nothing is rejected.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "confirm_timeout_ms",
-        form: Form::Whole { min: 100, max: 3_600_000 },
-        list: false,
-        default: Default::Is("30000"),
-        meaning: "How long a confirm is awaited before the event goes again.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "heartbeat_s",
-        form: Form::Whole { min: 1, max: 3600 },
-        list: false,
-        default: Default::Is("10"),
-        meaning: "Heartbeat of the connection; a frozen broker is noticed after two.",
-    },
-    Key {
-        section: "rabbitmq",
-        name: "message_bytes_max",
-        form: Form::Whole { min: 1, max: 536_870_912 },
-        list: false,
-        default: Default::Is("16777216"),
-        meaning: "The largest body that is published; the broker's own `max_message_size` must not be below it.",
-    },
-    Key {
-        section: "limits",
-        name: "in_flight_events",
-        form: Form::Whole { min: 1, max: 10_000_000 },
-        list: false,
-        default: Default::Is("16384"),
-        meaning: "Events held in memory, waiting ones included; at the limit, reading stops.",
-    },
-    Key {
-        section: "limits",
-        name: "in_flight_bytes",
-        form: Form::Whole { min: 1, max: 1 << 40 },
-        list: false,
-        default: Default::Is("67108864"),
-        meaning: "The same in bytes; an event above it is admitted alone.",
-    },
-    Key {
-        section: "limits",
-        name: "events_per_second",
-        form: Form::Whole { min: 0, max: 10_000_000 },
-        list: false,
-        default: Default::Is("0"),
-        meaning: "The highest rate of publishing; 0 is no limit.",
-    },
-    Key {
-        section: "limits",
-        name: "drain_timeout_ms",
-        form: Form::Whole { min: 0, max: 3_600_000 },
-        list: false,
-        default: Default::Is("10000"),
-        meaning: "How long a whole shutdown may take.",
-    },
-    Key {
-        section: "retry",
-        name: "attempts",
-        form: Form::Whole { min: 1, max: 1_000_000 },
-        list: false,
-        default: Default::Is("12"),
-        meaning: "How often an event is tried before it is given up.",
-    },
-    Key {
-        section: "retry",
-        name: "first_ms",
-        form: Form::Whole { min: 1, max: 3_600_000 },
-        list: false,
-        default: Default::Is("100"),
-        meaning: "The first pause; each next is twice as long.",
-    },
-    Key {
-        section: "retry",
-        name: "max_ms",
-        form: Form::Whole { min: 1, max: 3_600_000 },
-        list: false,
-        default: Default::Is("30000"),
-        meaning: "The longest pause.",
-    },
-    Key {
-        section: "retry",
-        name: "jitter",
-        form: Form::Fraction { min: 0.0, max: 1.0 },
-        list: false,
-        default: Default::Is("0.2"),
-        meaning: "The share of each pause that is random.",
-    },
-    Key {
-        section: "quarantine",
-        name: "scope",
-        form: Form::OneOf(&["key", "event", "halt"]),
-        list: false,
-        default: Default::Is("key"),
-        meaning: "What an undeliverable event takes with it: its aggregate's later events, nothing, or everything.",
-    },
-    Key {
-        section: "quarantine",
-        name: "unrouted",
-        form: Form::OneOf(&["key", "event", "accept"]),
-        list: false,
-        default: Default::Is("key"),
-        meaning: "The same for an event that no queue is bound for; `accept` counts it as delivered.",
-    },
-    Key {
-        section: "quarantine",
-        name: "burst_events",
-        form: Form::Whole { min: 1, max: 1_000_000 },
-        list: false,
-        default: Default::Is("50"),
-        meaning: "So many undeliverable events without one success between them: hold.",
-    },
-    Key {
-        section: "quarantine",
-        name: "retention_days",
-        form: Form::Whole { min: 0, max: 36_500 },
-        list: false,
-        default: Default::Is("7"),
-        meaning: "How long delivered and discarded events, and followed requests, stay in their tables; 0 is for ever.",
-    },
-    Key {
-        section: "prune",
-        name: "older_than",
-        form: Form::Text { expected: "an age such as 7d, 12h or 30m, or empty for off", check: age_or_empty },
-        list: false,
-        default: Default::Is(""),
-        meaning: "Rows of the outbox older than this, such as `7d`, are deleted by `run` once they are delivered; empty: none are.",
-    },
-    Key {
-        section: "prune",
-        name: "every_s",
-        form: Form::Whole { min: 1, max: 31_536_000 },
-        list: false,
-        default: Default::Is("3600"),
-        meaning: "The pause between two times.",
-    },
-    Key {
-        section: "canary",
-        name: "every_s",
-        form: Form::Whole { min: 0, max: 60 },
-        list: false,
-        default: Default::Is("0"),
-        meaning: "The pause between two test events, which go from Postgres to a queue of their own and are timed; 0: none are sent.",
-    },
-    Key {
-        section: "http",
-        name: "listen",
-        form: Form::Text { expected: "address:port, or empty for off", check: listen },
-        list: false,
-        default: Default::Is("127.0.0.1:9465"),
-        meaning: "Where the page for people, `/livez`, `/readyz`, `/metrics`, `/status` and `/events` answer; empty is off, port 0 is any (logged).",
-    },
-    Key {
-        section: "http",
-        name: "token_file",
-        form: TEXT,
-        list: false,
-        default: Default::Unset("/run/secrets/postrider-http"),
-        meaning: "A file with a token that clients must send (`Authorization: Bearer …`) for every page but `/livez` and `/readyz`.",
-    },
-    Key {
-        section: "http",
-        name: "stalled_after_ms",
-        form: Form::Whole { min: 100, max: 86_400_000 },
-        list: false,
-        default: Default::Is("60000"),
-        meaning: "An outstanding event older than this makes the relay not ready.",
-    },
-    Key {
-        section: "log",
-        name: "format",
-        form: Form::OneOf(&["text", "json"]),
-        list: false,
-        default: Default::Is("text"),
-        meaning: "Lines for people, or one JSON object a line.",
-    },
-    Key {
-        section: "log",
-        name: "level",
-        form: Form::Text { expected: "off, error, warn, info, debug or trace", check: crate::logs::check },
-        list: false,
-        default: Default::Is("info"),
-        meaning: "The level, and levels by target after it, such as `info,lapin=warn`.",
-    },
+        Is(""),
+        "Additional headers, as `NAME=[long:|bool:|timestamp:]TEMPLATE`. A header is omitted if a \
+         placeholder is NULL.",
+    ),
+    list(
+        "message",
+        "type_names",
+        Text { expected: "EVENT_TYPE=NAME", check: type_name },
+        Is(""),
+        "Values of the `{type_name}` placeholder, as `EVENT_TYPE=NAME`. These are usually the consumers' \
+         class names.",
+    ),
+    key(
+        "message",
+        "type_name",
+        TEMPLATE,
+        Is("{event_type}"),
+        "Template for `{type_name}` for event types not listed in `message.type_names`.",
+    ),
+    key(
+        "message",
+        "source",
+        Text { expected: "a template for a URI reference", check: parses::<Template> },
+        Is("/postrider/{aggregate_type}"),
+        "Template for the CloudEvents `source` attribute.",
+    ),
+    key(
+        "message",
+        "cloudevents_prefix",
+        OneOf(&["ce-", "cloudEvents_", "cloudEvents:"]),
+        Is("ce-"),
+        "The header prefix of the `cloudevents-binary` format.",
+    ),
 ];
 
-/// Any text but none.
-const TEXT: Form = Form::Text { expected: "text", check: not_empty };
+const RABBITMQ: &[Key] = &[
+    key(
+        "rabbitmq",
+        "url",
+        Url { expected: "an amqp:// or amqps:// URL", check: rabbitmq_url },
+        Unset("amqps://postrider@localhost:5671/%2f"),
+        "The broker, as an `amqp://` or `amqps://` URL.",
+    ),
+    list(
+        "rabbitmq",
+        "urls",
+        Url { expected: "amqp:// or amqps:// URLs", check: rabbitmq_url },
+        Unset("amqps://postrider@a:5671/%2f, amqps://postrider@b:5671/%2f"),
+        "The nodes of a cluster, tried in turn. Use this instead of `rabbitmq.url`.",
+    ),
+    key(
+        "rabbitmq",
+        "password_file",
+        TEXT,
+        Unset("/run/secrets/rabbitmq"),
+        "File containing the password, as an alternative to a password in the URL.",
+    ),
+    key(
+        "rabbitmq",
+        "management_url",
+        Url { expected: "an http:// URL", check: management_url },
+        Unset("http://localhost:15672"),
+        "The management API, used only by `postrider doctor`. The AMQP login is used unless this URL has \
+         its own.",
+    ),
+    key(
+        "rabbitmq",
+        "exchange",
+        Text { expected: "a name or template of at most 255 bytes", check: short_template },
+        Is("postrider"),
+        "The exchange to publish to, unless the row names one. A template with placeholders requires \
+         `rabbitmq.declare = false`.",
+    ),
+    key("rabbitmq", "exchange_type", SHORT, Is("topic"), "The type with which the exchange is declared."),
+    key(
+        "rabbitmq",
+        "declare",
+        Bool,
+        Is("true"),
+        "Declare the exchange as durable on connecting. If false, it must already exist.",
+    ),
+    key(
+        "rabbitmq",
+        "routing_key",
+        Text { expected: "a template such as orders.{event_type}", check: parses::<Template> },
+        Is("{aggregate_type}.{event_type}"),
+        "Template for the routing key, unless the row has its own.",
+    ),
+    list(
+        "rabbitmq",
+        "routes",
+        Text {
+            expected: "TABLE EXCHANGE [ROUTING_KEY], such as public.audit audit",
+            check: parses::<TableRoute>,
+        },
+        Is(""),
+        "Per-table destinations, as `TABLE EXCHANGE [ROUTING_KEY]`. An exchange of `-` means \
+         `rabbitmq.exchange`.",
+    ),
+    key(
+        "rabbitmq",
+        "lanes",
+        Integer { min: 1, max: 256 },
+        Is("8"),
+        "The number of AMQP channels that publish concurrently. Each has at most one window in flight.",
+    ),
+    key(
+        "rabbitmq",
+        "window_events",
+        Integer { min: 1, max: 10_000 },
+        Is("128"),
+        "The maximum number of events in a window, the batch that one lane publishes at a time.",
+    ),
+    key(
+        "rabbitmq",
+        "events_per_key",
+        Integer { min: 1, max: 10_000 },
+        Is("1"),
+        "The maximum number of unconfirmed events per aggregate. Above 1, a rejected event can be \
+         overtaken.",
+    ),
+    key(
+        "rabbitmq",
+        "confirm_timeout_ms",
+        Integer { min: 100, max: 3_600_000 },
+        Is("30000"),
+        "How long to wait for a publisher confirm before publishing the event again.",
+    ),
+    key(
+        "rabbitmq",
+        "heartbeat_s",
+        Integer { min: 1, max: 3600 },
+        Is("10"),
+        "The AMQP heartbeat interval. An unresponsive broker is detected after two intervals.",
+    ),
+    key(
+        "rabbitmq",
+        "message_bytes_max",
+        Integer { min: 1, max: 536_870_912 },
+        Is("16777216"),
+        "Events with a larger body are quarantined. This must not exceed the broker's `max_message_size`.",
+    ),
+];
 
-/// An AMQP short string.
-const SHORT: Form = Form::Text { expected: "at most 255 bytes", check: short };
+const LIMITS: &[Key] = &[
+    key(
+        "limits",
+        "in_flight_events",
+        Integer { min: 1, max: 10_000_000 },
+        Is("16384"),
+        "The maximum number of events in memory, including those awaiting a retry. Reading pauses at the \
+         limit.",
+    ),
+    key(
+        "limits",
+        "in_flight_bytes",
+        Integer { min: 1, max: 1 << 40 },
+        Is("67108864"),
+        "The maximum total size of the events in memory. A larger event is processed alone.",
+    ),
+    key(
+        "limits",
+        "events_per_second",
+        Integer { min: 0, max: 10_000_000 },
+        Is("0"),
+        "The maximum publishing rate, or 0 for no limit.",
+    ),
+    key(
+        "limits",
+        "drain_timeout_ms",
+        Integer { min: 0, max: 3_600_000 },
+        Is("10000"),
+        "The time limit for a graceful shutdown.",
+    ),
+];
 
-/// The name of a column of the outbox.
-const fn column(name: &'static str, default: &'static str, meaning: &'static str) -> Key {
-    let form = Form::Text { expected: "a column's name, without quotes", check: column_name };
-    Key { section: "outbox", name, form, list: false, default: Default::Is(default), meaning }
+const RETRY: &[Key] = &[
+    key(
+        "retry",
+        "attempts",
+        Integer { min: 1, max: 1_000_000 },
+        Is("12"),
+        "The number of attempts before an unroutable or unconfirmed event is quarantined.",
+    ),
+    key(
+        "retry",
+        "first_ms",
+        Integer { min: 1, max: 3_600_000 },
+        Is("100"),
+        "The delay before the first retry. It doubles with each attempt.",
+    ),
+    key(
+        "retry",
+        "max_ms",
+        Integer { min: 1, max: 3_600_000 },
+        Is("30000"),
+        "The maximum delay between attempts.",
+    ),
+    key(
+        "retry",
+        "jitter",
+        Float { min: 0.0, max: 1.0 },
+        Is("0.2"),
+        "The fraction of each delay that is randomised, from 0 to 1.",
+    ),
+];
+
+const QUARANTINE: &[Key] = &[
+    key(
+        "quarantine",
+        "scope",
+        OneOf(&["key", "event", "halt"]),
+        Is("key"),
+        "What an undeliverable event blocks: its aggregate (`key`), nothing (`event`), or all new events \
+         (`halt`).",
+    ),
+    key(
+        "quarantine",
+        "unrouted",
+        OneOf(&["key", "event", "accept"]),
+        Is("key"),
+        "Like `quarantine.scope`, for events that reach no queue. `accept` lets the broker drop them.",
+    ),
+    key(
+        "quarantine",
+        "burst_events",
+        Integer { min: 1, max: 1_000_000 },
+        Is("50"),
+        "After this many consecutive undeliverable events, the relay stops quarantining and waits in the \
+         state `held`.",
+    ),
+    key(
+        "quarantine",
+        "retention_days",
+        Integer { min: 0, max: 36_500 },
+        Is("7"),
+        "How long to keep delivered or discarded quarantine rows and executed requests. 0 keeps them \
+         indefinitely.",
+    ),
+];
+
+const PRUNE: &[Key] = &[
+    key(
+        "prune",
+        "older_than",
+        Text { expected: "an age such as 7d, 12h or 30m, or empty for off", check: age_or_empty },
+        Is(""),
+        "Let the relay delete delivered outbox rows older than this, such as `7d`. Disabled if empty.",
+    ),
+    key(
+        "prune",
+        "every_s",
+        Integer { min: 1, max: 31_536_000 },
+        Is("3600"),
+        "The interval between pruning runs.",
+    ),
+];
+
+const CANARY: &[Key] = &[key(
+    "canary",
+    "every_s",
+    Integer { min: 0, max: 60 },
+    Is("0"),
+    "The interval between end-to-end test events, or 0 to disable them.",
+)];
+
+const HTTP: &[Key] = &[
+    key(
+        "http",
+        "listen",
+        Text { expected: "address:port, or empty for off", check: listen },
+        Is("127.0.0.1:9465"),
+        "The address of the status page and the HTTP endpoints. Disabled if empty. Port 0 picks a free \
+         port and logs it.",
+    ),
+    key(
+        "http",
+        "token_file",
+        TEXT,
+        Unset("/run/secrets/postrider-http"),
+        "File containing a bearer token that all endpoints except `/livez` and `/readyz` require.",
+    ),
+    key(
+        "http",
+        "stalled_after_ms",
+        Integer { min: 100, max: 86_400_000 },
+        Is("60000"),
+        "`/readyz` reports `stalled` when an event has been outstanding for this long.",
+    ),
+];
+
+const LOG: &[Key] = &[
+    key("log", "format", OneOf(&["text", "json"]), Is("text"), "Plain text, or one JSON object per line."),
+    key(
+        "log",
+        "level",
+        Text { expected: "off, error, warn, info, debug or trace", check: crate::logs::check },
+        Is("info"),
+        "The log level, optionally followed by per-target levels, such as `info,lapin=warn`.",
+    ),
+];
+
+const fn key(
+    section: &'static str,
+    name: &'static str,
+    value_type: ValueType,
+    default: DefaultValue,
+    description: &'static str,
+) -> Key {
+    Key { section, name, value_type, list: false, default, description }
+}
+
+const fn list(
+    section: &'static str,
+    name: &'static str,
+    value_type: ValueType,
+    default: DefaultValue,
+    description: &'static str,
+) -> Key {
+    Key { list: true, ..key(section, name, value_type, default, description) }
 }

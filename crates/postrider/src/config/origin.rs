@@ -1,4 +1,4 @@
-//! The values of the configuration, each with the word on who set it.
+//! Tracks the source of each configuration value, for error messages and `postrider config`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,18 +6,18 @@ use std::path::PathBuf;
 
 use toml::Value;
 
-/// Who set a value.
+/// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// Nobody.
+    /// The built-in default.
     Default,
-    /// Nobody, but this preset has another default.
+    /// The preset `name`, selected by `key`.
     Preset { key: &'static str, name: &'static str },
     /// A line of the file, counted from 1.
     File { path: PathBuf, line: usize },
-    /// A variable.
+    /// An environment variable.
     Variable(String),
-    /// A flag.
+    /// A `--set` flag.
     Set,
 }
 
@@ -33,5 +33,5 @@ impl fmt::Display for Origin {
     }
 }
 
-/// What each key that somebody set or that has a default is, and who says so.
+/// The value and origin of each key that is set or has a default, by its full name.
 pub(crate) type Values = BTreeMap<String, (Value, Origin)>;

@@ -1,8 +1,8 @@
-//! Presets: other defaults for keys that anybody can set, as files that anybody can print, copy and change.
+//! Presets for other frameworks. Each is an embedded TOML file that replaces the defaults of ordinary keys.
 
 use crate::config::ConfigError;
 
-/// The presets of one key: their names, and what each says.
+/// Pairs of a preset's name and its TOML text.
 type Presets = &'static [(&'static str, &'static str)];
 
 macro_rules! presets {
@@ -14,38 +14,40 @@ macro_rules! presets {
     };
 }
 
-const OF_OUTBOX: (&[&str], Presets) = presets!(
+const OUTBOX_PRESETS: (&[&str], Presets) = presets!(
     "outbox": "axon", "brighter", "cap", "debezium", "eventuate", "masstransit", "modulith", "rebus", "watermill",
 );
-const OF_MESSAGE: (&[&str], Presets) = presets!(
+const MESSAGE_PRESETS: (&[&str], Presets) = presets!(
     "message": "axon", "brighter", "cap", "celery", "cloudevents", "cloudevents-structured", "debezium", "eventuate",
     "faststream", "masstransit", "masstransit-raw", "nestjs", "nservicebus", "rebus", "spring", "symfony", "watermill",
     "wolverine",
 );
 
-/// What `outbox.preset` can be.
-pub(super) const OUTBOX: &[&str] = OF_OUTBOX.0;
-/// What `message.preset` can be.
-pub(super) const MESSAGE: &[&str] = OF_MESSAGE.0;
+/// The valid values of `outbox.preset`.
+pub(super) const OUTBOX: &[&str] = OUTBOX_PRESETS.0;
+/// The valid values of `message.preset`.
+pub(super) const MESSAGE: &[&str] = MESSAGE_PRESETS.0;
 
-/// Why there is no preset of this name for a table, if one might look for it; else nothing.
-pub(super) fn why_not(name: &str) -> &'static str {
+/// Returns a hint for frameworks that have a message preset but no outbox preset, and an empty string
+/// otherwise.
+pub(super) fn unsupported_hint(name: &str) -> &'static str {
     match name {
         "nservicebus" | "wolverine" => {
-            "its own table is not carried: write events into one of Postrider's, and set message.preset to this name"
+            "this framework's outbox table is not supported: write to a Postrider outbox and set \
+             message.preset to this name"
         }
         _ => "",
     }
 }
 
-/// The keys with presets; of two that set the same key the later counts.
+/// The keys that select a preset. If both presets set a key, the later one wins.
 pub(super) const KEYS: [(&str, Presets); 2] =
-    [("outbox.preset", OF_OUTBOX.1), ("message.preset", OF_MESSAGE.1)];
+    [("outbox.preset", OUTBOX_PRESETS.1), ("message.preset", MESSAGE_PRESETS.1)];
 
-/// The files of this name, each as somebody would write it.
+/// Returns the TOML text of the outbox and message presets called `name`.
 pub(crate) fn print(name: &str) -> Result<String, ConfigError> {
     let found = KEYS.into_iter().flat_map(|(key, presets)| {
-        let texts = presets.iter().filter(|(there, _)| *there == name);
+        let texts = presets.iter().filter(|(preset, _)| *preset == name);
         texts.map(move |(_, text)| format!("# {key} = \"{name}\"\n{text}"))
     });
     let texts: Vec<_> = found.collect();

@@ -1,7 +1,8 @@
-//! `[[route]]` in the file: further messages of the same events.
+//! Parses `[[route]]` sections, which publish additional messages for the same events.
 //!
-//! A route is a small configuration of its own. What it does not say has its default, or that of its preset, and not what
-//! the sections above it say; the outbox is theirs, and so is the exchange if neither the route nor its preset has one.
+//! A route does not inherit the top-level message settings or routing key: keys it omits take the value of
+//! its preset, or the default. It shares all other settings, and inherits the exchange unless it or its
+//! preset sets one.
 
 use std::fmt::Write as _;
 
@@ -9,100 +10,101 @@ use toml::Value;
 use toml::de::DeValue;
 
 use super::origin::{Origin, Values};
-use super::{ConfigError, FurtherRoute, check, document};
+use super::{ConfigError, ExtraRoute, check, document};
 
-/// The keys of other sections that a route can have beside all of `[message]`.
-const OTHERS: [&str; 2] = [EXCHANGE, "rabbitmq.routing_key"];
+/// The keys that a route can set in addition to those of `[message]`.
+const RABBITMQ_KEYS: [&str; 2] = [EXCHANGE, "rabbitmq.routing_key"];
 const EXCHANGE: &str = "rabbitmq.exchange";
 
-/// A route as the file has it.
+/// A `[[route]]` section as written in the file.
 #[derive(Debug)]
-pub(crate) struct Written {
-    /// Where it begins.
+pub(crate) struct RouteSection {
+    /// The location of the section header.
     origin: Origin,
     events: Vec<String>,
     instead: bool,
     values: Values,
 }
 
-/// Reads one table of the list; `origin` says where a byte of the file stands.
+/// Parses the section that starts at `at`. `origin` maps a byte offset to its line.
 pub(super) fn read(
     table: &DeValue<'_>,
     at: &Origin,
     origin: &dyn Fn(usize) -> Origin,
-) -> Result<Written, ConfigError> {
-    let wrong = |what: &str| ConfigError(format!("read the route from {at}: {what}"));
-    let DeValue::Table(table) = table else { return Err(wrong("expected [[route]], and keys below it")) };
-    let mut written =
-        Written { origin: at.clone(), events: Vec::new(), instead: false, values: Values::new() };
+) -> Result<RouteSection, ConfigError> {
+    let problem = |what: &str| ConfigError(format!("read the route from {at}: {what}"));
+    let DeValue::Table(table) = table else { return Err(problem("expected [[route]], and keys below it")) };
+    let mut parsed =
+        RouteSection { origin: at.clone(), events: Vec::new(), instead: false, values: Values::new() };
     for (name, value) in table {
         match (&**name.get_ref(), value.get_ref()) {
             ("events", DeValue::Array(items)) => {
                 let text = |item: &DeValue<'_>| item.as_str().map(str::to_owned);
                 let events = items.iter().map(|item| text(item.get_ref())).collect::<Option<_>>();
-                written.events = events.ok_or_else(|| wrong("events: expected texts"))?;
+                parsed.events = events.ok_or_else(|| problem("events: expected strings"))?;
             }
-            ("events", DeValue::String(text)) => written.events = vec![text.to_string()],
-            ("instead", DeValue::Boolean(value)) => written.instead = *value,
+            ("events", DeValue::String(text)) => parsed.events = vec![text.to_string()],
+            ("instead", DeValue::Boolean(value)) => parsed.instead = *value,
             (section @ ("message" | "rabbitmq"), DeValue::Table(keys)) => {
-                document::read_section(section, keys, origin, &mut written.values)?;
+                document::read_section(section, keys, origin, &mut parsed.values)?;
             }
             (other, _) => {
-                return Err(wrong(&format!(
-                    "{other}: expected events (texts), instead (true or false), message.… or rabbitmq.…"
+                return Err(problem(&format!(
+                    "{other}: expected events (strings), instead (true or false), message.… or rabbitmq.…"
                 )));
             }
         }
     }
-    // Its text is AGGREGATE_TYPE.EVENT_TYPE.
-    if let Some(never) = written.events.iter().find(|pattern| !pattern.contains(['.', '*'])) {
-        return Err(wrong(&format!(
-            "events: {never:?} means none: write \"{never}.*\" for all of an aggregate type"
+    // Patterns are matched against `AGGREGATE_TYPE.EVENT_TYPE`, which always contains a dot.
+    if let Some(pattern) = parsed.events.iter().find(|pattern| !pattern.contains(['.', '*'])) {
+        return Err(problem(&format!(
+            "events: {pattern:?} can never match; write \"{pattern}.*\" to select all events of an aggregate \
+             type"
         )));
     }
-    let foreign = |path: &&String| !is_of_route(path);
-    if let Some(path) = written.values.keys().find(foreign) {
-        return Err(wrong(&format!(
-            "{path} is one for all: a route has those of message, and {}",
-            OTHERS.join(" and ")
+    let not_allowed = |path: &&String| !is_route_key(path);
+    if let Some(path) = parsed.values.keys().find(not_allowed) {
+        return Err(problem(&format!(
+            "{path} cannot be set per route; a route accepts the message keys, {}",
+            RABBITMQ_KEYS.join(" and ")
         )));
     }
-    Ok(written)
+    Ok(parsed)
 }
 
-fn is_of_route(path: &str) -> bool {
-    path.starts_with("message.") || OTHERS.contains(&path)
+fn is_route_key(path: &str) -> bool {
+    path.starts_with("message.") || RABBITMQ_KEYS.contains(&path)
 }
 
-impl Written {
-    /// With everything that the configuration around it says for all.
-    pub(super) fn typed(&self, around: &Values) -> Result<FurtherRoute, ConfigError> {
+impl RouteSection {
+    /// Combines the section with the top-level values and validates the result.
+    pub(super) fn to_config(&self, top_level: &Values) -> Result<ExtraRoute, ConfigError> {
         let mut values = document::defaults();
-        let for_all = around.iter().filter(|(path, _)| !is_of_route(path));
+        let shared = top_level.iter().filter(|(path, _)| !is_route_key(path));
         let own = self.values.iter();
-        values.extend(for_all.chain(own).map(|(path, value)| (path.clone(), value.clone())));
-        document::lay_presets(&mut values);
-        // Else it would be one that nobody has named, nor made.
+        values.extend(shared.chain(own).map(|(path, value)| (path.clone(), value.clone())));
+        document::apply_presets(&mut values);
+        // Inherit the user's exchange, because the default one might not exist.
         if let Some(exchange) =
-            around.get(EXCHANGE).filter(|(_, origin)| !matches!(origin, Origin::Preset { .. }))
+            top_level.get(EXCHANGE).filter(|(_, origin)| !matches!(origin, Origin::Preset { .. }))
             && values[EXCHANGE].1 == Origin::Default
         {
             values.insert(EXCHANGE.to_owned(), exchange.clone());
         }
-        let config = document::typed(&values);
-        check::check(&config, &values).map_err(|ConfigError(wrong)| {
-            ConfigError(format!("{wrong} (in the route of {})", self.origin))
+        let config = document::to_config(&values);
+        check::check(&config, &values).map_err(|ConfigError(problem)| {
+            ConfigError(format!("{problem} (in the route of {})", self.origin))
         })?;
-        Ok(FurtherRoute { events: self.events.clone(), instead: self.instead, config })
+        Ok(ExtraRoute { events: self.events.clone(), instead: self.instead, config })
     }
 
-    /// As it stands in the file.
+    /// Appends the section to the output of `postrider config`.
     pub(super) fn print(&self, text: &mut String) {
         let events: Value = self.events.clone().into();
         write!(text, "\n[[route]]  # {}\nevents = {events}\ninstead = {}\n", self.origin, self.instead)
-            .expect("text takes text");
+            .expect("writing to a String cannot fail");
         for (path, (value, origin)) in &self.values {
-            writeln!(text, "{path} = {value}  # {origin}").expect("text takes text");
+            writeln!(text, "{path} = {value}  # {origin}").expect("writing to a String cannot fail");
         }
     }
 }

@@ -1,10 +1,9 @@
-//! Texts that must not be seen: masked by every way of printing, readable only by asking.
+//! String types that mask passwords in their `Debug` and `Display` output.
 
 use std::fmt;
 
 use serde::Deserialize;
 
-/// What stands where a secret was.
 const MASK: &str = "***";
 
 /// A password.
@@ -16,7 +15,7 @@ impl Secret {
         Self(text.into())
     }
 
-    /// The secret itself: for the peer, never for a log.
+    /// Returns the secret. The caller must not log it.
     pub(crate) fn expose(&self) -> &str {
         &self.0
     }
@@ -28,7 +27,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A connection text that may hold a password; printed, the password is masked.
+/// A URL or connection string whose password is masked when it is printed.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct SecretUrl(String);
@@ -38,12 +37,12 @@ impl SecretUrl {
         Self(text.into())
     }
 
-    /// The text with its password: for the peer, never for a log.
+    /// Returns the unmasked text. The caller must not log it.
     pub(crate) fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Whether a password stands in it.
+    /// Whether the text contains a password.
     pub(crate) fn has_password(&self) -> bool {
         !passwords(&self.0).is_empty()
     }
@@ -67,15 +66,14 @@ impl fmt::Debug for SecretUrl {
     }
 }
 
-/// The byte ranges of `text` that hold a password, in order: behind the user's colon in a URL, and
-/// the value of each parameter whose name ends in `password`, in a query or in libpq's
-/// `name = value` form (PostgreSQL manual, "Connection Strings").
+/// Returns the byte ranges of the passwords in `text`, in order.
 ///
-/// Where the form is in doubt, rather a word too much is masked than one too little.
+/// These are the password in a URL's user information and the value of any parameter whose name ends in
+/// `password` (PostgreSQL manual, "Connection Strings"). Ambiguous input is masked generously.
 fn passwords(text: &str) -> Vec<(usize, usize)> {
     let at_first = |character| text.find(character).unwrap_or(text.len());
     if !text.contains("://") && at_first('=') <= at_first('@') {
-        return in_words(text);
+        return keyword_passwords(text);
     }
     let authority = text.find("://").map_or(0, |at| at + 3);
     // A '?' starts the query only if a parameter follows it, and the last '@' before the query ends
@@ -104,8 +102,8 @@ fn passwords(text: &str) -> Vec<(usize, usize)> {
     found
 }
 
-/// The same in the form `host=a password='it\'s' user=b`.
-fn in_words(text: &str) -> Vec<(usize, usize)> {
+/// Finds the passwords in libpq's keyword/value form, such as `host=a password='it\'s' user=b`.
+fn keyword_passwords(text: &str) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut at = 0;
     while let Some(equals) = text[at..].find('=').map(|equals| at + equals) {
@@ -120,7 +118,7 @@ fn in_words(text: &str) -> Vec<(usize, usize)> {
     found
 }
 
-/// How long a libpq value is: to the closing quote, or to the next space; a backslash escapes.
+/// Returns the length of a libpq value, which ends at an unescaped closing quote or space.
 fn value_length(text: &str) -> usize {
     let quoted = text.starts_with('\'');
     let mut escaped = false;
@@ -145,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_masked_wherever_it_stands() {
+    fn passwords_are_masked_in_every_position() {
         for (text, masked) in [
             ("postgres://host/db", "postgres://host/db"),
             ("postgres://app@host/db", "postgres://app@host/db"),

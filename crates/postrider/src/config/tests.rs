@@ -1,11 +1,11 @@
-//! The configuration from its sources, as tables.
+//! Tests for loading the configuration from files, the environment and flags.
 
 use std::path::PathBuf;
 
 use super::origin::Origin;
 use super::*;
 
-/// A file of its own for one test, gone afterwards.
+/// A temporary file that is deleted on drop.
 struct File(PathBuf);
 
 impl File {
@@ -61,16 +61,16 @@ fn the_two_urls_alone_are_enough() {
     assert_eq!(postgres.url.expect("set").expose(), "postgres://a:b@c/d");
     assert_eq!((&*postgres.slot, &*postgres.publication), ("postrider", "postrider"));
     assert_eq!(postgres.report_every, Duration::from_secs(1));
-    assert_eq!(outbox.table, ["postrider.outbox"]);
-    assert_eq!(outbox.columns().expect("good names"), postrider_relay::Columns::default());
+    assert_eq!(outbox.table, ["postrider.outbox".parse().expect("a valid name")]);
+    assert_eq!(outbox.columns(), postrider_relay::Columns::default());
     assert!(outbox.extra.is_empty() && outbox.defaults.is_empty() && rabbitmq.routes.is_empty());
     assert_eq!((message.format, &*outbox.message_prefix), (MessageFormat::Raw, ""));
     assert_eq!(rabbitmq.brokers().iter().map(SecretUrl::expose).collect::<Vec<_>>(), ["amqp://e"]);
     assert_eq!(
-        (&*rabbitmq.exchange, &*rabbitmq.exchange_type, rabbitmq.declare),
+        (rabbitmq.fixed_exchange(), &*rabbitmq.exchange_type, rabbitmq.declare),
         ("postrider", "topic", true)
     );
-    assert_eq!(rabbitmq.routing_key, "{aggregate_type}.{event_type}");
+    assert_eq!(rabbitmq.routing_key.to_string(), "{aggregate_type}.{event_type}");
     assert_eq!((rabbitmq.lanes, rabbitmq.window_events, rabbitmq.events_per_key), (8, 128, 1));
     assert_eq!(rabbitmq.confirm_timeout, Duration::from_secs(30));
     assert_eq!(rabbitmq.heartbeat, Duration::from_secs(10));
@@ -79,7 +79,7 @@ fn the_two_urls_alone_are_enough() {
     assert_eq!((limits.events_per_second, limits.drain_timeout), (0, Duration::from_secs(10)));
     assert_eq!((retry.attempts, retry.first), (12, Duration::from_millis(100)));
     assert_eq!((retry.max, retry.jitter.to_string()), (Duration::from_secs(30), "0.2".to_owned()));
-    assert_eq!((quarantine.scope, quarantine.unrouted), (Scope::Key, Unrouted::Key));
+    assert_eq!((quarantine.scope, quarantine.unrouted), (QuarantineScope::Key, Unrouted::Key));
     assert_eq!(quarantine.burst_events, 50);
     assert_eq!(quarantine.retention, Some(Duration::from_secs(7 * 86_400)));
     assert_eq!((prune.older_than, prune.every), (None, Duration::from_secs(3600)));
@@ -97,8 +97,8 @@ fn the_example_reads_back_to_the_defaults() {
     assert_eq!(format!("{:?}", from_example.config), format!("{:?}", defaults.config));
     assert_eq!(from_example.values.len(), defaults.values.len());
 
-    // And what is commented out there is good as well, each for itself; but the database's certificates
-    // are those of some machine.
+    // The commented-out broker URLs must be valid too. The PostgreSQL URL is skipped because it needs the
+    // system's root certificates.
     let rabbitmq: Vec<String> = example()
         .lines()
         .filter(|line| line.contains("amqps://"))
@@ -112,16 +112,16 @@ fn the_example_reads_back_to_the_defaults() {
 }
 
 #[test]
-fn the_last_source_counts() {
+fn later_sources_override_earlier_ones() {
     let file = File::new("layers", "[rabbitmq]\nlanes = 2\nwindow_events = 2\nexchange = 'file'\n");
     let variables = [("POSTRIDER_RABBITMQ_WINDOW_EVENTS", "3"), ("POSTRIDER_RABBITMQ_EXCHANGE", "variable")];
     let loaded =
         load(Some(&file), &variables, &["rabbitmq.exchange=first", "rabbitmq.exchange=a=b"]).expect("load");
     let rabbitmq = loaded.config.rabbitmq;
-    assert_eq!((rabbitmq.lanes, rabbitmq.window_events, &*rabbitmq.exchange), (2, 3, "a=b"));
+    assert_eq!((rabbitmq.lanes, rabbitmq.window_events, rabbitmq.fixed_exchange()), (2, 3, "a=b"));
     assert_eq!(loaded.values["rabbitmq.lanes"].1, Origin::File { path: file.0.clone(), line: 2 });
 
-    // The file can be named by a variable, the flag wins.
+    // `--config` overrides `POSTRIDER_CONFIG`.
     let path = file.0.to_str().expect("UTF-8");
     assert_eq!(load(None, &[("POSTRIDER_CONFIG", path)], &[]).expect("load").config.rabbitmq.lanes, 2);
     assert_eq!(load(None, &[("POSTRIDER_CONFIG", "")], &[]).expect("load").config.rabbitmq.lanes, 8);
@@ -129,8 +129,8 @@ fn the_last_source_counts() {
 }
 
 #[test]
-fn a_name_nobody_knows_is_an_error_with_the_nearest() {
-    for (variables, set, file, words) in [
+fn unknown_names_are_rejected_with_a_suggestion() {
+    for (variables, set, file, expected) in [
         (
             &[("POSTRIDER_RABBITMQ_EXCHNAGE", "x")][..],
             &[][..],
@@ -153,26 +153,31 @@ fn a_name_nobody_knows_is_an_error_with_the_nearest() {
             "\n[postgres]\nslto = 'x'",
             "line 3: there is no key postgres.slto; did you mean postgres.slot?",
         ),
-        (&[], &[], "[rabbitmq]\nmessage.preset = 'cap'", "line 2: this line stands below [rabbitmq]"),
+        (
+            &[],
+            &[],
+            "[rabbitmq]\nmessage.preset = 'cap'",
+            "line 2: this line is inside the section [rabbitmq]",
+        ),
         (
             &[],
             &[],
             "rabbitmq.exchange = 'x'\n[rabbitmq]\nlanes = 1",
-            "line 2: duplicate key: a line above has begun this section, such as `rabbitmq.KEY = …`; put that line below \
-             [rabbitmq]",
+            "line 2: duplicate key: an earlier line such as `rabbitmq.KEY = …` already defines this \
+             section; move that line below [rabbitmq]",
         ),
         (&[], &[], "[metrics]\nport = 1", "line 1: there is no section metrics; did you mean"),
         (&[], &[], "postgres = 'x'", "expected a table of keys"),
         (&[("POSTRIDER_POSTGRES_PASSWORD", "x")], &[], "", "did you mean postgres.password_file?"),
     ] {
         let file = File::new("unknown", file);
-        let error = load(Some(&file), variables, set).expect_err(words);
-        assert!(error.contains(words), "{error}");
+        let error = load(Some(&file), variables, set).expect_err(expected);
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn what_is_passed_over_is_a_warning() {
+fn unknown_sections_in_the_environment_are_warnings() {
     let variables = [("POSTRIDER_PORT", "tcp://1"), ("POSTRIDER_SERVICE_HOST", "1")];
     let loaded = load(None, &variables, &[]).expect("load");
     assert_eq!(
@@ -185,7 +190,7 @@ fn what_is_passed_over_is_a_warning() {
 }
 
 #[test]
-fn a_url_of_the_environment_brings_its_own_password() {
+fn url_from_the_environment_does_not_use_the_files_password() {
     let secret = File::new("url_password", "secret");
     let path = secret.0.display();
     let file = File::new("url", &format!("[postgres]\nurl = 'postgres://a@b/c'\npassword_file = '{path}'"));
@@ -194,12 +199,12 @@ fn a_url_of_the_environment_brings_its_own_password() {
     let loaded = load(Some(&file), &[("POSTRIDER_POSTGRES_URL", "postgres://d:e@f/c")], &[]).expect("load");
     assert!(loaded.config.postgres.password.is_none());
     let [warning] = &loaded.warnings[..] else { panic!("{:?}", loaded.warnings) };
-    assert!(warning.starts_with("POSTRIDER_POSTGRES_URL stands above postgres.url of "), "{warning}");
+    assert!(warning.starts_with("POSTRIDER_POSTGRES_URL overrides postgres.url from "), "{warning}");
 }
 
 #[test]
-fn a_bad_value_is_an_error_that_names_key_source_and_form() {
-    for (variables, set, file, words) in [
+fn errors_name_the_key_the_source_and_the_expected_value() {
+    for (variables, set, file, expected) in [
         (
             &[("POSTRIDER_RABBITMQ_LANES", "many")][..],
             &[][..],
@@ -225,8 +230,8 @@ fn a_bad_value_is_an_error_that_names_key_source_and_form() {
         (&[], &["outbox.table="], "", "read outbox.table from --set: "),
     ] {
         let file = File::new("bad", file);
-        let error = load(Some(&file), variables, set).expect_err(words);
-        assert!(error.contains(words), "{error}");
+        let error = load(Some(&file), variables, set).expect_err(expected);
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -244,25 +249,25 @@ fn a_secret_comes_from_a_file_and_is_never_shown() {
     assert_eq!(loaded.config.rabbitmq.urls[0].expose(), "amqp://app:hunter2@a");
     assert!(!format!("{loaded:?}{}", effective(&loaded)).contains("hunter2"));
 
-    for (variables, set, file, words) in [
+    for (variables, set, file, expected) in [
         (
             &[("POSTRIDER_RABBITMQ_URL", "amqp://app:hunter2@a")][..],
             &[&*by_file][..],
             "",
-            "rabbitmq.url (POSTRIDER_RABBITMQ_URL) holds one, and rabbitmq.password_file is set as well",
+            "rabbitmq.url (POSTRIDER_RABBITMQ_URL) contains one, and rabbitmq.password_file is set as well",
         ),
-        (&[], &["postgres.password=hunter2"], "", "a password never comes from a flag"),
+        (&[], &["postgres.password=hunter2"], "", "passwords are not accepted in flags"),
         (
             &[],
             &["postgres.url=postgres://a:hunter2@b"],
             "",
-            "read postgres.url from --set: it holds a password",
+            "read postgres.url from --set: it contains a password",
         ),
         (
             &[],
             &["rabbitmq.urls=amqp://a,amqp://a:hunter2@b"],
             "",
-            "read rabbitmq.urls from --set: it holds a password",
+            "read rabbitmq.urls from --set: it contains a password",
         ),
         (&[], &["rabbitmq.url=http://a:hunter2@b"], "", "expected an amqp:// or amqps:// URL"),
         (&[("POSTRIDER_POSTGRES_PASSWORD", "hunter2")], &[], "", "there is no key"),
@@ -270,13 +275,13 @@ fn a_secret_comes_from_a_file_and_is_never_shown() {
         (&[], &["rabbitmq.password_file=/nonexistent"], "", "read rabbitmq.password_file /nonexistent: "),
     ] {
         let file = File::new("secret", file);
-        let error = load(Some(&file), variables, set).expect_err(words);
-        assert!(error.contains(words) && !error.contains("hunter2"), "{error}");
+        let error = load(Some(&file), variables, set).expect_err(expected);
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
     }
 }
 
 #[test]
-fn the_effective_configuration_says_who_set_what_and_masks() {
+fn effective_configuration_shows_sources_and_masks_passwords() {
     let variables = [
         ("POSTRIDER_POSTGRES_URL", "postgres://app:hunter2@db/shop"),
         ("POSTRIDER_RABBITMQ_URLS", "amqp://a:hunter2@x,amqp://a:hunter2@y"),
@@ -297,31 +302,31 @@ fn the_effective_configuration_says_who_set_what_and_masks() {
 }
 
 #[test]
-fn a_route_has_the_defaults_of_its_preset_and_not_what_stands_above() {
+fn routes_do_not_inherit_top_level_message_settings() {
     let text = "[message]\nown_headers = false\n[outbox]\ntable = \"shop.events\"\n[[route]]\nevents = [\"order.*\"]\n\
                 instead = true\nmessage.preset = \"cap\"\n[[route]]\nrabbitmq.exchange = \"audit\"\n";
     let file = File::new("routes", text);
     let loaded = load(Some(&file), &[("POSTRIDER_RABBITMQ_LANES", "3")], &[]).expect("load");
     let [cap, audit] = &loaded.config.routes[..] else { panic!("{:?}", loaded.config.routes) };
     assert_eq!((&cap.events[..], cap.instead), (&["order.*".to_owned()][..], true));
-    assert_eq!(cap.config.rabbitmq.exchange, "cap.default.router");
+    assert_eq!(cap.config.rabbitmq.fixed_exchange(), "cap.default.router");
     assert_eq!((&audit.events[..], audit.instead), (&[][..], false));
-    assert_eq!((&*audit.config.rabbitmq.exchange, audit.config.message.own_headers), ("audit", true));
-    assert_eq!((&*audit.config.outbox.table[0], audit.config.rabbitmq.lanes), ("shop.events", 3));
+    assert_eq!((audit.config.rabbitmq.fixed_exchange(), audit.config.message.own_headers), ("audit", true));
+    assert_eq!((&*audit.config.outbox.table[0].table, audit.config.rabbitmq.lanes), ("events", 3));
     let shown = effective(&loaded);
     assert!(shown.contains("[[route]]") && shown.contains("message.preset = \"cap\""), "{shown}");
 }
 
 #[test]
-fn what_a_route_cannot_have_is_named() {
+fn invalid_route_keys_are_rejected() {
     let check = |lines: &str, expected: &str| {
         let file = File::new("wrong-route", &format!("[[route]]\n{lines}\n"));
         let error = load(Some(&file), &[], &[]).expect_err(lines);
         assert!(error.contains(expected), "{error}");
     };
-    check("rabbitmq.lanes = 4", "rabbitmq.lanes is one for all");
+    check("rabbitmq.lanes = 4", "rabbitmq.lanes cannot be set per route");
     check("postgres.slot = \"a\"", "postgres: expected events");
     check("message.prest = \"cap\"", "did you mean message.preset?");
-    check("events = [1]", "events: expected texts");
+    check("events = [1]", "events: expected strings");
     check("rabbitmq.routing_key = \"{nobody}\"", "(in the route of");
 }

@@ -1,4 +1,4 @@
-//! Whether what is printed has colours, and which: one decision for logs, tables and pages.
+//! Decides whether logs and tables use colour, and assigns colours to states.
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -9,22 +9,22 @@ use console::{Style, style};
 /// When to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Color {
-    /// On a terminal, unless `NO_COLOR` is set; elsewhere if `CLICOLOR_FORCE` is
+    /// On a terminal or if `CLICOLOR_FORCE` is set, unless `NO_COLOR` is set
     Auto,
     Always,
     Never,
 }
 
 impl Color {
-    /// From here on, stdout and stderr are printed so.
+    /// Applies the choice to all later output on stdout and stderr.
     pub(crate) fn choose(self) {
         let variable = |name: &str| std::env::var_os(name);
-        console::set_colors_enabled(self.wanted(variable, std::io::stdout().is_terminal()));
-        console::set_colors_enabled_stderr(self.wanted(variable, std::io::stderr().is_terminal()));
+        console::set_colors_enabled(self.is_enabled(variable, std::io::stdout().is_terminal()));
+        console::set_colors_enabled_stderr(self.is_enabled(variable, std::io::stderr().is_terminal()));
     }
 
-    /// The variables are those of no-color.org and bixense.com/clicolors; an empty one is none.
-    fn wanted(self, variable: impl Fn(&str) -> Option<OsString>, terminal: bool) -> bool {
+    /// Follows the conventions of no-color.org and bixense.com/clicolors. An empty variable counts as unset.
+    fn is_enabled(self, variable: impl Fn(&str) -> Option<OsString>, terminal: bool) -> bool {
         let variable = |name| variable(name).filter(|value| !value.is_empty());
         let is = |name, word: &str| variable(name).is_some_and(|value| value == word);
         match self {
@@ -37,12 +37,12 @@ impl Color {
     }
 }
 
-/// The same text in the colour of the state that its first word names, if it names one: green is well, yellow waits,
-/// red is for a person.
+/// Colours `text` by the state in its first word: green if healthy, yellow if waiting, red if it needs
+/// attention.
 pub(crate) fn state(text: &str) -> String {
-    const WELL: [&str; 8] =
+    const HEALTHY: [&str; 8] =
         ["ready", "ok", "delivered", "completed", "done", "reserved", "empty", "discarded"];
-    const WAITS: [&str; 10] = [
+    const WAITING: [&str; 10] = [
         "warning",
         "retried",
         "unrouted",
@@ -54,30 +54,30 @@ pub(crate) fn state(text: &str) -> String {
         "blocked",
         "in_progress",
     ];
-    const WRONG: [&str; 9] =
+    const FAILED: [&str; 9] =
         ["error", "held", "quarantined", "parked", "parked_again", "lost", "unreserved", "failed", "down"];
     let (words, not_ready) = match text.strip_prefix("not ready: ") {
         Some(reason) => (reason, true),
         None => (text, false),
     };
     let word = words.trim_end().split([' ', ':', ';']).next().unwrap_or_default();
-    if WELL.contains(&word) {
+    if HEALTHY.contains(&word) {
         Style::new().green().apply_to(text).to_string()
-    } else if WAITS.contains(&word) {
+    } else if WAITING.contains(&word) {
         Style::new().yellow().apply_to(text).to_string()
-    } else if WRONG.contains(&word) || not_ready {
-        wrong(text)
+    } else if FAILED.contains(&word) || not_ready {
+        error(text)
     } else {
         text.to_owned()
     }
 }
 
-/// Something that a person must look at.
-pub(crate) fn wrong(text: &str) -> String {
+/// Colours a problem that needs attention.
+pub(crate) fn error(text: &str) -> String {
     Style::new().red().apply_to(text).to_string()
 }
 
-/// A title, or the name of a property.
+/// Highlights a column title or property name.
 pub(crate) fn title(text: &str) -> String {
     style(text).bold().to_string()
 }
@@ -87,12 +87,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_have_their_way() {
+    fn flag_and_environment_decide_on_colour() {
         let check = |color: Color, variables: &[(&str, &str)], terminal, expected| {
             let variable = |name: &str| {
                 variables.iter().find(|(found, _)| *found == name).map(|(_, value)| OsString::from(value))
             };
-            assert_eq!(color.wanted(variable, terminal), expected, "{color:?} {variables:?} {terminal}");
+            assert_eq!(color.is_enabled(variable, terminal), expected, "{color:?} {variables:?} {terminal}");
         };
         check(Color::Auto, &[], true, true);
         check(Color::Auto, &[], false, false);

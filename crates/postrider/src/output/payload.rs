@@ -1,12 +1,10 @@
-//! A message's payload, for those who ask for it.
-
-use std::fmt::Write;
+//! Formats a message body for the `--payload` option.
 
 use serde::Serialize;
 
-use super::table::lines;
+use super::table::escape_lines;
 
-/// A payload as a part of a document.
+/// The payload fields of the JSON output.
 #[derive(Serialize)]
 pub(crate) struct Payload {
     /// The body as text if it is UTF-8, else in hexadecimal digits; null if there is none.
@@ -20,27 +18,20 @@ impl From<Option<Vec<u8>>> for Payload {
         let (payload, payload_encoding) = match body.map(String::from_utf8) {
             None => (None, None),
             Some(Ok(text)) => (Some(text), Some("utf-8")),
-            Some(Err(binary)) => (Some(hex(binary.as_bytes())), Some("hex")),
+            Some(Err(binary)) => (Some(hex::encode(binary.as_bytes())), Some("hex")),
         };
         Self { payload, payload_encoding }
     }
 }
 
 impl Payload {
-    /// For people, below the properties; its lines stay lines.
+    /// Formats the payload for a terminal, keeping its line breaks.
     pub(crate) fn lines(&self) -> String {
         let Some(payload) = &self.payload else { return String::new() };
         let hint =
             if self.payload_encoding == Some("hex") { "(not UTF-8: in hexadecimal digits)\n" } else { "" };
-        hint.to_owned() + &lines(payload)
+        hint.to_owned() + &escape_lines(payload)
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("text takes text");
-        text
-    })
 }
 
 #[cfg(test)]

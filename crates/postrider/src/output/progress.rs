@@ -1,6 +1,6 @@
-//! How far a long command is: a bar on a terminal, a line now and then elsewhere, always on stderr.
+//! Progress of long-running commands on stderr: a bar on a terminal, and occasional lines otherwise.
 //!
-//! Invariant: whatever else is printed meanwhile goes through [`aside`], so that it and the bar do not mix.
+//! All other output must go through [`suspend_bar`], so that it does not mix with the bar.
 
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, PoisonError};
@@ -8,16 +8,15 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// The bar that is on the terminal now.
+/// The bar that is currently displayed.
 static BAR: Mutex<Option<ProgressBar>> = Mutex::new(None);
 
-/// The first line where there is no terminal, and the longest pause between two; each is twice as long as the last.
+/// Without a terminal, the delay between lines starts at this value and doubles up to [`PAUSE_MAX`].
 const FIRST_LINE: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How often the bar is drawn at most.
-const DRAWS_A_SECOND: u8 = 5;
+const REDRAWS_PER_SECOND: u8 = 5;
 
-/// Work that takes its time, until this is dropped.
+/// A progress indicator that is removed when dropped.
 pub(crate) struct Progress {
     what: &'static str,
     bar: ProgressBar,
@@ -27,35 +26,36 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// `what` is counted, such as `rows sent`, and comes to `total`.
+    /// `what` labels the count, for example `rows sent`.
     pub(crate) fn begin(what: &'static str, total: u64) -> Self {
         let terminal = std::io::stderr().is_terminal();
         let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::hidden());
         if terminal {
-            bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(DRAWS_A_SECOND));
-            let shape = "{bar:24} {percent:>3} %  {human_pos} of {human_len} {msg}, {per_sec:0}, {eta} left";
-            bar.set_style(ProgressStyle::with_template(shape).expect("a template").progress_chars("━━─"));
+            bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(REDRAWS_PER_SECOND));
+            let template =
+                "{bar:24} {percent:>3} %  {human_pos} of {human_len} {msg}, {per_sec:0}, {eta} left";
+            bar.set_style(ProgressStyle::with_template(template).expect("a template").progress_chars("━━─"));
             bar.set_message(what);
             *BAR.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.clone());
         }
         Self { what, bar, terminal, due: Instant::now() + FIRST_LINE, pause: FIRST_LINE }
     }
 
-    /// So many are done, and it comes to another total.
-    pub(crate) fn reach_of(&mut self, done: u64, total: u64) {
+    /// Updates both the completed count and the total.
+    pub(crate) fn set_done_and_total(&mut self, done: u64, total: u64) {
         self.bar.set_length(total);
-        self.reach(done);
+        self.set_done(done);
     }
 
-    /// So many are done.
-    pub(crate) fn reach(&mut self, done: u64) {
+    /// Updates the completed count.
+    pub(crate) fn set_done(&mut self, done: u64) {
         self.bar.set_position(done);
         if self.terminal || Instant::now() < self.due {
             return;
         }
         self.pause = (2 * self.pause).min(PAUSE_MAX);
         self.due = Instant::now() + self.pause;
-        // If nobody reads there, nobody can be told.
+        // Progress output is best effort.
         let _ = std::io::stderr().write_all((self.line(done) + "\n").as_bytes());
     }
 
@@ -73,8 +73,8 @@ impl Drop for Progress {
     }
 }
 
-/// Prints something else while there may be a bar.
-pub(crate) fn aside<T>(print: impl FnOnce() -> T) -> T {
+/// Hides the progress bar, if there is one, while `print` runs.
+pub(crate) fn suspend_bar<T>(print: impl FnOnce() -> T) -> T {
     let bar = BAR.lock().unwrap_or_else(PoisonError::into_inner).clone();
     match bar {
         Some(bar) => bar.suspend(print),
@@ -82,13 +82,13 @@ pub(crate) fn aside<T>(print: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Stderr beside the bar, for the log.
+/// A stderr writer for the logger that does not disturb the progress bar.
 #[derive(Debug)]
 pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        aside(|| std::io::stderr().write(bytes))
+        suspend_bar(|| std::io::stderr().write(bytes))
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_tells_how_far_it_is() {
+    fn progress_line_shows_count_and_total() {
         let progress = Progress::begin("rows sent", 12_000);
         assert!(progress.line(1500).starts_with("1,500 of 12,000 rows sent, "), "{}", progress.line(1500));
     }

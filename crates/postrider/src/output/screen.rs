@@ -1,6 +1,6 @@
-//! A page that is shown again and again: in place on a terminal, one below the other elsewhere.
+//! A repeatedly refreshed page of text: redrawn in place on a terminal, and appended to a file or pipe.
 //!
-//! Invariant: the terminal is given back as it was, however this ends; while it is stopped (Ctrl-Z) as well.
+//! The terminal is restored on exit and while the process is suspended with Ctrl-Z.
 
 use std::io::{ErrorKind, IsTerminal, Write};
 
@@ -9,110 +9,109 @@ use console::{Term, truncate_str};
 use nix::sys::signal::{Signal as Number, raise};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::table::say_on;
+use super::table::print_while_open;
 use crate::signals::Signals;
 
-/// The other screen that terminals have, without a cursor; and back to the first.
+/// ANSI sequences that enter and leave the alternate screen, with the cursor hidden.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
-/// To the upper left; the rest of a line, and of the screen, is wiped behind what is written.
+/// ANSI sequences that move to the top left corner and erase to the end of the line or screen.
 const HOME: &str = "\x1b[H";
 const WIPE_LINE: &str = "\x1b[K";
 const WIPE_REST: &str = "\x1b[J";
 
-/// What has to be dealt with between two pages.
+/// An event that the caller must handle between refreshes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Happened {
-    /// Somebody ends it.
+pub(crate) enum ScreenEvent {
+    /// SIGINT or SIGTERM arrived.
     End,
-    /// The terminal has another size, or is back.
+    /// The terminal was resized, or the process resumed.
     Redraw,
 }
 
-/// Where pages are shown, until this is dropped.
+/// Displays pages on stdout and restores the terminal when dropped.
 pub(crate) struct Screen {
     terminal: Option<Term>,
     page: String,
-    /// A page has been shown; on a terminal, on its other screen.
-    shows: bool,
+    /// A page has been shown. On a terminal this means that the alternate screen is active.
+    active: bool,
     signals: Signals,
     stop: Signal,
     resize: Signal,
 }
 
 impl Screen {
-    /// Nothing is shown yet; from now on signals do not end the process. `plain`: in place nowhere.
-    pub(crate) fn open(plain: bool) -> anyhow::Result<Self> {
-        let terminal = (!plain && std::io::stdout().is_terminal()).then(Term::stdout);
+    /// Installs the signal handlers. With `append`, pages are never redrawn in place.
+    pub(crate) fn open(append: bool) -> anyhow::Result<Self> {
+        let terminal = (!append && std::io::stdout().is_terminal()).then(Term::stdout);
         let stop = SignalKind::from_raw(Number::SIGTSTP as i32);
         let listen = |kind| signal(kind).context("listen for signals");
         Ok(Self {
             terminal,
             page: String::new(),
-            shows: false,
+            active: false,
             signals: Signals::listen().context("listen for signals")?,
             stop: listen(stop)?,
             resize: listen(SignalKind::window_change())?,
         })
     }
 
-    /// Shows the next page; false if nobody reads any more.
+    /// Shows a new page. Returns false if stdout has been closed.
     pub(crate) fn show(&mut self, page: String) -> anyhow::Result<bool> {
         if self.terminal.is_some() {
             self.page = page;
             self.draw()?;
             return Ok(true);
         }
-        // An empty line between two pages, not between two lines.
-        let between = if self.shows && page.lines().count() > 1 { "\n" } else { "" };
-        self.shows = true;
-        say_on(&(between.to_owned() + &page))
+        // Separate multi-line pages with a blank line, but not lines of JSON.
+        let between = if self.active && page.lines().count() > 1 { "\n" } else { "" };
+        self.active = true;
+        print_while_open(&(between.to_owned() + &page))
     }
 
-    /// Shows the page as the terminal is now.
+    /// Redraws the current page to fit the terminal.
     pub(crate) fn draw(&mut self) -> anyhow::Result<()> {
         let Some(terminal) = &self.terminal else { return Ok(()) };
         let (height, width) = terminal.size();
-        let mut text = if self.shows { String::new() } else { ENTER.to_owned() };
+        let mut text = if self.active { String::new() } else { ENTER.to_owned() };
         text += HOME;
         for (at, line) in self.page.lines().take(height.into()).enumerate() {
-            // A line break behind the last line would move all of them up.
+            // A line break after the last line would scroll the screen.
             text += if at == 0 { "" } else { "\r\n" };
             text += &truncate_str(line, width.into(), "…");
             text += WIPE_LINE;
         }
         text += WIPE_REST;
-        self.shows = true;
+        self.active = true;
         write(&text)
     }
 
-    /// When somebody ends it.
+    /// Waits for SIGINT or SIGTERM, redrawing when necessary.
     pub(crate) async fn ended(&mut self) {
-        while self.next().await != Happened::End {
-            // What is shown is about to be replaced.
+        while self.next().await != ScreenEvent::End {
             if self.draw().is_err() {
                 return;
             }
         }
     }
 
-    /// What happens next. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Happened {
+    /// Waits for the next signal. Cancel safe.
+    pub(crate) async fn next(&mut self) -> ScreenEvent {
         tokio::select! {
-            _ = self.signals.next() => Happened::End,
-            _ = self.resize.recv() => Happened::Redraw,
+            _ = self.signals.next() => ScreenEvent::End,
+            _ = self.resize.recv() => ScreenEvent::Redraw,
             _ = self.stop.recv() => {
                 self.leave();
-                // It returns when the process goes on.
+                // `raise` returns when the process is resumed.
                 let _ = raise(Number::SIGSTOP);
-                Happened::Redraw
+                ScreenEvent::Redraw
             }
         }
     }
 
     fn leave(&mut self) {
-        if self.terminal.is_some() && std::mem::take(&mut self.shows) {
-            // A terminal that is gone needs nothing.
+        if self.terminal.is_some() && std::mem::take(&mut self.active) {
+            // If the terminal is gone, there is nothing to restore.
             let _ = write(LEAVE);
         }
     }

@@ -1,4 +1,4 @@
-//! What commands print: rows, aligned on a terminal and tab-separated where a program reads; pages; JSON.
+//! Prints text, tables and JSON. Tables are aligned on a terminal and tab-separated otherwise.
 
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
@@ -7,67 +7,67 @@ use anyhow::Context;
 use serde::Serialize;
 
 use crate::output::color::{state, title};
-use crate::output::progress::aside;
+use crate::output::progress::suspend_bar;
 
-/// Writes to stdout. A reader that has seen enough, such as `head`, is no failure.
-pub(crate) fn say(text: &str) -> anyhow::Result<()> {
-    say_on(text).map(drop)
+/// Writes to stdout. A closed pipe, as with `| head`, is not an error.
+pub(crate) fn print(text: &str) -> anyhow::Result<()> {
+    print_while_open(text).map(drop)
 }
 
-/// The same for what never ends by itself: false once nobody reads any more.
-pub(crate) fn say_on(text: &str) -> anyhow::Result<bool> {
-    match aside(|| std::io::stdout().write_all(text.as_bytes())) {
+/// Writes to stdout and returns false if the pipe is closed, so that a streaming command can stop.
+pub(crate) fn print_while_open(text: &str) -> anyhow::Result<bool> {
+    match suspend_bar(|| std::io::stdout().write_all(text.as_bytes())) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(error).context("write to stdout"),
     }
 }
 
-/// Writes a line, or several, to stderr: also the words of a server, which may repeat what others wrote. If nobody
-/// reads there, nobody can be told; what is done goes on.
-pub(crate) fn note(text: &str) {
-    let _ = aside(|| std::io::stderr().write_all(lines(text).as_bytes()));
+/// Writes a message and a newline to stderr, ignoring write errors.
+///
+/// Control characters are escaped, because server errors can quote untrusted text.
+pub(crate) fn print_stderr(text: &str) {
+    let _ = suspend_bar(|| std::io::stderr().write_all(escape_lines(text).as_bytes()));
 }
 
 /// Prints a header and its rows to stdout.
-pub(crate) fn print(header: &'static [&'static str], rows: &[Vec<String>]) -> anyhow::Result<()> {
-    Sheet::new(header).print(rows)
+pub(crate) fn print_table(header: &'static [&'static str], rows: &[Vec<String>]) -> anyhow::Result<()> {
+    Table::new(header).print(rows)
 }
 
-/// Titles of columns whose cells are states, which have colours.
+/// The columns whose values are coloured by state.
 const STATES: [&str; 5] = ["state", "status", "became", "wal", "verdict"];
 
-/// The widest cell on a terminal.
+/// Longer cells are truncated on a terminal.
 const CELL_MAX: usize = 60;
 
-/// A header and rows that come page by page; the columns of a later page are never narrower. On a terminal a
-/// long cell is cut.
-pub(crate) struct Sheet {
+/// A table that is printed in batches of rows. Columns can grow between batches but never shrink.
+pub(crate) struct Table {
     terminal: bool,
-    /// Until the first page.
+    /// `None` once the header has been printed.
     header: Option<&'static [&'static str]>,
     widths: Vec<usize>,
-    /// Which columns have states in them, by their titles.
+    /// For each column, whether it is in [`STATES`].
     states: Vec<bool>,
 }
 
-impl Sheet {
-    /// For stdout.
+impl Table {
+    /// Creates a table in the format that suits stdout.
     pub(crate) fn new(header: &'static [&'static str]) -> Self {
-        Self::on(std::io::stdout().is_terminal(), header)
+        Self::with_format(std::io::stdout().is_terminal(), header)
     }
 
-    fn on(terminal: bool, header: &'static [&'static str]) -> Self {
+    fn with_format(terminal: bool, header: &'static [&'static str]) -> Self {
         let states = header.iter().map(|title| STATES.contains(title)).collect();
         Self { terminal, header: Some(header), widths: Vec::new(), states }
     }
 
-    /// Prints the next rows, before the first of them the header.
+    /// Prints a batch of rows, preceded by the header on the first call.
     pub(crate) fn print(&mut self, rows: &[Vec<String>]) -> anyhow::Result<()> {
-        say(&self.render(rows))
+        print(&self.render(rows))
     }
 
-    /// The same as text.
+    /// Like [`Self::print`], but returns the text.
     pub(crate) fn render(&mut self, rows: &[Vec<String>]) -> String {
         let header = self.header.take().unwrap_or_default();
         let titles: Vec<String> = header.iter().map(|&title| title.to_owned()).collect();
@@ -84,7 +84,8 @@ impl Sheet {
             text +=
                 &(self.widths.iter().map(|width| "─".repeat(*width)).collect::<Vec<_>>().join("  ") + "\n");
         }
-        let painted = |at: usize, cell: &str| if self.states[at] { state(cell) } else { cell.to_owned() };
+        let painted =
+            |column: usize, cell: &str| if self.states[column] { state(cell) } else { cell.to_owned() };
         rows.iter().fold(text, |text, row| text + &self.line(row, painted))
     }
 
@@ -97,55 +98,55 @@ impl Sheet {
 
     fn line(&self, row: &[String], paint: impl Fn(usize, &str) -> String) -> String {
         if !self.terminal {
-            let cells = row.iter().enumerate().map(|(at, cell)| paint(at, cell));
+            let cells = row.iter().enumerate().map(|(column, cell)| paint(column, cell));
             return cells.collect::<Vec<_>>().join("\t") + "\n";
         }
         let mut line = String::new();
-        // Blanks are written when something follows them.
-        let mut blanks = 0;
-        for (at, (cell, width)) in row.iter().zip(&self.widths).enumerate() {
-            let cell = cut(cell);
+        // Padding is deferred to avoid trailing spaces.
+        let mut padding = 0;
+        for (column, (cell, width)) in row.iter().zip(&self.widths).enumerate() {
+            let cell = truncate(cell);
             if !cell.is_empty() {
-                line += &" ".repeat(std::mem::take(&mut blanks));
-                line += &paint(at, &cell);
+                line += &" ".repeat(std::mem::take(&mut padding));
+                line += &paint(column, &cell);
             }
-            blanks += width - cell.chars().count() + 2;
+            padding += width - cell.chars().count() + 2;
         }
         line + "\n"
     }
 }
 
-fn cut(cell: &str) -> String {
+fn truncate(cell: &str) -> String {
     match cell.char_indices().nth(CELL_MAX) {
         None => cell.to_owned(),
         Some(_) => cell.chars().take(CELL_MAX - 1).chain(['…']).collect(),
     }
 }
 
-/// A text that others wrote, for a cell or a terminal: what is hidden is written out, so that none of it moves a
-/// column or a cursor, or turns a line around.
-pub(crate) fn plain(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut plain, letter| {
-        if is_hidden(letter) {
-            plain.extend(letter.escape_default());
+/// Escapes invisible characters, so that untrusted text cannot break a table, move the cursor or change the
+/// text direction.
+pub(crate) fn escape(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut escaped, character| {
+        if is_hidden(character) {
+            escaped.extend(character.escape_default());
         } else {
-            plain.push(letter);
+            escaped.push(character);
         }
-        plain
+        escaped
     })
 }
 
-/// The same for a text whose lines stay lines.
-pub(crate) fn lines(text: &str) -> String {
-    text.split('\n').map(plain).collect::<Vec<_>>().join("\n") + "\n"
+/// Like [`escape`], but keeps line breaks and appends a newline.
+pub(crate) fn escape_lines(text: &str) -> String {
+    text.split('\n').map(escape).collect::<Vec<_>>().join("\n") + "\n"
 }
 
-/// Whether a letter is not seen, and may change how others are: control characters, separators of lines, and those of
-/// Unicode's format characters (general category Cf) that show nothing themselves.
-pub(crate) fn is_hidden(letter: char) -> bool {
-    letter.is_control()
+/// Whether a character is a control character, a line separator or an invisible format character (category
+/// Cf).
+pub(crate) fn is_hidden(character: char) -> bool {
+    character.is_control()
         || matches!(
-            letter,
+            character,
             '\u{ad}'
                 | '\u{61c}'
                 | '\u{180e}'
@@ -160,8 +161,8 @@ pub(crate) fn is_hidden(letter: char) -> bool {
         )
 }
 
-/// One property a line, its name before it.
-pub(crate) fn page(lines: &[(&str, String)]) -> String {
+/// Formats name-value pairs as two aligned columns.
+pub(crate) fn properties(lines: &[(&str, String)]) -> String {
     let width = lines.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let line = |(name, value): &(&str, String)| format!("{name:width$} {value}").trim_end().to_owned() + "\n";
     lines.iter().map(line).collect()
@@ -169,11 +170,11 @@ pub(crate) fn page(lines: &[(&str, String)]) -> String {
 
 /// Prints one JSON document.
 pub(crate) fn print_json(document: &impl Serialize) -> anyhow::Result<ExitCode> {
-    say(&(serde_json::to_string_pretty(document)? + "\n"))?;
+    print(&(serde_json::to_string_pretty(document)? + "\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// One JSON array, printed as its elements come, each on a line.
+/// A JSON array that is printed incrementally, one element per line.
 #[derive(Default)]
 pub(crate) struct JsonArray {
     begun: bool,
@@ -188,16 +189,16 @@ impl JsonArray {
             text += &serde_json::to_string(element)?;
             self.begun = true;
         }
-        say(&text)
+        print(&text)
     }
 
-    /// Behind the last element.
+    /// Closes the array.
     pub(crate) fn end(self) -> anyhow::Result<()> {
-        say(if self.begun { "\n]\n" } else { "[]\n" })
+        print(if self.begun { "\n]\n" } else { "[]\n" })
     }
 }
 
-/// How sizes are written: for people, or as plain numbers of bytes.
+/// Formats sizes with a unit on a terminal and as plain byte counts otherwise.
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
     terminal: bool,
@@ -213,7 +214,7 @@ impl Size {
     }
 }
 
-/// A number of bytes as a person reads it, in powers of 1024.
+/// Formats a byte count with a unit, in powers of 1024.
 pub(crate) fn bytes(count: i64) -> String {
     const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
     if count.unsigned_abs() < 1024 {
@@ -229,7 +230,7 @@ pub(crate) fn bytes(count: i64) -> String {
     format!("{sign}{}.{} {}", tenths.abs() / 10, tenths.abs() % 10, UNITS[unit])
 }
 
-/// What stands where there is nothing.
+/// Formats `None` as a dash.
 pub(crate) fn or_dash(text: Option<impl ToString>) -> String {
     text.map_or_else(|| "-".to_owned(), |text| text.to_string())
 }
@@ -239,21 +240,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_for_people_and_plain_for_programs() {
+    fn tables_are_aligned_on_terminals_and_tab_separated_elsewhere() {
         let rows = [vec!["größe".to_owned(), "1 B".to_owned()], vec!["b".to_owned(), String::new()]];
-        let sheet = |terminal| Sheet::on(terminal, &["slot", "lag"]);
-        let mut people = sheet(true);
-        assert_eq!(people.render(&rows), "slot   lag\n─────  ───\ngröße  1 B\nb\n");
-        assert_eq!(people.render(&[vec!["c".to_owned(), "2 B".to_owned()]]), "c      2 B\n");
-        let long = people.render(&[vec!["é".repeat(61), "x".to_owned()]]);
+        let table = |terminal| Table::with_format(terminal, &["slot", "lag"]);
+        let mut aligned = table(true);
+        assert_eq!(aligned.render(&rows), "slot   lag\n─────  ───\ngröße  1 B\nb\n");
+        assert_eq!(aligned.render(&[vec!["c".to_owned(), "2 B".to_owned()]]), "c      2 B\n");
+        let long = aligned.render(&[vec!["é".repeat(61), "x".to_owned()]]);
         assert_eq!(long, format!("{}…  x\n", "é".repeat(59)));
-        let mut programs = sheet(false);
-        assert_eq!(programs.render(&rows), "slot\tlag\ngröße\t1 B\nb\t\n");
-        assert_eq!(programs.render(&[vec!["c".to_owned(), "2 B".to_owned()]]), "c\t2 B\n");
+        let mut tabbed = table(false);
+        assert_eq!(tabbed.render(&rows), "slot\tlag\ngröße\t1 B\nb\t\n");
+        assert_eq!(tabbed.render(&[vec!["c".to_owned(), "2 B".to_owned()]]), "c\t2 B\n");
     }
 
     #[test]
-    fn what_others_wrote_moves_no_cursor_and_turns_no_line() {
+    fn invisible_characters_are_escaped() {
         for (text, shown) in [
             ("a\tb\u{1b}[2Jé", "a\\tb\\u{1b}[2Jé"),
             ("\u{9b}31m", "\\u{9b}31m"),
@@ -262,14 +263,14 @@ mod tests {
             ("a\u{200b}b\u{feff}\u{2028}\u{e0041}", "a\\u{200b}b\\u{feff}\\u{2028}\\u{e0041}"),
             ("größe שלום 日本 e\u{301}", "größe שלום 日本 e\u{301}"),
         ] {
-            assert_eq!(plain(text), shown);
-            assert_eq!(plain(shown), shown, "once is enough");
+            assert_eq!(escape(text), shown);
+            assert_eq!(escape(shown), shown, "escaping is idempotent");
         }
-        assert_eq!(lines("what: why\n  cure: a\u{202e}\tb"), "what: why\n  cure: a\\u{202e}\\tb\n");
+        assert_eq!(escape_lines("what: why\n  cure: a\u{202e}\tb"), "what: why\n  cure: a\\u{202e}\\tb\n");
     }
 
     #[test]
-    fn bytes_are_read_at_a_glance() {
+    fn byte_counts_have_units() {
         for (count, text) in [
             (0, "0 B"),
             (1023, "1023 B"),

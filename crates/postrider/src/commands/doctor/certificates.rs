@@ -1,4 +1,4 @@
-//! Certificates that end soon.
+//! Warns about TLS certificates that have expired or will expire soon.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,64 +8,67 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::http::metrics::Side;
 
-/// Most authorities give 90 days or a year, and whatever renews by itself has done it by then.
-const LEFT_MAX_S: i64 = 30 * 86_400;
+/// Automatic renewal normally happens 30 days before expiry, so an earlier warning would be noise.
+const WARNING_PERIOD_S: i64 = 30 * 86_400;
 
-/// One that ends, by its holder's name.
+/// A certificate that has expired or is about to.
 #[derive(Debug, PartialEq, Eq)]
-struct Ending {
+struct Expiry {
     subject: String,
-    on: String,
-    is_over: bool,
+    date: String,
+    expired: bool,
 }
 
-/// What is to be said of both chains; `renewed`: what lets the server take up a new one.
-pub(super) fn judge(
+/// Checks the server's and the client's chain. `reload_command` makes the server load a new certificate.
+pub(super) fn check(
     side: Side,
     server: &[impl AsRef<[u8]>],
     client: &[impl AsRef<[u8]>],
-    renewed: &str,
+    reload_command: &str,
 ) -> Vec<Finding> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let now = i64::try_from(now).unwrap_or(i64::MAX);
-    let finding = |code, whose: &str, why: &str, Ending { subject, on, is_over }: Ending| {
-        let verb = if is_over { "ended" } else { "ends" };
+    let finding = |code, owner: &str, why: &str, Expiry { subject, date, expired }: Expiry| {
+        let verb = if expired { "expired" } else { "expires" };
         Finding::new(
             code,
             side,
             Level::Warning,
-            format!("the certificate {subject:?} {whose} {verb} on {on}"),
+            format!("the certificate {subject:?} {owner} {verb} on {date}"),
             why,
         )
     };
-    let theirs = first_ending(server, now).map(|ending| {
-        let why = "who checks it then does not connect any more; once there is a new one in its place, the server takes it up \
-                   by this";
-        finding(Code::ServerCertificate, "of the server", why, ending).cure(renewed)
-    });
-    let ours = first_ending(client, now).map(|ending| {
+    let server = next_expiry(server, now).map(|expiry| {
         let why =
-            "the server will not let the relay in any more; put a new one into the file that the URL names";
-        finding(Code::ClientCertificate, "of this relay", why, ending)
+            "clients that verify it cannot connect after that date; install a new certificate and reload it";
+        finding(Code::ServerCertificate, "of the server", why, expiry).fix(reload_command)
     });
-    theirs.into_iter().chain(ours).collect()
+    let client = next_expiry(client, now).map(|expiry| {
+        let why =
+            "the server rejects the relay after that date; replace the certificate file named in the URL";
+        finding(Code::ClientCertificate, "of this relay", why, expiry)
+    });
+    server.into_iter().chain(client).collect()
 }
 
-/// The first to end, if that is soon. What cannot be read is not ours to judge: TLS has taken it.
-fn first_ending(chain: &[impl AsRef<[u8]>], now: i64) -> Option<Ending> {
+/// Returns the certificate of the chain that expires first, if it expires soon.
+///
+/// Certificates that cannot be parsed here are skipped, since the TLS handshake accepted them.
+fn next_expiry(chain: &[impl AsRef<[u8]>], now: i64) -> Option<Expiry> {
     let read = chain.iter().filter_map(|der| X509Certificate::from_der(der.as_ref()).ok());
     let (_, first) = read.min_by_key(|(_, certificate)| certificate.validity().not_after.timestamp())?;
-    let (begins, ends) = (first.validity().not_before.timestamp(), first.validity().not_after.timestamp());
-    is_soon(begins, ends, now).then(|| Ending {
+    let (valid_from, valid_until) =
+        (first.validity().not_before.timestamp(), first.validity().not_after.timestamp());
+    expires_soon(valid_from, valid_until, now).then(|| Expiry {
         subject: first.subject().to_string(),
-        on: first.validity().not_after.to_datetime().date().to_string(),
-        is_over: ends <= now,
+        date: first.validity().not_after.to_datetime().date().to_string(),
+        expired: valid_until <= now,
     })
 }
 
-/// Less than a quarter of its life is left, and less than [`LEFT_MAX_S`].
-fn is_soon(begins: i64, ends: i64, now: i64) -> bool {
-    ends - now < LEFT_MAX_S.min((ends - begins) / 4)
+/// Whether the remaining time is below both [`WARNING_PERIOD_S`] and a quarter of the validity period.
+fn expires_soon(valid_from: i64, valid_until: i64, now: i64) -> bool {
+    valid_until - now < WARNING_PERIOD_S.min((valid_until - valid_from) / 4)
 }
 
 #[cfg(test)]
@@ -73,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_lives_are_not_always_at_their_end() {
+    fn warning_period_scales_with_the_validity_period() {
         const DAY: i64 = 86_400;
         for (life, left, expected) in [
             (365, 31, false),
@@ -83,7 +86,7 @@ mod tests {
             (4, 2, false),
             (365, -1, true),
         ] {
-            assert_eq!(is_soon(0, life * DAY, (life - left) * DAY), expected, "{left} of {life} days");
+            assert_eq!(expires_soon(0, life * DAY, (life - left) * DAY), expected, "{left} of {life} days");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The broker's clock, by the header `Date` of its management API: seconds, which is enough.
+//! Detects clock skew between this machine and the broker.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,20 +6,19 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::http::metrics::Side;
 
-/// The same as on the Postgres side.
+/// The smallest skew that is reported. The PostgreSQL check uses the same value.
 const SKEW_MIN: Duration = Duration::from_secs(5);
 
-/// `told` stood in an answer that came just now.
-pub(super) fn judge(told: SystemTime) -> Option<Finding> {
+/// `broker_time` is the `Date` header of a management API response that has just arrived.
+pub(super) fn check(broker_time: SystemTime) -> Option<Finding> {
     let now = SystemTime::now();
-    let (by, how) = match told.duration_since(now) {
+    let (skew, direction) = match broker_time.duration_since(now) {
         Ok(ahead) => (ahead, "ahead of"),
         Err(behind) => (behind.duration(), "behind"),
     };
-    (by >= SKEW_MIN).then(|| {
-        let what = format!("the broker's clock is {} s {how} this machine's", by.as_secs());
-        let why =
-            "ages and delays that consumers tell are wrong by that; let both follow the same time server";
+    (skew >= SKEW_MIN).then(|| {
+        let what = format!("the broker's clock is {} s {direction} this machine's", skew.as_secs());
+        let why = "consumers will compute wrong message ages; synchronise both clocks with NTP";
         Finding::new(Code::Clock, Side::Broker, Level::Warning, what, why)
     })
 }

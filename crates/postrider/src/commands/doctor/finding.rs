@@ -1,4 +1,4 @@
-//! One thing that was looked at, and the report of them all.
+//! The results of `doctor`'s checks and their text report.
 
 use std::fmt::Write;
 
@@ -6,38 +6,38 @@ use serde::{Serialize, Serializer};
 
 use super::list::Code;
 use crate::http::metrics::Side;
-use crate::output::table::plain;
+use crate::output::table::escape;
 
-/// One thing that was looked at.
+/// The result of one check, and one element of the `--json` output.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
-    /// As `PR-012`; none of what is as it should be.
+    /// Serialised as a number such as `PR-012`. `None` if the check passed.
     #[serde(rename = "number")]
     pub(super) code: Option<Code>,
-    /// A word for the same.
+    /// A symbolic name for `code`.
     pub(super) key: Option<&'static str>,
     /// `postgres` or `broker`.
     pub(super) side: &'static str,
     pub(super) level: Level,
     /// What was found.
     pub(super) what: String,
-    /// What follows from it; empty where nothing does.
+    /// The consequence, or empty.
     pub(super) why: String,
-    /// The statements and commands that mend it, in order.
+    /// The statements and commands that fix the problem, in order.
     pub(super) cure: Vec<String>,
 }
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// Good to know, and no more.
+    /// No action is required.
     Note,
-    /// A relay runs, and this should be mended.
+    /// A relay can run, but the problem should be fixed.
     Warning,
-    /// No relay could run safely.
+    /// A relay cannot run safely.
     Error,
 }
 
@@ -72,21 +72,21 @@ impl Finding {
         }
     }
 
-    /// Something is as it should be.
-    pub(super) fn fine(side: Side, what: impl Into<String>) -> Self {
+    /// Creates the finding for a check that passed.
+    pub(super) fn passed(side: Side, what: impl Into<String>) -> Self {
         let (what, why, cure) = (what.into(), String::new(), Vec::new());
         Self { code: None, key: None, side: side.as_str(), level: Level::Ok, what, why, cure }
     }
 
-    pub(super) fn cure(mut self, step: impl Into<String>) -> Self {
+    pub(super) fn fix(mut self, step: impl Into<String>) -> Self {
         self.cure.push(step.into());
         self
     }
 
-    /// What it is and what follows, in one line, whatever a server has put into it.
+    /// Formats the finding as one line, escaping any control characters in text from a server.
     pub(super) fn line(&self) -> String {
         let why = if self.why.is_empty() { String::new() } else { format!(": {}", self.why) };
-        plain(&format!("{}{why}", self.what))
+        escape(&format!("{}{why}", self.what))
     }
 
     pub(super) fn number(&self) -> String {
@@ -100,21 +100,22 @@ impl Serialize for Code {
     }
 }
 
-/// For people.
+/// Formats the findings as text, followed by a summary.
 pub(super) fn report(findings: &[Finding]) -> String {
     let mut text = String::new();
     for finding in findings {
         let (level, number, side) = (finding.level.as_str(), finding.number(), finding.side);
-        writeln!(text, "{level:<8} {number:<6} {side:<9} {}", finding.line()).expect("text takes text");
+        writeln!(text, "{level:<8} {number:<6} {side:<9} {}", finding.line())
+            .expect("writing to a String cannot fail");
         for step in &finding.cure {
-            writeln!(text, "  cure: {}", plain(step)).expect("text takes text");
+            writeln!(text, "  cure: {}", escape(step)).expect("writing to a String cannot fail");
         }
     }
-    text + &verdict(findings) + "\n"
+    text + &summary(findings) + "\n"
 }
 
-/// Whether a relay could run, in a few words.
-pub(super) fn verdict(findings: &[Finding]) -> String {
+/// States whether a relay can run.
+pub(super) fn summary(findings: &[Finding]) -> String {
     let count = |level| findings.iter().filter(|finding| finding.level == level).count();
     match (count(Level::Error), count(Level::Warning)) {
         (0, 0) => "a relay can run safely".to_owned(),
@@ -128,27 +129,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_ends_with_its_verdict() {
-        let fine = || Finding::fine(Side::Broker, "RabbitMQ takes messages");
+    fn report_ends_with_a_summary() {
+        let passed = || Finding::passed(Side::Broker, "RabbitMQ takes messages");
         let of = |code, level, what, why| Finding::new(code, Side::Postgres, level, what, why);
-        let wrong = || of(Code::NoSlot, Level::Error, "no slot", "nothing to read").cure("postrider init");
+        let wrong = || of(Code::NoSlot, Level::Error, "no slot", "nothing to read").fix("postrider init");
         let odd = || of(Code::SenderTimeout, Level::Warning, "no limit", "it waits for ever");
         assert_eq!(
-            report(&[wrong(), fine()]),
+            report(&[wrong(), passed()]),
             "error    PR-028 postgres  no slot: nothing to read\n  cure: postrider init\n\
              ok              broker    RabbitMQ takes messages\nno relay can run safely; errors: 1\n"
         );
-        assert!(report(&[odd(), fine()]).ends_with("a relay can run; warnings: 1\n"));
-        let note = of(Code::KeepUnlimited, Level::Note, "no limit", "");
-        assert!(report(&[fine(), note]).ends_with("a relay can run safely\n"));
+        assert!(report(&[odd(), passed()]).ends_with("a relay can run; warnings: 1\n"));
+        let print_stderr = of(Code::KeepUnlimited, Level::Note, "no limit", "");
+        assert!(report(&[passed(), print_stderr]).ends_with("a relay can run safely\n"));
     }
 
     #[test]
-    fn programs_read_number_and_key() {
+    fn json_has_number_and_key() {
         let finding = Finding::new(Code::NoSlot, Side::Postgres, Level::Error, "no slot", "");
         let json = serde_json::to_value(&finding).expect("to JSON");
         assert_eq!((&json["number"], &json["key"]), (&"PR-028".into(), &"slot_missing".into()));
-        let json = serde_json::to_value(Finding::fine(Side::Broker, "")).expect("to JSON");
+        let json = serde_json::to_value(Finding::passed(Side::Broker, "")).expect("to JSON");
         assert!(json["number"].is_null() && json["key"].is_null(), "{json}");
     }
 }

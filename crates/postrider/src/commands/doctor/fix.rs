@@ -1,37 +1,37 @@
-//! The cures as a script for psql. Whatever is no SQL, or takes a decision, stands there as a comment.
+//! `doctor --fix`: formats the suggested fixes as a psql script.
 
-use super::finding::{Finding, verdict};
-use crate::output::table::plain;
+use super::finding::{Finding, summary};
+use crate::output::table::escape;
 
-/// How statements begin that can be run as they stand.
+/// Prefixes of the fixes that are SQL statements.
 const STATEMENTS: [&str; 5] = ["alter ", "create ", "grant ", "select ", "update "];
-/// How those begin that end somebody's work, or accept that events are lost.
+/// Prefixes of the statements that abort a transaction or accept the loss of events.
 const DECISIONS: [&str; 3] = ["select pg_terminate_backend", "rollback prepared", "update postrider.relay"];
 
-/// For `database`; run as it is, it changes what needs no second thought.
+/// Builds the script. Steps that are not SQL, or that need a decision, are commented out.
 pub(super) fn script(findings: &[Finding], database: &str) -> String {
     let mut text = format!(
-        "-- For psql, as an administrator of the database {}. Lines that begin with -- are commands of a shell, or \
-         settings,\n-- or need a decision first. Nothing was changed so far.\n",
-        plain(database)
+        "-- Run this with psql as an administrator of the database {}. Nothing has been changed yet.\n-- \
+         Commented steps are shell commands, Postrider settings, or statements that need a decision.\n",
+        escape(database)
     );
     for finding in findings.iter().filter(|finding| !finding.cure.is_empty()) {
         text = text + "\n-- " + &finding.number() + " " + &finding.line() + "\n";
         finding.cure.iter().for_each(|step| text += &line(step));
     }
-    text + &format!("\n-- {}\n", verdict(findings))
+    text + &format!("\n-- {}\n", summary(findings))
 }
 
 fn line(step: &str) -> String {
-    // A placeholder is for a person to fill in.
-    let is_whole = !step.contains("'<");
+    // The operator has to fill in placeholders such as '<password>'.
+    let is_complete = !step.contains("'<");
     let begins = |starts: &[&str]| starts.iter().any(|start| step.starts_with(start));
     if begins(&DECISIONS) {
-        format!("-- decide, then run: {};\n", plain(step))
-    } else if begins(&STATEMENTS) && is_whole {
+        format!("-- decide, then run: {};\n", escape(step))
+    } else if begins(&STATEMENTS) && is_complete {
         format!("{step};\n")
     } else {
-        format!("-- {}\n", plain(step))
+        format!("-- {}\n", escape(step))
     }
 }
 
@@ -43,7 +43,7 @@ mod tests {
     use crate::http::metrics::Side;
 
     #[test]
-    fn only_statements_are_run() {
+    fn only_complete_and_safe_statements_are_executable() {
         for (step, expected) in [
             ("grant select on a to b", "grant select on a to b;\n"),
             ("postrider init", "-- postrider init\n"),
@@ -57,10 +57,10 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_ends_no_comment() {
+    fn newlines_from_the_server_cannot_escape_a_comment() {
         let what = "pid 1 (x\ndrop table orders;) is idle";
         let finding =
-            Finding::new(Code::OpenTransaction, Side::Postgres, Level::Warning, what, "").cure("a\nb");
+            Finding::new(Code::OpenTransaction, Side::Postgres, Level::Warning, what, "").fix("a\nb");
         let script = script(&[finding], "shop\ndrop");
         assert!(script.lines().all(|line| line.is_empty() || line.starts_with("--")), "{script}");
     }

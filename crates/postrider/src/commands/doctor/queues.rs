@@ -1,4 +1,4 @@
-//! The queues that events end in, by the management API: whether there are any, and whether they keep what they get.
+//! Uses the management API to check that queues are bound to the exchange and do not drop messages.
 
 mod loss;
 mod members;
@@ -18,14 +18,14 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::http::metrics::Side;
 use crate::http_client::management::Management;
-use loss::{Loss, Place};
+use loss::{Loss, Source};
 use policy::Policy;
 pub(super) use policy::quoted;
 
-/// How long all queues together may be without statistics: a little longer than these take to come.
-const STATISTICS_LIMIT: Duration = Duration::from_secs(8);
-/// So many exchanges and queues are looked at.
-const LOOKS_MAX: usize = 200;
+/// The total time to wait for queue statistics, which RabbitMQ refreshes every five seconds.
+const STATISTICS_TIMEOUT: Duration = Duration::from_secs(8);
+/// The maximum number of exchanges and queues to visit.
+const OBJECTS_MAX: usize = 200;
 
 #[derive(Deserialize)]
 struct Overview {
@@ -57,9 +57,10 @@ struct Queue {
     arguments: Map<String, Value>,
     policy: Option<String>,
     operator_policy: Option<String>,
-    /// A list where it is empty; none before the first statistics of the queue, or if they are switched off.
+    /// An object, or `[]` if no policy applies. Absent until the queue has statistics, or if they are
+    /// disabled.
     effective_policy_definition: Option<Value>,
-    /// The nodes of a quorum queue, and which of them are there.
+    /// The nodes that host a replica of a quorum queue.
     #[serde(default)]
     members: Vec<String>,
     #[serde(default)]
@@ -68,7 +69,7 @@ struct Queue {
 }
 
 impl Queue {
-    /// What it was declared with, or has by a policy.
+    /// Looks up a setting in the queue's arguments, then in its effective policy.
     fn setting(&self, key: &str) -> Option<&Value> {
         let policy = || self.effective_policy_definition.as_ref()?.get(key);
         self.arguments.get(&format!("x-{key}")).or_else(policy)
@@ -79,27 +80,28 @@ impl Queue {
     }
 }
 
-/// The findings about all queues that the exchange leads to, by way of other exchanges as well. `unrouted`: how bad it is
-/// if there is none.
-pub(super) async fn look(
+/// Checks every queue reachable from `exchange`, following exchange-to-exchange bindings.
+///
+/// `unrouted` is the level to report if there is no such queue.
+pub(super) async fn check(
     management: &Management,
     vhost: &str,
     exchange: &str,
     unrouted: Level,
 ) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    let Some((overview, told)) = management.get_dated::<Overview>(&["overview"]).await? else {
+    let Some((overview, broker_time)) = management.get_dated::<Overview>(&["overview"]).await? else {
         anyhow::bail!("find the overview of the management API");
     };
-    findings.extend(told.and_then(clock::judge));
+    findings.extend(broker_time.and_then(clock::check));
     let version = overview.rabbitmq_version.split('.').next().and_then(|major| major.parse().ok());
     let names = queues(management, vhost, exchange).await?;
     if names.as_ref().is_some_and(BTreeSet::is_empty) {
         findings.push(unbound(vhost, exchange, unrouted));
     }
-    let (mut asked, until) = (Vec::new(), Instant::now() + STATISTICS_LIMIT);
+    let (mut checked, deadline) = (Vec::new(), Instant::now() + STATISTICS_TIMEOUT);
     for name in names.unwrap_or_default() {
-        let Some(queue) = queue(management, vhost, &name, until).await? else { continue };
+        let Some(queue) = fetch_queue(management, vhost, &name, deadline).await? else { continue };
         if queue.effective_policy_definition.is_none() {
             findings.push(without_statistics(vhost, &name));
             continue;
@@ -108,69 +110,69 @@ pub(super) async fn look(
         if let Some(name) = queue.policy.as_deref().filter(|name| !name.is_empty()) {
             policy = management.get::<Policy>(&["policies", vhost, name]).await?;
         }
-        // The later cures begin where this one ends.
+        // Later fixes rewrite the same policy, so they must build on the result of this fix.
         let loss = Loss::of(&queue, policy.clone());
-        let policy = match loss.as_ref().and_then(Loss::cured) {
-            Some(cured) => Some(cured).filter(|policy| !policy.definition.is_empty()),
+        let policy = match loss.as_ref().and_then(Loss::fixed_policy) {
+            Some(fixed_policy) => Some(fixed_policy).filter(|policy| !policy.definition.is_empty()),
             None => policy,
         };
-        findings.extend(judge(&queue, loss, vhost));
-        asked.push((queue, policy));
+        findings.extend(check_queue(&queue, loss, vhost));
+        checked.push((queue, policy));
     }
-    findings.extend(members::judge(asked.iter().map(|(queue, _)| queue)));
-    findings.extend(rejects::judge(&asked, vhost, version.unwrap_or_default()));
+    findings.extend(members::check(checked.iter().map(|(queue, _)| queue)));
+    findings.extend(rejects::check(&checked, vhost, version.unwrap_or_default()));
     Ok(findings)
 }
 
-/// What one queue does with what it was given.
-fn judge(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
+/// Reports a queue that drops messages or is not durable.
+fn check_queue(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
     let name = &queue.name;
     let mut findings = Vec::new();
     if let Some(loss) = loss {
-        let what = format!("the queue {name:?} {}: {}", loss.what, loss.place);
-        let mut why =
-            "the broker confirms an event and later drops it, whether or not anybody has read it".to_owned();
-        if let Place::Policy(policy) = &loss.place {
-            write!(why, "; the policy is for all queues that match {:?}", policy.pattern)
-                .expect("text takes text");
+        let what = format!("the queue {name:?} {}: {}", loss.what, loss.source);
+        let mut why = "the broker can drop a confirmed event before any consumer has read it".to_owned();
+        if let Source::Policy(policy) = &loss.source {
+            write!(why, "; the policy applies to all queues that match {:?}", policy.pattern)
+                .expect("writing to a String cannot fail");
         }
         let finding = Finding::new(Code::QueueDrops, Side::Broker, Level::Warning, what, why);
-        findings.push(finding.cure(loss.cure(vhost, name)));
+        findings.push(finding.fix(loss.fix(vhost, name)));
     }
     let why = match (queue.durable, queue.auto_delete) {
-        (Some(false), _) => "it is not durable: a restart of the broker loses it with all its messages",
+        (Some(false), _) => "it is not durable, so a broker restart deletes it with its messages",
         (_, true) => "it is deleted with all its messages when its last consumer leaves",
         _ => return findings,
     };
-    let what = format!("the queue {name:?} does not last");
-    let why = format!("{why}; made anew by these commands, it has lost its messages and bindings once more");
+    let what = format!("the queue {name:?} is transient");
+    let why = format!("{why}; recreating it with these commands also deletes its messages and bindings");
     let admin = format!("rabbitmqadmin --vhost={}", quoted(vhost));
     let name = quoted(name);
     let finding = Finding::new(Code::QueueTransient, Side::Broker, Level::Warning, what, why)
-        .cure(format!("{admin} delete queue name={name}"))
-        .cure(format!("{admin} declare queue name={name} durable=true"));
+        .fix(format!("{admin} delete queue name={name}"))
+        .fix(format!("{admin} declare queue name={name} durable=true"));
     findings.push(finding);
     findings
 }
 
 fn unbound(vhost: &str, exchange: &str, level: Level) -> Finding {
     let what = format!("no queue is bound to the exchange {exchange:?}");
-    let why =
-        "an event that no queue takes is returned; the cure takes a queue that is there, and any routing key";
+    let why = "the broker returns events that reach no queue; replace QUEUE below with the name of an existing \
+         queue";
     let (vhost, source) = (quoted(vhost), quoted(exchange));
-    Finding::new(Code::Unbound, Side::Broker, level, what, why).cure(format!(
+    Finding::new(Code::Unbound, Side::Broker, level, what, why).fix(format!(
         "rabbitmqadmin --vhost={vhost} declare binding source={source} destination=QUEUE routing_key='#'"
     ))
 }
 
 fn without_statistics(vhost: &str, name: &str) -> Finding {
-    let what = format!("the management API has no statistics of the queue {name:?}");
-    let why = "whether a policy drops its messages is not known; this shows them all";
+    let what = format!("the management API has no statistics for the queue {name:?}");
+    let why = "its effective policy is unknown; check the policies yourself";
     Finding::new(Code::QueueStatistics, Side::Broker, Level::Warning, what, why)
-        .cure(format!("rabbitmqctl list_policies --vhost {}", quoted(vhost)))
+        .fix(format!("rabbitmqctl list_policies --vhost {}", quoted(vhost)))
 }
 
-/// None if there is no such exchange.
+/// Returns the queues behind the exchange or its alternate exchange, or `None` if the exchange does not
+/// exist.
 async fn queues(
     management: &Management,
     vhost: &str,
@@ -179,7 +181,7 @@ async fn queues(
     let Some(found) = management.get::<Exchange>(&["exchanges", vhost, exchange]).await? else {
         return Ok(None);
     };
-    let queues = queues_of(management, vhost, exchange).await?;
+    let queues = bound_queues(management, vhost, exchange).await?;
     if !queues.is_empty() {
         return Ok(Some(queues));
     }
@@ -189,14 +191,18 @@ async fn queues(
         alternate = alternate.or_else(|| policy?.definition.get("alternate-exchange").cloned());
     }
     match alternate.as_ref().and_then(Value::as_str) {
-        Some(alternate) => queues_of(management, vhost, alternate).await.map(Some),
+        Some(alternate) => bound_queues(management, vhost, alternate).await.map(Some),
         None => Ok(Some(queues)),
     }
 }
 
-async fn queues_of(management: &Management, vhost: &str, exchange: &str) -> anyhow::Result<BTreeSet<String>> {
+async fn bound_queues(
+    management: &Management,
+    vhost: &str,
+    exchange: &str,
+) -> anyhow::Result<BTreeSet<String>> {
     let (mut exchanges, mut at, mut queues) = (vec![exchange.to_owned()], 0, BTreeSet::new());
-    while at < exchanges.len() && at + queues.len() < LOOKS_MAX {
+    while at < exchanges.len() && at + queues.len() < OBJECTS_MAX {
         let path = ["exchanges", vhost, &exchanges[at], "bindings", "source"];
         for Binding { destination, destination_type } in
             management.get::<Vec<Binding>>(&path).await?.unwrap_or_default()
@@ -212,17 +218,17 @@ async fn queues_of(management: &Management, vhost: &str, exchange: &str) -> anyh
     Ok(queues)
 }
 
-/// A queue with the policy that it has: RabbitMQ 3.10 tells that with its statistics, every five seconds.
-async fn queue(
+/// Fetches a queue, polling until it has statistics. RabbitMQ 3.10 omits the effective policy before that.
+async fn fetch_queue(
     management: &Management,
     vhost: &str,
     name: &str,
-    until: Instant,
+    deadline: Instant,
 ) -> anyhow::Result<Option<Queue>> {
     loop {
         let found = management.get::<Queue>(&["queues", vhost, name]).await?;
         let complete = found.as_ref().is_none_or(|queue| queue.effective_policy_definition.is_some());
-        if complete || Instant::now() > until {
+        if complete || Instant::now() > deadline {
             return Ok(found);
         }
         sleep(Duration::from_millis(500)).await;

@@ -1,8 +1,7 @@
-//! The broker's side: whether it lets us in, whether the exchange is there, and whether we may publish to it.
+//! Checks the RabbitMQ login, the exchange and the permission to publish.
 //!
-//! It only looks: nothing is created and no message exists afterwards. Whether a queue is bound cannot be asked over
-//! AMQP; an event without one is returned, and says so then. What the queues do with what they get is asked over
-//! `rabbitmq.management_url`.
+//! The checks create nothing and leave no message behind. AMQP cannot list bindings or queue settings, so
+//! those checks need `rabbitmq.management_url`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use postrider_rabbitmq::{
     Endpoint, ExchangeFound, Inspection, Outage, OutageKind, Settings, WriteFound, agreed_frame_max, inspect,
 };
+use postrider_relay::Unrouted;
 use tokio::time::timeout;
 
 use super::certificates;
@@ -17,15 +17,15 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use super::queues::{self, quoted};
 use crate::config::build;
-use crate::config::{Config, RabbitMq, Unrouted};
+use crate::config::{Config, RabbitMq};
 use crate::http::metrics::Side;
 use crate::http_client::management::{Management, Unauthorized};
 
-/// How long all endpoints together may take, and the management API.
-const LOOK_LIMIT: Duration = Duration::from_secs(15);
+/// Applies once to all AMQP checks together, and once to the management API checks.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Never fails: that the broker cannot be asked is a finding.
-pub(super) async fn look(config: &Config) -> Vec<Finding> {
+/// Checks the broker. A connection failure is returned as a finding.
+pub(super) async fn check(config: &Config) -> Vec<Finding> {
     let settings = match build::publisher(config) {
         Ok(settings) => settings,
         Err(error) => {
@@ -33,42 +33,42 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
         }
     };
     let mut findings = Vec::new();
-    let looked = timeout(LOOK_LIMIT, look_at_endpoints(&settings, config, &mut findings)).await;
-    if looked.is_err() {
+    let result = timeout(CHECK_TIMEOUT, check_endpoints(&settings, config, &mut findings)).await;
+    if result.is_err() {
         findings.push(finding(
-            Code::BrokerAway,
+            Code::BrokerUnreachable,
             Level::Error,
             "the broker does not answer",
-            "see rabbitmq.url",
+            "check rabbitmq.url",
         ));
     }
-    findings.extend(look_at_queues(config, &settings).await);
+    findings.extend(check_queues(config, &settings).await);
     findings
 }
 
-/// So many exchanges of routes are looked at: each takes a connection, and [`LOOK_LIMIT`] is for all.
+/// The maximum number of `[[route]]` exchanges to check. Each needs a connection within [`CHECK_TIMEOUT`].
 const ROUTES_MAX: usize = 20;
 
-/// Each endpoint is tried once, until one lets us in.
-async fn look_at_endpoints(settings: &Settings, config: &Config, findings: &mut Vec<Finding>) {
+/// Tries the endpoints in order and checks the first one that accepts the connection.
+async fn check_endpoints(settings: &Settings, config: &Config, findings: &mut Vec<Finding>) {
     let rabbitmq = &config.rabbitmq;
     for endpoint in &settings.endpoints {
         match Box::pin(inspect(endpoint, settings)).await {
             Ok(inspection) => {
-                findings.extend(judge(&inspection, endpoint, settings, rabbitmq));
+                findings.extend(inspection_findings(&inspection, endpoint, settings, rabbitmq));
                 let routes = config.routes.iter().map(|route| &route.config.rabbitmq);
-                let others: BTreeMap<_, _> = routes.map(|route| (&route.exchange, route)).collect();
+                let others: BTreeMap<_, _> = routes.map(|route| (route.fixed_exchange(), route)).collect();
                 for rabbitmq in others.into_values().take(ROUTES_MAX) {
-                    findings.extend(look_at_route(endpoint, settings, rabbitmq).await);
+                    findings.extend(check_route(endpoint, settings, rabbitmq).await);
                 }
                 match Box::pin(postrider_rabbitmq::certificates(endpoint)).await {
-                    Ok(shown) => findings.extend(certificates::judge(
+                    Ok(chains) => findings.extend(certificates::check(
                         Side::Broker,
-                        &shown.server,
-                        &shown.client,
+                        &chains.server,
+                        &chains.client,
                         "rabbitmqctl eval 'ssl:clear_pem_cache().'",
                     )),
-                    Err(outage) => findings.push(judge_outage(&outage, endpoint)),
+                    Err(outage) => findings.push(outage_finding(&outage, endpoint)),
                 }
                 return;
             }
@@ -78,43 +78,43 @@ async fn look_at_endpoints(settings: &Settings, config: &Config, findings: &mut 
                 findings.push(finding(
                     Code::SmallFrames,
                     Level::Warning,
-                    format!("frame_max of the broker is below {LOOK_FRAME_MAX}"),
-                    "a relay publishes all the same, but doctor cannot look at the exchange",
+                    format!("frame_max of the broker is below {REQUIRED_FRAME_MAX}"),
+                    "the relay can still publish, but doctor cannot check the exchange",
                 ));
                 return;
             }
-            Err(outage) => findings.push(judge_outage(&outage, endpoint)),
+            Err(outage) => findings.push(outage_finding(&outage, endpoint)),
         }
     }
 }
 
-/// The exchange of a further route, which no relay declares.
-async fn look_at_route(endpoint: &Endpoint, settings: &Settings, rabbitmq: &RabbitMq) -> Vec<Finding> {
-    let is_template = rabbitmq.exchange.contains('{');
-    if rabbitmq.exchange.is_empty() || is_template || rabbitmq.exchange == settings.exchange {
+/// Checks the exchange of a `[[route]]`. The relay does not declare these.
+async fn check_route(endpoint: &Endpoint, settings: &Settings, rabbitmq: &RabbitMq) -> Vec<Finding> {
+    let name = rabbitmq.fixed_exchange();
+    if name.is_empty() || name == settings.exchange {
         return Vec::new();
     }
     let rabbitmq = RabbitMq { declare: false, ..rabbitmq.clone() };
-    let settings = Settings { exchange: rabbitmq.exchange.clone(), declare: false, ..settings.clone() };
+    let settings = Settings { exchange: name.to_owned(), declare: false, ..settings.clone() };
     match Box::pin(inspect(endpoint, &settings)).await {
         Ok(Inspection { exchange, write, .. }) => {
-            let write = write.and_then(|write| judge_write(&write, endpoint, &rabbitmq.exchange));
-            judge_exchange(&exchange, endpoint, &rabbitmq).into_iter().chain(write).collect()
+            let write = write.and_then(|write| publish_finding(&write, endpoint, &settings.exchange));
+            exchange_finding(&exchange, endpoint, &rabbitmq).into_iter().chain(write).collect()
         }
-        Err(outage) => vec![judge_outage(&outage, endpoint)],
+        Err(outage) => vec![outage_finding(&outage, endpoint)],
     }
 }
 
-/// What it takes to look, in bytes.
-const LOOK_FRAME_MAX: usize = 8192;
+/// The smallest `frame_max`, in bytes, that the AMQP client of `doctor` supports.
+const REQUIRED_FRAME_MAX: usize = 8192;
 
-/// Whether a relay would be let in, with smaller frames than it takes to look.
+/// Whether the relay's publisher can connect but negotiates less than [`REQUIRED_FRAME_MAX`].
 async fn has_small_frames(endpoint: &Endpoint, settings: &Settings) -> bool {
-    Box::pin(agreed_frame_max(endpoint, settings)).await.is_ok_and(|frame_max| frame_max < LOOK_FRAME_MAX)
+    Box::pin(agreed_frame_max(endpoint, settings)).await.is_ok_and(|frame_max| frame_max < REQUIRED_FRAME_MAX)
 }
 
-/// What follows from what was found, and what mends it.
-fn judge(
+/// Converts the inspection of one endpoint to findings.
+fn inspection_findings(
     inspection: &Inspection,
     endpoint: &Endpoint,
     settings: &Settings,
@@ -122,100 +122,103 @@ fn judge(
 ) -> Vec<Finding> {
     let Inspection { exchange, write, channel_max } = inspection;
     let mut findings = Vec::new();
-    findings.extend(judge_exchange(exchange, endpoint, rabbitmq));
-    // Where the exchange is made for each event there is none to ask for, and the default one was tried.
-    let known = settings.exchange == rabbitmq.exchange;
+    findings.extend(exchange_finding(exchange, endpoint, rabbitmq));
+    // If the exchange name is a template, the default exchange was probed instead. Only an alarm is
+    // meaningful then.
+    let known = rabbitmq.exchange.constant().is_some();
     let write = write.as_ref().filter(|write| known || matches!(write, WriteFound::Blocked(_)));
-    findings.extend(write.and_then(|write| judge_write(write, endpoint, &rabbitmq.exchange)));
+    findings.extend(write.and_then(|write| publish_finding(write, endpoint, &settings.exchange)));
     if usize::from(*channel_max) < rabbitmq.lanes {
-        let what = format!("the broker allows {channel_max} channels a connection");
-        let why = format!("rabbitmq.lanes is {}: only as many lanes are used", rabbitmq.lanes);
+        let what = format!("the broker allows {channel_max} channels per connection");
+        let why = format!("rabbitmq.lanes is {}, but each lane needs a channel", rabbitmq.lanes);
         let cure = format!("set rabbitmq.lanes = {channel_max}");
-        findings.push(finding(Code::FewChannels, Level::Warning, what, why).cure(cure));
+        findings.push(finding(Code::FewChannels, Level::Warning, what, why).fix(cure));
     }
     if findings.is_empty() {
-        let what = format!("RabbitMQ accepts publishes to the exchange {:?}", rabbitmq.exchange);
-        findings.push(Finding::fine(Side::Broker, what));
+        let what = format!("RabbitMQ accepts publishes to the exchange {:?}", rabbitmq.exchange.to_string());
+        findings.push(Finding::passed(Side::Broker, what));
     }
     findings
 }
 
-fn judge_exchange(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &RabbitMq) -> Option<Finding> {
-    let RabbitMq { exchange, exchange_type, .. } = rabbitmq;
+fn exchange_finding(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &RabbitMq) -> Option<Finding> {
+    let (exchange, exchange_type) = (rabbitmq.fixed_exchange(), &rabbitmq.exchange_type);
     match found {
         ExchangeFound::There => None,
-        ExchangeFound::Missing(said) if rabbitmq.declare => {
-            let why = format!("run declares it as a durable {exchange_type} exchange, if it is missing");
+        ExchangeFound::Missing(reply) if rabbitmq.declare => {
+            let why = format!("`postrider run` will declare it as a durable {exchange_type} exchange");
             Some(finding(
                 Code::ExchangeMissing,
                 Level::Note,
-                format!("failed to find exchange {exchange:?}: {said}"),
+                format!("failed to find exchange {exchange:?}: {reply}"),
                 why,
             ))
         }
-        ExchangeFound::Missing(said) => {
-            let what = format!("failed to find exchange {exchange:?}: {said}");
-            let why = "rabbitmq.declare is false, or it is that of a [[route]], so somebody else has to declare it; until \
-                       then events for it go to quarantine";
-            Some(finding(Code::ExchangeMissing, Level::Error, what, why).cure(format!(
+        ExchangeFound::Missing(reply) => {
+            let what = format!("failed to find exchange {exchange:?}: {reply}");
+            let why = "the relay does not declare it, because rabbitmq.declare is false or it belongs to a \
+                 [[route]]; its events cannot be delivered until it exists";
+            Some(finding(Code::ExchangeMissing, Level::Error, what, why).fix(format!(
                 "rabbitmqadmin --vhost={} declare exchange name={} type={} durable=true",
                 quoted(endpoint.vhost()),
                 quoted(exchange),
                 quoted(exchange_type)
             )))
         }
-        ExchangeFound::Different(said) => {
-            let what = format!("failed to declare exchange {exchange:?} as durable {exchange_type}: {said}");
-            let why = "the exchange exists and is of another kind; its bindings are made for that";
-            let cure = match current_type(said) {
+        ExchangeFound::Different(reply) => {
+            let what = format!("failed to declare exchange {exchange:?} as durable {exchange_type}: {reply}");
+            let why = "the exchange already exists with different properties";
+            let cure = match current_type(reply) {
                 Some(current) => format!("set rabbitmq.exchange_type = {current:?}"),
                 None => "set rabbitmq.declare = false".to_owned(),
             };
-            Some(finding(Code::ExchangeDifferent, Level::Error, what, why).cure(cure))
+            Some(finding(Code::ExchangeDifferent, Level::Error, what, why).fix(cure))
         }
-        ExchangeFound::Refused(said) => {
-            let what = format!("failed to declare exchange {exchange:?}: {said}");
-            let why = "the exchange is there, but this user has no configure permission for it; without \
-                       rabbitmq.declare none is needed";
-            Some(finding(Code::ExchangeDeclare, Level::Error, what, why).cure("set rabbitmq.declare = false"))
+        ExchangeFound::Refused(reply) => {
+            let what = format!("failed to declare exchange {exchange:?}: {reply}");
+            let why = "the exchange exists, but the user lacks the configure permission that rabbitmq.declare \
+                 needs";
+            Some(finding(Code::ExchangeDeclare, Level::Error, what, why).fix("set rabbitmq.declare = false"))
         }
     }
 }
 
-/// In RabbitMQ's words: "inequivalent arg 'type' for exchange 'x' in vhost '/': received 'topic' but current is 'direct'".
-fn current_type(said: &str) -> Option<&str> {
-    let (_, rest) = said.split_once("inequivalent arg 'type'")?;
+/// Extracts the exchange's actual type from a broker error such as "inequivalent arg 'type' for exchange 'x'
+/// in vhost '/': received 'topic' but current is 'direct'".
+fn current_type(reply: &str) -> Option<&str> {
+    let (_, rest) = reply.split_once("inequivalent arg 'type'")?;
     rest.rsplit_once("current is '")?.1.split('\'').next()
 }
 
-fn judge_write(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> Option<Finding> {
+fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> Option<Finding> {
     match found {
         WriteFound::Allowed => None,
-        WriteFound::Topics(said) => {
+        WriteFound::Topics(reply) => {
             let what = format!("topic permissions limit what may be published to the exchange {exchange:?}");
             let why = format!(
-                "an event with a routing key that they do not allow is quarantined (channel_closed); for a key \
-                 of doctor's own the broker said {said}"
+                "an event with a forbidden routing key is quarantined (channel_closed); the broker \
+                 answered a test key with {reply}"
             );
             let list = format!("rabbitmqctl list_user_topic_permissions {}", quoted(endpoint.login()));
-            Some(finding(Code::TopicPermissions, Level::Warning, what, why).cure(list))
+            Some(finding(Code::TopicPermissions, Level::Warning, what, why).fix(list))
         }
-        WriteFound::Refused(said) if said.contains("internal exchange") => {
-            let what = format!("failed to publish to exchange {exchange:?}: {said}");
-            let why = "only other exchanges may publish to it: name another in rabbitmq.exchange, and bind this one to it";
+        WriteFound::Refused(reply) if reply.contains("internal exchange") => {
+            let what = format!("failed to publish to exchange {exchange:?}: {reply}");
+            let why = "clients cannot publish to an internal exchange; set rabbitmq.exchange to another exchange \
+                 and bind this one to it";
             Some(finding(Code::ExchangeWrite, Level::Error, what, why))
         }
-        WriteFound::Refused(said) => {
-            let what = format!("failed to publish to exchange {exchange:?}: {said}");
-            let why = "every event would go to quarantine (channel_closed); the statement gives all permissions \
-                       in the virtual host, narrower patterns do as well";
-            Some(finding(Code::ExchangeWrite, Level::Error, what, why).cure(permissions(endpoint)))
+        WriteFound::Refused(reply) => {
+            let what = format!("failed to publish to exchange {exchange:?}: {reply}");
+            let why = "every event would be quarantined (channel_closed); the command below grants all \
+                 permissions in the virtual host, but narrower patterns also work";
+            Some(finding(Code::ExchangeWrite, Level::Error, what, why).fix(permissions(endpoint)))
         }
         WriteFound::Blocked(reason) => {
-            let why = format!("it takes no messages until its alarm is over ({reason})");
+            let why = format!("it accepts no messages until its alarm clears ({reason})");
             Some(
                 finding(Code::Blocked, Level::Warning, "the broker is blocked", why)
-                    .cure("rabbitmq-diagnostics alarms"),
+                    .fix("rabbitmq-diagnostics alarms"),
             )
         }
     }
@@ -226,40 +229,40 @@ fn permissions(endpoint: &Endpoint) -> String {
     format!("rabbitmqctl set_permissions --vhost {vhost} {user} '.*' '.*' '.*'")
 }
 
-/// What follows from an outage, and what mends it.
-fn judge_outage(outage: &Outage, endpoint: &Endpoint) -> Finding {
+/// Converts a connection failure to a finding.
+fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
     let failed = format!("failed to {outage}");
     let error = |code, why| finding(code, Level::Error, failed, why);
     match outage.kind {
         OutageKind::Vhost => {
             let finding = error(Code::Vhost, "the virtual host is in the path of the URL");
-            // Else it is there, and the user has no permission in it.
+            // Otherwise the virtual host exists and the user has no permissions in it.
             let missing = outage.reason.contains("not found");
             let add = format!("rabbitmqctl add_vhost {}", quoted(endpoint.vhost()));
-            let finding = if missing { finding.cure(add) } else { finding };
-            finding.cure(permissions(endpoint))
+            let finding = if missing { finding.fix(add) } else { finding };
+            finding.fix(permissions(endpoint))
         }
         OutageKind::Login => {
             let change = format!("rabbitmqctl change_password {} PASSWORD", quoted(endpoint.login()));
-            error(Code::BrokerLogin, "user or password is wrong").cure(change)
+            error(Code::BrokerLogin, "user or password is wrong").fix(change)
         }
-        OutageKind::Tls => error(Code::BrokerTls, "see cacertfile, certfile and keyfile in the URL"),
+        OutageKind::Tls => error(Code::BrokerTls, "check cacertfile, certfile and keyfile in the URL"),
         OutageKind::Unreachable => {
-            error(Code::BrokerAway, "see that the broker runs and that the port is right")
+            error(Code::BrokerUnreachable, "check that the broker is running and that the port is correct")
         }
-        OutageKind::Broken => error(Code::BrokerAway, "the broker's log says why"),
-        OutageKind::Exchange | OutageKind::Silent | OutageKind::Closed => error(Code::BrokerAway, ""),
+        OutageKind::Broken => error(Code::BrokerUnreachable, "see the broker's log for the cause"),
+        OutageKind::Exchange | OutageKind::Silent | OutageKind::Closed => error(Code::BrokerUnreachable, ""),
     }
 }
 
-/// What the queues do with what they are given; that the API does not answer is a finding.
-async fn look_at_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
+/// Runs the checks that need the management API. A failed request is returned as a finding.
+async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
     let Some(endpoint) = settings.endpoints.first().filter(|_| !settings.exchange.is_empty()) else {
         return Vec::new();
     };
     let Some(url) = &config.rabbitmq.management_url else {
-        let why = "whether a queue is bound, and keeps what it gets, only the management API tells";
-        return vec![finding(Code::QueuesUnseen, Level::Note, "rabbitmq.management_url is not set", why)];
+        let why = "bindings and queue settings can only be checked through the management API";
+        return vec![finding(Code::QueuesNotChecked, Level::Note, "rabbitmq.management_url is not set", why)];
     };
     let login = endpoint.password().map_err(|error| format!("read the password {error}"));
     let management = match login.and_then(|password| Ok((Management::parse(url.expose())?, password))) {
@@ -270,27 +273,27 @@ async fn look_at_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
         }
     };
     let unrouted = if config.quarantine.unrouted == Unrouted::Accept { Level::Note } else { Level::Warning };
-    let looked = queues::look(&management, endpoint.vhost(), &settings.exchange, unrouted);
-    let looked = timeout(LOOK_LIMIT, looked).await;
-    match looked.unwrap_or_else(|_| Err(anyhow::anyhow!("hear from {management} in time"))) {
+    let result = queues::check(&management, endpoint.vhost(), &settings.exchange, unrouted);
+    let result = timeout(CHECK_TIMEOUT, result).await;
+    match result.unwrap_or_else(|_| Err(anyhow::anyhow!("get a response from {management} in time"))) {
         Ok(findings) if findings.iter().all(|finding| finding.level == Level::Note) => {
-            let fine = Finding::fine(
+            let passed = Finding::passed(
                 Side::Broker,
-                "no queue behind the exchange drops messages (those behind dead-letter exchanges are not looked at)",
+                "no queue behind the exchange drops messages (dead-letter queues were not checked)",
             );
-            std::iter::once(fine).chain(findings).collect()
+            std::iter::once(passed).chain(findings).collect()
         }
         Ok(findings) => findings,
         Err(error) => {
-            let why = "whether a queue drops messages is not known; the plugin rabbitmq_management has to be \
-                       enabled, and the user needs the tag policymaker (the cure replaces its tags) and permissions in the \
-                       vhost, if only none: rabbitmqctl set_permissions -p VHOST USER '^$' '^$' '^$'";
+            let why = "the queues were not checked; this needs the rabbitmq_management plugin and a user with \
+                 the policymaker tag (set_user_tags replaces existing tags) and at least empty permissions \
+                 in the virtual host: rabbitmqctl set_permissions -p VHOST USER '^$' '^$' '^$'";
             let cure = if error.is::<Unauthorized>() {
                 format!("rabbitmqctl set_user_tags {} policymaker", quoted(management.user()))
             } else {
                 "rabbitmq-plugins enable rabbitmq_management".to_owned()
             };
-            vec![finding(Code::Management, Level::Warning, format!("failed to {error:#}"), why).cure(cure)]
+            vec![finding(Code::Management, Level::Warning, format!("failed to {error:#}"), why).fix(cure)]
         }
     }
 }
@@ -305,20 +308,20 @@ mod tests {
     use crate::config::Sources;
 
     #[test]
-    fn a_missing_exchange_is_an_error_only_if_nobody_declares_it() {
+    fn missing_exchange_is_an_error_unless_the_relay_declares_it() {
         let missing = ExchangeFound::Missing("404 NOT_FOUND".to_owned());
         let endpoint = Endpoint::parse("amqp://localhost").expect("a URL");
-        for (declare, level, cures) in [("true", Level::Note, 0), ("false", Level::Error, 1)] {
+        for (declare, level, fixes) in [("true", Level::Note, 0), ("false", Level::Error, 1)] {
             let set = vec![format!("rabbitmq.declare={declare}"), "rabbitmq.exchange=x".to_owned()];
             let config = Sources { set, ..Sources::default() }.load().expect("load").config;
-            let found = judge_exchange(&missing, &endpoint, &config.rabbitmq).expect("a finding");
-            assert_eq!((found.level, found.cure.len()), (level, cures));
+            let found = exchange_finding(&missing, &endpoint, &config.rabbitmq).expect("a finding");
+            assert_eq!((found.level, found.cure.len()), (level, fixes));
             assert_eq!(found.what, "failed to find exchange \"x\": 404 NOT_FOUND");
         }
     }
 
     #[test]
-    fn what_keeps_a_relay_from_publishing_is_an_error_with_its_cure() {
+    fn publishing_problems_are_errors_with_a_fix() {
         let endpoint = Endpoint::parse("amqp://user@localhost/shop").expect("a URL");
         let config = Sources::default().load().expect("load").config;
         let different = "inequivalent arg 'type' for exchange 'x' in vhost 'shop': received 'topic' but current \
@@ -328,22 +331,22 @@ mod tests {
         let reason = "log in: 530 NOT_ALLOWED - vhost shop not found".to_owned();
         let missing = Outage { kind: OutageKind::Vhost, reason };
         let allow = "rabbitmqctl set_permissions --vhost 'shop' 'user' '.*' '.*' '.*'";
-        for (found, cures) in [
+        for (found, fixes) in [
             (
-                judge_exchange(&different, &endpoint, &config.rabbitmq),
+                exchange_finding(&different, &endpoint, &config.rabbitmq),
                 &["set rabbitmq.exchange_type = \"direct\""][..],
             ),
-            (judge_write(&refused, &endpoint, "x"), &[allow]),
-            (Some(judge_outage(&missing, &endpoint)), &["rabbitmqctl add_vhost 'shop'", allow]),
+            (publish_finding(&refused, &endpoint, "x"), &[allow]),
+            (Some(outage_finding(&missing, &endpoint)), &["rabbitmqctl add_vhost 'shop'", allow]),
         ] {
             let found = found.expect("a finding");
             assert_eq!(found.level, Level::Error, "{}", found.what);
-            assert_eq!(found.cure, cures);
+            assert_eq!(found.cure, fixes);
         }
     }
 
     #[test]
-    fn the_type_that_the_exchange_has_is_read_from_the_brokers_words() {
+    fn exchange_type_is_parsed_from_the_broker_error() {
         let other = "406 PRECONDITION_FAILED - inequivalent arg 'type' for exchange 'x' in vhost '/': received \
                      'topic' but current is 'direct'";
         assert_eq!(current_type(other), Some("direct"));

@@ -1,17 +1,17 @@
-//! How a parked message is shown.
+//! Formats parked messages as table rows, text and JSON.
 
-use postrider_rabbitmq::{ParkedMessage, Way};
+use postrider_rabbitmq::{ParkedMessage, SendBackTo};
 use postrider_relay::{HeaderValue, rfc3339};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::output::payload::Payload;
-use crate::output::table::{self, Size, or_dash, plain};
+use crate::output::table::{self, Size, escape, or_dash};
 
 pub(super) const HEADER: [&str; 9] =
     ["id", "type", "reason", "attempts", "first failure", "queue", "bytes", "deliveries", "error"];
 
-/// A parked message in a list; its fields are the keys of `--json`.
+/// One entry of `parked list`. The field names are the keys of `--json`.
 #[derive(Serialize)]
 pub(super) struct Summary {
     message_id: Option<String>,
@@ -20,27 +20,27 @@ pub(super) struct Summary {
     error: Option<String>,
     attempts: Option<i64>,
     first_failure_at: Option<String>,
-    /// Who parked it.
+    /// The consumer that parked the message.
     consumer: Option<String>,
-    /// From which it was parked.
+    /// The queue it was consumed from.
     queue: Option<String>,
-    /// By which it came there.
+    /// The exchange it was originally published to.
     exchange: Option<String>,
     routing_key: Option<String>,
     bytes: usize,
-    /// By a quorum queue, before.
+    /// The number of earlier deliveries from the parking queue. Only quorum queues count them.
     deliveries: Option<i64>,
 }
 
 impl Summary {
     pub(super) fn of(message: &ParkedMessage) -> Self {
         let queue = match message.queue() {
-            Some(Way::Queue(queue)) => Some(queue),
-            Some(Way::Exchange { .. }) | None => None,
+            Some(SendBackTo::Queue(queue)) => Some(queue),
+            Some(SendBackTo::Exchange { .. }) | None => None,
         };
         let (exchange, routing_key) = match message.exchange() {
-            Some(Way::Exchange { exchange, routing_key }) => (Some(exchange), Some(routing_key)),
-            Some(Way::Queue(_)) | None => (None, None),
+            Some(SendBackTo::Exchange { exchange, routing_key }) => (Some(exchange), Some(routing_key)),
+            Some(SendBackTo::Queue(_)) | None => (None, None),
         };
         Self {
             message_id: message.message_id().map(str::to_owned),
@@ -59,7 +59,7 @@ impl Summary {
     }
 
     pub(super) fn cells(&self) -> Vec<String> {
-        let text = |text: &Option<String>| or_dash(text.as_deref().map(plain));
+        let text = |text: &Option<String>| or_dash(text.as_deref().map(escape));
         vec![
             text(&self.message_id),
             text(&self.event_type),
@@ -74,21 +74,21 @@ impl Summary {
     }
 }
 
-/// A parked message as a document: the keys of the list, and these.
+/// One entry of `parked show --json`.
 #[derive(Serialize)]
-pub(super) struct Document {
+pub(super) struct Details {
     #[serde(flatten)]
     summary: Summary,
     correlation_id: Option<String>,
     content_type: Option<String>,
-    /// Its own, without what parking has added.
+    /// The original headers, without those added by parking.
     headers: Map<String, Value>,
     /// Only with `--payload`.
     #[serde(flatten)]
     payload: Option<Payload>,
 }
 
-impl Document {
+impl Details {
     pub(super) fn of(message: &ParkedMessage, payload: bool) -> Self {
         let value = |value| match value {
             HeaderValue::Text(text) => Value::from(String::from(text)),
@@ -107,10 +107,10 @@ impl Document {
     }
 }
 
-/// For people: one property a line, the payload below; an empty line before all but the first.
+/// Formats one property per line, followed by the payload. Messages after the first start with a blank line.
 pub(super) fn page(message: &ParkedMessage, payload: bool, first: bool) -> String {
-    let Document { summary, correlation_id, content_type, headers, payload } = Document::of(message, payload);
-    let text = |text: &Option<String>| or_dash(text.as_deref().map(plain));
+    let Details { summary, correlation_id, content_type, headers, payload } = Details::of(message, payload);
+    let text = |text: &Option<String>| or_dash(text.as_deref().map(escape));
     let exchange = or_dash(summary.exchange.as_ref().map(|name| format!("{name:?}")));
     let lines = [
         ("id", text(&summary.message_id)),
@@ -126,9 +126,9 @@ pub(super) fn page(message: &ParkedMessage, payload: bool, first: bool) -> Strin
         ("deliveries", or_dash(summary.deliveries)),
         ("correlation", text(&correlation_id)),
         ("content type", text(&content_type)),
-        ("headers", plain(&Value::from(headers).to_string())),
+        ("headers", escape(&Value::from(headers).to_string())),
         ("payload", table::bytes(i64::try_from(summary.bytes).unwrap_or(i64::MAX))),
     ];
     let gap = if first { "" } else { "\n" };
-    gap.to_owned() + &table::page(&lines) + &payload.map_or_else(String::new, |payload| payload.lines())
+    gap.to_owned() + &table::properties(&lines) + &payload.map_or_else(String::new, |payload| payload.lines())
 }

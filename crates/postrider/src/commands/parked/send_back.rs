@@ -1,155 +1,156 @@
-//! The way back of a parked message: where it goes, and whether its inbox would have it.
+//! Sends a parked message back, after checking that the consumer's inbox would not park it again.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use anyhow::bail;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRow};
-use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, Way};
+use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 use serde::Serialize;
 
 use crate::commands::inbox::NO_INBOX;
 use crate::config::Config;
 use crate::config::build;
-use crate::output::table::{JsonArray, is_hidden, note, or_dash, plain, say};
+use crate::output::table::{JsonArray, escape, is_hidden, or_dash, print, print_stderr};
 
-/// Sends one message back, unless its inbox would not have it.
+/// Sends one message back, or returns the reason why it stays parked.
 ///
-/// # Errors
-/// A server is away; what comes after it has no better chance.
+/// An error means that a server is unavailable, so the caller should not try further messages.
 pub(super) async fn send(
     queue: &mut ParkingQueue,
-    desk: &Desk,
-    road: &Road<'_>,
+    inbox: &InboxCheck,
+    destination: &Destination<'_>,
     message: &ParkedMessage,
-) -> anyhow::Result<Became> {
-    let Some(way) = road.of(message) else {
-        let why = "its headers do not say where it came from: say --to-queue".to_owned();
-        return Ok(Became::Parked { why });
+) -> anyhow::Result<Outcome> {
+    let Some(target) = destination.resolve(message) else {
+        let why = "its headers do not name its original queue: give --to-queue".to_owned();
+        return Ok(Outcome::Parked { why });
     };
-    if let Some(which) = message.not_utf8() {
+    if let Some(fields) = message.not_utf8() {
         let why = format!(
-            "what is not UTF-8 in it would not go back as it was ({which}, in hexadecimal digits): send it by another \
-             client, or discard it"
+            "it contains text that is not UTF-8 and cannot be republished unchanged ({fields}, in \
+             hexadecimal digits): send it with another client, or discard it"
         );
-        return Ok(Became::Parked { why });
+        return Ok(Outcome::Parked { why });
     }
-    if let Some(why) = desk.objection(message).await? {
-        return Ok(Became::Parked { why });
+    if let Some(why) = inbox.rejection(message).await? {
+        return Ok(Outcome::Parked { why });
     }
-    match queue.send_back(message, &way).await {
-        Ok(()) => Ok(Became::Sent { to: way.to_string() }),
+    match queue.send_back(message, &target).await {
+        Ok(()) => Ok(Outcome::Sent { to: target.to_string() }),
         Err(refused @ ParkingError::Refused { .. }) => {
-            Ok(Became::Parked { why: format!("failed to {refused}") })
+            Ok(Outcome::Parked { why: format!("failed to {refused}") })
         }
         Err(error @ (ParkingError::Outage(_) | ParkingError::Queue { .. })) => Err(error.into()),
     }
 }
 
-/// Where messages are sent.
-pub(super) struct Road<'a> {
+/// The destination options of `parked retry`.
+pub(super) struct Destination<'a> {
     pub(super) to_queue: Option<&'a str>,
     pub(super) by_exchange: bool,
 }
 
-impl Road<'_> {
-    fn of(&self, message: &ParkedMessage) -> Option<Way> {
+impl Destination<'_> {
+    fn resolve(&self, message: &ParkedMessage) -> Option<SendBackTo> {
         match self.to_queue {
-            Some(queue) => Some(Way::Queue(queue.to_owned())),
+            Some(queue) => Some(SendBackTo::Queue(queue.to_owned())),
             None if self.by_exchange => message.exchange(),
             None => message.queue(),
         }
     }
 }
 
-/// The inbox of who will get the messages, if it is known.
-pub(super) struct Desk {
+/// Looks messages up in the consumer's inbox, if one is configured.
+pub(super) struct InboxCheck {
     admin: Option<Admin>,
     consumer: Option<String>,
-    /// The inbox has no row of the consumer: it is a new one, or mistyped.
-    stranger: bool,
+    /// The inbox has no rows for `consumer`, so the name is either new or mistyped.
+    unknown_consumer: bool,
 }
 
-impl Desk {
-    /// Without a consumer, any inbox that is in the configured database.
+impl InboxCheck {
+    /// Without a `consumer`, the rows of all consumers in the configured database are checked.
     pub(super) async fn open(config: &Config, consumer: Option<&str>) -> anyhow::Result<Self> {
         let consumer = consumer.map(str::to_owned);
         if config.postgres.url.is_none() && consumer.is_none() {
-            note("postrider: postgres.url is not set: no inbox is asked whether it will have the messages");
-            return Ok(Self { admin: None, consumer, stranger: false });
+            print_stderr(
+                "postrider: postgres.url is not set, so the messages are not checked against an inbox",
+            );
+            return Ok(Self { admin: None, consumer, unknown_consumer: false });
         }
         let admin = Admin::connect(&build::server(config)?).await?;
         if admin.has_inbox().await? {
-            let stranger = match &consumer {
-                Some(name) => admin.inbox_rows(&any(Some(name), None), 1).await?.is_empty(),
+            let unknown_consumer = match &consumer {
+                Some(name) => admin.inbox_rows(&all_states(Some(name), None), 1).await?.is_empty(),
                 None => false,
             };
-            return Ok(Self { admin: Some(admin), consumer, stranger });
+            return Ok(Self { admin: Some(admin), consumer, unknown_consumer });
         }
         if consumer.is_some() {
             bail!(NO_INBOX);
         }
-        note("postrider: the database has no inbox: none is asked whether it will have the messages");
-        Ok(Self { admin: None, consumer, stranger: false })
+        print_stderr("postrider: the database has no inbox, so the messages are sent without checking it");
+        Ok(Self { admin: None, consumer, unknown_consumer: false })
     }
 
-    /// Why an inbox would not have the message. The attempts of the consumer that was named are forgotten.
-    async fn objection(&self, message: &ParkedMessage) -> anyhow::Result<Option<String>> {
+    /// Returns the reason why the inbox would reject the message, if any. Also resets the named consumer's
+    /// attempts.
+    async fn rejection(&self, message: &ParkedMessage) -> anyhow::Result<Option<String>> {
         let id = message.message_id().unwrap_or_default();
-        // Only an inbox minds; that one has parked it is in its mark.
+        // Only an inbox requires an id. The parking header shows that the consumer uses one.
         if id.is_empty() && (self.admin.is_some() || message.is_marked()) {
-            let why = "it has no id, without which no inbox can tell it from another one, so that it would be parked \
-                       again: discard it, or have it sent with an id";
+            let why = "it has no id, so the inbox would park it again: discard it, or publish it with an id";
             return Ok(Some(why.to_owned()));
         }
         let Some(admin) = &self.admin else { return Ok(None) };
         if id.contains('\0') {
-            let why = "its id has a NUL, which no inbox can hold, so that it would be parked again: discard it, or have \
-                       it sent under another id";
+            let why = "its id has a NUL character, so the inbox would park it again: discard it, or publish it \
+                 with another id";
             return Ok(Some(why.to_owned()));
         }
-        match self.ask(admin, message, id).await {
-            // The question about the next message may be one that the server can take.
+        match self.query(admin, message, id).await {
+            // The error is specific to this id, so the remaining messages can still be checked.
             Err(error) if error.is_about_a_value() => Ok(Some(format!(
-                "failed to {error}: this database cannot take its id, so that it would be parked again: discard it, or have it \
-                 sent under another id"
+                "failed to {error}: this database cannot store its id, so it would be parked again: \
+                 discard it, or publish it with another id"
             ))),
-            asked => Ok(asked?),
+            result => Ok(result?),
         }
     }
 
-    async fn ask(&self, admin: &Admin, message: &ParkedMessage, id: &str) -> Result<Option<String>, Error> {
-        // A name that is in no row would switch off what the inbox knows of the message.
-        let consumer = self.consumer.as_deref().filter(|_| !self.stranger);
-        let rows = admin.inbox_rows(&any(consumer, Some(id)), 100).await?;
-        if let Some(stranger) = self.consumer.as_deref().filter(|_| self.stranger) {
-            return Ok(mistyped(stranger, &rows));
+    async fn query(&self, admin: &Admin, message: &ParkedMessage, id: &str) -> Result<Option<String>, Error> {
+        // Filtering by a mistyped consumer name would hide the message's rows and bypass the check.
+        let consumer = self.consumer.as_deref().filter(|_| !self.unknown_consumer);
+        let rows = admin.inbox_rows(&all_states(consumer, Some(id)), 100).await?;
+        if let Some(unknown_consumer) = self.consumer.as_deref().filter(|_| self.unknown_consumer) {
+            return Ok(mistyped(unknown_consumer, &rows));
         }
         for row in rows {
-            let who = plain(&row.consumer);
+            let name = escape(&row.consumer);
             let why = match row.status.as_str() {
                 "failed" if self.consumer.is_some() => {
                     admin.inbox_retry(&row.consumer, &row.source, id).await?;
                     continue;
                 }
                 "failed" => format!(
-                    "consumer {who} has failed on it {} times and would park it again at the next failure: before, \
-                     `{}`, or say --consumer={}",
+                    "consumer {name} has failed on it {} times and would park it again at the next failure: \
+                     first run `{}`, or add --consumer={}",
                     row.attempts,
-                    retry(&row),
+                    retry_command(&row),
                     quoted(&row.consumer)
                 ),
                 "reconcile" => format!(
-                    "the worker of consumer {who} was not heard of again: see whether its effect took place; if \
-                     not, `{}`",
-                    retry(&row)
+                    "the lease of consumer {name} expired: check whether its external effect happened, and \
+                     if not, run `{}`",
+                    retry_command(&row)
                 ),
-                "processing" => format!("consumer {who} is at work on it"),
+                "processing" => format!("consumer {name} is processing it"),
                 "completed" if message.reason().as_deref() == Some("mismatch") => format!(
-                    "consumer {who} has completed this id with other content and would park it again: discard it, \
-                     or have it sent under an id of its own"
+                    "consumer {name} has completed this id with other content and would park it again: \
+                     discard it, or publish it with a new id"
                 ),
-                // Handled afresh, or known for a duplicate.
+                // The consumer will process it or recognise it as a duplicate.
                 _ => continue,
             };
             return Ok(Some(why));
@@ -158,8 +159,8 @@ impl Desk {
     }
 }
 
-/// Rows in any state.
-fn any(consumer: Option<&str>, message_id: Option<&str>) -> InboxFilter {
+/// Builds a filter that also matches completed rows.
+fn all_states(consumer: Option<&str>, message_id: Option<&str>) -> InboxFilter {
     InboxFilter {
         consumer: consumer.map(str::to_owned),
         message_id: message_id.map(str::to_owned),
@@ -167,21 +168,21 @@ fn any(consumer: Option<&str>, message_id: Option<&str>) -> InboxFilter {
     }
 }
 
-/// Why a consumer that the inbox does not know may not be the one that is meant: others have the message.
-fn mistyped(stranger: &str, rows: &[InboxRow]) -> Option<String> {
-    let others: BTreeSet<_> = rows.iter().map(|row| plain(&row.consumer)).collect();
+/// Explains that the consumer name is probably mistyped, if other consumers have rows for the message.
+fn mistyped(unknown_consumer: &str, rows: &[InboxRow]) -> Option<String> {
+    let others: BTreeSet<_> = rows.iter().map(|row| escape(&row.consumer)).collect();
     let others = others.into_iter().collect::<Vec<_>>().join(", ");
     (!others.is_empty()).then(|| {
         format!(
-            "the inbox has no row of consumer {}, but of this message rows of {others}: say one of these, or for \
-             a consumer that is new leave --consumer out",
-            plain(stranger)
+            "the inbox has no rows for consumer {}, but this message was seen by {others}: name one of \
+             those, or omit --consumer for a new consumer",
+            escape(unknown_consumer)
         )
     })
 }
 
-/// To be pasted into a shell: ids come from whoever sends.
-fn retry(row: &InboxRow) -> String {
+/// Builds the `inbox retry` command for a row. The values are quoted because publishers control them.
+fn retry_command(row: &InboxRow) -> String {
     let source =
         if row.source.is_empty() { String::new() } else { format!(" --source={}", quoted(&row.source)) };
     format!(
@@ -191,21 +192,23 @@ fn retry(row: &InboxRow) -> String {
     )
 }
 
-/// One word of a shell. With what is not seen in it, it needs one that knows `$'…'`: bash, zsh, ksh, or any of POSIX 2024.
+/// Quotes one shell argument. Invisible characters use `$'…'`, which needs bash, zsh, ksh or a POSIX 2024
+/// shell.
 fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+".contains(c);
     if word.contains(is_hidden) {
         let mut written = String::new();
-        for letter in word.chars() {
-            match letter {
-                '\'' | '\\' => written.extend(['\\', letter]),
-                // All three digits of each byte, so that none of what follows is taken for one.
-                _ if is_hidden(letter) => {
-                    for byte in letter.encode_utf8(&mut [0; 4]).bytes() {
-                        write!(written, "\\{byte:03o}").expect("text takes text");
+        for character in word.chars() {
+            match character {
+                '\'' | '\\' => written.extend(['\\', character]),
+                // Always write three octal digits, so that a following digit is not read as part of the
+                // escape.
+                _ if is_hidden(character) => {
+                    for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                        write!(written, "\\{byte:03o}").expect("writing to a String cannot fail");
                     }
                 }
-                _ => written.push(letter),
+                _ => written.push(character),
             }
         }
         format!("$'{written}'")
@@ -216,28 +219,28 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// What became of a message; its fields are keys of `--json`.
+/// The result for one message, as printed by `--json`.
 #[derive(Serialize)]
 #[serde(tag = "became", rename_all = "snake_case")]
-pub(super) enum Became {
-    /// It is where it is said to be, and no longer parked.
+pub(super) enum Outcome {
+    /// The message was published and removed from the parking queue.
     Sent { to: String },
-    /// It stays parked.
+    /// The message could not be sent and stays parked.
     Parked { why: String },
-    /// It stays where it is, and may not be a parked one.
+    /// The message has no parking header and was left in the queue.
     Left { why: String },
-    /// It is gone.
+    /// The message was deleted.
     Discarded,
 }
 
 #[derive(Serialize)]
-struct Outcome<'a> {
+struct OutcomeJson<'a> {
     message_id: Option<&'a str>,
     #[serde(flatten)]
-    became: Became,
+    outcome: Outcome,
 }
 
-/// Tells what became of each as it happens.
+/// Prints each result as soon as it is known.
 pub(super) struct Report {
     array: Option<JsonArray>,
     left: u32,
@@ -248,22 +251,22 @@ impl Report {
         Self { array: json.then(JsonArray::default), left: 0 }
     }
 
-    pub(super) fn tell(&mut self, message: &ParkedMessage, became: Became) -> anyhow::Result<()> {
-        let id = or_dash(message.message_id().map(plain));
-        if let Became::Parked { why } | Became::Left { why } = &became {
+    pub(super) fn record(&mut self, message: &ParkedMessage, outcome: Outcome) -> anyhow::Result<()> {
+        let id = or_dash(message.message_id().map(escape));
+        if let Outcome::Parked { why } | Outcome::Left { why } = &outcome {
             self.left += 1;
-            let place = if matches!(became, Became::Parked { .. }) { "parked" } else { "in the queue" };
-            note(&format!("postrider: {id} stays {place}: {why}"));
+            let place = if matches!(outcome, Outcome::Parked { .. }) { "parked" } else { "in the queue" };
+            print_stderr(&format!("postrider: {id} stays {place}: {why}"));
         }
-        match (&mut self.array, &became) {
-            (Some(array), _) => array.print(&[Outcome { message_id: message.message_id(), became }]),
-            (None, Became::Sent { to }) => say(&format!("sent {id} to {to}\n")),
-            (None, Became::Discarded) => say(&format!("discarded {id}\n")),
-            (None, Became::Parked { .. } | Became::Left { .. }) => Ok(()),
+        match (&mut self.array, &outcome) {
+            (Some(array), _) => array.print(&[OutcomeJson { message_id: message.message_id(), outcome }]),
+            (None, Outcome::Sent { to }) => print(&format!("sent {id} to {to}\n")),
+            (None, Outcome::Discarded) => print(&format!("discarded {id}\n")),
+            (None, Outcome::Parked { .. } | Outcome::Left { .. }) => Ok(()),
         }
     }
 
-    /// Returns how many stay parked.
+    /// Finishes the output and returns the number of messages that stayed in the queue.
     pub(super) fn end(self) -> anyhow::Result<u32> {
         if let Some(array) = self.array {
             array.end()?;
@@ -277,7 +280,7 @@ mod tests {
     use super::quoted;
 
     #[test]
-    fn a_word_of_a_sender_stays_one_word() {
+    fn untrusted_text_is_quoted_as_one_shell_argument() {
         for (word, shell) in [
             ("E-42", "E-42"),
             ("", "''"),

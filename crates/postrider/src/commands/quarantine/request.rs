@@ -1,79 +1,78 @@
-//! `postrider quarantine retry`, `park` and `discard`: what is asked of the relay, and what became of it.
+//! `postrider quarantine retry`, `park` and `discard`: submits a request to the relay and reports the result.
 //!
-//! The request is a row in the log: from the moment it is written it is followed, whether anybody waits or not.
+//! A request is a row in `postrider.command`, which the relay reads from its slot. Once committed, it is
+//! executed even if this command stops waiting.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use postrider_postgres::{Admin, Asked, Filter, Outcome};
-use postrider_relay::Verb;
+use postrider_postgres::{Admin, EventResult, Filter, SubmittedRequest};
+use postrider_relay::OperatorAction;
 use serde::Serialize;
 
 use super::aggregate;
-use crate::cli::Ask;
-use crate::commands::NOT_ASKED;
+use crate::cli::RequestArgs;
+use crate::commands::EXIT_USAGE;
 use crate::output::table;
 
-/// How often the relay is looked after.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Events that are named one by one; all are counted.
-const NAMED: u32 = 1000;
+/// The maximum number of events listed individually. The counts cover all events.
+const LISTED_MAX: u32 = 1000;
 
-/// What is printed with `--json`.
+/// The output of `--json`.
 #[derive(Default, Serialize)]
-struct Document {
+struct ResultJson {
     /// `retry`, `park` or `discard`.
     verb: &'static str,
-    /// False if nothing was written: nothing is meant, or `--yes` is missing.
+    /// False if no request was submitted, because nothing matched or `--yes` was missing.
     asked: bool,
     /// The request's rows in `postrider.command`, by id.
     requests: Vec<i64>,
-    /// Events that the filters mean, in the states that the verb moves.
+    /// The number of matching events in a state to which the action applies.
     events: u64,
-    /// Such events of their aggregates that go with them.
+    /// The number of other events of the same aggregates that are also affected.
     followers: u64,
-    /// The aggregates that the request names.
+    /// The number of affected aggregates.
     aggregates: u64,
-    /// What became of them, counted; null without waiting.
+    /// The number of events per result. Null with `--no-wait`.
     became: Option<Counts>,
-    /// The same one by one, at most 1,000, those first that have not become what was asked.
-    outcomes: Vec<OutcomeDocument>,
+    /// Up to [`LISTED_MAX`] individual results, failures first.
+    outcomes: Vec<EventJson>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct Counts {
     delivered: u64,
     discarded: u64,
-    /// It was released, and is parked as it was asked.
+    /// The retry was cancelled as requested.
     parked: u64,
-    /// It was tried, and failed.
+    /// The retry failed.
     parked_again: u64,
-    /// It is being sent.
+    /// The retry is still in progress.
     released: u64,
     /// The relay has not read the request.
     not_read: u64,
-    /// The relay has read the request and left it parked.
+    /// The relay has read the request, but the event is still parked.
     left: u64,
 }
 
 #[derive(Serialize)]
-struct OutcomeDocument {
+struct EventJson {
     position: String,
     aggregate_type: Option<String>,
     aggregate_id: Option<String>,
     message_id: Option<String>,
-    /// A key of `became`.
-    became: Became,
-    /// Why it is parked, or was.
+    became: EventStatus,
+    /// The reason why the event was quarantined.
     reason: String,
     detail: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Became {
+enum EventStatus {
     Delivered,
     Discarded,
     Parked,
@@ -83,183 +82,191 @@ enum Became {
     Left,
 }
 
-impl Became {
-    /// `ours`: the request brought it there. `passed`: the slot is behind the request.
-    fn of(verb: Verb, state: &str, ours: bool, passed: bool) -> Self {
+impl EventStatus {
+    /// Interprets the state of a quarantine row. `ours` means that this request last changed the row, and
+    /// `passed` that the slot has advanced past the request.
+    fn of(verb: OperatorAction, state: &str, ours: bool, passed: bool) -> Self {
         match state {
-            "delivered" => Became::Delivered,
-            "discarded" => Became::Discarded,
-            "released" if verb == Verb::Retry || passed => Became::Released,
-            "released" => Became::NotRead,
-            _ if verb == Verb::Park => Became::Parked,
-            _ if ours => Became::ParkedAgain,
-            _ if passed => Became::Left,
-            _ => Became::NotRead,
+            "delivered" => EventStatus::Delivered,
+            "discarded" => EventStatus::Discarded,
+            "released" if verb == OperatorAction::Retry || passed => EventStatus::Released,
+            "released" => EventStatus::NotRead,
+            _ if verb == OperatorAction::Park => EventStatus::Parked,
+            _ if ours => EventStatus::ParkedAgain,
+            _ if passed => EventStatus::Left,
+            _ => EventStatus::NotRead,
         }
     }
 
-    fn words(self) -> &'static str {
+    fn describe(self) -> &'static str {
         match self {
-            Became::Delivered => "delivered",
-            Became::Discarded => "discarded",
-            Became::Parked => "parked",
-            Became::ParkedAgain => "parked again",
-            Became::Released => "being sent",
-            Became::NotRead => "not read yet",
-            Became::Left => "left parked",
+            EventStatus::Delivered => "delivered",
+            EventStatus::Discarded => "discarded",
+            EventStatus::Parked => "parked",
+            EventStatus::ParkedAgain => "parked again",
+            EventStatus::Released => "being sent",
+            EventStatus::NotRead => "not read yet",
+            EventStatus::Left => "left parked",
         }
     }
 }
 
 impl Counts {
-    const ALL: [Became; 7] = [
-        Became::Delivered,
-        Became::Discarded,
-        Became::Parked,
-        Became::ParkedAgain,
-        Became::Released,
-        Became::NotRead,
-        Became::Left,
+    const ALL: [EventStatus; 7] = [
+        EventStatus::Delivered,
+        EventStatus::Discarded,
+        EventStatus::Parked,
+        EventStatus::ParkedAgain,
+        EventStatus::Released,
+        EventStatus::NotRead,
+        EventStatus::Left,
     ];
 
-    fn of(&mut self, became: Became) -> &mut u64 {
+    fn of(&mut self, became: EventStatus) -> &mut u64 {
         match became {
-            Became::Delivered => &mut self.delivered,
-            Became::Discarded => &mut self.discarded,
-            Became::Parked => &mut self.parked,
-            Became::ParkedAgain => &mut self.parked_again,
-            Became::Released => &mut self.released,
-            Became::NotRead => &mut self.not_read,
-            Became::Left => &mut self.left,
+            EventStatus::Delivered => &mut self.delivered,
+            EventStatus::Discarded => &mut self.discarded,
+            EventStatus::Parked => &mut self.parked,
+            EventStatus::ParkedAgain => &mut self.parked_again,
+            EventStatus::Released => &mut self.released,
+            EventStatus::NotRead => &mut self.not_read,
+            EventStatus::Left => &mut self.left,
         }
     }
 
-    /// Those that are not zero, in words.
-    fn words(&self) -> String {
+    /// Formats the non-zero counts.
+    fn describe(&self) -> String {
         let mut counts = self.clone();
-        let parts = Self::ALL.map(|became| (*counts.of(became), became.words()));
+        let parts = Self::ALL.map(|became| (*counts.of(became), became.describe()));
         let parts = parts.into_iter().filter(|(events, _)| *events > 0);
-        parts.map(|(events, words)| format!("{events} {words}")).collect::<Vec<_>>().join(", ")
+        parts.map(|(events, label)| format!("{events} {label}")).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// Says what `discard` would lose, and does nothing.
-pub(super) async fn warn(admin: &Admin, slot: &str, filter: &Filter, json: bool) -> anyhow::Result<ExitCode> {
-    let tally = admin.parked_tally(slot, filter).await?;
-    let document = Document {
-        verb: Verb::Discard.as_str(),
-        events: tally.events,
-        aggregates: tally.aggregates,
-        ..Document::default()
-    };
-    if tally.events == 0 {
-        return nothing(Verb::Discard, &document, json);
-    }
-    let bytes = table::bytes(i64::try_from(tally.bytes).unwrap_or(i64::MAX));
-    table::note(&format!(
-        "postrider: discarding loses {} of {} ({bytes}) for ever: no consumer will see them; to do it, say --yes",
-        count(tally.events, "event"),
-        count(tally.aggregates, "aggregate"),
-    ));
-    if json {
-        table::print_json(&document)?;
-    }
-    Ok(ExitCode::from(NOT_ASKED))
-}
-
-/// Writes the request, waits for what becomes of it, and tells.
-pub(super) async fn ask(
+/// Reports what `discard --yes` would discard.
+pub(super) async fn preview_discard(
     admin: &Admin,
     slot: &str,
-    verb: Verb,
     filter: &Filter,
-    ask: &Ask,
+    json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let json = ask.output.json;
-    let asked = admin.ask(slot, verb, filter).await?;
-    let mut document = Document {
+    let totals = admin.parked_totals(slot, filter).await?;
+    let output = ResultJson {
+        verb: OperatorAction::Discard.as_str(),
+        events: totals.events,
+        aggregates: totals.aggregates,
+        ..ResultJson::default()
+    };
+    if totals.events == 0 {
+        return report_no_match(OperatorAction::Discard, &output, json);
+    }
+    let bytes = table::bytes(i64::try_from(totals.bytes).unwrap_or(i64::MAX));
+    table::print_stderr(&format!(
+        "postrider: discarding loses {} of {} ({bytes}) permanently: no consumer will receive them; add \
+         --yes to confirm",
+        count(totals.events, "event"),
+        count(totals.aggregates, "aggregate"),
+    ));
+    if json {
+        table::print_json(&output)?;
+    }
+    Ok(ExitCode::from(EXIT_USAGE))
+}
+
+/// Submits the request, waits for the relay to execute it, and prints the result.
+pub(super) async fn submit(
+    admin: &Admin,
+    slot: &str,
+    verb: OperatorAction,
+    filter: &Filter,
+    args: &RequestArgs,
+) -> anyhow::Result<ExitCode> {
+    let json = args.output.json;
+    let asked = admin.submit(slot, verb, filter).await?;
+    let mut output = ResultJson {
         verb: verb.as_str(),
         asked: !asked.commands.is_empty(),
         requests: asked.commands.clone(),
         events: asked.events,
         followers: asked.followers,
         aggregates: asked.aggregates,
-        ..Document::default()
+        ..ResultJson::default()
     };
-    if !document.asked {
-        return nothing(verb, &document, json);
+    if !output.asked {
+        return report_no_match(verb, &output, json);
     }
     if !json {
-        table::say(&format!("{}\n", asked_words(verb, &asked)))?;
+        table::print(&format!("{}\n", describe_request(verb, &asked)))?;
     }
-    let Some(wait) = ask.waiting.limit() else {
+    let Some(wait) = args.waiting.limit() else {
         if json {
-            table::print_json(&document)?;
+            table::print_json(&output)?;
         }
         return Ok(ExitCode::SUCCESS);
     };
-    let looked = async {
-        let passed = follow(admin, &asked, wait).await?;
+    let result = async {
+        let passed = wait_for_result(admin, &asked, wait).await?;
         let mut counts = Counts::default();
-        for ending in admin.endings(&asked).await? {
-            *counts.of(Became::of(verb, &ending.state, ending.ours, passed)) += ending.events;
+        for group in admin.result_counts(&asked).await? {
+            *counts.of(EventStatus::of(verb, &group.state, group.ours, passed)) += group.events;
         }
-        anyhow::Ok((passed, counts, admin.outcomes(&asked, NAMED).await?))
+        anyhow::Ok((passed, counts, admin.event_results(&asked, LISTED_MAX).await?))
     };
     let (passed, counts, outcomes) =
-        looked.await.with_context(|| format!("follow {} in the log", request_words(&asked)))?;
+        result.await.with_context(|| format!("wait for the result of {}", request_ids(&asked)))?;
     if json {
-        document.outcomes =
-            outcomes.into_iter().map(|outcome| OutcomeDocument::of(verb, outcome, passed)).collect();
-        document.became = Some(counts.clone());
-        table::print_json(&document)?;
+        output.outcomes = outcomes.into_iter().map(|outcome| EventJson::of(verb, outcome, passed)).collect();
+        output.became = Some(counts.clone());
+        table::print_json(&output)?;
     } else {
-        let row =
-            |outcome: &Outcome| cells(outcome, Became::of(verb, &outcome.event.state, outcome.ours, passed));
-        table::print(&HEADER, &outcomes.iter().map(row).collect::<Vec<_>>())?;
-        table::say(&format!("{}\n", counts.words()))?;
+        let row = |outcome: &EventResult| {
+            cells(outcome, EventStatus::of(verb, &outcome.event.state, outcome.ours, passed))
+        };
+        table::print_table(&HEADER, &outcomes.iter().map(row).collect::<Vec<_>>())?;
+        table::print(&format!("{}\n", counts.describe()))?;
     }
-    let complaints = complaints(verb, &counts, wait);
-    for complaint in &complaints {
-        table::note(&format!("postrider: {complaint}"));
+    let failures = failures(verb, &counts, wait);
+    for failure in &failures {
+        table::print_stderr(&format!("postrider: {failure}"));
     }
-    Ok(if complaints.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Looks until nothing is on its way, or for so long; returns whether the slot has passed the request.
-async fn follow(admin: &Admin, asked: &Asked, wait: Duration) -> anyhow::Result<bool> {
+/// Polls until the request is complete or `wait` expires. Returns whether the slot has passed the request.
+async fn wait_for_result(admin: &Admin, asked: &SubmittedRequest, wait: Duration) -> anyhow::Result<bool> {
     let deadline = Instant::now() + wait;
     let mut passed = false;
     loop {
         let began = Instant::now();
-        let advance = admin.advance(asked).await?;
-        // Only a look that began after the slot had passed has seen all that the relay did.
-        let over = advance.released == 0 && (advance.untouched == 0 || passed);
+        let advance = admin.request_progress(asked).await?;
+        // Use `passed` from the previous poll: only a query that starts after that sees all of the relay's
+        // changes.
+        let finished = advance.released == 0 && (advance.untouched == 0 || passed);
         passed = advance.passed;
         let now = Instant::now();
-        if over || now >= deadline {
+        if finished || now >= deadline {
             return Ok(passed);
         }
-        // A look at a large request takes its time, and must not be all that the server does.
-        let pause = LOOK_EVERY.max((now - began) * 4);
+        // Polling a large request is expensive, so limit it to a fifth of the elapsed time.
+        let pause = POLL_INTERVAL.max((now - began) * 4);
         tokio::time::sleep(pause.min(deadline - now)).await;
     }
 }
 
-fn nothing(verb: Verb, document: &Document, json: bool) -> anyhow::Result<ExitCode> {
+fn report_no_match(verb: OperatorAction, output: &ResultJson, json: bool) -> anyhow::Result<ExitCode> {
     if json {
-        return table::print_json(document);
+        return table::print_json(output);
     }
     let states = match verb {
-        Verb::Retry => "parked",
-        Verb::Park => "released",
-        Verb::Discard => "parked or released",
+        OperatorAction::Retry => "parked",
+        OperatorAction::Park => "released",
+        OperatorAction::Discard => "parked or released",
     };
-    table::say(&format!("nothing to {}: no such event is {states}\n", document.verb))?;
+    table::print(&format!("nothing to {}: no such event is {states}\n", output.verb))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn asked_words(verb: Verb, asked: &Asked) -> String {
+fn describe_request(verb: OperatorAction, asked: &SubmittedRequest) -> String {
     let followers = match asked.followers {
         0 => String::new(),
         1 => ", and 1 event that waits behind them".to_owned(),
@@ -271,13 +278,13 @@ fn asked_words(verb: Verb, asked: &Asked) -> String {
     };
     format!(
         "{}: {} {}{followers}{aggregates}",
-        request_words(asked),
+        request_ids(asked),
         verb.as_str(),
         count(asked.events, "event")
     )
 }
 
-fn request_words(asked: &Asked) -> String {
+fn request_ids(asked: &SubmittedRequest) -> String {
     match &*asked.commands {
         [first, .., last] => format!("requests {first} to {last}"),
         [only] => format!("request {only}"),
@@ -291,32 +298,32 @@ fn count(number: u64, what: &str) -> String {
 
 const HEADER: [&str; 5] = ["position", "aggregate", "id", "became", "detail"];
 
-fn cells(outcome: &Outcome, became: Became) -> Vec<String> {
+fn cells(outcome: &EventResult, became: EventStatus) -> Vec<String> {
     let event = &outcome.event;
     let detail = match became {
-        Became::ParkedAgain => format!("{}: {}", event.reason, table::plain(&event.detail)),
-        Became::Delivered
-        | Became::Discarded
-        | Became::Parked
-        | Became::Released
-        | Became::NotRead
-        | Became::Left => table::or_dash(None::<String>),
+        EventStatus::ParkedAgain => format!("{}: {}", event.reason, table::escape(&event.detail)),
+        EventStatus::Delivered
+        | EventStatus::Discarded
+        | EventStatus::Parked
+        | EventStatus::Released
+        | EventStatus::NotRead
+        | EventStatus::Left => table::or_dash(None::<String>),
     };
     vec![
         event.position.to_string(),
         aggregate(event),
-        table::or_dash(event.message_id.as_deref().map(table::plain)),
-        became.words().to_owned(),
+        table::or_dash(event.message_id.as_deref().map(table::escape)),
+        became.describe().to_owned(),
         detail,
     ]
 }
 
-impl OutcomeDocument {
-    fn of(verb: Verb, outcome: Outcome, passed: bool) -> Self {
-        let Outcome { event, ours } = outcome;
+impl EventJson {
+    fn of(verb: OperatorAction, outcome: EventResult, passed: bool) -> Self {
+        let EventResult { event, ours } = outcome;
         Self {
             position: event.position.to_string(),
-            became: Became::of(verb, &event.state, ours, passed),
+            became: EventStatus::of(verb, &event.state, ours, passed),
             aggregate_type: event.aggregate_type,
             aggregate_id: event.aggregate_id,
             message_id: event.message_id,
@@ -326,42 +333,41 @@ impl OutcomeDocument {
     }
 }
 
-/// Why not everything is as it was asked; empty if it is.
-fn complaints(verb: Verb, counts: &Counts, wait: Duration) -> Vec<String> {
+/// Describes each way in which the result differs from the request. Empty on success.
+fn failures(verb: OperatorAction, counts: &Counts, wait: Duration) -> Vec<String> {
     let wait_s = wait.as_secs();
-    let mut complaints = Vec::new();
+    let mut failures = Vec::new();
     if counts.not_read > 0 {
-        complaints.push(format!(
-            "the relay has not read the request within {wait_s} s: it stands in the log and will be followed \
-             when a relay runs; see postrider status"
+        failures.push(format!(
+            "the relay has not read the request within {wait_s} s: it is stored and will be executed when \
+             a relay runs; see postrider status"
         ));
     }
     if counts.released > 0 {
         let events = count(counts.released, "event");
-        complaints.push(format!("after {wait_s} s {events} still being sent; see postrider quarantine list"));
+        failures.push(format!("after {wait_s} s {events} still being sent; see postrider quarantine list"));
     }
     if counts.parked_again > 0 {
         let events = count(counts.parked_again, "event");
-        complaints
-            .push(format!("{events} could not be delivered and parked again: mend the cause, then retry"));
+        failures.push(format!("{events} could not be delivered and parked again: fix the cause, then retry"));
     }
     if counts.left > 0 {
         let events = count(counts.left, "event");
-        complaints.push(format!("the relay has read the request and left {events} parked; see its log"));
+        failures.push(format!("the relay has read the request and left {events} parked; see its log"));
     }
     match verb {
-        Verb::Retry | Verb::Park if counts.discarded > 0 => {
+        OperatorAction::Retry | OperatorAction::Park if counts.discarded > 0 => {
             let events = count(counts.discarded, "event");
-            complaints.push(format!("{events} discarded by another request"));
+            failures.push(format!("{events} discarded by another request"));
         }
-        Verb::Discard if counts.delivered > 0 => {
+        OperatorAction::Discard if counts.delivered > 0 => {
             let events = count(counts.delivered, "event");
-            complaints.push(format!("{events} delivered before the relay could discard what was asked"));
+            failures.push(format!("{events} delivered before the relay executed the discard"));
         }
-        // Whoever stops a retry knows that it has sent some.
-        Verb::Retry | Verb::Park | Verb::Discard => {}
+        // Cancelling a retry is expected to leave some events delivered.
+        OperatorAction::Retry | OperatorAction::Park | OperatorAction::Discard => {}
     }
-    complaints
+    failures
 }
 
 #[cfg(test)]

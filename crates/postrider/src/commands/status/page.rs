@@ -1,29 +1,28 @@
-//! The status for people: one property a line.
+//! Formats the output of `postrider status` as text.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use postrider_postgres::Undelivered;
 
-use super::Document;
+use super::Report;
 use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
 use crate::output::table;
 
-/// The lines.
-pub(super) fn page(document: &Document, name: &str) -> String {
+/// Formats one property per line. `name` is the configured slot.
+pub(super) fn page(report: &Report, name: &str) -> String {
     let bytes = |count: Option<u64>| match count.map(i64::try_from) {
         Some(count) => table::bytes(count.unwrap_or(i64::MAX)),
         None => "unknown".to_owned(),
     };
     let mut lines: Vec<(&str, String)> = Vec::new();
-    match (&document.slot, &document.postgres_error) {
+    match (&report.slot, &report.postgres_error) {
         (Some(slot), _) => {
-            let user = slot
-                .active_pid
-                .map_or_else(|| "nobody reads it".to_owned(), |pid| format!("read by pid {pid}"));
+            let user =
+                slot.active_pid.map_or_else(|| "inactive".to_owned(), |pid| format!("read by pid {pid}"));
             let status = slot.wal_status.as_deref().unwrap_or("unknown");
-            lines.push(("slot", format!("{} ({user}; log {status})", slot.name)));
+            lines.push(("slot", format!("{} ({user}; WAL {status})", slot.name)));
             let confirmed = table::or_dash(slot.confirmed_flush_lsn.as_ref());
             lines.push(("position", format!("{confirmed}, the server is at {}", slot.server_lsn)));
             lines.push(("lag", bytes(slot.lag_bytes)));
@@ -36,37 +35,37 @@ pub(super) fn page(document: &Document, name: &str) -> String {
         (None, Some(error)) => lines.push(("slot", format!("unknown: failed to {error}"))),
         (None, None) => lines.push(("slot", format!("{name} does not exist"))),
     }
-    if let Some(trouble) = &document.trouble {
+    if let Some(trouble) = &report.trouble {
         lines.push(("trouble", format!("{}: {}", trouble.what, trouble.why)));
         lines.extend(trouble.cure.iter().map(|cure| ("cure", cure.clone())));
     }
-    match (&document.quarantine, &document.quarantine_error) {
-        (Some(quarantine), _) => lines.push(("quarantine", quarantine_words(quarantine))),
-        // What and why are on the first line, cures below.
+    match (&report.quarantine, &report.quarantine_error) {
+        (Some(quarantine), _) => lines.push(("quarantine", quarantine_summary(quarantine))),
+        // The first line describes the problem. The rest are fixes.
         (None, Some(error)) => {
             lines.push(("quarantine", format!("unknown: {}", error.lines().next().unwrap_or_default())));
         }
         (None, None) => {}
     }
-    match (&document.relay, &document.relay_error) {
+    match (&report.relay, &report.relay_error) {
         (Some(relay), _) => lines.extend(relay_lines(relay)),
         (None, error) => lines.push(("relay", table::or_dash(error.as_ref()))),
     }
-    lines.iter().map(|(name, value)| title(&format!("{name:<10}")) + " " + &painted(name, value)).collect()
+    lines.iter().map(|(name, value)| title(&format!("{name:<10}")) + " " + &colorize(name, value)).collect()
 }
 
-fn painted(name: &str, value: &str) -> String {
-    // Some of it is in others' words.
-    let value = table::lines(value);
+fn colorize(name: &str, value: &str) -> String {
+    // The value may contain text from a server.
+    let value = table::escape_lines(value);
     match name {
-        "trouble" => color::wrong(&value),
-        "slot" if value.starts_with("unknown: ") => color::wrong(&value),
+        "trouble" => color::error(&value),
+        "slot" if value.starts_with("unknown: ") => color::error(&value),
         "relay" | "broker" | "quarantine" => color::state(&value),
         _ => value,
     }
 }
 
-fn quarantine_words(quarantine: &Undelivered) -> String {
+fn quarantine_summary(quarantine: &Undelivered) -> String {
     let Undelivered { parked, released, reasons, complete } = quarantine;
     if *parked + *released == 0 {
         return "empty".to_owned();
@@ -76,8 +75,8 @@ fn quarantine_words(quarantine: &Undelivered) -> String {
 }
 
 fn by_reason(counts: &BTreeMap<String, impl Display>) -> String {
-    let words: Vec<String> = counts.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
-    words.join(", ")
+    let parts: Vec<String> = counts.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
+    parts.join(", ")
 }
 
 fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
@@ -101,22 +100,25 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         ));
     }
     let status::Events { published, published_per_s, retried, .. } = &relay.events;
-    let rate = format!("{published} events in {} s, now {published_per_s} a second", relay.uptime_s);
+    let rate = format!("{published} events in {} s, now {published_per_s} per second", relay.uptime_s);
     lines.push(("published", rate));
     if !retried.is_empty() {
-        let tries: u64 = retried.values().sum();
-        lines.push(("retried", format!("{tries} tries failed since the start ({})", by_reason(retried))));
+        let attempts: u64 = retried.values().sum();
+        lines.push((
+            "retried",
+            format!("{attempts} attempts failed since the start ({})", by_reason(retried)),
+        ));
     }
     lines
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{SlotNow, Trouble};
+    use super::super::{Problem, SlotStatus};
     use super::*;
 
     #[test]
-    fn why_events_are_tried_again_is_told() {
+    fn retries_are_listed_by_reason() {
         let relay = serde_json::json!({
             "version": "1", "slot": "postrider", "ready": true, "detail": "", "since_s": 7, "uptime_s": 9,
             "lsn": {}, "slot_bytes": {},
@@ -127,13 +129,13 @@ mod tests {
         let lines = relay_lines(&serde_json::from_value(relay).unwrap());
         assert_eq!(
             lines.last().unwrap(),
-            &("retried", "15 tries failed since the start (nacked 3, unrouted 12)".to_owned())
+            &("retried", "15 attempts failed since the start (nacked 3, unrouted 12)".to_owned())
         );
     }
 
     #[test]
-    fn one_side_that_does_not_answer_does_not_hide_the_other() {
-        let slot = SlotNow {
+    fn database_status_is_shown_when_the_relay_is_unreachable() {
+        let slot = SlotStatus {
             name: "postrider".to_owned(),
             active_pid: Some(7),
             wal_status: Some("reserved".to_owned()),
@@ -144,7 +146,7 @@ mod tests {
             retained_bytes: None,
             safe_bytes: None,
         };
-        let mut document = Document {
+        let mut report = Report {
             slot: Some(slot),
             postgres_error: None,
             trouble: None,
@@ -159,24 +161,24 @@ mod tests {
             relay_error: Some("no relay answers".to_owned()),
         };
         assert_eq!(
-            page(&document, "postrider"),
-            "slot       postrider (read by pid 7; log reserved)\n\
+            page(&report, "postrider"),
+            "slot       postrider (read by pid 7; WAL reserved)\n\
              position   0/10, the server is at 0/800\n\
              lag        1.9 kB\n\
              retained   unknown (no limit)\n\
              quarantine 12 parked, 3 released (follower 10, unrouted 5)\n\
              relay      no relay answers\n"
         );
-        document.slot = None;
-        document.quarantine = None;
-        document.quarantine_error = Some("count the quarantine: no right\n  cure: x".to_owned());
-        document.trouble = Some(Trouble {
+        report.slot = None;
+        report.quarantine = None;
+        report.quarantine_error = Some("count the quarantine: no right\n  cure: x".to_owned());
+        report.trouble = Some(Problem {
             what: "the slot does not exist".to_owned(),
             why: "there is nothing to read".to_owned(),
             cure: vec!["postrider init".to_owned()],
         });
         assert_eq!(
-            page(&document, "postrider"),
+            page(&report, "postrider"),
             "slot       postrider does not exist\n\
              trouble    the slot does not exist: there is nothing to read\n\
              cure       postrider init\n\

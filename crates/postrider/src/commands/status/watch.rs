@@ -1,29 +1,33 @@
-//! `postrider status --watch`: the same page again and again, in place on a terminal.
+//! `postrider status --watch`: refreshes the status at a fixed interval.
 
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use postrider_relay::rfc3339;
 
-use super::{Look, page};
+use super::{Collector, page};
 use crate::output::color::title;
-use crate::output::screen::{Happened, Screen};
+use crate::output::screen::{Screen, ScreenEvent};
 
-/// Looks again after each pause, until Ctrl-C, SIGTERM, or nobody reads any more.
-pub(super) async fn watch(look: &mut Look<'_>, every: Duration, json: bool) -> anyhow::Result<ExitCode> {
+/// Runs until SIGINT or SIGTERM, or until stdout is closed.
+pub(super) async fn watch(
+    collector: &mut Collector<'_>,
+    every: Duration,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
     let mut screen = Screen::open(json)?;
     loop {
-        let document = tokio::select! {
-            document = look.again() => document,
+        let report = tokio::select! {
+            report = collector.collect() => report,
             () = screen.ended() => return Ok(ExitCode::SUCCESS),
         };
         let text = if json {
-            // One on a line, for programs that read them as they come.
-            serde_json::to_string(&document)? + "\n"
+            // One object per line, so that the output can be processed as a stream.
+            serde_json::to_string(&report)? + "\n"
         } else {
             let at = rfc3339(now_s()).unwrap_or_default();
             let head = format!("{at}, every {} s", every.as_secs());
-            title(&head) + "\n\n" + &page::page(&document, look.subject.slot())
+            title(&head) + "\n\n" + &page::page(&report, collector.target.slot())
         };
         if !screen.show(text)? {
             return Ok(ExitCode::SUCCESS);
@@ -33,9 +37,9 @@ pub(super) async fn watch(look: &mut Look<'_>, every: Duration, json: bool) -> a
         loop {
             tokio::select! {
                 () = &mut due => break,
-                happened = screen.next() => match happened {
-                    Happened::End => return Ok(ExitCode::SUCCESS),
-                    Happened::Redraw => screen.draw()?,
+                event = screen.next() => match event {
+                    ScreenEvent::End => return Ok(ExitCode::SUCCESS),
+                    ScreenEvent::Redraw => screen.draw()?,
                 },
             }
         }

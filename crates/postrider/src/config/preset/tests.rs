@@ -6,7 +6,7 @@ use super::*;
 use crate::config::Sources;
 use crate::config::build;
 
-/// The messages that the presets make of one event; `UPDATE_GOLDEN=1` writes them anew.
+/// The expected message of each preset. Run the test with `UPDATE_GOLDEN=1` to rewrite it.
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/presets/messages.txt");
 
 const COLUMNS: [(&str, u32, &str); 10] = [
@@ -26,10 +26,10 @@ fn load(set: &[&str]) -> Result<crate::config::Loaded, ConfigError> {
     Sources { set: set.iter().map(|set| (*set).to_owned()).collect(), ..Sources::default() }.load()
 }
 
-/// The event as a message under this configuration.
+/// Maps the sample row to a message with the given settings.
 fn message(set: &[&str]) -> Message {
     let config = load(set).unwrap_or_else(|error| panic!("{set:?}: {error}")).config;
-    let mut mapper = Mapper::new(build::mapping(&config).expect("it was checked"));
+    let mut mapper = Mapper::new(build::mapping(&config));
     let position = Position { commit_lsn: Lsn(0x16B_3748), index: 3 };
     let count = u16::try_from(COLUMNS.len()).expect("few columns").to_be_bytes();
     let mut relation = [&b"R\0\0\0\x07postrider\0outbox\0d"[..], &count].concat();
@@ -49,7 +49,9 @@ fn message(set: &[&str]) -> Message {
 
 fn print(message: &Message) -> String {
     let mut text = String::new();
-    let mut line = |name: &str, value: &str| writeln!(text, "  {name}: {value}").expect("text takes text");
+    let mut line = |name: &str, value: &str| {
+        writeln!(text, "  {name}: {value}").expect("writing to a String cannot fail")
+    };
     line("exchange", &format!("{:?}", message.exchange));
     line("routing key", &format!("{:?}", message.routing_key()));
     for (name, value) in [
@@ -77,41 +79,40 @@ fn print(message: &Message) -> String {
 }
 
 #[test]
-fn each_preset_makes_the_message_that_its_framework_reads() {
+fn message_presets_match_the_golden_file() {
     let mut all = String::new();
-    for (name, _) in OF_MESSAGE.1 {
+    for (name, _) in MESSAGE_PRESETS.1 {
         let message = message(&[&format!("message.preset={name}")]);
         if message.content_type().contains("json") {
             let body: Result<serde_json::Value, _> = serde_json::from_slice(message.body());
             body.unwrap_or_else(|error| panic!("{name}: {error}: {:?}", message.body()));
         }
-        writeln!(all, "{name}\n{}", print(&message)).expect("text takes text");
+        writeln!(all, "{name}\n{}", print(&message)).expect("writing to a String cannot fail");
     }
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(GOLDEN, &all).expect("write the messages");
     }
     let golden = std::fs::read_to_string(GOLDEN).expect("read the messages");
-    assert!(all == golden, "the messages are others than in presets/messages.txt:\n{all}");
+    assert!(all == golden, "the messages differ from presets/messages.txt:\n{all}");
 }
 
 #[test]
-fn what_somebody_sets_wins_over_a_preset_and_a_message_over_a_table() {
+fn user_settings_override_message_presets_which_override_outbox_presets() {
     let shop = ["message.preset=masstransit", "message.type_names=Shop.Events.OrderPlaced=Other.Placed"];
     assert_eq!(&*message(&shop).exchange, "Other:Placed");
     let own = ["message.preset=masstransit", "rabbitmq.exchange=mine"];
     assert_eq!(&*message(&own).exchange, "mine");
-    let both = load(&["outbox.preset=debezium", "message.preset=cap"]).expect("they go together");
-    assert_eq!(both.config.rabbitmq.routing_key, "{event_type}");
+    let both = load(&["outbox.preset=debezium", "message.preset=cap"]).expect("load both presets");
+    assert_eq!(both.config.rabbitmq.routing_key.to_string(), "{event_type}");
     assert_eq!(both.values["rabbitmq.routing_key"].1.to_string(), "message.preset = cap");
-    assert_eq!(both.config.outbox.table, ["public.outbox"]);
-    let spring = load(&["outbox.preset=eventuate", "message.preset=spring"]).expect("they go together");
+    assert_eq!(both.config.outbox.table, ["public.outbox".parse().expect("a valid name")]);
+    let spring = load(&["outbox.preset=eventuate", "message.preset=spring"]).expect("load both presets");
     let plain = load(&["message.preset=spring"]).expect("a preset").config;
     assert_eq!(format!("{:?}", spring.config.message), format!("{:?}", plain.message));
 }
 
-/// Each preset has its place there, and each piece of configuration is a good one.
 #[test]
-fn the_page_of_frameworks_is_that_of_the_presets() {
+fn frameworks_page_covers_every_preset_with_valid_examples() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/FRAMEWORKS.md"))
         .expect("read the page");
     for (key, presets) in KEYS {
@@ -126,27 +127,27 @@ fn the_page_of_frameworks_is_that_of_the_presets() {
         }
     }
     let file = std::env::temp_dir().join(format!("postrider-frameworks-{}.toml", std::process::id()));
-    for piece in page.split("```toml\n").skip(1) {
-        let (piece, _) = piece.split_once("```").expect("it ends");
-        std::fs::write(&file, piece).expect("write the piece");
+    for example in page.split("```toml\n").skip(1) {
+        let (example, _) = example.split_once("```").expect("a closing fence");
+        std::fs::write(&file, example).expect("write the example");
         let read = Sources { file: Some(file.clone()), ..Sources::default() }.load();
-        assert!(read.is_ok(), "{piece}: {read:?}");
+        assert!(read.is_ok(), "{example}: {read:?}");
     }
-    std::fs::remove_file(&file).expect("remove the piece");
+    std::fs::remove_file(&file).expect("remove the example");
 }
 
 #[test]
-fn a_preset_is_printed_as_somebody_would_write_it() {
-    let text = super::print("nestjs").expect("there is one");
+fn preset_is_printed_as_toml() {
+    let text = super::print("nestjs").expect("a known preset");
     assert!(text.starts_with("# message.preset = \"nestjs\"\n# NestJS"), "{text}");
-    let both = super::print("debezium").expect("there are two");
+    let both = super::print("debezium").expect("a known preset");
     assert!(both.contains("# outbox.preset = ") && both.contains("# message.preset = "), "{both}");
-    let error = super::print("nest").expect_err("there is none").to_string();
+    let error = super::print("nest").expect_err("an unknown preset").to_string();
     assert!(error.starts_with("find the preset \"nest\": there are axon, brighter, cap,"), "{error}");
 }
 
 #[test]
-fn a_shape_that_cannot_be_is_refused() {
+fn inconsistent_message_settings_are_rejected() {
     for (set, expected) in [
         (&["message.format=template"][..], "read message.body: it is empty, and message.format = template"),
         (&["message.headers=a={payload}"], "read message.headers from --set: {payload} is unknown"),
@@ -154,7 +155,7 @@ fn a_shape_that_cannot_be_is_refused() {
         (&["message.type_name={type_name}"], "read message.type_name from --set: {type_name} is unknown"),
         (&["message.preset=masstransit", "rabbitmq.declare=true"], "use rabbitmq.exchange = "),
     ] {
-        let error = load(set).expect_err("it cannot be").to_string();
+        let error = load(set).expect_err("invalid settings").to_string();
         assert!(error.starts_with(expected), "{set:?}: {error}");
     }
 }

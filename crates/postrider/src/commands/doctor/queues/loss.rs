@@ -1,6 +1,6 @@
-//! Queues that lose what they were given: a length limit that drops, a time to live.
+//! Detects queue settings that drop messages: length limits, message TTL and queue expiry.
 //!
-//! The broker confirms such a message, so the relay cannot see it go.
+//! The broker confirms these messages first, so the relay cannot notice the loss.
 
 use serde_json::{Value, json};
 
@@ -10,22 +10,22 @@ use super::policy::{Policy, quoted};
 /// How a queue loses messages.
 #[derive(Debug, PartialEq)]
 pub(super) struct Loss {
-    /// What is dropped goes nowhere.
-    for_good: bool,
+    /// The queue has no dead-letter exchange.
+    permanent: bool,
     pub(super) what: String,
-    pub(super) place: Place,
+    pub(super) source: Source,
 }
 
-/// Where the setting stands.
+/// Where the setting is defined.
 #[derive(Debug, PartialEq)]
-pub(super) enum Place {
+pub(super) enum Source {
     Policy(Policy),
     OperatorPolicy(String),
     Argument(&'static str),
 }
 
 impl Loss {
-    /// The first there is; none if what is dropped goes to a dead-letter exchange.
+    /// Finds the first setting that drops messages without dead-lettering them.
     pub(super) fn of(queue: &Queue, user_policy: Option<Policy>) -> Option<Self> {
         let has = |key: &str| queue.setting(key).is_some();
         let dead_letters = has("dead-letter-exchange");
@@ -33,7 +33,8 @@ impl Loss {
         let drops = !overflow.is_some_and(|overflow| overflow.starts_with("reject-publish"));
         let limits = ["max-length", "max-length-bytes"].into_iter().filter(|_| drops);
         let lost = limits.chain(["message-ttl"]).filter(|_| !dead_letters);
-        // What is in a queue that expires is dead-lettered by nobody (RabbitMQ manual, "Time-to-Live and Expiration").
+        // The messages of an expired queue are not dead-lettered (RabbitMQ manual, "Time-to-Live and
+        // Expiration").
         let key = lost.chain(["expires"]).find(|key| has(key))?;
         let policy = |key: &str| queue.effective_policy_definition.as_ref()?.get(key);
         let value = policy(key).or_else(|| queue.setting(key))?;
@@ -42,20 +43,20 @@ impl Loss {
             "expires" => format!("is deleted when nobody has used it for {value} ms"),
             _ => format!("drops its oldest messages when it is full ({key} {value}, overflow drop-head)"),
         };
-        let place = match (user_policy, &queue.operator_policy) {
-            (Some(policy), _) if policy.definition.contains_key(key) => Place::Policy(policy),
-            (_, Some(name)) if policy(key).is_some() => Place::OperatorPolicy(name.clone()),
-            _ => Place::Argument(key),
+        let source = match (user_policy, &queue.operator_policy) {
+            (Some(policy), _) if policy.definition.contains_key(key) => Source::Policy(policy),
+            (_, Some(name)) if policy(key).is_some() => Source::OperatorPolicy(name.clone()),
+            _ => Source::Argument(key),
         };
-        Some(Self { for_good: !dead_letters, what, place })
+        Some(Self { permanent: !dead_letters, what, source })
     }
 
-    /// The policy as the cure leaves it, if it is in one: nothing in it drops messages, also what was not told of.
-    pub(super) fn cured(&self) -> Option<Policy> {
-        let Place::Policy(policy) = &self.place else { return None };
+    /// Returns the policy with all its lossy settings corrected, or `None` if the cause is not a user policy.
+    pub(super) fn fixed_policy(&self) -> Option<Policy> {
+        let Source::Policy(policy) = &self.source else { return None };
         let mut definition = policy.definition.clone();
         definition.remove("expires");
-        if self.for_good {
+        if self.permanent {
             definition.remove("message-ttl");
             let rejects = definition.get("overflow").and_then(Value::as_str);
             if definition.keys().any(|key| key.starts_with("max-length"))
@@ -67,22 +68,21 @@ impl Loss {
         Some(Policy { definition, ..policy.clone() })
     }
 
-    pub(super) fn cure(&self, vhost: &str, queue: &str) -> String {
-        match &self.place {
-            Place::Policy(policy) => {
-                policy.changed_to(vhost, self.cured().map(|policy| policy.definition).unwrap_or_default())
-            }
-            Place::OperatorPolicy(name) => {
+    pub(super) fn fix(&self, vhost: &str, queue: &str) -> String {
+        match &self.source {
+            Source::Policy(policy) => policy
+                .set_command(vhost, self.fixed_policy().map(|policy| policy.definition).unwrap_or_default()),
+            Source::OperatorPolicy(name) => {
                 format!("rabbitmqctl clear_operator_policy --vhost {} {}", quoted(vhost), quoted(name))
             }
-            Place::Argument(key) => {
+            Source::Argument(key) => {
                 format!("delete the queue {queue:?} once it is empty, and declare it without x-{key}")
             }
         }
     }
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for Source {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Policy(policy) => write!(f, "policy {:?}", policy.name),
@@ -96,7 +96,7 @@ impl std::fmt::Display for Place {
 mod tests {
     use super::*;
 
-    /// The key and the place, and the cure.
+    /// `expected` is the source of the setting and the suggested fix.
     fn check(queue: &Value, policy: Option<&Value>, expected: Option<(&str, &str)>) {
         let policy = policy.map(|definition| Policy {
             name: "p".to_owned(),
@@ -106,13 +106,13 @@ mod tests {
             definition: definition.as_object().expect("an object").clone(),
         });
         let found = Loss::of(&serde_json::from_value(queue.clone()).expect("a queue"), policy);
-        let found = found.map(|loss| (loss.place.to_string(), loss.cure("/", "q")));
-        let expected = expected.map(|(place, cure)| (place.to_owned(), cure.to_owned()));
+        let found = found.map(|loss| (loss.source.to_string(), loss.fix("/", "q")));
+        let expected = expected.map(|(source, cure)| (source.to_owned(), cure.to_owned()));
         assert_eq!(found, expected, "{queue}");
     }
 
     #[test]
-    fn what_a_queue_drops_is_found_where_it_is_set() {
+    fn lossy_settings_are_traced_to_their_source() {
         check(&json!({ "name": "q", "effective_policy_definition": [] }), None, None);
         let by_policy = |definition: Value, cure: Option<&str>| {
             let queue = json!({ "name": "q", "policy": "p", "effective_policy_definition": definition });
@@ -125,11 +125,11 @@ mod tests {
         by_policy(json!({ "max-length": 9, "overflow": "reject-publish" }), None);
         by_policy(json!({ "message-ttl": 9 }), Some("rabbitmqctl clear_policy --vhost '/' 'p'"));
         by_policy(json!({ "message-ttl": 9, "dead-letter-exchange": "late" }), None);
-        let lives = format!("{set} '{{\"max-length\":9,\"overflow\":\"reject-publish-dlx\"}}'");
+        let without_ttl = format!("{set} '{{\"max-length\":9,\"overflow\":\"reject-publish-dlx\"}}'");
         let both = json!({ "max-length": 9, "message-ttl": 9, "overflow": "reject-publish-dlx" });
-        by_policy(both, Some(&lives));
-        let whole = format!("{set} '{{\"max-length\":9,\"overflow\":\"reject-publish\"}}'");
-        by_policy(json!({ "max-length": 9, "message-ttl": 9, "expires": 9 }), Some(&whole));
+        by_policy(both, Some(&without_ttl));
+        let all_fixed = format!("{set} '{{\"max-length\":9,\"overflow\":\"reject-publish\"}}'");
+        by_policy(json!({ "max-length": 9, "message-ttl": 9, "expires": 9 }), Some(&all_fixed));
         let operator = json!({ "name": "q", "policy": "p", "operator_policy": "o",
                                "effective_policy_definition": { "message-ttl": 9, "expires": 1 } });
         let cure = "rabbitmqctl clear_operator_policy --vhost '/' 'o'";

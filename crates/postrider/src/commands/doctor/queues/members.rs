@@ -1,4 +1,4 @@
-//! Where the members of quorum queues are (RabbitMQ manual, "Quorum Queues").
+//! Checks the availability and leader distribution of quorum queues.
 
 use std::collections::BTreeSet;
 
@@ -6,19 +6,19 @@ use super::{Finding, Level, Queue};
 use crate::commands::doctor::list::Code;
 use crate::http::metrics::Side;
 
-/// Fewer queues than this may have one leader by chance.
+/// With fewer queues than this, a shared leader is likely to be a coincidence.
 const QUEUES_MIN: usize = 3;
 
-/// Those that miss members, and a node that leads them all.
-pub(super) fn judge<'a>(queues: impl Iterator<Item = &'a Queue> + Clone) -> Vec<Finding> {
+/// Reports queues with offline members, and a node that leads every queue.
+pub(super) fn check<'a>(queues: impl Iterator<Item = &'a Queue> + Clone) -> Vec<Finding> {
     let mut findings: Vec<Finding> = queues.clone().filter_map(offline).collect();
-    let spread: Vec<&Queue> = queues.filter(|queue| queue.members.len() > 1).collect();
-    let leaders: BTreeSet<&str> = spread.iter().filter_map(|queue| queue.leader.as_deref()).collect();
-    if let (true, Some(leader), 1) = (spread.len() >= QUEUES_MIN, leaders.first(), leaders.len()) {
-        let what = format!("{leader} leads all {} quorum queues behind the exchange", spread.len());
-        let why = "it does the work of all nodes, and its end is felt by all queues";
+    let replicated: Vec<&Queue> = queues.filter(|queue| queue.members.len() > 1).collect();
+    let leaders: BTreeSet<&str> = replicated.iter().filter_map(|queue| queue.leader.as_deref()).collect();
+    if let (true, Some(leader), 1) = (replicated.len() >= QUEUES_MIN, leaders.first(), leaders.len()) {
+        let what = format!("{leader} leads all {} quorum queues behind the exchange", replicated.len());
+        let why = "that node handles all the traffic, and its failure interrupts every queue";
         let finding = Finding::new(Code::QueueLeaders, Side::Broker, Level::Note, what, why);
-        findings.push(finding.cure("rabbitmq-queues rebalance quorum"));
+        findings.push(finding.fix("rabbitmq-queues rebalance quorum"));
     }
     findings
 }
@@ -28,17 +28,17 @@ fn offline(queue: &Queue) -> Option<Finding> {
     let missing: Vec<&str> =
         members.iter().filter(|node| !online.contains(node)).map(String::as_str).collect();
     (!missing.is_empty()).then(|| {
-        let what = format!("the quorum queue {name:?} misses members: {}", missing.join(", "));
+        let what = format!("the quorum queue {name:?} has offline members: {}", missing.join(", "));
         let why = if online.len() * 2 > members.len() {
-            "it works as long as more than half of them are there; start them"
+            "it works only while a majority of its members is online; start the missing nodes"
         } else {
-            "without a majority it confirms nothing, and its events wait; start them"
+            "without a majority it confirms nothing, and its events wait; start the missing nodes"
         };
         let finding = Finding::new(Code::QueueMembers, Side::Broker, Level::Warning, what, why);
-        // For one whose process runs; that of another is the machine's to start.
+        // `start_app` helps only if the node's Erlang VM is still running.
         missing
             .iter()
-            .fold(finding, |finding, node| finding.cure(format!("rabbitmqctl --node {node} start_app")))
+            .fold(finding, |finding, node| finding.fix(format!("rabbitmqctl --node {node} start_app")))
     })
 }
 
@@ -48,7 +48,7 @@ mod tests {
 
     use super::*;
 
-    fn check(queues: &[(&str, &[&str])], expected: &[Code]) {
+    fn assert_codes(queues: &[(&str, &[&str])], expected: &[Code]) {
         let queue = |(leader, online): &(&str, &[&str])| -> Queue {
             let members = ["a", "b", "c"];
             serde_json::from_value(
@@ -57,7 +57,7 @@ mod tests {
             .expect("a queue")
         };
         let queues: Vec<Queue> = queues.iter().map(queue).collect();
-        let found = judge(queues.iter());
+        let found = check(queues.iter());
         assert_eq!(
             found.iter().filter_map(|finding| finding.code).collect::<Vec<_>>(),
             expected,
@@ -66,11 +66,11 @@ mod tests {
     }
 
     #[test]
-    fn members_and_leaders_are_counted() {
+    fn offline_members_and_a_single_leader_are_reported() {
         let all = &["a", "b", "c"][..];
-        check(&[("a", all), ("b", all), ("a", all)], &[]);
-        check(&[("a", all), ("a", all)], &[]);
-        check(&[("a", all), ("a", all), ("a", all)], &[Code::QueueLeaders]);
-        check(&[("a", &["a"])], &[Code::QueueMembers]);
+        assert_codes(&[("a", all), ("b", all), ("a", all)], &[]);
+        assert_codes(&[("a", all), ("a", all)], &[]);
+        assert_codes(&[("a", all), ("a", all), ("a", all)], &[Code::QueueLeaders]);
+        assert_codes(&[("a", &["a"])], &[Code::QueueMembers]);
     }
 }

@@ -1,4 +1,4 @@
-//! Policies of the broker, and the commands that change them.
+//! RabbitMQ policies and the `rabbitmqctl` commands that change them.
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -14,21 +14,22 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    /// For this queue alone, in place of the one it has, whose definition it begins with: that one may be for others as
-    /// well, and of other types.
-    pub(super) fn of_queue(kind: &str, queue: &str, now: Option<&Policy>) -> Self {
+    /// Creates a policy that matches only `queue` and overrides its current policy with the same definition.
+    ///
+    /// The current policy is left alone because it may also match other queues, of other types.
+    pub(super) fn for_queue(kind: &str, queue: &str, current: Option<&Policy>) -> Self {
         let name = format!("{kind}-{queue}");
-        let (priority, definition) = match now {
-            Some(now) if now.name == name => (now.priority, now.definition.clone()),
-            Some(now) => (now.priority + 1, now.definition.clone()),
+        let (priority, definition) = match current {
+            Some(current) if current.name == name => (current.priority, current.definition.clone()),
+            Some(current) => (current.priority + 1, current.definition.clone()),
             None => (0, Map::new()),
         };
-        let pattern = format!("^{}$", exactly(queue));
+        let pattern = format!("^{}$", escape_regex(queue));
         Self { name, pattern, apply_to: "queues".to_owned(), priority, definition }
     }
 
-    /// The command that gives it this definition, all else being the same.
-    pub(super) fn changed_to(&self, vhost: &str, definition: Map<String, Value>) -> String {
+    /// Returns the command that replaces the policy's definition, or clears the policy if that is empty.
+    pub(super) fn set_command(&self, vhost: &str, definition: Map<String, Value>) -> String {
         let (vhost, name) = (quoted(vhost), quoted(&self.name));
         if definition.is_empty() {
             return format!("rabbitmqctl clear_policy --vhost {vhost} {name}");
@@ -42,15 +43,15 @@ impl Policy {
     }
 }
 
-/// The regular expression of this text alone.
-fn exactly(text: &str) -> String {
-    text.chars().fold(String::new(), |pattern, letter| {
-        let escape = if letter.is_ascii_punctuation() && !"_-".contains(letter) { "\\" } else { "" };
-        pattern + escape + letter.encode_utf8(&mut [0; 4])
+/// Escapes `text` for use in a regular expression.
+fn escape_regex(text: &str) -> String {
+    text.chars().fold(String::new(), |pattern, character| {
+        let escape = if character.is_ascii_punctuation() && !"_-".contains(character) { "\\" } else { "" };
+        pattern + escape + character.encode_utf8(&mut [0; 4])
     })
 }
 
-/// One word of a POSIX shell.
+/// Quotes `text` as one argument for a POSIX shell.
 pub(in super::super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
@@ -60,12 +61,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_of_the_shell_holds_anything() {
+    fn shell_quoting_escapes_apostrophes() {
         assert_eq!(quoted("it's"), "'it'\\''s'");
     }
 
     #[test]
-    fn a_pattern_fits_its_queues_only() {
-        assert_eq!(Policy::of_queue("p", "a.b-c_d", None).pattern, "^a\\.b-c_d$");
+    fn queue_policy_pattern_is_escaped() {
+        assert_eq!(Policy::for_queue("p", "a.b-c_d", None).pattern, "^a\\.b-c_d$");
     }
 }

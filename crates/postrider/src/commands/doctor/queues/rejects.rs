@@ -1,4 +1,4 @@
-//! What becomes of a message that its consumer cannot handle (RabbitMQ manual, "Poison Message Handling").
+//! Checks delivery limits and dead-letter exchanges (RabbitMQ manual, "Poison Message Handling").
 
 use serde_json::{Map, Value, json};
 
@@ -7,48 +7,55 @@ use super::{Finding, Level, Queue};
 use crate::commands::doctor::list::Code;
 use crate::http::metrics::Side;
 
-/// What the cure calls the exchange and the queue of rejected messages.
+/// The name of the dead-letter exchange and queue in the suggested fix.
 const DEAD_LETTERS: &str = "dead-letters";
-/// The limit that RabbitMQ 4 has by default.
-const LIMIT: i64 = 20;
+/// The default delivery limit of quorum queues since RabbitMQ 4.0.
+const DEFAULT_DELIVERY_LIMIT: i64 = 20;
 
-/// The findings, one for all queues of a kind. Each queue comes with the policy that a person gave it; `version`: the
-/// broker's major one.
-pub(super) fn judge(queues: &[(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<Finding> {
+/// Returns one finding per problem, listing all affected queues.
+///
+/// Each queue is paired with its user policy. `version` is the broker's major version.
+pub(super) fn check(queues: &[(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<Finding> {
     let limited = |queue: &Queue| limit(queue, version).is_some();
     let dead_letters = |queue: &Queue| queue.setting("dead-letter-exchange").is_some();
-    let (mut dropping, mut careless) = (Vec::new(), Vec::new());
-    for asked in queues {
-        let queue = &asked.0;
+    let (mut dropping, mut unprotected) = (Vec::new(), Vec::new());
+    for entry in queues {
+        let queue = &entry.0;
         if !dead_letters(queue) && limited(queue) {
-            dropping.push(asked);
+            dropping.push(entry);
         } else if !dead_letters(queue) || (queue.is_quorum() && !limited(queue)) {
-            careless.push(asked);
+            unprotected.push(entry);
         }
     }
     let mut findings = Vec::new();
     if !dropping.is_empty() {
-        let what = format!("no dead-letter exchange behind a delivery limit: {}", names(&dropping));
-        let why = "a message that was delivered and not acknowledged as often as that is dropped, though it was confirmed";
+        let what = format!("delivery limit without a dead-letter exchange: {}", names(&dropping));
+        let why = "the broker drops a message that reaches the limit without being acknowledged";
         findings.push(finding(
             Code::DeliveryLimit,
             Level::Warning,
             what,
             why,
-            cures(&dropping, vhost, version),
+            fixes(&dropping, vhost, version),
         ));
     }
-    if !careless.is_empty() {
-        let what = format!("no dead-letter exchange, or no delivery limit: {}", names(&careless));
-        let why = "what a consumer rejects is gone, or what it cannot handle comes again for ever";
-        findings.push(finding(Code::NoDeadLetters, Level::Note, what, why, cures(&careless, vhost, version)));
+    if !unprotected.is_empty() {
+        let what = format!("no dead-letter exchange, or no delivery limit: {}", names(&unprotected));
+        let why = "a message that a consumer rejects is either dropped or redelivered indefinitely";
+        findings.push(finding(
+            Code::NoDeadLetters,
+            Level::Note,
+            what,
+            why,
+            fixes(&unprotected, vhost, version),
+        ));
     }
     findings
 }
 
-/// After so many failed deliveries a message leaves the queue; classic ones have none.
+/// Returns the queue's delivery limit. Only quorum queues have one.
 fn limit(queue: &Queue, version: u32) -> Option<i64> {
-    let default = (version >= 4).then_some(LIMIT);
+    let default = (version >= 4).then_some(DEFAULT_DELIVERY_LIMIT);
     let limit = queue.setting("delivery-limit").and_then(Value::as_i64).or(default);
     limit.filter(|limit| queue.is_quorum() && *limit >= 0)
 }
@@ -57,26 +64,26 @@ fn names(queues: &[&(Queue, Option<Policy>)]) -> String {
     queues.iter().map(|(queue, _)| queue.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// A queue for what is rejected, and the policies that lead there.
-fn cures(queues: &[&(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<String> {
+/// Returns the commands that create a dead-letter queue and route rejected messages to it.
+fn fixes(queues: &[&(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<String> {
     let declare = format!("rabbitmqadmin --vhost={} declare", quoted(vhost));
-    let mut cures = vec![
+    let mut fixes = vec![
         format!("{declare} exchange name={DEAD_LETTERS} type=fanout durable=true"),
         format!("{declare} queue name={DEAD_LETTERS} durable=true"),
         format!("{declare} binding source={DEAD_LETTERS} destination={DEAD_LETTERS}"),
     ];
-    let own = queues.iter().map(|(queue, policy)| {
-        let policy = Policy::of_queue(DEAD_LETTERS, &queue.name, policy.as_ref());
+    let policies = queues.iter().map(|(queue, policy)| {
+        let policy = Policy::for_queue(DEAD_LETTERS, &queue.name, policy.as_ref());
         let mut definition: Map<String, Value> = policy.definition.clone();
         definition.entry("dead-letter-exchange").or_insert_with(|| json!(DEAD_LETTERS));
-        // A classic queue has no such limit, and takes no policy that has one.
+        // A policy with a delivery limit would not apply to a classic queue.
         if queue.is_quorum() && limit(queue, version).is_none() {
-            definition.entry("delivery-limit").or_insert_with(|| json!(LIMIT));
+            definition.entry("delivery-limit").or_insert_with(|| json!(DEFAULT_DELIVERY_LIMIT));
         }
-        policy.changed_to(vhost, definition)
+        policy.set_command(vhost, definition)
     });
-    cures.extend(own);
-    cures
+    fixes.extend(policies);
+    fixes
 }
 
 fn finding(code: Code, level: Level, what: String, why: &str, cure: Vec<String>) -> Finding {
@@ -87,9 +94,9 @@ fn finding(code: Code, level: Level, what: String, why: &str, cure: Vec<String>)
 mod tests {
     use super::*;
 
-    fn check(version: u32, queue: &Value, expected: &[Code]) {
+    fn assert_codes(version: u32, queue: &Value, expected: &[Code]) {
         let queue: Queue = serde_json::from_value(queue.clone()).expect("a queue");
-        let found = judge(&[(queue, None)], "/", version);
+        let found = check(&[(queue, None)], "/", version);
         assert_eq!(
             found.iter().filter_map(|finding| finding.code).collect::<Vec<_>>(),
             expected,
@@ -98,17 +105,17 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_without_dead_letters_drops() {
+    fn delivery_limit_without_dead_lettering_is_reported() {
         let of =
             |policy: Value| json!({ "name": "q", "type": "quorum", "effective_policy_definition": policy });
-        check(3, &of(json!({})), &[Code::NoDeadLetters]);
-        check(4, &of(json!({})), &[Code::DeliveryLimit]);
-        check(4, &of(json!({ "delivery-limit": -1 })), &[Code::NoDeadLetters]);
-        check(3, &of(json!({ "delivery-limit": 3 })), &[Code::DeliveryLimit]);
-        check(3, &of(json!({ "dead-letter-exchange": "d" })), &[Code::NoDeadLetters]);
-        check(4, &of(json!({ "dead-letter-exchange": "d" })), &[]);
-        check(4, &json!({ "name": "q", "type": "classic" }), &[Code::NoDeadLetters]);
-        check(
+        assert_codes(3, &of(json!({})), &[Code::NoDeadLetters]);
+        assert_codes(4, &of(json!({})), &[Code::DeliveryLimit]);
+        assert_codes(4, &of(json!({ "delivery-limit": -1 })), &[Code::NoDeadLetters]);
+        assert_codes(3, &of(json!({ "delivery-limit": 3 })), &[Code::DeliveryLimit]);
+        assert_codes(3, &of(json!({ "dead-letter-exchange": "d" })), &[Code::NoDeadLetters]);
+        assert_codes(4, &of(json!({ "dead-letter-exchange": "d" })), &[]);
+        assert_codes(4, &json!({ "name": "q", "type": "classic" }), &[Code::NoDeadLetters]);
+        assert_codes(
             4,
             &json!({ "name": "q", "type": "classic", "arguments": { "x-dead-letter-exchange": "d" } }),
             &[],

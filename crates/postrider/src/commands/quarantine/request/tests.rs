@@ -1,41 +1,41 @@
 use super::*;
 
 #[test]
-fn what_became_of_an_event_is_told_by_its_state_and_whose_doing_that_is() {
+fn event_status_follows_from_row_state_and_slot_position() {
     for (verb, state, ours, passed, expected) in [
-        (Verb::Retry, "delivered", true, true, Became::Delivered),
-        (Verb::Retry, "delivered", false, false, Became::Delivered),
-        (Verb::Discard, "discarded", true, false, Became::Discarded),
-        (Verb::Retry, "released", false, true, Became::Released),
-        (Verb::Discard, "released", false, false, Became::NotRead),
-        (Verb::Park, "released", false, false, Became::NotRead),
-        (Verb::Park, "released", false, true, Became::Released),
-        (Verb::Park, "parked", true, true, Became::Parked),
-        (Verb::Park, "parked", false, false, Became::Parked),
-        (Verb::Retry, "parked", true, false, Became::ParkedAgain),
-        (Verb::Retry, "parked", false, false, Became::NotRead),
-        (Verb::Discard, "parked", false, true, Became::Left),
+        (OperatorAction::Retry, "delivered", true, true, EventStatus::Delivered),
+        (OperatorAction::Retry, "delivered", false, false, EventStatus::Delivered),
+        (OperatorAction::Discard, "discarded", true, false, EventStatus::Discarded),
+        (OperatorAction::Retry, "released", false, true, EventStatus::Released),
+        (OperatorAction::Discard, "released", false, false, EventStatus::NotRead),
+        (OperatorAction::Park, "released", false, false, EventStatus::NotRead),
+        (OperatorAction::Park, "released", false, true, EventStatus::Released),
+        (OperatorAction::Park, "parked", true, true, EventStatus::Parked),
+        (OperatorAction::Park, "parked", false, false, EventStatus::Parked),
+        (OperatorAction::Retry, "parked", true, false, EventStatus::ParkedAgain),
+        (OperatorAction::Retry, "parked", false, false, EventStatus::NotRead),
+        (OperatorAction::Discard, "parked", false, true, EventStatus::Left),
     ] {
-        assert_eq!(Became::of(verb, state, ours, passed), expected, "{verb:?} {state} {ours} {passed}");
+        assert_eq!(EventStatus::of(verb, state, ours, passed), expected, "{verb:?} {state} {ours} {passed}");
     }
 }
 
 #[test]
-fn only_what_was_asked_is_no_complaint() {
+fn results_other_than_the_requested_one_are_failures() {
     let wait = Duration::from_secs(7);
     for became in Counts::ALL {
         let mut counts = Counts::default();
         *counts.of(became) = 3;
-        assert_eq!(counts.words(), format!("3 {}", became.words()));
+        assert_eq!(counts.describe(), format!("3 {}", became.describe()));
         for (verb, wanted) in [
-            (Verb::Retry, &[Became::Delivered, Became::Parked][..]),
-            (Verb::Discard, &[Became::Discarded, Became::Parked]),
-            (Verb::Park, &[Became::Parked, Became::Delivered]),
+            (OperatorAction::Retry, &[EventStatus::Delivered, EventStatus::Parked][..]),
+            (OperatorAction::Discard, &[EventStatus::Discarded, EventStatus::Parked]),
+            (OperatorAction::Park, &[EventStatus::Parked, EventStatus::Delivered]),
         ] {
-            let fine = complaints(verb, &counts, wait).is_empty();
+            let fine = failures(verb, &counts, wait).is_empty();
             assert_eq!(fine, wanted.contains(&became), "{verb:?} {became:?}");
         }
     }
     let counts = Counts { not_read: 1, ..Counts::default() };
-    assert!(complaints(Verb::Retry, &counts, wait)[0].contains("within 7 s"));
+    assert!(failures(OperatorAction::Retry, &counts, wait)[0].contains("within 7 s"));
 }

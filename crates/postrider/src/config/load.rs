@@ -1,8 +1,7 @@
-//! Where values come from: the file, then the environment, then `--set`; the last one counts.
+//! Loads the configuration from the file, the environment and `--set`. Later sources override earlier ones.
 //!
-//! A name that is not known is an error wherever it stands, because a misspelt key that is passed
-//! over is a setting that silently does not hold. The one exception is an unknown *section* in the
-//! environment, where others write as well (Kubernetes sets `POSTRIDER_PORT`).
+//! Unknown names are errors, because ignoring a misspelt key would silently leave the default in effect. The
+//! exception is an unknown section in the environment, where Kubernetes sets `POSTRIDER_PORT` and others.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,18 +10,18 @@ use std::path::{Path, PathBuf};
 use postrider_credentials::Password;
 use toml::Value;
 
-use super::document::{defaults, find, insert, is_section, lay_presets, read_document, typed};
+use super::document::{apply_presets, defaults, find, insert, is_section, read_document, to_config};
 use super::keys::KEYS;
 use super::origin::{Origin, Values};
 use super::{Config, ConfigError, SecretUrl, check, route};
 
-/// Every variable of ours starts with this.
+/// The prefix of the environment variables.
 const PREFIX: &str = "POSTRIDER_";
 
 /// Everything a configuration can be read from.
 #[derive(Default)]
 pub(crate) struct Sources {
-    /// `--config`; without it, the variable `POSTRIDER_CONFIG`.
+    /// The `--config` argument, which overrides `POSTRIDER_CONFIG`.
     pub(crate) file: Option<PathBuf>,
     /// The environment.
     pub(crate) variables: Vec<(OsString, OsString)>,
@@ -30,24 +29,24 @@ pub(crate) struct Sources {
     pub(crate) set: Vec<String>,
 }
 
-/// A configuration, where each value of it came from, and what is to be said about it.
+/// A validated configuration together with the sources of its values.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) config: Config,
-    /// The values as they were laid over each other, by key; passwords masked.
+    /// The merged values, with passwords masked.
     pub(crate) values: Values,
-    /// Each `[[route]]`, as it stands in the file.
-    pub(crate) routes: Vec<route::Written>,
-    /// For the log, once there is one.
+    /// The `[[route]]` sections as written in the file.
+    pub(crate) routes: Vec<route::RouteSection>,
+    /// Warnings to log after the logger has been set up.
     pub(crate) warnings: Vec<String>,
 }
 
 impl Sources {
-    /// Reads, lays over each other and checks.
+    /// Reads, merges and validates all sources.
     pub(crate) fn load(self) -> Result<Loaded, ConfigError> {
         let mut values = defaults();
         let (mut warnings, mut routes) = (Vec::new(), Vec::new());
-        let variables = ours(self.variables)?;
+        let variables = prefixed(self.variables)?;
         let named =
             variables.get(&format!("{PREFIX}CONFIG")).filter(|name| !name.is_empty()).map(PathBuf::from);
         if let Some(path) = self.file.or(named) {
@@ -55,24 +54,24 @@ impl Sources {
                 ConfigError(format!("read the configuration file {}: {error}", path.display()))
             })?;
             read_file(&path, &text, &mut values, &mut routes)?;
-            find_beside(&path, &mut values);
+            resolve_relative_paths(&path, &mut values);
         }
         read_variables(&variables, &mut values, &mut warnings)?;
         for setting in &self.set {
             read_set(setting, &mut values)?;
         }
-        lay_presets(&mut values);
-        let mut config = typed(&values);
+        apply_presets(&mut values);
+        let mut config = to_config(&values);
         config.postgres.password = password(config.postgres.password_file.as_deref(), "postgres")?;
         config.rabbitmq.password = password(config.rabbitmq.password_file.as_deref(), "rabbitmq")?;
         check::check(&config, &values)?;
-        config.routes = routes.iter().map(|route| route.typed(&values)).collect::<Result<_, _>>()?;
+        config.routes = routes.iter().map(|route| route.to_config(&values)).collect::<Result<_, _>>()?;
         mask(&mut values);
         Ok(Loaded { config, values, routes, warnings })
     }
 }
 
-/// From here on the values are only shown.
+/// Masks the passwords in all URLs, so that the values can be displayed.
 fn mask(values: &mut Values) {
     for key in KEYS.iter().filter(|key| key.secret()) {
         match values.get_mut(&key.path()) {
@@ -88,15 +87,15 @@ fn mask(values: &mut Values) {
     }
 }
 
-/// The variables that start with our prefix.
-fn ours(variables: Vec<(OsString, OsString)>) -> Result<BTreeMap<String, String>, ConfigError> {
-    let mut ours = BTreeMap::new();
+/// Selects the variables that start with [`PREFIX`].
+fn prefixed(variables: Vec<(OsString, OsString)>) -> Result<BTreeMap<String, String>, ConfigError> {
+    let mut prefixed = BTreeMap::new();
     for (name, value) in variables {
         let Some(name) = name.to_str().filter(|name| name.starts_with(PREFIX)) else { continue };
         let value = value.into_string().map_err(|_| ConfigError(format!("read {name}: it is not UTF-8")))?;
-        ours.insert(name.to_owned(), value);
+        prefixed.insert(name.to_owned(), value);
     }
-    Ok(ours)
+    Ok(prefixed)
 }
 
 fn read_variables(
@@ -109,20 +108,20 @@ fn read_variables(
         if name == "config" {
             continue;
         }
-        // The first '_' ends the section; the key has more of them.
+        // Split at the first underscore, since only key names contain more.
         match name.split_once('_').filter(|(section, _)| is_section(section)) {
             Some((section, name)) => {
                 let key = find(section, name).map_err(|error| error.within(variable))?;
                 let before = values.get(&key.path()).map(|(_, origin)| origin.clone());
-                insert(key, key.read_text(text), Origin::Variable(variable.clone()), values)?;
+                insert(key, key.parse_text(text), Origin::Variable(variable.clone()), values)?;
                 if let Some(file @ Origin::File { .. }) = before.filter(|_| name == "url") {
-                    // Another login, of which the file's password is none.
+                    // The new URL may name another user, to whom the file's password does not belong.
                     let password = format!("{section}.password_file");
                     if matches!(values.get(&password), Some((_, Origin::File { .. }))) {
                         values.remove(&password);
                     }
                     warnings.push(format!(
-                        "{variable} stands above {} of {file}, and that file's password",
+                        "{variable} overrides {} from {file}; a password configured in that file is not used",
                         key.path()
                     ));
                 }
@@ -138,24 +137,24 @@ fn read_variables(
 fn read_set(setting: &str, values: &mut Values) -> Result<(), ConfigError> {
     let parts = setting.split_once('=').and_then(|(path, text)| Some((path.trim().split_once('.')?, text)));
     let Some(((section, name), text)) = parts else {
-        // Not repeated: what stands there may be a secret.
+        // Do not quote the argument, which may contain a secret.
         return Err(ConfigError("read --set: expected section.key=value".to_owned()));
     };
     if is_section(section) && name == "password" {
         return Err(ConfigError(format!(
-            "read {section}.password from --set: a password never comes from a flag, where every user of \
-             the machine sees it; use {section}.password_file"
+            "read {section}.password from --set: passwords are not accepted in flags, because other users \
+             can see them in the process list; use {section}.password_file"
         )));
     }
     let key = find(section, name).map_err(|error| error.within("--set"))?;
-    insert(key, key.read_text(text), Origin::Set, values)
+    insert(key, key.parse_text(text), Origin::Set, values)
 }
 
 fn read_file(
     path: &Path,
     text: &str,
     values: &mut Values,
-    routes: &mut Vec<route::Written>,
+    routes: &mut Vec<route::RouteSection>,
 ) -> Result<(), ConfigError> {
     let line = |offset: usize| text[..offset].matches('\n').count() + 1;
     let origin = |offset: usize| Origin::File { path: path.to_owned(), line: line(offset) };
@@ -165,9 +164,9 @@ fn read_file(
     })
 }
 
-/// The files with secrets stand beside the file that names them, unless it says where: systemd hands all of them over in a
-/// folder whose name only the service knows.
-fn find_beside(path: &Path, values: &mut Values) {
+/// Resolves relative `*_file` paths against the directory of the configuration file. This lets systemd pass
+/// all the files in one credentials directory, whose path is not known in advance.
+fn resolve_relative_paths(path: &Path, values: &mut Values) {
     let folder = path.parent().unwrap_or(Path::new(""));
     for key in KEYS.iter().filter(|key| key.name.ends_with("_file")) {
         if let Some((Value::String(file), _)) = values.get_mut(&key.path()) {
@@ -176,7 +175,7 @@ fn find_beside(path: &Path, values: &mut Values) {
     }
 }
 
-/// The file is read at each login; what cannot be read now is a mistake.
+/// Checks that the password file is readable now. It is read again at each login.
 fn password(file: Option<&Path>, section: &str) -> Result<Option<Password>, ConfigError> {
     let Some(file) = file else { return Ok(None) };
     let password = Password::File(file.to_owned());

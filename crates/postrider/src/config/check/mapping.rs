@@ -1,0 +1,142 @@
+//! Validates the keys that map outbox rows to messages.
+
+use std::collections::BTreeSet;
+
+use postrider_relay::{Extra, ExtraPlace, PAYLOAD, Role, TYPE_NAME, is_own_header, known_names};
+
+use super::super::{Config, ConfigError, Message, MessageFormat};
+use super::ensure;
+use crate::config::origin::{Origin, Values};
+
+/// Returns an error for the first rule that is violated.
+pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError> {
+    let Config { outbox, rabbitmq, message, .. } = config;
+    let columns = outbox.columns();
+    for role in Role::ALL.into_iter().filter(|role| role.is_required() && *role != Role::Id) {
+        let source = columns.get(role);
+        ensure(!source.column.is_empty() || source.default.is_some(), || {
+            format!(
+                "read outbox.{key} from {}: every event needs this value; name a column, or set \
+                 outbox.defaults to {key}=TEXT",
+                values[&format!("outbox.{}", role.as_str())].1,
+                key = role.as_str()
+            )
+        })?;
+    }
+    let extras = outbox.extras();
+    check_extras(&extras, message, values)?;
+    for route in &rabbitmq.routes {
+        ensure(outbox.table.contains(&route.table), || {
+            format!("read rabbitmq.routes: {} is not in outbox.table", route.table)
+        })?;
+    }
+    let templates = [
+        ("rabbitmq.exchange", &rabbitmq.exchange),
+        ("rabbitmq.routing_key", &rabbitmq.routing_key),
+        ("message.source", &message.source),
+        ("message.body", &message.body),
+        ("message.id", &message.id),
+        ("message.type", &message.event_type),
+        ("message.correlation_id", &message.correlation_id),
+        ("message.type_name", &message.type_name),
+    ];
+    let routes = rabbitmq.routes.iter().flat_map(|route| route.exchange.iter().chain(&route.routing_key));
+    let routes = routes.map(|template| ("rabbitmq.routes", template));
+    let headers = message.headers.iter().map(|header| ("message.headers", &header.value));
+    for (path, template) in templates.into_iter().chain(routes).chain(headers) {
+        let payload = (path == "message.body").then_some(PAYLOAD);
+        // `message.type_name` cannot refer to itself.
+        let known =
+            known_names(&extras).into_iter().filter(|name| path != "message.type_name" || *name != TYPE_NAME);
+        template.check(known.chain(payload)).map_err(|error| {
+            let origin = &values[path].1;
+            let hint = "declare other columns of the table in outbox.extra";
+            ConfigError(format!("read {path} from {origin}: {error}; {hint}"))
+        })?;
+    }
+    let source_needed =
+        matches!(message.format, MessageFormat::CloudEventsBinary | MessageFormat::CloudEventsStructured);
+    ensure(!source_needed || message.source.constant() != Some(""), || {
+        "read message.source: it is empty, but CloudEvents require a source".to_owned()
+    })?;
+    let has_body = message.body.constant() != Some("");
+    ensure(message.format != MessageFormat::Template || has_body, || {
+        "read message.body: it is empty, and message.format = template takes the body from it".to_owned()
+    })?;
+    let set_by_user = !matches!(values["message.body"].1, Origin::Default | Origin::Preset { .. });
+    ensure(message.format == MessageFormat::Template || !set_by_user || !has_body, || {
+        format!(
+            "read message.body from {}: it is used only with message.format = template, but the format is {}",
+            values["message.body"].1, values["message.format"].0
+        )
+    })?;
+    ensure(rabbitmq.exchange.constant().is_some() || !rabbitmq.declare, || {
+        format!(
+            "use rabbitmq.exchange = \"{}\" with rabbitmq.declare = true: the name depends on the event; \
+             create the exchanges yourself and set rabbitmq.declare to false",
+            rabbitmq.exchange
+        )
+    })
+}
+
+/// Checks that every column of `outbox.extra` has a valid, unique destination.
+fn check_extras(extras: &[Extra], message: &Message, values: &Values) -> Result<(), ConfigError> {
+    let mut destinations = BTreeSet::new();
+    for extra in extras {
+        match &extra.place {
+            ExtraPlace::Template => {}
+            ExtraPlace::Header(name) => {
+                ensure(!is_own_header(name), || {
+                    format!(
+                        "read outbox.extra: the header {name} is reserved by Postrider; give it another name"
+                    )
+                })?;
+                ensure(destinations.insert(format!("header {name}")), || {
+                    format!("read outbox.extra: two columns go to the header {name}")
+                })?;
+            }
+            ExtraPlace::Envelope(name) => {
+                let no_envelope = matches!(
+                    message.format,
+                    MessageFormat::Raw | MessageFormat::JsonString | MessageFormat::Template
+                );
+                ensure(!no_envelope, || {
+                    format!(
+                        "read outbox.extra: {} goes to the envelope, and message.format = {} has none",
+                        extra.column, values["message.format"].0
+                    )
+                })?;
+                ensure(message.format == MessageFormat::Envelope || is_attribute(name), || {
+                    format!(
+                        "read outbox.extra: a CloudEvents attribute name must be 1 to 20 characters from \
+                         a-z and 0-9 and must not be reserved: {name}"
+                    )
+                })?;
+                let taken = ["messageId", "type", "version", "occurredAt", "correlationId", "payload"];
+                let free = message.format != MessageFormat::Envelope || !taken.contains(&&**name);
+                ensure(free && destinations.insert(format!("member {name}")), || {
+                    format!("read outbox.extra: the envelope has a member {name} already")
+                })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether `name` can be an extension attribute (CloudEvents 1.0, "Naming conventions").
+fn is_attribute(name: &str) -> bool {
+    const RESERVED: [&str; 10] = [
+        "specversion",
+        "id",
+        "source",
+        "type",
+        "subject",
+        "time",
+        "datacontenttype",
+        "dataschema",
+        "data",
+        "traceparent",
+    ];
+    let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    (1..=20).contains(&name.len()) && name.bytes().all(allowed) && !RESERVED.contains(&name)
+}
