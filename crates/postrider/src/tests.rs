@@ -1,4 +1,5 @@
 //! Checks that the documentation and the alert rules match the code.
 
 mod alert_rules;
-mod manual;
+mod pages;
+mod reference;

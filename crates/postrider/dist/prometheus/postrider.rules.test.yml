@@ -50,7 +50,7 @@ tests:
             exp_annotations:
               summary: "No relay runs for slot s"
               description: "A relay ran within the last day, but none is running now. Events are not delivered and WAL accumulates. Start a relay."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderabsent
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderabsent
       - {alertname: PostriderNotProgressing, eval_time: 20m, exp_alerts: []}
       - {alertname: PostriderStandbyMissing, eval_time: 20m, exp_alerts: []}
 
@@ -70,7 +70,7 @@ tests:
             exp_annotations:
               summary: "No events are delivered from slot s"
               description: "No relay of this slot is ready. Their reasons: broker standby."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postridernotprogressing
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridernotprogressing
 
   - name: the broker blocks one relay, another holds, and each has an alert of its own
     interval: 1m
@@ -87,7 +87,7 @@ tests:
             exp_annotations:
               summary: "RabbitMQ blocks publishing for slot b"
               description: "The broker has blocked the connection because of a memory or disk alarm. Delivery resumes when the alarm clears."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderblocked
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderblocked
       - alertname: PostriderHeld
         eval_time: 15m
         exp_alerts:
@@ -95,7 +95,7 @@ tests:
             exp_annotations:
               summary: "The relay of slot h has paused delivery"
               description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderheld
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderheld
       - {alertname: PostriderNotProgressing, eval_time: 15m, exp_alerts: []}
 
   - name: one event waits while others flow
@@ -111,7 +111,7 @@ tests:
             exp_annotations:
               summary: "An event of slot s has been waiting for 10m 0s"
               description: "The broker has not confirmed the oldest outstanding event. Run postrider tail to see why it is retried."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postridereventslate
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridereventslate
 
   - name: a slot keeps more and more, until Postgres would end it
     interval: 1m
@@ -133,7 +133,7 @@ tests:
             exp_annotations:
               summary: "Postgres keeps 16GiB of WAL for slot s"
               description: "The disk will fill up if this continues. Run postrider doctor to find out what holds the slot back."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotretainswal
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotretainswal
       - {alertname: PostriderSlotNotReserved, eval_time: 10m, exp_alerts: []}
       - alertname: PostriderSlotNotReserved
         eval_time: 15m
@@ -142,7 +142,7 @@ tests:
             exp_annotations:
               summary: "The WAL of slot s is extended"
               description: "The slot keeps more than max_wal_size."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnotreserved
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnotreserved
       - alertname: PostriderSlotNotReserved
         eval_time: 25m
         exp_alerts:
@@ -150,7 +150,7 @@ tests:
             exp_annotations:
               summary: "The WAL of slot s is unreserved"
               description: "The slot keeps more than max_slot_wal_keep_size allows: the next checkpoint may invalidate it."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnotreserved
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnotreserved
       - {alertname: PostriderSlotNearlyLost, eval_time: 15m, exp_alerts: []}
       - alertname: PostriderSlotNearlyLost
         eval_time: 18m
@@ -159,7 +159,7 @@ tests:
             exp_annotations:
               summary: "Slot s is about to be invalidated"
               description: "Only 10% of max_slot_wal_keep_size is left. Restore delivery or raise the limit."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnearlylost
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnearlylost
 
   - name: one event is quarantined, and its followers say nothing new
     interval: 1m
@@ -175,7 +175,7 @@ tests:
             exp_annotations:
               summary: "Events of slot s are being quarantined: unrouted"
               description: "These events could not be delivered, and later events of their aggregates wait behind them. Fix the cause, then run postrider quarantine retry."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderquarantinegrows
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderquarantinegrows
       - {alertname: PostriderQuarantineGrows, eval_time: 30m, exp_alerts: []}
 
   - name: a standby that was there for an hour is gone; the only relay of another slot stood by for a minute as it began
@@ -193,7 +193,7 @@ tests:
             exp_annotations:
               summary: "No standby relay for slot two"
               description: "A standby ran for most of the last day. If the active relay fails now, nothing takes over."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderstandbymissing
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstandbymissing
 
   - name: the canary does not come back
     interval: 1m
@@ -208,7 +208,7 @@ tests:
             exp_annotations:
               summary: "No test event of slot s has arrived for 4m 5s"
               description: "The canary's test events no longer reach its queue, so the path from PostgreSQL to consumers is interrupted. Run postrider doctor."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postridercanarysilent
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridercanarysilent
 
   - name: two processes of a consumer receive everything twice, and fail at every other message
     interval: 1m
@@ -226,7 +226,7 @@ tests:
             exp_annotations:
               summary: "billing receives many messages twice"
               description: "300 duplicates in 15 minutes, more than a tenth of what it handled. None is handled twice, but something keeps resending or redelivering them."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxduplicates
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxduplicates
       - alertname: PostriderInboxRetries
         eval_time: 20m
         exp_alerts:
@@ -234,7 +234,7 @@ tests:
             exp_annotations:
               summary: "billing retries many messages"
               description: "150 attempts failed in 15 minutes, more than a tenth of what it handled."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxretries
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxretries
       - {alertname: PostriderInboxFailed, eval_time: 15m, exp_alerts: []}
       - alertname: PostriderInboxFailed
         eval_time: 25m
@@ -243,4 +243,4 @@ tests:
             exp_annotations:
               summary: "billing has 2 messages that it could not handle"
               description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
-              runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxfailed
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed

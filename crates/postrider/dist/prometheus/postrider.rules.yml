@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: "No relay runs for slot {{ $labels.slot }}"
           description: "A relay ran within the last day, but none is running now. Events are not delivered and WAL accumulates. Start a relay."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderabsent
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderabsent
 
       - alert: PostriderNotProgressing
         expr: |
@@ -29,7 +29,7 @@ groups:
         annotations:
           summary: "No events are delivered from slot {{ $labels.slot }}"
           description: "No relay of this slot is ready. Their reasons:{{ range query (printf `postrider_ready{slot=%q} == 1` $labels.slot) | sortByLabel `reason` }} {{ .Labels.reason }}{{ end }}."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postridernotprogressing
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridernotprogressing
 
       - alert: PostriderBlocked
         expr: max by (slot) (postrider_ready{reason="blocked"}) == 1
@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "RabbitMQ blocks publishing for slot {{ $labels.slot }}"
           description: "The broker has blocked the connection because of a memory or disk alarm. Delivery resumes when the alarm clears."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderblocked
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderblocked
 
       - alert: PostriderHeld
         expr: max by (slot) (postrider_ready{reason="held"}) == 1
@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: "The relay of slot {{ $labels.slot }} has paused delivery"
           description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderheld
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderheld
 
       - alert: PostriderEventsLate
         expr: max by (slot) (postrider_oldest_unconfirmed_seconds) > 300
@@ -59,7 +59,7 @@ groups:
         annotations:
           summary: "An event of slot {{ $labels.slot }} has been waiting for {{ $value | humanizeDuration }}"
           description: "The broker has not confirmed the oldest outstanding event. Run postrider tail to see why it is retried."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postridereventslate
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridereventslate
 
       - alert: PostriderSlotRetainsWal
         expr: max by (slot) (postrider_slot_retained_bytes) > 10737418240
@@ -69,7 +69,7 @@ groups:
         annotations:
           summary: "Postgres keeps {{ $value | humanize1024 }}B of WAL for slot {{ $labels.slot }}"
           description: "The disk will fill up if this continues. Run postrider doctor to find out what holds the slot back."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotretainswal
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotretainswal
 
       - alert: PostriderSlotNotReserved
         expr: max by (slot, status) (postrider_slot_wal_status{status!="reserved"}) == 1
@@ -79,7 +79,7 @@ groups:
         annotations:
           summary: "The WAL of slot {{ $labels.slot }} is {{ $labels.status }}"
           description: "{{ if eq $labels.status `extended` }}The slot keeps more than max_wal_size.{{ else }}The slot keeps more than max_slot_wal_keep_size allows: the next checkpoint may invalidate it.{{ end }}"
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnotreserved
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnotreserved
 
       - alert: PostriderSlotNearlyLost
         expr: |
@@ -93,7 +93,7 @@ groups:
         annotations:
           summary: "Slot {{ $labels.slot }} is about to be invalidated"
           description: "Only {{ $value | humanizePercentage }} of max_slot_wal_keep_size is left. Restore delivery or raise the limit."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderslotnearlylost
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnearlylost
 
       - alert: PostriderQuarantineGrows
         expr: sum by (slot, reason) (increase(postrider_events_quarantined_total{reason!="follower"}[15m])) > 0
@@ -102,7 +102,7 @@ groups:
         annotations:
           summary: "Events of slot {{ $labels.slot }} are being quarantined: {{ $labels.reason }}"
           description: "These events could not be delivered, and later events of their aggregates wait behind them. Fix the cause, then run postrider quarantine retry."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderquarantinegrows
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderquarantinegrows
 
       - alert: PostriderStandbyMissing
         expr: |
@@ -114,7 +114,7 @@ groups:
         annotations:
           summary: "No standby relay for slot {{ $labels.slot }}"
           description: "A standby ran for most of the last day. If the active relay fails now, nothing takes over."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderstandbymissing
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstandbymissing
 
       - alert: PostriderCanarySilent
         expr: max by (slot) (postrider_canary_age_seconds) > 180
@@ -123,7 +123,7 @@ groups:
         annotations:
           summary: "No test event of slot {{ $labels.slot }} has arrived for {{ $value | humanizeDuration }}"
           description: "The canary's test events no longer reach its queue, so the path from PostgreSQL to consumers is interrupted. Run postrider doctor."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postridercanarysilent
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridercanarysilent
 
   # For consumers that use the postrider-inbox crate, which exports these metrics.
   - name: postrider-inbox
@@ -139,7 +139,7 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} receives many messages twice"
           description: "{{ $value | humanize }} duplicates in 15 minutes, more than a tenth of what it handled. None is handled twice, but something keeps resending or redelivering them."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxduplicates
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxduplicates
 
       - alert: PostriderInboxRetries
         expr: |
@@ -152,7 +152,7 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} retries many messages"
           description: "{{ $value | humanize }} attempts failed in 15 minutes, more than a tenth of what it handled."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxretries
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxretries
 
       # For consumers in any language. inbox.queries.yml reads this metric from the consumer's database.
       - alert: PostriderInboxFailed
@@ -163,4 +163,4 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} has {{ $value }} messages that it could not handle"
           description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
-          runbook_url: file:///usr/share/doc/postrider/README.md#postriderinboxfailed
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed

@@ -1,14 +1,14 @@
-//! The alerts in `dist/prometheus` are those that the manual explains, on metrics that exist.
+//! Checks the alert rules in `dist/prometheus` against the runbook and the list of metrics.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::pages;
 use crate::http::metrics::METRICS;
-use crate::tests::manual::text as manual;
 
-/// The manual where the package puts it.
-const RUNBOOK: &str = "file:///usr/share/doc/postrider/README.md#";
+/// The location of the runbook in the Debian package.
+const RUNBOOK: &str = "file:///usr/share/doc/postrider/docs/runbook.md#";
 
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/prometheus")
@@ -18,34 +18,32 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(folder().join(name)).expect("read a file of dist/prometheus")
 }
 
-/// The rules, each with the lines that are its own.
+/// Splits a rules file into pairs of alert name and definition.
 fn rules(text: &str) -> Vec<(&str, &str)> {
     let rules = text.split("- alert: ").skip(1);
     rules.map(|rule| rule.split_once('\n').expect("a rule has more than its name")).collect()
 }
 
-/// The words in a text that begin like a metric.
+/// Extracts the Postrider metric names from `text`.
 fn metrics_in(text: &str) -> BTreeSet<&str> {
-    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("postrider_")).collect()
 }
 
 #[test]
-fn each_alert_says_what_a_person_needs_and_has_its_paragraph_in_the_manual() {
-    let (rules_text, tests, manual) =
-        (read("postrider.rules.yml"), read("postrider.rules.test.yml"), manual());
+fn every_alert_has_annotations_a_test_and_a_runbook_section() {
+    let (rules_text, tests) = (read("postrider.rules.yml"), read("postrider.rules.test.yml"));
     let rules = rules(&rules_text);
-    let section = manual.split_once("\n## Alerts and runbook\n").expect("the manual's section").1;
-    let section = section.split("\n## ").next().expect("its text");
+    let section = pages::section("runbook.md", "Alerts");
     let headings: BTreeSet<_> =
         section.lines().filter_map(|line| line.strip_prefix("### Postrider")).collect();
     let names: BTreeSet<_> = rules.iter().filter_map(|(name, _)| name.strip_prefix("Postrider")).collect();
-    assert_eq!(names, headings, "the alerts, and the paragraphs of the manual");
+    assert_eq!(names, headings, "alerts and runbook sections");
     for (name, rule) in rules {
         for part in ["severity: ", "summary: ", "description: "] {
             assert!(rule.contains(part), "{name} has no {part}");
         }
-        // GitHub's anchors are headings in small letters.
+        // GitHub's anchors are headings in lower case.
         let url = format!("runbook_url: {RUNBOOK}{}\n", name.to_lowercase());
         assert!(rule.contains(&url), "{name} does not have {url}");
         assert!(tests.contains(&format!("- alertname: {name}\n")), "no test raises {name}");
@@ -53,7 +51,7 @@ fn each_alert_says_what_a_person_needs_and_has_its_paragraph_in_the_manual() {
 }
 
 #[test]
-fn each_alert_asks_for_metrics_that_exist() {
+fn alerts_use_only_existing_metrics() {
     let inbox = Path::new(env!("CARGO_MANIFEST_DIR")).join("../inbox/README.md");
     let inbox = std::fs::read_to_string(inbox).expect("read the inbox's manual");
     let queries = read("inbox.queries.yml");
@@ -74,11 +72,12 @@ fn each_alert_asks_for_metrics_that_exist() {
 }
 
 #[test]
-fn prometheus_takes_the_rules_and_they_pass_their_tests() {
+fn rules_pass_promtool_checks_and_tests() {
     for arguments in [["check", "config", "prometheus.yml"], ["test", "rules", "postrider.rules.test.yml"]] {
         let checked = Command::new("promtool").args(arguments).current_dir(folder()).output();
         let checked = checked.expect("start promtool: `cargo xtask install` installs it, with prometheus");
-        let said = [checked.stdout, checked.stderr].map(|said| String::from_utf8_lossy(&said).into_owned());
-        assert!(checked.status.success(), "promtool {}:\n{}", arguments.join(" "), said.concat());
+        let output =
+            [checked.stdout, checked.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+        assert!(checked.status.success(), "promtool {}:\n{}", arguments.join(" "), output.concat());
     }
 }

@@ -1,0 +1,142 @@
+//! Generates the reference tables in `docs/` from the code, and checks that the committed pages are current.
+
+use clap::{Arg, Command, CommandFactory as _};
+use postrider_relay::OutcomeKind;
+use serde_json::Value;
+
+use super::pages;
+use crate::cli::Cli;
+use crate::http::health::{Health, HealthState, sample};
+use crate::http::metrics::{Kind, METRICS};
+use crate::http::status::Status;
+use crate::{commands, config};
+
+const BEGIN: &str = "<!-- begin generated -->\n";
+const END: &str = "<!-- end generated -->\n";
+
+#[test]
+fn generated_pages_are_current() {
+    let mut outdated = Vec::new();
+    for (name, generated) in [
+        ("cli.md", cli_reference()),
+        ("configuration.md", config::keys_reference()),
+        ("doctor.md", commands::findings_reference()),
+        ("metrics.md", metrics_reference()),
+    ] {
+        let page = pages::read(name);
+        let (before, rest) = page.split_once(BEGIN).expect("the begin marker");
+        let (_, after) = rest.split_once(END).expect("the end marker");
+        let expected = format!("{before}{BEGIN}\n{generated}\n{END}{after}");
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            std::fs::write(pages::path(name), expected).expect("write the page");
+        } else if page != expected {
+            outdated.push(name);
+        }
+    }
+    assert!(
+        outdated.is_empty(),
+        "regenerate {outdated:?} with: UPDATE_GOLDEN=1 cargo test -p postrider --bin postrider reference"
+    );
+}
+
+fn metrics_reference() -> String {
+    let rows = METRICS.iter().map(|metric| {
+        let kind = match metric.kind {
+            Kind::Counter => "counter",
+            Kind::Gauge => "gauge",
+            Kind::Histogram { .. } => "histogram",
+        };
+        let labels = metric.labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
+        format!("| `{}` | {kind} | {labels} | {} |\n", metric.name, metric.help)
+    });
+    format!("| Name | Type | Labels | Description |\n| --- | --- | --- | --- |\n{}", rows.collect::<String>())
+}
+
+fn cli_reference() -> String {
+    let mut command = Cli::command().disable_help_subcommand(true);
+    command.build();
+    let global = command.get_arguments().filter(|arg| arg.is_global_set());
+    format!("## Global options\n{}{}", options_table(global), command_sections(&command))
+}
+
+/// Returns one section for each leaf command below `command`.
+fn command_sections(command: &Command) -> String {
+    if command.has_subcommands() {
+        return command.get_subcommands().map(command_sections).collect();
+    }
+    let name = command.get_bin_name().expect("the command has been built");
+    let about = command.get_about().expect("every command has a description");
+    let options = command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help");
+    format!("\n## `{name}`\n\n{about}.\n{}", options_table(options))
+}
+
+fn options_table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
+    let rows: String = args.map(option_row).collect();
+    if rows.is_empty() { rows } else { format!("\n| Option | Description |\n| --- | --- |\n{rows}") }
+}
+
+fn option_row(arg: &Arg) -> String {
+    let mut sentences = vec![arg.get_help().expect("every option has help text").to_string()];
+    if arg.is_required_set() {
+        sentences.push("Required".to_owned());
+    }
+    if arg.get_action().takes_values() {
+        let values: Vec<_> =
+            arg.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect();
+        if !values.is_empty() && !arg.is_hide_possible_values_set() {
+            sentences.push(format!("Values: `{}`", values.join("`, `")));
+        }
+        let default = arg.get_default_values().first().filter(|value| !value.is_empty());
+        sentences.extend(default.map(|value| format!("Default: `{}`", value.display())));
+    }
+    let [usage, description] = [arg.to_string(), sentences.join(". ")].map(|cell| cell.replace('|', "\\|"));
+    format!("| `{usage}` | {description}. |\n")
+}
+
+/// Returns the names in the first column of the table under a heading of the monitoring page.
+fn documented_names(heading: &str) -> Vec<String> {
+    let section = pages::section("monitoring.md", heading);
+    let cells = section.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
+    cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect()
+}
+
+#[test]
+fn every_verdict_is_documented() {
+    assert_eq!(documented_names("Following events"), OutcomeKind::WORDS);
+}
+
+#[test]
+fn every_status_key_is_documented() {
+    let mut documented = documented_names("Status document");
+    documented.sort();
+    assert_eq!(documented, status_keys(), "the table in docs/monitoring.md");
+}
+
+/// Returns the dotted paths of all keys of `/status`. Maps by reason are left empty, so each counts as one key.
+fn status_keys() -> Vec<String> {
+    fn add(path: &str, value: &Value, keys: &mut Vec<String>) {
+        match value {
+            Value::Object(inner) if !inner.is_empty() => {
+                for (name, value) in inner {
+                    add(&format!("{path}{}{name}", if path.is_empty() { "" } else { "." }), value, keys);
+                }
+            }
+            _ => keys.push(path.to_owned()),
+        }
+    }
+    let state = HealthState::new();
+    let relay =
+        postrider_relay::Snapshot { counters: postrider_relay::Counters::default(), ..sample::relay() };
+    state.publish(Health {
+        ready: Ok(()),
+        detail: String::new(),
+        relay: Some(relay),
+        slot: Some(sample::slot()),
+    });
+    state.update_peers(|peers| peers.quarantine = Some(std::collections::BTreeMap::new()));
+    let status = serde_json::to_value(Status::new("postrider", &state)).expect("serialise the status");
+    let mut keys = Vec::new();
+    add("", &status, &mut keys);
+    keys.sort();
+    keys
+}
