@@ -8,6 +8,8 @@ use postrider_relay as relay;
 
 use crate::config::{Config, ConfigError, ExtraRoute, Message, MessageFormat, TableRoute, split_type_name};
 
+pub(crate) use target as subject;
+
 /// Returns the PostgreSQL connection settings.
 pub(crate) fn server(config: &Config) -> Result<Server, ConfigError> {
     let url =
@@ -88,9 +90,10 @@ pub(crate) fn publisher(config: &Config) -> Result<postrider_rabbitmq::Settings,
 }
 
 /// Returns the settings of the relay's state machine.
-pub(crate) fn relay(config: &Config) -> relay::Settings {
+#[expect(clippy::unnecessary_wraps, reason = "the main loop builds all its settings with `?`")]
+pub(crate) fn relay(config: &Config) -> Result<relay::Settings, ConfigError> {
     let (rabbitmq, limits, retry) = (&config.rabbitmq, &config.limits, &config.retry);
-    relay::Settings {
+    Ok(relay::Settings {
         mapping: mapping(config),
         lanes: rabbitmq.lanes,
         window_events: rabbitmq.window_events,
@@ -107,7 +110,7 @@ pub(crate) fn relay(config: &Config) -> relay::Settings {
         retention: config.quarantine.retention,
         report_every: config.postgres.report_every,
         seed: fastrand::u64(..),
-    }
+    })
 }
 
 /// Returns the settings that map outbox rows to messages.

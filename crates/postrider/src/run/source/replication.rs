@@ -100,7 +100,7 @@ impl Replication {
     pub(crate) fn new(config: &Config) -> Result<Self, ConfigError> {
         Ok(Self {
             server: build::server(config)?,
-            target: build::target(config)?,
+            target: build::subject(config)?,
             report_every: config.postgres.report_every,
             hold_only: false,
             state: State::Waiting(Instant::now()),
