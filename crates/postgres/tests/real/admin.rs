@@ -1,38 +1,40 @@
-//! The admin connection: which host it takes.
+//! Host selection and login methods, for both the SQL and the replication client.
 
 use anyhow::Result;
 use postrider_postgres::{Admin, Error, Reason, Server};
 
-use crate::rig::{RELAY, RELAY_PASSWORD, Rig, options, receives, shared, socket_url, start, stopped};
+use crate::support::{
+    RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, receives, shared, socket_url, start,
+};
 
-/// A port where nobody listens: below those that are handed out.
+/// A closed port, below the range that test servers use.
 const DEAD: u16 = 1;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_host_that_takes_writes_is_taken_by_both_clients() -> Result<()> {
+async fn both_clients_use_the_first_writable_host() -> Result<()> {
     let live = shared().await?;
-    let mut rig = Rig::ready("several_hosts").await?;
+    let mut env = TestEnv::ready("several_hosts").await?;
     let read_only = start({
         let mut options = options();
         options.settings.push(("default_transaction_read_only".to_owned(), "off".to_owned()));
         options
     })
     .await?;
-    let other = Rig::empty_on(&read_only, "several_hosts").await?;
+    let other = TestEnv::empty_on(&read_only, "several_hosts").await?;
     other.execute("alter database several_hosts set default_transaction_read_only = on").await?;
-    rig.server_url = format!(
+    env.server_url = format!(
         "postgres://{RELAY}:{RELAY_PASSWORD}@127.0.0.1:{DEAD},127.0.0.1:{},127.0.0.1:{}/several_hosts\
          ?target_session_attrs=read-write",
         read_only.port(),
         live.port()
     );
-    let (admin, mut stream) = rig.run().await?;
+    let (admin, mut stream) = env.run().await?;
     assert_eq!(admin.endpoint(), format!("127.0.0.1:{}", live.port()));
-    rig.insert("found").await?;
+    env.insert("found").await?;
     receives(&mut stream, "found").await?;
 
-    // None that will do: each says why.
-    let none = rig.server_url.replace(&format!(",127.0.0.1:{}/", live.port()), "/");
+    // If no host is usable, the error gives the reason for each.
+    let none = env.server_url.replace(&format!(",127.0.0.1:{}/", live.port()), "/");
     match Admin::connect(&Server::parse(&none)?).await {
         Err(Error::Outage(why)) => assert!(why.contains("refused") && why.contains("read only"), "{why}"),
         other => panic!("{:?}", other.map(|admin| admin.endpoint())),
@@ -42,38 +44,38 @@ async fn the_first_host_that_takes_writes_is_taken_by_both_clients() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_unix_socket_serves_both_clients() -> Result<()> {
-    let mut rig = Rig::ready("socket").await?;
-    rig.server_url = socket_url(shared().await?, RELAY, "socket");
-    let (admin, mut stream) = rig.run().await?;
+    let mut env = TestEnv::ready("socket").await?;
+    env.server_url = socket_url(shared().await?, RELAY, "socket");
+    let (admin, mut stream) = env.run().await?;
     assert!(admin.endpoint().starts_with('/'), "{}", admin.endpoint());
-    rig.insert("by the socket").await?;
+    env.insert("by the socket").await?;
     receives(&mut stream, "by the socket").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_md5_password_lets_both_clients_in() -> Result<()> {
+async fn both_clients_support_md5_passwords() -> Result<()> {
     let server = start(options()).await?;
-    let mut rig = Rig::ready_on(&server, "md5").await?;
-    rig.execute("set password_encryption = md5; create role old login replication password 'old-secret'")
+    let mut env = TestEnv::ready_on(&server, "md5").await?;
+    env.execute("set password_encryption = md5; create role old login replication password 'old-secret'")
         .await?;
-    rig.execute(&format!("grant {RELAY} to old")).await?;
-    // scram-sha-256 in pg_hba.conf would refuse it; md5 takes both kinds.
-    let path: String = rig.sql.query_one("show hba_file", &[]).await?.get(0);
+    env.execute(&format!("grant {RELAY} to old")).await?;
+    // The md5 method accepts both kinds of stored password.
+    let path: String = env.sql.query_one("show hba_file", &[]).await?.get(0);
     let lines = std::fs::read_to_string(&path)?.replace("scram-sha-256", "md5");
     std::fs::write(&path, lines)?;
-    rig.execute("select pg_reload_conf()").await?;
-    rig.server_url = server.url("old", "old-secret", "md5");
-    let (_admin, mut stream) = rig.run().await?;
-    rig.insert("by md5").await?;
+    env.execute("select pg_reload_conf()").await?;
+    env.server_url = server.url("old", "old-secret", "md5");
+    let (_admin, mut stream) = env.run().await?;
+    env.insert("by md5").await?;
     receives(&mut stream, "by md5").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_refuses_stops_only_where_no_other_may_let_us_in() -> Result<()> {
+async fn a_rejected_login_is_fatal_only_if_all_hosts_answered() -> Result<()> {
     let live = shared().await?.port();
     let url = |hosts: &str| format!("postgres://{RELAY}:wrong@{hosts}/postgres");
     let alone = Admin::connect(&Server::parse(&url(&format!("127.0.0.1:{live}")))?).await;
-    assert_eq!(stopped(alone.map(drop))?.reason, Reason::Password);
+    assert_eq!(expect_fatal(alone.map(drop))?.reason, Reason::Password);
     let both = Admin::connect(&Server::parse(&url(&format!("127.0.0.1:{live},127.0.0.1:{DEAD}")))?).await;
     assert!(matches!(both, Err(Error::Outage(_))));
     Ok(())

@@ -1,21 +1,24 @@
-//! The doctor on real servers; each finding is provoked, and mended, where the binary is tested.
+//! The order and content of findings. The binary's tests cover each finding and its fix.
 
 use anyhow::Result;
-use postrider_postgres::{Cause, Reason, Severity};
+use postrider_postgres::{FindingCode, Reason, Severity};
 
-use crate::rig::{Rig, options, start};
+use crate::support::{TestEnv, options, start};
 
 const COLUMNS: &[&str] = &["id", "aggregate_type", "aggregate_id", "event_type", "payload"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_could_not_run_is_an_error_with_the_stops_own_cure() -> Result<()> {
-    let rig = Rig::ready("doctor_stop").await?;
-    rig.execute("drop publication postrider").await?;
-    let symptoms = rig.admin().await?.doctor(&rig.subject, COLUMNS).await?;
-    let symptom = &symptoms[0];
-    assert_eq!((symptom.cause, symptom.severity), (Cause::Stop(Reason::NoPublication), Severity::Error));
-    assert!(symptoms.is_sorted_by(|a, b| a.severity >= b.severity), "{symptoms:?}");
-    assert_eq!(symptom.cure, ["postrider recover"]);
+async fn a_fatal_problem_is_listed_first_with_its_fix() -> Result<()> {
+    let env = TestEnv::ready("doctor_stop").await?;
+    env.execute("drop publication postrider").await?;
+    let findings = env.admin().await?.doctor(&env.target, COLUMNS).await?;
+    let finding = &findings[0];
+    assert_eq!(
+        (finding.cause, finding.severity),
+        (FindingCode::Stop(Reason::NoPublication), Severity::Error)
+    );
+    assert!(findings.is_sorted_by(|a, b| a.severity >= b.severity), "{findings:?}");
+    assert_eq!(finding.cure, ["postrider recover"]);
     Ok(())
 }
 
@@ -27,12 +30,14 @@ async fn a_prepared_transaction_is_named() -> Result<()> {
         options
     })
     .await?;
-    let rig = Rig::ready_on(&server, "prepared").await?;
-    rig.execute("begin; create table t (id int); prepare transaction 'forgotten'").await?;
-    // Creating a slot waits for it as for any other.
-    let hasty = postrider_postgres::Init { wait: std::time::Duration::from_secs(2), failover: false };
-    let second = rig.subject.with_slot("second")?;
-    let stop = crate::rig::stopped(rig.owner.slot_create(&second, hasty, &mut |_| {}).await)?;
-    assert!(stop.why.contains("a prepared transaction"), "{stop}");
-    rig.execute("rollback prepared 'forgotten'").await
+    let env = TestEnv::ready_on(&server, "prepared").await?;
+    env.execute("begin; create table t (id int); prepare transaction 'forgotten'").await?;
+    // Slot creation also waits for prepared transactions.
+    let short_wait =
+        postrider_postgres::SlotOptions { wait: std::time::Duration::from_secs(2), failover: false };
+    let second = env.target.with_slot("second")?;
+    let problem =
+        crate::support::expect_fatal(env.owner.slot_create(&second, short_wait, &mut |_| {}).await)?;
+    assert!(problem.why.contains("a prepared transaction"), "{problem}");
+    env.execute("rollback prepared 'forgotten'").await
 }

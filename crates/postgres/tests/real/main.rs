@@ -1,16 +1,15 @@
-//! The Postgres edge on real servers: every stop with its cure, the stream through faults, the quarantine,
-//! init and slots, TLS.
+//! Tests of the PostgreSQL crate against real servers.
 
 mod admin;
 mod doctor;
+mod extended;
+mod fatal_problems;
 mod init;
+mod privileges;
 mod quarantine;
-mod rig;
-mod rights;
 mod settings;
 mod slots;
 mod sqlstates;
-mod stops;
 mod stream;
+mod support;
 mod tls;
-mod versions;

@@ -1,14 +1,14 @@
-//! The settings of a session: each that the server has is pinned by us, or left for a reason.
+//! Every session setting of the server is either pinned or deliberately left alone.
 
 use anyhow::Result;
 use postrider_postgres::{LEFT_SETTINGS, pinned_settings};
 
-use crate::rig::Rig;
+use crate::support::TestEnv;
 
-/// A new version's settings are undecided until somebody has looked at them.
-pub(crate) async fn are_decided(rig: &Rig) -> Result<()> {
+/// Fails when a new server version adds a setting that has not been reviewed.
+pub(crate) async fn assert_all_reviewed(env: &TestEnv) -> Result<()> {
     let query = "select name, category from pg_settings where context in ('user', 'superuser')";
-    let settings = rig.sql.query(query, &[]).await?;
+    let settings = env.sql.query(query, &[]).await?;
     assert!(settings.len() > 100, "{}", settings.len());
     let pinned: Vec<&str> = pinned_settings().collect();
     let mut undecided = Vec::new();
@@ -20,11 +20,11 @@ pub(crate) async fn are_decided(rig: &Rig) -> Result<()> {
             undecided.push(format!("{name} ({category})"));
         }
     }
-    assert!(undecided.is_empty(), "neither pinned nor left in session.rs: {undecided:#?}");
+    assert!(undecided.is_empty(), "not listed in session_settings.rs: {undecided:#?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_setting_is_pinned_or_left() -> Result<()> {
-    are_decided(&Rig::empty("settings").await?).await
+    assert_all_reviewed(&TestEnv::empty("settings").await?).await
 }

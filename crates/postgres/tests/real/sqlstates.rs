@@ -1,34 +1,33 @@
-//! What a real server refuses, in whatever language: a stop, or an outage that ends by itself. The other rows of the
-//! table are provoked where their stops are tested.
+//! Real server errors are classified as fatal or temporary, in any language. See also `fatal_problems`.
 
 use anyhow::{Result, bail};
 use postrider_postgres::{Admin, Error, Reason, Server};
 use testenv::{PostgresOptions, Stop};
 
-use crate::rig::{RELAY, RELAY_PASSWORD, Rig, options, receives, shared, start, stopped};
+use crate::support::{RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, receives, shared, start};
 
-/// The words of the outage that must have happened.
+/// Extracts the message of the expected outage.
 fn outage<T>(result: Result<T, Error>) -> Result<String> {
     match result {
         Err(Error::Outage(why)) => Ok(why),
         Err(e) => bail!("expected an outage, got: {e}"),
-        Ok(_) => bail!("expected an outage, but it went well"),
+        Ok(_) => bail!("expected an outage, but it succeeded"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_without_room_for_us_is_an_outage() -> Result<()> {
-    let rig = Rig::ready("no_room").await?;
+async fn connection_limits_are_outages() -> Result<()> {
+    let env = TestEnv::ready("no_room").await?;
     let server = shared().await?.connect("postgres").await?;
     for (set, reset, code) in [
         ("connection limit 0", "connection limit -1", "53300"),
         ("allow_connections false", "allow_connections true", "55000"),
     ] {
         server.batch_execute(&format!("alter database no_room {set}")).await?;
-        let why = outage(rig.admin().await)?;
+        let why = outage(env.admin().await)?;
         assert!(why.ends_with(&format!("(SQLSTATE {code})")), "{why}");
         server.batch_execute(&format!("alter database no_room {reset}")).await?;
-        rig.admin().await?;
+        env.admin().await?;
     }
     Ok(())
 }
@@ -37,21 +36,21 @@ async fn a_server_without_room_for_us_is_an_outage() -> Result<()> {
 async fn the_language_of_the_messages_changes_nothing() -> Result<()> {
     let settings = vec![("lc_messages".to_owned(), "C.UTF-8".to_owned())];
     let server = start(PostgresOptions { settings, ..options() }).await?;
-    let rig = Rig::ready_on(&server, "german").await?;
-    let login = async |url: &str| stopped(Admin::connect(&Server::parse(url)?).await);
-    let stop = login(&server.url(RELAY, "wrong", "german")).await?;
-    assert!(stop.what.contains("Passwort"), "expect German, which PostgreSQL's package has: {stop}");
-    assert_eq!(stop.reason, Reason::Password);
+    let env = TestEnv::ready_on(&server, "german").await?;
+    let login = async |url: &str| expect_fatal(Admin::connect(&Server::parse(url)?).await);
+    let problem = login(&server.url(RELAY, "wrong", "german")).await?;
+    assert!(problem.what.contains("Passwort"), "expect German, which PostgreSQL's package has: {problem}");
+    assert_eq!(problem.reason, Reason::Password);
     assert_eq!(login(&server.url(RELAY, RELAY_PASSWORD, "nowhere")).await?.reason, Reason::NoDatabase);
-    for (spoil, reason) in [
+    for (statement, reason) in [
         (format!("alter role {RELAY} nologin"), Reason::Login),
         (format!("alter role {RELAY} noreplication"), Reason::Rights),
         ("select pg_drop_replication_slot('german')".to_owned(), Reason::NoSlot),
         ("drop table postrider.relay".to_owned(), Reason::NoSchema),
     ] {
-        rig.slot_is_free().await?;
-        rig.execute(&spoil).await?;
-        rig.stops_and_is_mended(reason).await?;
+        env.slot_is_free().await?;
+        env.execute(&statement).await?;
+        env.expect_problem_and_fix(reason).await?;
     }
     Ok(())
 }
@@ -59,22 +58,22 @@ async fn the_language_of_the_messages_changes_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_demoted_host_is_left_for_the_new_primary() -> Result<()> {
     let mut old = start(options()).await?;
-    let new = Rig::ready("demoted").await?;
-    let mut rig = Rig::ready_on(&old, "demoted").await?;
-    let alone = rig.server_url.clone();
-    rig.server_url = format!(
+    let new = TestEnv::ready("demoted").await?;
+    let mut env = TestEnv::ready_on(&old, "demoted").await?;
+    let alone = env.server_url.clone();
+    env.server_url = format!(
         "postgres://{RELAY}:{RELAY_PASSWORD}@127.0.0.1:{},127.0.0.1:{}/demoted",
         old.port(),
         shared().await?.port()
     );
-    assert_eq!(rig.admin().await?.endpoint(), format!("127.0.0.1:{}", old.port()));
+    assert_eq!(env.admin().await?.endpoint(), format!("127.0.0.1:{}", old.port()));
 
     old.stop(Stop::Fast).await?;
     std::fs::write(old.socket_folder().join("data/standby.signal"), "")?;
     old.start_again().await?;
     let why = outage(Admin::connect(&Server::parse(&alone)?).await)?;
-    assert!(why.contains("it is a standby") && why.contains("name the primary"), "{why}");
-    let (admin, mut stream) = rig.run().await?;
+    assert!(why.contains("it is a standby") && why.contains("to the primary"), "{why}");
+    let (admin, mut stream) = env.run().await?;
     assert_eq!(admin.endpoint(), format!("127.0.0.1:{}", shared().await?.port()));
     new.insert("after the failover").await?;
     receives(&mut stream, "after the failover").await

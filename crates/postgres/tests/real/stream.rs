@@ -1,19 +1,19 @@
-//! The stream on real servers: frames, reports, takeover, and every way in which a session ends.
+//! The replication stream: frames, acknowledgements, and the ways in which a session ends.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{Admin, Error, Reason, SlotStream};
 use postrider_relay::Frame;
-use testenv::{Link, Postgres, PostgresOptions, Protocol, Sql, eventually};
+use testenv::{Postgres, PostgresOptions, Sql, eventually};
 
-use crate::rig::{LIMIT, Rig, options, receive_commit, receives, start, stopped, watermark};
+use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives, start, watermark};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_arrives_as_frames() -> Result<()> {
-    let rig = Rig::ready("frames").await?;
-    let (_admin, mut stream) = rig.run().await?;
-    rig.execute(
+    let env = TestEnv::ready("frames").await?;
+    let (_admin, mut stream) = env.run().await?;
+    env.execute(
         "begin;
          insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
            values ('t', '1', 'e', '{\"a\": 1.10}');
@@ -46,7 +46,7 @@ async fn a_transaction_arrives_as_frames() -> Result<()> {
         .collect();
     assert_eq!(letters, ["R", "I", "message", "I"]);
     let now: i64 =
-        rig.sql.query_one("select (extract(epoch from now()) * 1000000)::bigint", &[]).await?.get(0);
+        env.sql.query_one("select (extract(epoch from now()) * 1000000)::bigint", &[]).await?.get(0);
     assert!((now - committed_us).abs() < 60_000_000, "{committed_us} is not within a minute of {now}");
     match commit {
         Frame::Commit { commit_lsn: again, end_lsn } => assert!(again == *commit_lsn && end_lsn > again),
@@ -57,15 +57,15 @@ async fn a_transaction_arrives_as_frames() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_are_printed_the_same_whatever_the_role_prefers() -> Result<()> {
-    let rig = Rig::ready("pinned").await?;
-    rig.execute(
+    let env = TestEnv::ready("pinned").await?;
+    env.execute(
         "alter database pinned set DateStyle = 'SQL, DMY';
          alter database pinned set TimeZone = 'Asia/Tokyo';
          alter database pinned set bytea_output = 'escape'",
     )
     .await?;
-    let (_admin, mut stream) = rig.run().await?;
-    rig.execute(
+    let (_admin, mut stream) = env.run().await?;
+    env.execute(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, occurred_at)
          values ('t', '1', 'e', '2026-02-03 04:05:06.789+00')",
     )
@@ -75,29 +75,33 @@ async fn values_are_printed_the_same_whatever_the_role_prefers() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_report_moves_the_slot_and_the_drain_is_recorded() -> Result<()> {
-    let rig = Rig::ready("reported").await?;
-    let (admin, mut stream) = rig.run().await?;
-    let seen = admin.check(&rig.subject, Some(stream.walsender_pid())).await?;
-    assert_eq!(seen.record.and_then(|record| record.watermark), None, "a running relay's position is open");
-    rig.insert("one").await?;
+    let env = TestEnv::ready("reported").await?;
+    let (admin, mut stream) = env.run().await?;
+    let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+    assert_eq!(
+        inspection.record.and_then(|record| record.watermark),
+        None,
+        "a running relay's position is open"
+    );
+    env.insert("one").await?;
     let one = receive_commit(&mut stream, "one").await?;
     stream.report(watermark(one));
     eventually("the slot to follow", LIMIT, async || {
-        let slot = rig.inspect().await?.slot.context("find the slot")?;
+        let slot = env.inspect().await?.slot.context("find the slot")?;
         Ok((slot.confirmed_flush_lsn == Some(one)).then_some(()))
     })
     .await?;
-    assert_eq!(stream.sent(), one);
-    rig.insert("two").await?;
+    assert_eq!(stream.last_acknowledged(), one);
+    env.insert("two").await?;
     let two = receive_commit(&mut stream, "two").await?;
     assert_eq!(stream.close(Some(watermark(two)), LIMIT).await, Some(two));
-    let seen = rig.inspect().await?;
-    assert_eq!(seen.record.and_then(|record| record.watermark), Some(two));
-    assert_eq!(seen.slot.and_then(|slot| slot.active_pid), None);
+    let inspection = env.inspect().await?;
+    assert_eq!(inspection.record.and_then(|record| record.watermark), Some(two));
+    assert_eq!(inspection.slot.and_then(|slot| slot.active_pid), None);
 
-    // What was confirmed does not come again, what was not does.
-    let (_admin, mut stream) = rig.run().await?;
-    rig.insert("three").await?;
+    // Acknowledged transactions are not sent again.
+    let (_admin, mut stream) = env.run().await?;
+    env.insert("three").await?;
     let mut texts = Vec::new();
     loop {
         match tokio::time::timeout(LIMIT, stream.next()).await?? {
@@ -113,61 +117,36 @@ async fn a_report_moves_the_slot_and_the_drain_is_recorded() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_close_while_frames_pile_up_ends() -> Result<()> {
-    let rig = Rig::ready("piled_up").await?;
-    let (_admin, stream) = rig.run().await?;
-    rig.execute(
+async fn close_succeeds_with_unread_frames() -> Result<()> {
+    let env = TestEnv::ready("piled_up").await?;
+    let (_admin, stream) = env.run().await?;
+    env.execute(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
          select 't', i, 'e', to_json(repeat('x', 1000)) from generate_series(1, 20000) i",
     )
     .await?;
-    let start = rig.inspect().await?.record.context("find the record")?.slot_lsn;
+    let start = env.inspect().await?.record.context("find the record")?.slot_lsn;
     assert_eq!(stream.close(None, LIMIT).await, Some(start));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_second_relay_stands_by_and_takes_over() -> Result<()> {
-    let rig = Rig::ready("standing_by").await?;
-    let (_admin, first) = rig.run().await?;
-    let second = rig.admin().await?;
-    let seen = second.check(&rig.subject, None).await?;
-    assert_eq!(seen.slot.and_then(|slot| slot.active_pid), Some(first.walsender_pid()));
-    match SlotStream::connect(&second, &rig.subject, Duration::from_secs(1)).await {
-        Err(Error::Standby { pid }) => assert_eq!(pid, Some(first.walsender_pid())),
-        other => panic!("{:?}", other.map(|stream| stream.walsender_pid())),
-    }
-    // As killed: no last word.
-    drop(first);
-    let mut taken = eventually("the slot to be taken over", LIMIT, async || {
-        match SlotStream::connect(&second, &rig.subject, Duration::from_secs(1)).await {
-            Ok(stream) => Ok(Some(stream)),
-            Err(Error::Standby { .. }) => Ok(None),
-            Err(e) => Err(e.into()),
-        }
-    })
-    .await?;
-    rig.insert("taken over").await?;
-    receives(&mut taken, "taken over").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn sessions_that_end_are_outages_and_the_next_one_runs() -> Result<()> {
+async fn ended_sessions_are_outages_and_can_be_restarted() -> Result<()> {
     let mut server = start(options()).await?;
-    let rig = Rig::ready_on(&server, "ended").await?;
+    let env = TestEnv::ready_on(&server, "ended").await?;
 
-    let (admin, mut stream) = rig.run().await?;
+    let (admin, mut stream) = env.run().await?;
     assert_eq!(server.terminate_walsenders().await?, 1);
     outage(&mut stream).await?;
     drop(stream);
     eventually("the check to see it", LIMIT, async || {
-        Ok(matches!(admin.check(&rig.subject, Some(1)).await, Err(Error::Outage(_))).then_some(()))
+        Ok(matches!(admin.check(&env.target, Some(1)).await, Err(Error::Outage(_))).then_some(()))
     })
     .await?;
 
     for mode in [testenv::Stop::Fast, testenv::Stop::Immediate] {
-        let (_admin, mut stream) = rig.run().await?;
-        insert_anew(&server, "before").await?;
+        let (_admin, mut stream) = env.run().await?;
+        reconnect_and_insert(&server, "before").await?;
         let end = receive_commit(&mut stream, "before").await?;
         // A fast stop waits until everything sent is acknowledged.
         stream.report(watermark(end));
@@ -177,25 +156,25 @@ async fn sessions_that_end_are_outages_and_the_next_one_runs() -> Result<()> {
     }
 
     server.stop(testenv::Stop::Fast).await?;
-    match rig.admin().await {
+    match env.admin().await {
         Err(Error::Outage(why)) => assert!(why.contains("refused"), "{why}"),
         other => panic!("{:?}", other.map(|admin| admin.endpoint())),
     }
     server.start_again().await?;
-    let (_admin, mut stream) = rig.run().await?;
-    insert_anew(&server, "again").await?;
+    let (_admin, mut stream) = env.run().await?;
+    reconnect_and_insert(&server, "again").await?;
     receives(&mut stream, "again").await
 }
 
-/// By a new connection: the old one did not survive the server.
-async fn insert_anew(server: &Postgres, aggregate: &str) -> Result<()> {
-    let sql = Sql::connect(&crate::rig::socket_url(server, "postgres", "ended")).await?;
+/// Inserts over a new connection, because the restart closed the old one.
+async fn reconnect_and_insert(server: &Postgres, aggregate: &str) -> Result<()> {
+    let sql = Sql::connect(&crate::support::socket_url(server, "postgres", "ended")).await?;
     let insert =
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('t', $1, 'e')";
     sql.execute(insert, &[&aggregate]).await.context("insert an event").map(drop)
 }
 
-/// Reads on until the session ends, which must be an outage.
+/// Reads until the session ends, and expects an outage.
 async fn outage(stream: &mut SlotStream) -> Result<()> {
     let ended = async {
         loop {
@@ -211,15 +190,15 @@ async fn outage(stream: &mut SlotStream) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_lost_while_streaming_is_a_stop() -> Result<()> {
+async fn a_slot_lost_while_streaming_is_fatal() -> Result<()> {
     let server = start(PostgresOptions { max_slot_wal_keep_size_mb: Some(1), ..options() }).await?;
-    let rig = Rig::ready_on(&server, "lost_while_streaming").await?;
-    let (_admin, mut stream) = rig.run().await?;
+    let env = TestEnv::ready_on(&server, "lost_while_streaming").await?;
+    let (_admin, mut stream) = env.run().await?;
     for _ in 0..4 {
-        rig.execute("create table if not exists filler (id int); insert into filler values (1)").await?;
-        rig.execute("select pg_switch_wal()").await?;
+        env.execute("create table if not exists filler (id int); insert into filler values (1)").await?;
+        env.execute("select pg_switch_wal()").await?;
     }
-    rig.execute("checkpoint").await?;
+    env.execute("checkpoint").await?;
     let ended = async {
         loop {
             if let Err(e) = stream.next().await {
@@ -228,87 +207,38 @@ async fn a_slot_lost_while_streaming_is_a_stop() -> Result<()> {
         }
     };
     let error = tokio::time::timeout(LIMIT, ended).await.context("the session to end")?;
-    let stop = stopped(Err::<(), _>(error))?;
-    assert_eq!(stop.reason, Reason::SlotLost, "{stop}");
+    let problem = expect_fatal(Err::<(), _>(error))?;
+    assert_eq!(problem.reason, Reason::SlotLost, "{problem}");
     drop(stream);
-    rig.mend(stop).await
+    env.fix_and_stream(problem).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_link_is_an_outage() -> Result<()> {
-    let server = crate::rig::shared().await?;
-    let mut rig = Rig::ready("cut").await?;
-    let link = Link::start(server.port(), Protocol::Postgres)?;
-    rig.server_url = link.through(&rig.server_url);
-    let (admin, mut stream) = rig.run().await?;
-    rig.insert("before").await?;
-    receives(&mut stream, "before").await?;
-    link.cut().await?;
-    outage(&mut stream).await?;
-    match admin.check(&rig.subject, None).await {
-        Err(Error::Outage(_)) => {}
-        other => panic!("{other:?}"),
-    }
-    drop(stream);
-    rig.slot_is_free().await?;
-    let (_admin, mut stream) = rig.run().await?;
-    receives(&mut stream, "before").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_silent_link_is_an_outage() -> Result<()> {
-    let server = start(PostgresOptions { wal_sender_timeout_ms: Some(2000), ..options() }).await?;
-    let mut rig = Rig::ready_on(&server, "silent").await?;
-    let direct = rig.admin().await?;
-    let link = Link::start(server.port(), Protocol::Postgres)?;
-    rig.server_url = link.through(&rig.server_url);
-    let (through, mut stream) = rig.run().await?;
-    rig.insert("before").await?;
-    receives(&mut stream, "before").await?;
-    link.stall();
-    // What has to come by the link tells it in the end: the check's own limit.
-    let checked =
-        tokio::time::timeout(LIMIT, through.check(&rig.subject, Some(stream.walsender_pid()))).await?;
-    assert!(matches!(checked, Err(Error::Outage(_))), "{checked:?}");
-    // And a check by another way sees that the server has given us up, or has sent what did not arrive.
-    rig.insert("after").await?;
-    let pid = stream.walsender_pid();
-    eventually("the silence to be noticed", LIMIT, async || {
-        Ok(match direct.check(&rig.subject, Some(pid)).await {
-            Ok(seen) => stream.silent(&seen).map(drop),
-            Err(Error::Outage(_)) => Some(()),
-            Err(e) => return Err(e.into()),
-        })
-    })
-    .await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_idle_server_is_silent_and_that_is_no_outage() -> Result<()> {
+async fn an_idle_server_is_not_a_dead_link() -> Result<()> {
     let server = start(PostgresOptions { wal_sender_timeout_ms: Some(1000), ..options() }).await?;
-    let rig = Rig::ready_on(&server, "idle").await?;
-    let (admin, mut stream) = rig.run().await?;
-    // Three times the server's timeout, in which it hears from us at least every quarter of it.
+    let env = TestEnv::ready_on(&server, "idle").await?;
+    let (admin, mut stream) = env.run().await?;
+    // Stay idle for three times `wal_sender_timeout`.
     let until = tokio::time::Instant::now() + Duration::from_secs(3);
     while let Ok(frame) = tokio::time::timeout_at(until, stream.next()).await {
         frame?;
     }
-    let seen = admin.check(&rig.subject, Some(stream.walsender_pid())).await?;
-    assert!(stream.silent(&seen).is_none());
-    rig.insert("awake").await?;
+    let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+    assert!(stream.dead_link(&inspection).is_none());
+    env.insert("awake").await?;
     receives(&mut stream, "awake").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_ready_is_handed_over_without_waiting() -> Result<()> {
-    let rig = Rig::ready("ready").await?;
-    let (_admin, mut stream): (Admin, SlotStream) = rig.run().await?;
-    rig.execute(
+async fn try_next_returns_buffered_frames() -> Result<()> {
+    let env = TestEnv::ready("ready").await?;
+    let (_admin, mut stream): (Admin, SlotStream) = env.run().await?;
+    env.execute(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type)
          select 't', i, 'e' from generate_series(1, 1000) i",
     )
     .await?;
-    // The first is waited for; what comes behind it gets ready by itself, while nobody waits.
+    // Only the first frame is awaited. The rest are buffered in the background.
     let mut frames = vec![tokio::time::timeout(LIMIT, stream.next()).await??];
     let inserts = |frames: &[Frame]| {
         frames.iter().filter(|f| matches!(f, Frame::Change(bytes) if bytes[0] == b'I')).count()
@@ -325,38 +255,19 @@ async fn what_is_ready_is_handed_over_without_waiting() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frames_that_nobody_takes_are_no_silence() -> Result<()> {
-    let server = start(PostgresOptions { wal_sender_timeout_ms: Some(1000), ..options() }).await?;
-    let rig = Rig::ready_on(&server, "not_taken").await?;
-    let (admin, mut stream) = rig.run().await?;
-    rig.execute(
-        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
-         select 't', 'row ' || i, 'e', to_json(repeat('x', 10000)) from generate_series(1, 3000) i",
-    )
-    .await?;
-    // As while the broker is away for longer than every limit: the checks go on.
-    for _ in 0..20 {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        let seen = admin.check(&rig.subject, Some(stream.walsender_pid())).await?;
-        assert!(stream.silent(&seen).is_none());
-    }
-    receives(&mut stream, "row 3000").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_shuts_down_says_so_and_is_held_up_only_by_our_session() -> Result<()> {
+async fn a_shutdown_is_recognized_and_completes_after_disconnecting() -> Result<()> {
     let mut server = start(options()).await?;
-    let rig = Rig::ready_on(&server, "shutdown").await?;
-    let (admin, mut stream) = rig.run().await?;
-    rig.insert("owed").await?;
+    let env = TestEnv::ready_on(&server, "shutdown").await?;
+    let (admin, mut stream) = env.run().await?;
+    env.insert("owed").await?;
     receives(&mut stream, "owed").await?;
     server.signal_stop(testenv::Stop::Fast)?;
-    // The old connection ends, a new one is refused; the stream lives on, as its last word is awaited.
+    // SQL connections end, while the walsender keeps waiting for an acknowledgement.
     eventually("the old connection to end", LIMIT, async || {
-        Ok(matches!(admin.check(&rig.subject, None).await, Err(Error::Outage(_))).then_some(()))
+        Ok(matches!(admin.check(&env.target, None).await, Err(Error::Outage(_))).then_some(()))
     })
     .await?;
-    match rig.admin().await {
+    match env.admin().await {
         Err(e) => assert!(e.is_shutdown(), "{e}"),
         Ok(admin) => panic!("{}", admin.endpoint()),
     }
@@ -364,7 +275,7 @@ async fn a_server_that_shuts_down_says_so_and_is_held_up_only_by_our_session() -
         while !matches!(stream.next().await?, Frame::Keepalive { reply_requested: true, .. }) {}
         Ok::<_, Error>(())
     };
-    tokio::time::timeout(LIMIT, asked).await.context("be asked for the last word")??;
+    tokio::time::timeout(LIMIT, asked).await.context("receive a reply request")??;
     drop(stream);
     server.wait_stopped(LIMIT).await
 }

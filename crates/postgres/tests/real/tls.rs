@@ -4,27 +4,27 @@ use anyhow::Result;
 use postrider_postgres::{Error, Reason, Server, UrlError};
 use testenv::{Postgres, PostgresOptions, Tls};
 
-use crate::rig::{Rig, options, receives, start, stopped};
+use crate::support::{TestEnv, expect_fatal, options, receives, start};
 
-async fn encrypted_only(name: &str) -> Result<(Postgres, Rig)> {
+async fn encrypted_only(name: &str) -> Result<(Postgres, TestEnv)> {
     let server = start(PostgresOptions { tls: Tls::Offered, ..options() }).await?;
-    let rig = Rig::ready_on(&server, name).await?;
-    let path: String = rig.sql.query_one("show hba_file", &[]).await?.get(0);
+    let env = TestEnv::ready_on(&server, name).await?;
+    let path: String = env.sql.query_one("show hba_file", &[]).await?.get(0);
     std::fs::write(&path, std::fs::read_to_string(&path)?.replace("host ", "hostssl "))?;
-    rig.execute("select pg_reload_conf()").await?;
-    Ok((server, rig))
+    env.execute("select pg_reload_conf()").await?;
+    Ok((server, env))
 }
 
-fn with(rig: &mut Rig, host: &str, query: &str) {
-    let url = rig.server_url.split('?').next().unwrap_or_default();
+fn with(env: &mut TestEnv, host: &str, query: &str) {
+    let url = env.server_url.split('?').next().unwrap_or_default();
     let (login, rest) = url.rsplit_once('@').expect("testenv's URL has a login");
     let (_, rest) = rest.split_once(':').expect("testenv's URL has a port");
-    rig.server_url = format!("{login}@{host}:{rest}?{query}");
+    env.server_url = format!("{login}@{host}:{rest}?{query}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_mode_that_encrypts_streams() -> Result<()> {
-    let (server, mut rig) = encrypted_only("encrypted").await?;
+    let (server, mut env) = encrypted_only("encrypted").await?;
     let authority = server.certificates().expect("it was started with TLS").authority().display().to_string();
     for (host, query) in [
         ("localhost", format!("sslmode=verify-full&sslrootcert={authority}")),
@@ -35,28 +35,28 @@ async fn every_mode_that_encrypts_streams() -> Result<()> {
         ("localhost", "sslmode=prefer".to_owned()),
         ("localhost", "sslmode=allow".to_owned()),
     ] {
-        with(&mut rig, host, &query);
-        let (_admin, mut stream) = rig.run().await.map_err(|e| anyhow::anyhow!("{host} {query}: {e}"))?;
-        let encrypted: bool = rig
+        with(&mut env, host, &query);
+        let (_admin, mut stream) = env.run().await.map_err(|e| anyhow::anyhow!("{host} {query}: {e}"))?;
+        let encrypted: bool = env
             .sql
             .query_one("select ssl from pg_stat_ssl where pid = $1", &[&stream.walsender_pid()])
             .await?
             .get(0);
         assert!(encrypted, "{query}");
-        rig.insert(host).await?;
+        env.insert(host).await?;
         receives(&mut stream, host).await?;
         drop(stream);
-        rig.slot_is_free().await?;
+        env.slot_is_free().await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_transactions_pass_the_private_socket() -> Result<()> {
-    let (_server, mut rig) = encrypted_only("large").await?;
-    with(&mut rig, "localhost", "sslmode=require");
-    let (_admin, mut stream) = rig.run().await?;
-    rig.execute(
+    let (_server, mut env) = encrypted_only("large").await?;
+    with(&mut env, "localhost", "sslmode=require");
+    let (_admin, mut stream) = env.run().await?;
+    env.execute(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
          select 't', 'row ' || i, 'e', to_json(repeat('x', 10000)) from generate_series(1, 3000) i",
     )
@@ -65,17 +65,18 @@ async fn large_transactions_pass_the_private_socket() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_cannot_be_trusted_is_no_server() -> Result<()> {
-    let (_server, mut rig) = encrypted_only("untrusted").await?;
-    let stranger = start(PostgresOptions { tls: Tls::Offered, ..options() }).await?;
-    let other = stranger.certificates().expect("it was started with TLS").authority().display().to_string();
+async fn an_untrusted_certificate_is_rejected() -> Result<()> {
+    let (_server, mut env) = encrypted_only("untrusted").await?;
+    let other_server = start(PostgresOptions { tls: Tls::Offered, ..options() }).await?;
+    let other =
+        other_server.certificates().expect("it was started with TLS").authority().display().to_string();
     for (host, query) in [
         ("localhost", format!("sslmode=verify-full&sslrootcert={other}")),
         ("localhost", format!("sslmode=verify-ca&sslrootcert={other}")),
         ("localhost", format!("sslmode=require&sslrootcert={other}")),
     ] {
-        with(&mut rig, host, &query);
-        match rig.run().await {
+        with(&mut env, host, &query);
+        match env.run().await {
             Err(Error::Outage(why)) => assert!(why.contains("certificate"), "{why}"),
             Err(e) => panic!("{query}: {e}"),
             Ok(_) => panic!("{query}: connected"),
@@ -86,14 +87,14 @@ async fn a_server_that_cannot_be_trusted_is_no_server() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_wrong_name_is_refused_by_verify_full_only() -> Result<()> {
-    let (server, mut rig) = encrypted_only("wrong_name").await?;
+    let (server, mut env) = encrypted_only("wrong_name").await?;
     let authority = server.certificates().expect("it was started with TLS").authority().display().to_string();
     with(
-        &mut rig,
+        &mut env,
         "elsewhere.example",
         &format!("hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={authority}"),
     );
-    match rig.run().await {
+    match env.run().await {
         Err(Error::Outage(why)) => assert!(why.contains("elsewhere.example"), "{why}"),
         other => panic!("{:?}", other.map(drop)),
     }
@@ -101,20 +102,20 @@ async fn the_wrong_name_is_refused_by_verify_full_only() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_where_encryption_is_asked_for_does_not_connect() -> Result<()> {
-    let (_server, mut rig) = encrypted_only("plain").await?;
-    with(&mut rig, "localhost", "sslmode=disable");
-    let stop = stopped(rig.run().await)?;
-    assert_eq!(stop.reason, Reason::Login, "{stop}");
+async fn encryption_required_by_either_side_is_enforced() -> Result<()> {
+    let (_server, mut env) = encrypted_only("plain").await?;
+    with(&mut env, "localhost", "sslmode=disable");
+    let problem = expect_fatal(env.run().await)?;
+    assert_eq!(problem.reason, Reason::Login, "{problem}");
 
-    let mut rig = Rig::ready("never_encrypted").await?;
-    with(&mut rig, "localhost", "sslmode=require");
-    match rig.run().await {
+    let mut env = TestEnv::ready("never_encrypted").await?;
+    with(&mut env, "localhost", "sslmode=require");
+    match env.run().await {
         Err(Error::Outage(why)) => assert!(why.contains("does not offer TLS"), "{why}"),
         other => panic!("{:?}", other.map(drop)),
     }
-    with(&mut rig, "localhost", "sslmode=prefer");
-    rig.run().await?;
+    with(&mut env, "localhost", "sslmode=prefer");
+    env.run().await?;
     Ok(())
 }
 

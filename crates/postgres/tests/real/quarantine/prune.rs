@@ -1,36 +1,36 @@
-//! Deleting what is settled: what is old enough, and what the slot has passed for good.
+//! Pruning of finished quarantine rows and requests.
 
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use postrider_postgres::{Cause, Quarantine, Severity};
+use postrider_postgres::{FindingCode, Quarantine, Severity};
 use postrider_relay::Position;
-use postrider_relay::quarantine::{Done, Work};
+use postrider_relay::quarantine::{Job, JobResult};
 
 use testenv::eventually;
 
-use super::{Ward, alone, at, row};
-use crate::rig::LIMIT;
+use super::{Fixture, at, event_scoped, row};
+use crate::support::LIMIT;
 
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
-impl Ward {
-    /// Rows and requests deleted, and the last row looked at.
+impl Fixture {
+    /// Returns the deleted rows, the deleted requests, and the position to continue from.
     async fn prune(&mut self, after: Option<Position>) -> Result<(u64, u64, Option<Position>)> {
-        match self.quarantine.perform(&Work::Prune { after, keep: WEEK }).await? {
-            Done::Pruned { rows, requests, next } => Ok((rows, requests, next)),
+        match self.quarantine.perform(&Job::Prune { after, keep: WEEK }).await? {
+            JobResult::Pruned { rows, requests, next } => Ok((rows, requests, next)),
             other => bail!("pruned: {other:?}"),
         }
     }
 
     async fn positions_left(&self) -> Result<Vec<String>> {
         let left = "select commit_lsn::text from postrider.quarantine q order by q.commit_lsn";
-        Ok(self.rig.sql.query(left, &[]).await?.iter().map(|row| row.get(0)).collect())
+        Ok(self.env.sql.query(left, &[]).await?.iter().map(|row| row.get(0)).collect())
     }
 
-    /// Writes a request of long ago.
-    async fn ask(&self, argument: &str) -> Result<()> {
-        self.rig
+    /// Inserts a request that is eight days old.
+    async fn insert_old_request(&self, argument: &str) -> Result<()> {
+        self.env
             .execute(&format!(
                 "insert into postrider.command (verb, argument, requested_at)
                  values ('retry', '{argument}', now() - interval '8 days')"
@@ -39,16 +39,16 @@ impl Ward {
     }
 
     async fn requests_left(&self) -> Result<i64> {
-        Ok(self.rig.sql.query_one("select count(*) from postrider.command", &[]).await?.get(0))
+        Ok(self.env.sql.query_one("select count(*) from postrider.command", &[]).await?.get(0))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_what_is_settled_and_old_and_passed_is_deleted() -> Result<()> {
-    let mut ward = Ward::ready("quarantine_prune").await?;
-    let rows = (1..=6).map(|n| alone(row(at(n), "a"))).chain([ward.row(1, "b")]).collect();
-    ward.store(rows).await?;
-    ward.rig
+async fn only_old_finished_rows_before_the_slot_are_deleted() -> Result<()> {
+    let mut fixture = Fixture::ready("quarantine_prune").await?;
+    let rows = (1..=6).map(|n| event_scoped(row(at(n), "a"))).chain([fixture.row(1, "b")]).collect();
+    fixture.store(rows).await?;
+    fixture.env
         .execute(
             "update postrider.quarantine set changed_at = now() - interval '8 days';
              update postrider.quarantine set state = 'delivered' where commit_lsn in ('0/1', '0/2') or commit_lsn > '0/6';
@@ -60,20 +60,21 @@ async fn only_what_is_settled_and_old_and_passed_is_deleted() -> Result<()> {
         )
         .await?;
     let others = "delete from postrider.quarantine where slot = 'other'";
-    // Behind the slot's position, young, undelivered, or another slot's: none of these.
-    assert_eq!(ward.prune(None).await?, (2, 0, None));
-    assert_eq!(ward.rig.sql.execute(others, &[]).await?, 7);
-    let later = at(ward.start + 1).commit_lsn.to_string();
-    assert_eq!(ward.positions_left().await?, ["0/2", "0/4", "0/5", "0/6", &later]);
-    assert_eq!(ward.prune(None).await?, (0, 0, None));
+    // Rows that are after the slot's position, recent, undelivered or another slot's are kept.
+    assert_eq!(fixture.prune(None).await?, (2, 0, None));
+    assert_eq!(fixture.env.sql.execute(others, &[]).await?, 7);
+    let later = at(fixture.start + 1).commit_lsn.to_string();
+    assert_eq!(fixture.positions_left().await?, ["0/2", "0/4", "0/5", "0/6", &later]);
+    assert_eq!(fixture.prune(None).await?, (0, 0, None));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_look_is_short_and_goes_on_behind_what_somebody_holds() -> Result<()> {
-    let mut ward = Ward::ready("quarantine_prune_pages").await?;
-    ward.store((1..=1200).map(|n| alone(row(at(n), "a"))).collect()).await?;
-    ward.rig
+async fn pruning_works_in_batches_and_skips_locked_rows() -> Result<()> {
+    let mut fixture = Fixture::ready("quarantine_prune_pages").await?;
+    fixture.store((1..=1200).map(|n| event_scoped(row(at(n), "a"))).collect()).await?;
+    fixture
+        .env
         .execute(
             "update postrider.quarantine set changed_at = now() - interval '8 days',
                state = case when index = 0 then 'discarded' end",
@@ -87,74 +88,77 @@ async fn a_look_is_short_and_goes_on_behind_what_somebody_holds() -> Result<()> 
     let mut after = None;
     for (rows, last) in [(499, Some(500)), (500, Some(1000)), (200, None)] {
         let last = last.map(at);
-        assert_eq!(ward.prune(after).await?, (rows, 0, last));
+        assert_eq!(fixture.prune(after).await?, (rows, 0, last));
         after = last;
     }
     holder.batch_execute("commit").await?;
-    assert_eq!(ward.prune(None).await?, (1, 0, None));
+    assert_eq!(fixture.prune(None).await?, (1, 0, None));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_is_deleted_when_the_slot_is_behind_its_transaction() -> Result<()> {
-    let mut ward = Ward::ready("quarantine_prune_requests").await?;
-    let slot = ward.rig.subject.slot().to_owned();
-    ward.ask(&format!("{{\"slot\": \"{slot}\"}}")).await?;
-    ward.ask("{}").await?;
-    ward.ask("{\"slot\": \"other\"}").await?;
-    ward.rig
+async fn a_request_is_deleted_after_the_slot_passes_it() -> Result<()> {
+    let mut fixture = Fixture::ready("quarantine_prune_requests").await?;
+    let slot = fixture.env.target.slot().to_owned();
+    fixture.insert_old_request(&format!("{{\"slot\": \"{slot}\"}}")).await?;
+    fixture.insert_old_request("{}").await?;
+    fixture.insert_old_request("{\"slot\": \"other\"}").await?;
+    fixture
+        .env
         .execute(&format!(
             "insert into postrider.command (verb, argument) values ('retry', '{{\"slot\": \"{slot}\"}}')"
         ))
         .await?;
-    assert_eq!(ward.prune(None).await?, (0, 0, None), "the slot has not read them");
+    assert_eq!(fixture.prune(None).await?, (0, 0, None), "the slot has not read them");
 
-    drop(ward.stream);
-    ward.rig.slot_is_free().await?;
-    // The server notes who is running at a checkpoint, and the slot's catalog_xmin follows when that is confirmed;
-    // transactions of other databases hold it back.
+    drop(fixture.stream);
+    fixture.env.slot_is_free().await?;
+    // `catalog_xmin` advances when a checkpoint's list of running transactions is acknowledged. Transactions
+    // in other databases can hold it back.
     let passed = format!(
         "select bool_and(age(c.xmin) > age(s.catalog_xmin))
          from postrider.command c, pg_replication_slots s where s.slot_name = '{slot}'"
     );
-    eventually("the slot behind every transaction", LIMIT, async || {
-        ward.rig.execute("checkpoint").await?;
-        ward.rig
+    eventually("the slot to pass every request", LIMIT, async || {
+        fixture.env.execute("checkpoint").await?;
+        fixture
+            .env
             .execute(&format!("select pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"))
             .await?;
-        Ok(ward.rig.sql.query_one(&passed, &[]).await?.get::<_, bool>(0).then_some(()))
+        Ok(fixture.env.sql.query_one(&passed, &[]).await?.get::<_, bool>(0).then_some(()))
     })
     .await?;
-    let (_admin, stream) = ward.rig.run().await?;
-    ward.quarantine =
-        Quarantine::connect(&ward.rig.server(), &ward.rig.subject, Some(stream.walsender_pid())).await?;
-    ward.stream = stream;
-    assert_eq!(ward.prune(None).await?, (0, 2, None));
-    assert_eq!(ward.requests_left().await?, 2, "one is young, and one is for another slot");
+    let (_admin, stream) = fixture.env.run().await?;
+    fixture.quarantine =
+        Quarantine::connect(&fixture.env.server(), &fixture.env.target, Some(stream.walsender_pid())).await?;
+    fixture.stream = stream;
+    assert_eq!(fixture.prune(None).await?, (0, 2, None));
+    assert_eq!(fixture.requests_left().await?, 2, "one is young, and one is for another slot");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_right_nothing_is_deleted_nothing_fails_and_the_doctor_says_so() -> Result<()> {
-    let mut ward = Ward::ready("quarantine_prune_rights").await?;
-    ward.store(vec![alone(row(at(1), "a"))]).await?;
-    ward.rig
+async fn a_missing_delete_privilege_skips_pruning_and_is_reported_by_doctor() -> Result<()> {
+    let mut fixture = Fixture::ready("quarantine_prune_rights").await?;
+    fixture.store(vec![event_scoped(row(at(1), "a"))]).await?;
+    fixture
+        .env
         .execute(
             "update postrider.quarantine set state = 'delivered', changed_at = now() - interval '8 days';
              revoke delete on postrider.quarantine, postrider.command from postrider_relay",
         )
         .await?;
-    assert_eq!(ward.prune(None).await?, (0, 0, None));
-    let found = async |ward: &Ward| {
-        let symptoms = ward.rig.admin().await?.doctor(&ward.rig.subject, &[]).await?;
-        anyhow::Ok(symptoms.into_iter().find(|symptom| symptom.cause == Cause::UsefulRight))
+    assert_eq!(fixture.prune(None).await?, (0, 0, None));
+    let found = async |fixture: &Fixture| {
+        let findings = fixture.env.admin().await?.doctor(&fixture.env.target, &[]).await?;
+        anyhow::Ok(findings.into_iter().find(|finding| finding.cause == FindingCode::UsefulRight))
     };
-    let Some(symptom) = found(&ward).await? else { bail!("the doctor finds nothing") };
-    ensure!(symptom.severity == Severity::Warning, "{symptom:?}");
-    for statement in &symptom.cure {
-        ward.rig.execute(statement).await?;
+    let Some(finding) = found(&fixture).await? else { bail!("the doctor finds nothing") };
+    ensure!(finding.severity == Severity::Warning, "{finding:?}");
+    for statement in &finding.cure {
+        fixture.env.execute(statement).await?;
     }
-    assert_eq!(found(&ward).await?, None);
-    assert_eq!(ward.prune(None).await?, (1, 0, None));
+    assert_eq!(found(&fixture).await?, None);
+    assert_eq!(fixture.prune(None).await?, (1, 0, None));
     Ok(())
 }

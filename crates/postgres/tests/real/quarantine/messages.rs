@@ -1,8 +1,8 @@
-//! A message goes through the table unchanged.
+//! Messages are read back from the quarantine table exactly as they were stored.
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use postrider_relay::quarantine::{Draft, Parking};
+use postrider_relay::quarantine::{NewRow, StoredMessage};
 use postrider_relay::{HeaderValue, Position};
 use proptest::collection::vec;
 use proptest::option;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use super::{Ward, released};
+use super::{Fixture, released};
 
 /// Any text that Postgres can hold.
 fn text() -> impl Strategy<Value = Box<str>> {
@@ -19,7 +19,7 @@ fn text() -> impl Strategy<Value = Box<str>> {
 
 fn headers() -> impl Strategy<Value = Vec<(std::sync::Arc<str>, HeaderValue)>> {
     let value = prop_oneof![
-        // In a header a NUL is no trouble.
+        // Headers are stored as JSON, which can represent NUL.
         "\\PC{0,20}|\\x00[\\x00-\\x7f]{0,5}".prop_map(|text| HeaderValue::Text(text.into())),
         any::<bool>().prop_map(HeaderValue::Bool),
         any::<i64>().prop_map(HeaderValue::Long),
@@ -28,29 +28,29 @@ fn headers() -> impl Strategy<Value = Vec<(std::sync::Arc<str>, HeaderValue)>> {
     (version, proptest::collection::btree_map("[^\\x00]{0,10}", value, 0..6)).prop_map(|(version, others)| {
         let version = version.map(|value| ("event_version".into(), value));
         let others = others.into_iter().filter(|(name, _)| name != "event_version");
-        // Not in the order of their names.
+        // Reversed, to show that the order is preserved.
         others.rev().map(|(name, value)| (name.into(), value)).chain(version).collect()
     })
 }
 
-fn draft() -> impl Strategy<Value = Draft> {
+fn draft() -> impl Strategy<Value = StoredMessage> {
     (message(), vec(message(), 0..3)).prop_map(|(draft, mut further)| {
-        // Of these the row is not kept.
+        // The outbox row is stored only for the first message.
         for draft in &mut further {
             draft.row = None;
         }
-        Draft { further, ..draft }
+        StoredMessage { further, ..draft }
     })
 }
 
-fn message() -> impl Strategy<Value = Draft> {
+fn message() -> impl Strategy<Value = StoredMessage> {
     let texts = vec(option::of(text()), 6);
     let body = option::of(vec(any::<u8>(), 0..400).prop_map(Bytes::from));
     let row = option::of(text().prop_map(|text| serde_json::json!({ "a": text }).to_string().into()));
     let timestamp_s = option::of(0..=i64::MAX.unsigned_abs());
     (texts, timestamp_s, headers(), body, row).prop_map(|(mut texts, timestamp_s, headers, body, row)| {
         let mut text = || texts.pop().flatten();
-        Draft {
+        StoredMessage {
             exchange: text().map(|text| text.as_ref().into()),
             routing_key: text(),
             message_id: text(),
@@ -67,19 +67,19 @@ fn message() -> impl Strategy<Value = Draft> {
     })
 }
 
-/// Stores the drafts as released rows, reads them back, and compares.
-async fn goes_through(ward: &mut Ward, drafts: Vec<(Draft, i64)>) -> Result<()> {
-    let parked: Vec<Parking> = (1..)
-        .zip(drafts)
-        .map(|(n, (draft, committed_us))| Parking {
+/// Stores the messages as released rows, reads them back, and compares.
+async fn assert_round_trip(fixture: &mut Fixture, messages: Vec<(StoredMessage, i64)>) -> Result<()> {
+    let parked: Vec<NewRow> = (1..)
+        .zip(messages)
+        .map(|(n, (draft, committed_us))| NewRow {
             draft,
             committed_us,
-            position: Position { index: u32::MAX - n, ..ward.at(n.into()) },
-            ..released(ward.row(0, "a"))
+            position: Position { index: u32::MAX - n, ..fixture.at(n.into()) },
+            ..released(fixture.row(0, "a"))
         })
         .collect();
-    assert_eq!(ward.store(parked.clone()).await?, u64::try_from(parked.len())?);
-    let (rows, more) = ward.page(&[], &[], parked.len(), usize::MAX).await?;
+    assert_eq!(fixture.store(parked.clone()).await?, u64::try_from(parked.len())?);
+    let (rows, more) = fixture.page(&[], &[], parked.len(), usize::MAX).await?;
     assert!(!more);
     assert_eq!(rows.len(), parked.len());
     for (row, parking) in rows.iter().zip(&parked) {
@@ -87,47 +87,55 @@ async fn goes_through(ward: &mut Ward, drafts: Vec<(Draft, i64)>) -> Result<()> 
         assert_eq!(row.draft, parking.draft);
         assert_eq!((row.position, row.committed_us), (parking.position, parking.committed_us));
     }
-    ward.rig.execute("truncate postrider.quarantine").await
+    fixture.env.execute("truncate postrider.quarantine").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_draft_comes_back_as_it_was() -> Result<()> {
-    let mut ward = Ward::ready("quarantine_drafts").await?;
+async fn arbitrary_messages_round_trip() -> Result<()> {
+    let mut fixture = Fixture::ready("quarantine_drafts").await?;
     let mut runner = TestRunner::deterministic();
     let times = -60_000_000_000_000_000_i64..200_000_000_000_000_000;
     let strategy = (draft(), times);
-    let drafts = (0..500)
+    let messages = (0..500)
         .map(|_| strategy.new_tree(&mut runner).map(|tree| tree.current()))
         .collect::<Result<Vec<_>, _>>()
         .map_err(|e| anyhow::anyhow!("{e}"))?;
-    goes_through(&mut ward, drafts).await?;
+    assert_round_trip(&mut fixture, messages).await?;
 
-    let body =
-        |bytes: Option<&'static [u8]>| Draft { body: bytes.map(Bytes::from_static), ..Draft::default() };
-    let large =
-        Draft { body: Some((0..1 << 20).map(|n: u32| n.to_le_bytes()[0]).collect()), ..Draft::default() };
-    let drafts = vec![
-        Draft::default(),
+    let body = |bytes: Option<&'static [u8]>| StoredMessage {
+        body: bytes.map(Bytes::from_static),
+        ..StoredMessage::default()
+    };
+    let large = StoredMessage {
+        body: Some((0..1 << 20).map(|n: u32| n.to_le_bytes()[0]).collect()),
+        ..StoredMessage::default()
+    };
+    let messages = vec![
+        StoredMessage::default(),
         body(None),
         body(Some(b"")),
         body(Some(b"\0\xff")),
         large.clone(),
         large,
-        Draft { exchange: Some("".into()), routing_key: Some("schlüssel.😀".into()), ..Draft::default() },
-        Draft {
-            headers: vec![("a\u{1F600}\"\\".into(), HeaderValue::Text("\0\u{1}\u{7f}\u{2028}ü".into()))],
-            ..Draft::default()
+        StoredMessage {
+            exchange: Some("".into()),
+            routing_key: Some("schlüssel.😀".into()),
+            ..StoredMessage::default()
         },
-        Draft {
+        StoredMessage {
+            headers: vec![("a\u{1F600}\"\\".into(), HeaderValue::Text("\0\u{1}\u{7f}\u{2028}ü".into()))],
+            ..StoredMessage::default()
+        },
+        StoredMessage {
             headers: vec![
                 ("event_version".into(), HeaderValue::Int(i32::MIN)),
                 ("x".into(), HeaderValue::Long(1)),
             ],
-            ..Draft::default()
+            ..StoredMessage::default()
         },
-        Draft { row: Some("{\"id\": null, \"b\":  \"x\"}".into()), ..Draft::default() },
+        StoredMessage { row: Some("{\"id\": null, \"b\":  \"x\"}".into()), ..StoredMessage::default() },
     ];
-    let drafts = drafts.into_iter().zip([
+    let messages = messages.into_iter().zip([
         0,
         1,
         -1,
@@ -139,37 +147,38 @@ async fn any_draft_comes_back_as_it_was() -> Result<()> {
         946_684_800_000_001,
         1_700_000_000_123_457,
     ]);
-    goes_through(&mut ward, drafts.collect()).await
+    assert_round_trip(&mut fixture, messages.collect()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_edit_has_broken_comes_back_with_the_words() -> Result<()> {
-    let mut ward = Ward::ready("quarantine_edits").await?;
-    ward.store(vec![released(ward.row(1, "a"))]).await?;
+async fn an_invalid_edit_is_reported() -> Result<()> {
+    let mut fixture = Fixture::ready("quarantine_edits").await?;
+    fixture.store(vec![released(fixture.row(1, "a"))]).await?;
     for (edit, expected) in [
         ("headers = '{\"a\": {\"secret\": 1}}'", Some("the header \"a\" is nested")),
         ("headers = '{\"a\": null}'", Some("the header \"a\" is null")),
-        ("headers = '{\"a\": 1.5}'", Some("the header \"a\" is no integer of 64 bits")),
+        ("headers = '{\"a\": 1.5}'", Some("the header \"a\" is not a 64-bit integer")),
         (
             "headers = '{\"event_version\": 3000000000}'",
-            Some("the header \"event_version\" is no integer of 32 bits"),
+            Some("the header \"event_version\" is not a 32-bit integer"),
         ),
-        ("headers = '[]'", Some("headers is no JSON object")),
+        ("headers = '[]'", Some("headers is not a JSON object")),
         ("headers = '{}', timestamp_s = -1", Some("timestamp_s is negative")),
         ("headers = '{\"b\": 1, \"a\": true, \"b\": \"x\"}', timestamp_s = null", None),
     ] {
-        // As an operator may.
-        ward.rig
+        // The operator role is allowed to make these edits.
+        fixture
+            .env
             .execute(&format!(
                 "set role postrider_operator; update postrider.quarantine set {edit}; reset role"
             ))
             .await?;
-        let (rows, _) = ward.page(&[], &[], 1, 1).await?;
+        let (rows, _) = fixture.page(&[], &[], 1, 1).await?;
         let row = rows.first().context("find the row")?;
         assert_eq!(row.fault.as_deref(), expected, "{edit}");
-        let void = row.draft == Draft::default();
-        assert_eq!(void, expected.is_some(), "{edit}");
-        if !void {
+        let is_empty = row.draft == StoredMessage::default();
+        assert_eq!(is_empty, expected.is_some(), "{edit}");
+        if !is_empty {
             let two = [("b".into(), HeaderValue::Text("x".into())), ("a".into(), HeaderValue::Bool(true))];
             assert_eq!(row.draft.headers, two);
         }

@@ -1,22 +1,22 @@
-//! Every stop of the contract: it names its cure, and after the cure the relay runs.
+//! Each fatal problem prints a fix, and the relay runs after it is applied.
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{Admin, Error, Reason, Server};
 use testenv::PostgresOptions;
 
-use crate::rig::{LIMIT, RELAY, Rig, options, receives, socket_url, start, stopped, watermark};
+use crate::support::{LIMIT, RELAY, TestEnv, expect_fatal, options, receives, socket_url, start, watermark};
 
-/// Breaks a ready database, sees the stop, applies the cure, sees the relay run.
+/// Breaks an initialized database, expects `reason`, and checks that the fix works.
 async fn broken(name: &str, breaking: &str, reason: Reason) -> Result<()> {
-    let rig = Rig::ready(name).await?;
-    // One by one: a slot is not created in a transaction that has written.
+    let env = TestEnv::ready(name).await?;
+    // Run separately, because a transaction that has written cannot create a slot.
     for statement in breaking.split(';') {
-        rig.execute(statement).await?;
+        env.execute(statement).await?;
     }
-    rig.stops_and_is_mended(reason).await
+    env.expect_problem_and_fix(reason).await
 }
 
-macro_rules! stops {
+macro_rules! problems {
     ($($test:ident: $breaking:literal => $reason:ident;)*) => {
         $(#[tokio::test(flavor = "multi_thread")]
         async fn $test() -> Result<()> {
@@ -25,7 +25,7 @@ macro_rules! stops {
     };
 }
 
-stops! {
+problems! {
     slot_missing: "select pg_drop_replication_slot('slot_missing')" => NoSlot;
     slot_recreated_before_the_first_start: "
         select pg_drop_replication_slot('slot_recreated_before_the_first_start');
@@ -72,48 +72,48 @@ stops! {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_was_made() -> Result<()> {
-    let rig = Rig::empty("nothing_was_made").await?;
-    rig.stops_and_is_mended(Reason::NoSchema).await
+async fn init_was_never_run() -> Result<()> {
+    let env = TestEnv::empty("nothing_was_made").await?;
+    env.expect_problem_and_fix(Reason::NoSchema).await
 }
 
 /// On a server without other slots it can be proven that the publication is older than the slot.
 #[tokio::test(flavor = "multi_thread")]
 async fn slot_not_recorded() -> Result<()> {
     let server = start(options()).await?;
-    let rig = Rig::ready_on(&server, "unrecorded").await?;
-    rig.execute("delete from postrider.relay").await?;
-    rig.stops_and_is_mended(Reason::SlotUnrecorded).await?;
-    rig.slot_is_free().await?;
-    rig.execute("drop table postrider.relay").await?;
-    rig.stops_and_is_mended(Reason::NoSchema).await
+    let env = TestEnv::ready_on(&server, "unrecorded").await?;
+    env.execute("delete from postrider.relay").await?;
+    env.expect_problem_and_fix(Reason::SlotUnrecorded).await?;
+    env.slot_is_free().await?;
+    env.execute("drop table postrider.relay").await?;
+    env.expect_problem_and_fix(Reason::NoSchema).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn table_unlogged() -> Result<()> {
-    let rig = Rig::empty("table_unlogged").await?;
-    // A table that is listed cannot be made so.
-    rig.execute("create publication postrider for all tables").await?;
-    rig.init().await?;
-    rig.execute("alter table postrider.outbox set unlogged").await?;
-    rig.stops_and_is_mended(Reason::TableNotLogged).await
+    let env = TestEnv::empty("table_unlogged").await?;
+    // PostgreSQL does not allow an explicitly published table to become unlogged.
+    env.execute("create publication postrider for all tables").await?;
+    env.init().await?;
+    env.execute("alter table postrider.outbox set unlogged").await?;
+    env.expect_problem_and_fix(Reason::TableNotLogged).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slot_of_another_database() -> Result<()> {
-    let rig = Rig::ready("slot_of_another_database").await?;
-    let elsewhere = Rig::empty("another_database").await?;
-    rig.execute("select pg_drop_replication_slot('slot_of_another_database')").await?;
+    let env = TestEnv::ready("slot_of_another_database").await?;
+    let elsewhere = TestEnv::empty("another_database").await?;
+    env.execute("select pg_drop_replication_slot('slot_of_another_database')").await?;
     elsewhere
         .execute("select pg_create_logical_replication_slot('slot_of_another_database', 'pgoutput')")
         .await?;
-    rig.stops_and_is_mended(Reason::SlotKind).await
+    env.expect_problem_and_fix(Reason::SlotKind).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partitioned_outbox_by_its_partitions() -> Result<()> {
-    let rig = Rig::empty("partitioned").await?;
-    rig.execute(
+    let env = TestEnv::empty("partitioned").await?;
+    env.execute(
         "create schema postrider;
          create table postrider.outbox (id uuid default gen_random_uuid(), aggregate_type text, aggregate_id text,
            event_type text, payload json) partition by list (aggregate_type);
@@ -122,101 +122,101 @@ async fn partitioned_outbox_by_its_partitions() -> Result<()> {
          create publication postrider for table postrider.outbox, postrider.command",
     )
     .await?;
-    let stop = stopped(rig.init().await)?;
-    assert_eq!(stop.reason, Reason::PublicationByPartition, "{stop}");
-    rig.apply(&stop).await?;
-    rig.init().await?;
-    let (_admin, mut stream) = rig.run().await?;
-    rig.insert("whole").await?;
+    let problem = expect_fatal(env.init().await)?;
+    assert_eq!(problem.reason, Reason::PublicationByPartition, "{problem}");
+    env.apply(&problem).await?;
+    env.init().await?;
+    let (_admin, mut stream) = env.run().await?;
+    env.insert("whole").await?;
     receives(&mut stream, "whole").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slot_recreated_after_a_drain() -> Result<()> {
-    let rig = Rig::ready("slot_recreated_after_a_drain").await?;
-    let (_admin, mut stream) = rig.run().await?;
-    rig.insert("read").await?;
+    let env = TestEnv::ready("slot_recreated_after_a_drain").await?;
+    let (_admin, mut stream) = env.run().await?;
+    env.insert("read").await?;
     receives(&mut stream, "read").await?;
-    let end = rig.inspect().await?.wal_lsn;
+    let end = env.inspect().await?.wal_lsn;
     assert_eq!(stream.close(Some(watermark(end)), LIMIT).await, Some(end));
-    recreate(&rig).await?;
-    rig.stops_and_is_mended(Reason::SlotReplaced).await
+    recreate(&env).await?;
+    env.expect_problem_and_fix(Reason::SlotReplaced).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slot_recreated_after_a_kill() -> Result<()> {
-    let rig = Rig::ready("slot_recreated_after_a_kill").await?;
-    let (admin, mut stream) = rig.run().await?;
-    rig.insert("read").await?;
+    let env = TestEnv::ready("slot_recreated_after_a_kill").await?;
+    let (admin, mut stream) = env.run().await?;
+    env.insert("read").await?;
     receives(&mut stream, "read").await?;
-    // What the shell does every report_every_ms.
+    // The relay runs this check periodically.
     testenv::eventually("the count to be recorded", LIMIT, async || {
-        let seen = admin.check(&rig.subject, Some(stream.walsender_pid())).await?;
-        Ok(seen.record.filter(|record| record.decoded_txns > 0 && record.watermark.is_none()))
+        let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+        Ok(inspection.record.filter(|record| record.decoded_txns > 0 && record.watermark.is_none()))
     })
     .await?;
     drop(stream);
-    rig.slot_is_free().await?;
-    recreate(&rig).await?;
-    rig.stops_and_is_mended(Reason::SlotReplaced).await
+    env.slot_is_free().await?;
+    recreate(&env).await?;
+    env.expect_problem_and_fix(Reason::SlotReplaced).await
 }
 
-async fn recreate(rig: &Rig) -> Result<()> {
-    let slot = rig.subject.slot();
-    rig.execute(&format!("select pg_drop_replication_slot('{slot}')")).await?;
-    rig.execute(&format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await
+async fn recreate(env: &TestEnv) -> Result<()> {
+    let slot = env.target.slot();
+    env.execute(&format!("select pg_drop_replication_slot('{slot}')")).await?;
+    env.execute(&format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_of_the_server_is_no_recreated_slot() -> Result<()> {
+async fn a_server_crash_is_not_mistaken_for_a_recreated_slot() -> Result<()> {
     let mut server = start(options()).await?;
-    let rig = Rig::ready_on(&server, "crashed").await?;
-    let (admin, mut stream) = rig.run().await?;
-    rig.insert("read").await?;
+    let env = TestEnv::ready_on(&server, "crashed").await?;
+    let (admin, mut stream) = env.run().await?;
+    env.insert("read").await?;
     receives(&mut stream, "read").await?;
     testenv::eventually("the count to be recorded", LIMIT, async || {
-        let seen = admin.check(&rig.subject, Some(stream.walsender_pid())).await?;
-        Ok(seen.record.filter(|record| record.decoded_txns > 0))
+        let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+        Ok(inspection.record.filter(|record| record.decoded_txns > 0))
     })
     .await?;
     server.restart(testenv::Stop::Immediate).await?;
     drop(stream);
-    let (_admin, mut stream) = rig.run().await?;
+    let (_admin, mut stream) = env.run().await?;
     receives(&mut stream, "read").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slot_lost() -> Result<()> {
     let server = start(PostgresOptions { max_slot_wal_keep_size_mb: Some(1), ..options() }).await?;
-    let rig = Rig::ready_on(&server, "lost").await?;
+    let env = TestEnv::ready_on(&server, "lost").await?;
     for _ in 0..4 {
-        rig.execute("create table if not exists filler (id int); insert into filler values (1)").await?;
-        rig.execute("select pg_switch_wal()").await?;
+        env.execute("create table if not exists filler (id int); insert into filler values (1)").await?;
+        env.execute("select pg_switch_wal()").await?;
     }
-    rig.execute("checkpoint").await?;
-    rig.stops_and_is_mended(Reason::SlotLost).await
+    env.execute("checkpoint").await?;
+    env.expect_problem_and_fix(Reason::SlotLost).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_level_replica() -> Result<()> {
     let mut server = start(PostgresOptions { wal_level: "replica", ..options() }).await?;
-    let rig = Rig::empty_on(&server, "replica").await?;
-    let stop = stopped(rig.init().await)?;
-    assert_eq!(stop.reason, Reason::WalLevel, "{stop}");
-    assert_eq!(stop.cure, ["alter system set wal_level = 'logical'", "postrider init"]);
-    rig.execute(&stop.cure[0]).await?;
-    drop(rig);
+    let env = TestEnv::empty_on(&server, "replica").await?;
+    let problem = expect_fatal(env.init().await)?;
+    assert_eq!(problem.reason, Reason::WalLevel, "{problem}");
+    assert_eq!(problem.cure, ["alter system set wal_level = 'logical'", "postrider init"]);
+    env.execute(&problem.cure[0]).await?;
+    drop(env);
     server.restart(testenv::Stop::Fast).await?;
-    // The database is there, and so is all before the slot.
+    // Everything except the slot was created before the restart.
     let owner_url = socket_url(&server, "postgres", "replica");
     let owner = Admin::connect(&Server::parse(&owner_url)?).await?;
-    let subject = postrider_postgres::Subject::new(
+    let target = postrider_postgres::RelayTarget::new(
         "replica",
         "postrider",
         vec![postrider_postgres::TableName::default_outbox()],
     )?;
     let mut made = Vec::new();
-    owner.init(&subject, crate::rig::INIT, &mut |progress| made.push(progress)).await?;
+    owner.init(&target, crate::support::INIT, &mut |progress| made.push(progress)).await?;
     assert!(made.len() > 5, "{made:?}");
     Ok(())
 }
@@ -224,61 +224,64 @@ async fn wal_level_replica() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn role_that_may_not_replicate() -> Result<()> {
     let server = start(options()).await?;
-    let rig = Rig::ready_on(&server, "replicate").await?;
-    rig.execute(&format!("alter role {RELAY} noreplication")).await?;
-    let stop = stopped(rig.run().await)?;
-    assert_eq!(stop.reason, Reason::Rights, "{stop}");
-    assert_eq!(stop.cure, ["alter role postrider_relay replication"]);
-    rig.mend(stop).await
+    let env = TestEnv::ready_on(&server, "replicate").await?;
+    env.execute(&format!("alter role {RELAY} noreplication")).await?;
+    let problem = expect_fatal(env.run().await)?;
+    assert_eq!(problem.reason, Reason::Rights, "{problem}");
+    assert_eq!(problem.cure, ["alter role postrider_relay replication"]);
+    env.fix_and_stream(problem).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logins_that_fail() -> Result<()> {
     let server = start(options()).await?;
-    let rig = Rig::ready_on(&server, "logins").await?;
-    let login = async |url: &str| stopped(Admin::connect(&Server::parse(url)?).await);
+    let env = TestEnv::ready_on(&server, "logins").await?;
+    let login = async |url: &str| expect_fatal(Admin::connect(&Server::parse(url)?).await);
 
-    let stop = login(&server.url(RELAY, "wrong", "logins")).await?;
-    assert_eq!(stop.reason, Reason::Password, "{stop}");
-    assert_eq!(stop.cure, ["alter role postrider_relay password '<the password that is configured>'"]);
-    assert!(!stop.to_string().contains("wrong"), "{stop}");
+    let problem = login(&server.url(RELAY, "wrong", "logins")).await?;
+    assert_eq!(problem.reason, Reason::Password, "{problem}");
+    assert_eq!(problem.cure, ["alter role postrider_relay password '<the password that is configured>'"]);
+    assert!(!problem.to_string().contains("wrong"), "{problem}");
 
     let without = server.url(RELAY, "", "logins").replace(":@", "@");
     assert_eq!(login(&without).await?.reason, Reason::Password);
 
-    let stop = login(&server.url(RELAY, crate::rig::RELAY_PASSWORD, "nowhere")).await?;
-    assert_eq!(stop.reason, Reason::NoDatabase, "{stop}");
-    rig.execute(&stop.cure[0]).await?;
+    let problem = login(&server.url(RELAY, crate::support::RELAY_PASSWORD, "nowhere")).await?;
+    assert_eq!(problem.reason, Reason::NoDatabase, "{problem}");
+    env.execute(&problem.cure[0]).await?;
 
-    rig.execute(&format!("alter role {RELAY} nologin")).await?;
-    let stop = stopped(rig.run().await)?;
-    assert_eq!(stop.reason, Reason::Login, "{stop}");
-    rig.mend(stop).await
+    env.execute(&format!("alter role {RELAY} nologin")).await?;
+    let problem = expect_fatal(env.run().await)?;
+    assert_eq!(problem.reason, Reason::Login, "{problem}");
+    env.fix_and_stream(problem).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publication_dropped_while_running() -> Result<()> {
-    let rig = Rig::ready("publication_dropped_while_running").await?;
-    let (admin, mut stream) = rig.run().await?;
-    rig.insert("before").await?;
+    let env = TestEnv::ready("publication_dropped_while_running").await?;
+    let (admin, mut stream) = env.run().await?;
+    env.insert("before").await?;
     receives(&mut stream, "before").await?;
-    rig.execute("drop publication postrider").await?;
-    rig.insert("after").await?;
-    let stop = stopped(admin.check(&rig.subject, Some(stream.walsender_pid())).await)?;
-    assert_eq!(stop.reason, Reason::NoPublication, "{stop}");
-    // Up to PostgreSQL 17 the stream fails as well, and says the same.
-    let failed = async {
-        loop {
-            if let Err(e) = stream.next().await {
-                return e;
+    env.execute("drop publication postrider").await?;
+    env.insert("after").await?;
+    let problem = expect_fatal(admin.check(&env.target, Some(stream.walsender_pid())).await)?;
+    assert_eq!(problem.reason, Reason::NoPublication, "{problem}");
+    // Up to PostgreSQL 17, the stream fails with the same problem.
+    if admin.version() < 18 {
+        let failed = async {
+            loop {
+                if let Err(e) = stream.next().await {
+                    return e;
+                }
             }
+        };
+
+        match tokio::time::timeout(LIMIT, failed).await.context("the stream to fail")? {
+            Error::Stop(problem) => assert_eq!(problem.reason, Reason::NoPublication, "{problem}"),
+            e => panic!("{e}"),
         }
-    };
-    match tokio::time::timeout(LIMIT, failed).await.context("the stream to fail")? {
-        Error::Stop(stop) => assert_eq!(stop.reason, Reason::NoPublication, "{stop}"),
-        e => panic!("{e}"),
     }
     drop(stream);
-    rig.slot_is_free().await?;
-    rig.mend(stop).await
+    env.slot_is_free().await?;
+    env.fix_and_stream(problem).await
 }

@@ -1,14 +1,15 @@
-//! One database, slot and publication of a test's own, seen by a superuser, by an owner and by the relay's role.
+//! A private database, slot and publication per test, with connections as superuser and as the relay's role.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use postrider_postgres::{
-    Admin, Error, Init, Inspection, Progress, ROLES_SQL, Reason, Server, SlotStream, Stop, Subject, TableName,
+    Admin, Error, FatalProblem, Inspection, Progress, ROLES_SQL, Reason, RelayTarget, Server, SlotOptions,
+    SlotStream, TableName,
 };
 use postrider_relay::{
-    Backoff, Checked, Effect, Frame, Lsn, MappingSettings, Now, QuarantineScope, Relay, Settings, Unrouted,
-    Watermark,
+    Backoff, CheckOutcome, Effect, Frame, Lsn, MappingSettings, Now, QuarantineScope, Relay, Settings,
+    Unrouted, Watermark,
 };
 use testenv::{Postgres, PostgresOptions, Sql, eventually};
 use tokio::sync::OnceCell;
@@ -18,14 +19,14 @@ pub(crate) use testenv::LIMIT;
 pub(crate) const RELAY: &str = "postrider_relay";
 pub(crate) const RELAY_PASSWORD: &str = "relay-secret";
 
-/// Slots wait for no open transaction here.
-pub(crate) const INIT: Init = Init { wait: Duration::from_secs(20), failover: true };
+/// Leaves time for other tests' transactions to end.
+pub(crate) const INIT: SlotOptions = SlotOptions { wait: Duration::from_secs(20), failover: true };
 
-/// The server that tests share that break nothing but their own database.
+/// The server for tests that affect only their own database.
 static SHARED: OnceCell<Postgres> = OnceCell::const_new();
 
 pub(crate) async fn shared() -> Result<&'static Postgres> {
-    // Each test's slot stays.
+    // Slots are not dropped after a test.
     let settings = vec![("max_replication_slots".to_owned(), "256".to_owned())];
     SHARED.get_or_try_init(|| start(PostgresOptions { settings, ..options() })).await
 }
@@ -42,54 +43,54 @@ pub(crate) async fn start(options: PostgresOptions) -> Result<Postgres> {
     Ok(server)
 }
 
-/// By the Unix socket, where everybody is let in.
+/// A URL for the Unix socket, which uses trust authentication.
 pub(crate) fn socket_url(server: &Postgres, user: &str, database: &str) -> String {
     let folder = server.socket_folder().display().to_string().replace('/', "%2F");
     format!("postgres://{user}@{folder}:{}/{database}", server.port())
 }
 
-pub(crate) struct Rig {
+pub(crate) struct TestEnv {
     pub(crate) server_url: String,
     pub(crate) sql: Sql,
     pub(crate) owner: Admin,
-    pub(crate) subject: Subject,
+    pub(crate) target: RelayTarget,
 }
 
-impl Rig {
+impl TestEnv {
     /// An empty database on the shared server.
-    pub(crate) async fn empty(name: &str) -> Result<Rig> {
-        Rig::empty_on(shared().await?, name).await
+    pub(crate) async fn empty(name: &str) -> Result<TestEnv> {
+        TestEnv::empty_on(shared().await?, name).await
     }
 
-    pub(crate) async fn empty_on(server: &Postgres, name: &str) -> Result<Rig> {
+    pub(crate) async fn empty_on(server: &Postgres, name: &str) -> Result<TestEnv> {
         let admin = Sql::connect(&socket_url(server, "postgres", "postgres")).await?;
         admin.batch_execute(&format!("create database {name}")).await?;
         let owner_url = socket_url(server, "postgres", name);
-        Ok(Rig {
+        Ok(TestEnv {
             server_url: server.url(RELAY, RELAY_PASSWORD, name),
             sql: Sql::connect(&owner_url).await?,
             owner: Admin::connect(&Server::parse(&owner_url)?).await?,
-            subject: Subject::new(name, "postrider", vec![TableName::default_outbox()])?,
+            target: RelayTarget::new(name, "postrider", vec![TableName::default_outbox()])?,
         })
     }
 
-    /// The same after `init` and `roles.sql`.
-    pub(crate) async fn ready(name: &str) -> Result<Rig> {
-        Rig::ready_on(shared().await?, name).await
+    /// A database after `init` and `roles.sql`.
+    pub(crate) async fn ready(name: &str) -> Result<TestEnv> {
+        TestEnv::ready_on(shared().await?, name).await
     }
 
-    pub(crate) async fn ready_on(server: &Postgres, name: &str) -> Result<Rig> {
-        let rig = Rig::empty_on(server, name).await?;
-        rig.init().await?;
-        Ok(rig)
+    pub(crate) async fn ready_on(server: &Postgres, name: &str) -> Result<TestEnv> {
+        let env = TestEnv::empty_on(server, name).await?;
+        env.init().await?;
+        Ok(env)
     }
 
     pub(crate) async fn init(&self) -> Result<(), Error> {
-        self.owner.init(&self.subject, INIT, &mut |_: Progress| {}).await?;
+        self.owner.init(&self.target, INIT, &mut |_: Progress| {}).await?;
         self.grant().await
     }
 
-    /// As an administrator does once; roles belong to the whole server, so that tests must not race.
+    /// Runs `roles.sql`. Roles are cluster-wide, so only one test may do this at a time.
     pub(crate) async fn grant(&self) -> Result<(), Error> {
         static ROLES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _one_at_a_time = ROLES.lock().await;
@@ -100,16 +101,16 @@ impl Rig {
         Server::parse(&self.server_url).expect("testenv's URL is good")
     }
 
-    /// As the relay's role.
+    /// Connects as the relay's role.
     pub(crate) async fn admin(&self) -> Result<Admin, Error> {
         Admin::connect(&self.server()).await
     }
 
-    /// What `run` does before its first frame.
+    /// Connects, checks and starts streaming, as `postrider run` does.
     pub(crate) async fn run(&self) -> Result<(Admin, SlotStream), Error> {
         let admin = self.admin().await?;
-        admin.check(&self.subject, None).await?;
-        let stream = SlotStream::connect(&admin, &self.subject, Duration::from_millis(200)).await?;
+        admin.check(&self.target, None).await?;
+        let stream = SlotStream::connect(&admin, &self.target, Duration::from_millis(200)).await?;
         Ok((admin, stream))
     }
 
@@ -129,7 +130,7 @@ impl Rig {
     }
 
     pub(crate) async fn inspect(&self) -> Result<Inspection, Error> {
-        self.owner.inspect(&self.subject).await
+        self.owner.inspect(&self.target).await
     }
 
     pub(crate) async fn slot_is_free(&self) -> Result<()> {
@@ -140,20 +141,21 @@ impl Rig {
         .await
     }
 
-    /// Runs the lines of a cure as a person would: statements as a superuser, commands as `postrider` does.
-    pub(crate) async fn apply(&self, stop: &Stop) -> Result<()> {
-        let text = stop.to_string();
+    /// Applies the printed fix: SQL as a superuser, and commands through their library equivalents.
+    pub(crate) async fn apply(&self, problem: &FatalProblem) -> Result<()> {
+        let text = problem.to_string();
         let lines: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("  cure: ")).collect();
         assert!(!lines.is_empty(), "no cure in {text}");
         for line in lines {
             match line {
                 "postrider init" => self.init().await?,
                 "postrider slot create" => {
-                    self.admin().await?.slot_create(&self.subject, INIT, &mut |_: Progress| {}).await?;
+                    self.admin().await?.slot_create(&self.target, INIT, &mut |_: Progress| {}).await?;
                 }
-                // Without a relay's binary nothing is sent from the table; and the other's slot is a test's.
+                // These tests have no relay to backfill with, and the conflicting slot is their own, so just
+                // replace it.
                 line if line == "postrider recover" || line.starts_with("postrider --set postgres.slot=") => {
-                    self.admin().await?.slot_drop(self.subject.slot()).await?;
+                    self.admin().await?.slot_drop(self.target.slot()).await?;
                     self.init().await?;
                 }
                 line if line.starts_with("set postgres.slot = ") => {}
@@ -163,45 +165,45 @@ impl Rig {
         Ok(())
     }
 
-    /// The relay cannot start for this reason; after the printed cures (a cure may uncover the next stop) it
-    /// runs and receives an event.
-    pub(crate) async fn stops_and_is_mended(&self, reason: Reason) -> Result<()> {
-        let stop = stopped(self.run().await)?;
-        assert_eq!(stop.reason, reason, "{stop}");
-        self.mend(stop).await
+    /// Expects startup to fail for `reason`, applies the fixes, and checks that an event is then streamed.
+    /// One fix may reveal the next problem.
+    pub(crate) async fn expect_problem_and_fix(&self, reason: Reason) -> Result<()> {
+        let problem = expect_fatal(self.run().await)?;
+        assert_eq!(problem.reason, reason, "{problem}");
+        self.fix_and_stream(problem).await
     }
 
-    pub(crate) async fn mend(&self, mut stop: Stop) -> Result<()> {
+    pub(crate) async fn fix_and_stream(&self, mut problem: FatalProblem) -> Result<()> {
         for _ in 0..4 {
-            self.apply(&stop).await.with_context(|| format!("cure {stop}"))?;
+            self.apply(&problem).await.with_context(|| format!("cure {problem}"))?;
             match self.run().await {
                 Ok((_admin, mut stream)) => {
-                    self.insert("mended").await?;
-                    return receives(&mut stream, "mended").await;
+                    self.insert("fixed").await?;
+                    return receives(&mut stream, "fixed").await;
                 }
-                Err(Error::Stop(next)) => stop = *next,
+                Err(Error::Stop(next)) => problem = *next,
                 Err(e) => bail!("run after the cure: {e}"),
             }
         }
-        bail!("still stopped after four cures: {stop}")
+        bail!("still stopped after four cures: {problem}")
     }
 }
 
-/// The stop that must have happened.
-pub(crate) fn stopped<T>(result: Result<T, Error>) -> Result<Stop> {
+/// Extracts the expected fatal problem.
+pub(crate) fn expect_fatal<T>(result: Result<T, Error>) -> Result<FatalProblem> {
     match result {
-        Err(Error::Stop(stop)) => Ok(*stop),
-        Err(e) => bail!("expected a stop, got: {e}"),
-        Ok(_) => bail!("expected a stop, but it went well"),
+        Err(Error::Stop(problem)) => Ok(*problem),
+        Err(e) => bail!("expected a fatal problem, got: {e}"),
+        Ok(_) => bail!("expected a fatal problem, but it succeeded"),
     }
 }
 
-/// Reads on until a change that mentions the text, and its commit.
+/// Reads up to the commit of a change that contains `text`.
 pub(crate) async fn receives(stream: &mut SlotStream, text: &str) -> Result<()> {
     receive_commit(stream, text).await.map(drop)
 }
 
-/// The same, and the end of the commit.
+/// Like [`receives`], and returns the commit's end position.
 pub(crate) async fn receive_commit(stream: &mut SlotStream, text: &str) -> Result<Lsn> {
     let mut found = false;
     let reading = async {
@@ -216,7 +218,7 @@ pub(crate) async fn receive_commit(stream: &mut SlotStream, text: &str) -> Resul
     tokio::time::timeout(LIMIT, reading).await.with_context(|| format!("receive {text}"))?
 }
 
-/// A watermark, from the only place that makes one: a relay that owes nothing and hears a keepalive.
+/// Obtains a watermark by feeding a keepalive to an idle state machine, since nothing else can construct one.
 pub(crate) fn watermark(lsn: Lsn) -> Watermark {
     let mut relay = Relay::new(Settings {
         mapping: MappingSettings::default(),
@@ -237,15 +239,15 @@ pub(crate) fn watermark(lsn: Lsn) -> Watermark {
         seed: 0,
     });
     let mut now = Now { mono: Duration::ZERO, unix_us: 0 };
-    relay.session(now);
+    relay.on_session_start(now);
     relay
-        .ingest(now, Frame::Keepalive { wal_end: lsn, reply_requested: false })
+        .on_frame(now, Frame::Keepalive { wal_end: lsn, reply_requested: false })
         .expect("a keepalive is in order");
     for _ in 0..10 {
         now.mono += Duration::from_secs(1);
         while let Some(effect) = relay.poll(now) {
             match effect {
-                Effect::Check(id) => relay.checked(now, id, Checked::Sound),
+                Effect::Check(id) => relay.on_slot_check(now, id, CheckOutcome::Sound),
                 Effect::Report(watermark) => return watermark,
                 _ => {}
             }

@@ -1,46 +1,47 @@
-//! A quarantine at work: each piece of work in a word, and rows to do it with.
+//! A fixture with one method per quarantine job, and builders for rows.
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use postrider_postgres::{Quarantine, SlotStream};
 use postrider_relay::quarantine::{
-    AggregateHash, Done, Draft, ParkedAggregate, Parking, PositionPage, Released, Request, Scope, Work,
+    AggregateHash, Job, JobResult, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry, Scope,
+    StoredMessage,
 };
 use postrider_relay::{AggregateKey, HeaderValue, Lsn, Position, Reason};
 
-use crate::rig::Rig;
+use crate::support::TestEnv;
 
 /// A database whose slot is held by a stream, and its quarantine.
-pub(crate) struct Ward {
-    pub(crate) rig: Rig,
+pub(crate) struct Fixture {
+    pub(crate) env: TestEnv,
     pub(crate) stream: SlotStream,
     pub(crate) quarantine: Quarantine,
-    /// Where the slot stands.
+    /// The slot's position.
     pub(super) start: u64,
 }
 
-impl Ward {
-    pub(super) async fn ready(name: &str) -> Result<Ward> {
-        let rig = Rig::ready(name).await?;
-        let (_admin, stream) = rig.run().await?;
+impl Fixture {
+    pub(super) async fn ready(name: &str) -> Result<Fixture> {
+        let env = TestEnv::ready(name).await?;
+        let (_admin, stream) = env.run().await?;
         let quarantine =
-            Quarantine::connect(&rig.server(), &rig.subject, Some(stream.walsender_pid())).await?;
-        let slot = rig.inspect().await?.slot;
+            Quarantine::connect(&env.server(), &env.target, Some(stream.walsender_pid())).await?;
+        let slot = env.inspect().await?.slot;
         let start = slot.and_then(|slot| slot.confirmed_flush_lsn).unwrap_or_default().0;
-        Ok(Ward { rig, stream, quarantine, start })
+        Ok(Fixture { env, stream, quarantine, start })
     }
 
     pub(super) fn at(&self, n: u64) -> Position {
         at(self.start + n)
     }
 
-    pub(super) fn row(&self, n: u64, aggregate: &str) -> Parking {
+    pub(super) fn row(&self, n: u64, aggregate: &str) -> NewRow {
         row(self.at(n), aggregate)
     }
 
-    pub(super) async fn store(&mut self, rows: Vec<Parking>) -> Result<u64> {
-        match self.quarantine.perform(&Work::Store(rows)).await? {
-            Done::Stored { new } => Ok(new),
+    pub(super) async fn store(&mut self, rows: Vec<NewRow>) -> Result<u64> {
+        match self.quarantine.perform(&Job::Store(rows)).await? {
+            JobResult::Stored { new } => Ok(new),
             other => bail!("stored: {other:?}"),
         }
     }
@@ -49,40 +50,42 @@ impl Ward {
         &mut self,
         positions: usize,
     ) -> Result<(Vec<ParkedAggregate>, u64, bool, PositionPage)> {
-        match self.quarantine.perform(&Work::Open { positions }).await? {
-            Done::Opened { parked, undelivered, released, page } => Ok((parked, undelivered, released, page)),
+        match self.quarantine.perform(&Job::Open { positions }).await? {
+            JobResult::Opened { parked, undelivered, released, page } => {
+                Ok((parked, undelivered, released, page))
+            }
             other => bail!("opened: {other:?}"),
         }
     }
 
     /// The rows moved, and the aggregates.
     pub(super) async fn release(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Work::Release(request.clone())).await? {
-            Done::Released { rows, aggregates } => Ok((rows, sorted(aggregates))),
+        match self.quarantine.perform(&Job::Release(request.clone())).await? {
+            JobResult::Released { rows, aggregates } => Ok((rows, sorted(aggregates))),
             other => bail!("released: {other:?}"),
         }
     }
 
     /// The rows moved, and the aggregates that are free.
     pub(super) async fn discard(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Work::Discard(request.clone())).await? {
-            Done::Discarded { rows, free } => Ok((rows, sorted(free))),
+        match self.quarantine.perform(&Job::Discard(request.clone())).await? {
+            JobResult::Discarded { rows, free } => Ok((rows, sorted(free))),
             other => bail!("discarded: {other:?}"),
         }
     }
 
     /// The rows moved, and the aggregates in which nothing is released.
     pub(super) async fn park(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Work::Park(request.clone())).await? {
-            Done::Parked { rows, aggregates } => Ok((rows, sorted(aggregates))),
+        match self.quarantine.perform(&Job::Park(request.clone())).await? {
+            JobResult::Parked { rows, aggregates } => Ok((rows, sorted(aggregates))),
             other => bail!("parked: {other:?}"),
         }
     }
 
     /// The rows moved, and the aggregates that are free.
     pub(super) async fn delivered(&mut self, positions: &[Position]) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Work::Delivered(positions.to_vec())).await? {
-            Done::Delivered { rows, free } => Ok((rows, sorted(free))),
+        match self.quarantine.perform(&Job::Delivered(positions.to_vec())).await? {
+            JobResult::Delivered { rows, free } => Ok((rows, sorted(free))),
             other => bail!("delivered: {other:?}"),
         }
     }
@@ -93,23 +96,23 @@ impl Ward {
         busy_rows: &[Position],
         rows: usize,
         bytes: usize,
-    ) -> Result<(Vec<Released>, bool)> {
-        let work = Work::Page {
+    ) -> Result<(Vec<RowToRetry>, bool)> {
+        let job = Job::Page {
             busy: busy.iter().map(|id| key(id)).collect(),
             busy_rows: busy_rows.to_vec(),
             rows,
             bytes,
         };
-        match self.quarantine.perform(&work).await? {
-            Done::Page { rows, more } => Ok((rows, more)),
+        match self.quarantine.perform(&job).await? {
+            JobResult::Page { rows, more } => Ok((rows, more)),
             other => bail!("page: {other:?}"),
         }
     }
 
-    /// Every row's state in the order of the log.
+    /// The states of all rows, in WAL order.
     pub(super) async fn states(&self) -> Result<String> {
         let states = "select coalesce(string_agg(state, ' ' order by commit_lsn, index), '') from postrider.quarantine";
-        Ok(self.rig.sql.query_one(states, &[]).await?.get(0))
+        Ok(self.env.sql.query_one(states, &[]).await?.get(0))
     }
 
     pub(super) fn request(&self, n: u64, aggregates: &[&str], positions: &[u64]) -> Request {
@@ -141,8 +144,8 @@ pub(super) fn keys(ids: &[&str]) -> Vec<AggregateHash> {
 }
 
 /// A row of scope `key` with a body of 300 bytes.
-pub(super) fn row(position: Position, aggregate: &str) -> Parking {
-    Parking {
+pub(super) fn row(position: Position, aggregate: &str) -> NewRow {
+    NewRow {
         position,
         scope: Scope::Key,
         released: false,
@@ -151,25 +154,25 @@ pub(super) fn row(position: Position, aggregate: &str) -> Parking {
         attempts: 12,
         aggregate: Some(AggregateKey::new("t", aggregate)),
         committed_us: 1_700_000_000_123_456,
-        draft: Draft {
+        draft: StoredMessage {
             exchange: Some("postrider".into()),
             routing_key: Some("t.e".into()),
             message_id: Some(format!("id {position}").into()),
             headers: vec![("aggregate_id".into(), HeaderValue::Text(aggregate.into()))],
             body: Some(Bytes::from(vec![b'x'; 300])),
-            ..Draft::default()
+            ..StoredMessage::default()
         },
     }
 }
 
-pub(super) fn released(row: Parking) -> Parking {
-    Parking { released: true, ..row }
+pub(super) fn released(row: NewRow) -> NewRow {
+    NewRow { released: true, ..row }
 }
 
-pub(super) fn alone(row: Parking) -> Parking {
-    Parking { scope: Scope::Event, ..row }
+pub(super) fn event_scoped(row: NewRow) -> NewRow {
+    NewRow { scope: Scope::Event, ..row }
 }
 
-pub(super) fn positions(rows: &[Released]) -> Vec<Position> {
+pub(super) fn positions(rows: &[RowToRetry]) -> Vec<Position> {
     rows.iter().map(|row| row.position).collect()
 }
