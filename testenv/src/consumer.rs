@@ -1,14 +1,13 @@
-//! A consumer that records every delivery in the order of arrival; its client is not the relay's.
+//! A consumer that records deliveries in arrival order, using a different AMQP client from the relay.
 //!
-//! Which way of reading is exact? A message is recorded once for each time the broker hands it out. So a consumer
-//! that runs while the *relay* dies or Postgres fails is exact: its own connection lives. While the *broker* or the
-//! consumer's link fails, unacknowledged messages are handed out again, marked `redelivered`; the oracle leaves
-//! those out, but it then cannot tell a copy of the relay's that was first handed out over the lost connection. So
-//! where the broker fails, start the consumer after the fault ([`drain`]): the durable queue keeps every copy once
-//! and in order, and nothing is guessed.
+//! The record is exact as long as the consumer's own connection survives, so it can run while the relay or
+//! PostgreSQL fails. When its connection is lost, the broker redelivers unacknowledged messages. The oracle
+//! ignores redeliveries and could then miss a duplicate published by the relay. Tests that break the broker
+//! should therefore call [`drain`] after the fault: the durable queue holds each published copy once, in
+//! order.
 
 mod broker;
-mod ear;
+mod callbacks;
 mod publish;
 mod queue;
 
@@ -26,20 +25,21 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::LIMIT;
 use crate::oracle::Truth;
-use broker::{Broker, within};
+use broker::{Broker, with_timeout};
 
+pub use crate::compat::consumer::*;
 pub use crate::delivery::{Delivery, Position, Properties, Value};
-pub use publish::{Parcel, publish};
+pub use publish::{Message, publish};
 pub use queue::{Queue, QueueKind};
 
 /// How many deliveries the broker sends ahead of our acknowledgements.
 const PREFETCH: u16 = 2000;
-/// Between two tries to reach a broker that is away.
+/// The delay between reconnection attempts.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long nothing may arrive before a queue counts as read to its end.
+/// A queue counts as drained when nothing has arrived for this long.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// A running consumer; dropping it ends it.
+/// A running consumer. Dropping it stops the background task.
 #[derive(Debug)]
 pub struct Consumer {
     record: Arc<Record>,
@@ -47,13 +47,13 @@ pub struct Consumer {
     task: JoinSet<()>,
 }
 
-/// What has arrived, shared between the task that writes and those who look.
+/// State shared between the consuming task and the test.
 #[derive(Debug)]
 struct Record {
     arrived: Mutex<Arrived>,
-    /// How many deliveries there are; it is sent after they are written down.
+    /// The number of deliveries, updated after they have been recorded.
     count: watch::Sender<usize>,
-    /// How often a session of consuming has begun.
+    /// The number of successful subscriptions.
     sessions: watch::Sender<u32>,
 }
 
@@ -65,7 +65,7 @@ struct Arrived {
 }
 
 impl Consumer {
-    /// Starts consuming and waits until the broker agrees. From then on it comes back after every loss.
+    /// Subscribes to `queue`. The consumer reconnects whenever its connection is lost.
     pub async fn start(queue: &Queue) -> Result<Self> {
         let record = Arc::new(Record {
             arrived: Mutex::default(),
@@ -85,7 +85,7 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// How many deliveries have arrived, marks and copies too.
+    /// The number of deliveries, including markers and duplicates.
     pub fn count(&self) -> usize {
         self.record.lock().deliveries.len()
     }
@@ -95,23 +95,23 @@ impl Consumer {
         self.record.lock().message_ids.len()
     }
 
-    /// What has arrived so far.
+    /// All deliveries so far.
     pub fn deliveries(&self) -> Vec<Delivery> {
         self.since(0)
     }
 
-    /// What has arrived after the first `seen` deliveries.
+    /// The deliveries after the first `seen`.
     pub fn since(&self, seen: usize) -> Vec<Delivery> {
         self.record.lock().deliveries.get(seen..).unwrap_or_default().to_vec()
     }
 
-    /// Waits until so many different message ids have arrived.
+    /// Waits until `count` distinct message ids have arrived.
     pub async fn wait_distinct(&self, count: usize, limit: Duration) -> Result<()> {
         self.wait(&format!("{count} different messages"), limit, |arrived| arrived.message_ids.len() >= count)
             .await
     }
 
-    /// Waits until `enough` likes what has arrived; it looks again after each arrival.
+    /// Waits until `enough` returns true. It is evaluated after each batch of deliveries.
     pub async fn wait_until(
         &self,
         what: &str,
@@ -121,7 +121,7 @@ impl Consumer {
         self.wait(what, limit, |arrived| enough(&arrived.deliveries)).await
     }
 
-    /// Waits until every committed event has arrived, but for what stands in quarantine.
+    /// Waits until every committed event that is not quarantined has arrived.
     pub async fn wait_all(&self, truth: &Truth, limit: Duration) -> Result<()> {
         let missing = |arrived: &Arrived| {
             truth.awaited().filter(|event| !arrived.message_ids.contains(&event.id)).count()
@@ -146,7 +146,7 @@ impl Consumer {
         bail!("wait for the consumer to be quiet: still arriving after {limit:?}");
     }
 
-    /// Acknowledges all and ends; returns everything that has arrived.
+    /// Stops consuming and returns all deliveries.
     pub async fn stop(mut self) -> Result<Vec<Delivery>> {
         self.stop.send_replace(true);
         let ended = timeout_at(Instant::now() + LIMIT, self.task.join_next()).await;
@@ -156,11 +156,11 @@ impl Consumer {
         Ok(std::mem::take(&mut self.record.lock().deliveries))
     }
 
-    /// The usual end: waits until every committed event has arrived and then nothing more, and stops.
+    /// Waits for every committed event and for the queue to become idle, then stops.
     ///
-    /// What is still missing after `limit` is left to the oracle, which names it.
+    /// Events that are still missing after `limit` are not an error here, because the oracle reports them in
+    /// detail.
     pub async fn finish(self, truth: &Truth, limit: Duration) -> Result<Vec<Delivery>> {
-        // The oracle says it better.
         let _ = self.wait_all(truth, limit).await;
         self.wait_quiet(QUIET, limit).await?;
         self.stop().await
@@ -182,16 +182,16 @@ impl Consumer {
     }
 
     fn failure(&self) -> String {
-        self.record.lock().failure.clone().unwrap_or_else(|| "the consumer's connection is sound".to_owned())
+        self.record.lock().failure.clone().unwrap_or_else(|| "the consumer is connected".to_owned())
     }
 }
 
-/// Reads a queue to its end: what a consumer finds that was not there during the fault.
+/// Consumes every message in `queue`.
 pub async fn drain(queue: &Queue) -> Result<Vec<Delivery>> {
     let consumer = Consumer::start(queue).await?;
     consumer.wait_quiet(QUIET, Duration::from_secs(600)).await?;
     let mut deliveries = consumer.stop().await?;
-    // A pause in the deliveries is not the end of the queue; an empty answer is.
+    // Deliveries may only have paused. An empty `basic.get` proves that the queue is empty.
     while let Some(delivery) = queue.take().await? {
         deliveries.push(delivery);
     }
@@ -212,7 +212,7 @@ impl Record {
     }
 }
 
-/// Consumes until it is stopped, over as many connections as it takes.
+/// Consumes until stopped, reconnecting after each failure.
 async fn consume(queue: Queue, record: Arc<Record>, mut stopped: watch::Receiver<bool>) {
     while !*stopped.borrow_and_update() {
         let failure = match session(&queue, &record, &mut stopped).await {
@@ -230,16 +230,16 @@ async fn consume(queue: Queue, record: Arc<Record>, mut stopped: watch::Receiver
 async fn session(queue: &Queue, record: &Record, stopped: &mut watch::Receiver<bool>) -> Result<()> {
     let broker = Broker::open(queue.url()).await?;
     let channel = &broker.channel;
-    within("limit the prefetch", channel.basic_qos(BasicQosArguments::new(0, PREFETCH, false))).await?;
+    with_timeout("limit the prefetch", channel.basic_qos(BasicQosArguments::new(0, PREFETCH, false))).await?;
     let arguments = BasicConsumeArguments::new(queue.name(), "testenv").manual_ack(true).finish();
-    let (_, mut messages) = within("consume", channel.basic_consume_rx(arguments)).await?;
+    let (_, mut messages) = with_timeout("consume", channel.basic_consume_rx(arguments)).await?;
     let session = *record.sessions.borrow();
     record.sessions.send_modify(|count| *count += 1);
     record.lock().failure = None;
     loop {
         let message = tokio::select! {
             biased;
-            // Before the messages: a queue that never runs dry must not keep us.
+            // Checked first, so that a busy queue cannot delay the stop.
             _ = stopped.changed() => break,
             message = messages.recv() => message,
         };
@@ -249,7 +249,7 @@ async fn session(queue: &Queue, record: &Record, stopped: &mut watch::Receiver<b
     broker.close().await
 }
 
-/// Writes down a message and all that have come with it, then acknowledges them together.
+/// Records `first` and any buffered messages, then acknowledges them together.
 async fn receive(
     first: ConsumerMessage,
     more: &mut mpsc::UnboundedReceiver<ConsumerMessage>,
@@ -268,7 +268,7 @@ async fn receive(
         record.write(Delivery::new(route, session, &properties, message.content.unwrap_or_default()));
         next = more.try_recv().ok();
     }
-    within("acknowledge", channel.basic_ack(BasicAckArguments::new(last_tag, true))).await?;
+    with_timeout("acknowledge", channel.basic_ack(BasicAckArguments::new(last_tag, true))).await?;
     let count = record.lock().deliveries.len();
     record.count.send_replace(count);
     Ok(())

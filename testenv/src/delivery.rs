@@ -1,4 +1,4 @@
-//! One message as the broker handed it over: every property, and every header with its AMQP type.
+//! A received message, with all its properties and the AMQP type of each header.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::time::{Instant, SystemTime};
 use amqprs::{BasicProperties, FieldTable, FieldValue};
 use tokio_postgres::types::PgLsn;
 
-/// The header of a mark: a message that a test writes into the queue itself, see [`crate::consumer::Queue::mark`].
+/// The header that identifies a fault marker; see [`crate::consumer::Queue::mark`].
 pub(crate) const MARK: &str = "testenv_persisted";
 
 /// One message as it arrived.
@@ -17,23 +17,23 @@ pub struct Delivery {
     pub exchange: String,
     /// The routing key it was published with.
     pub routing_key: String,
-    /// The broker's own word that it may have handed this message out before.
+    /// The AMQP `redelivered` flag.
     pub redelivered: bool,
-    /// Which of the consumer's connections it came over, from 0.
+    /// The index of the consumer connection that received it, starting at 0.
     pub session: u32,
     /// When it arrived, on the monotonic clock.
     pub arrived: Instant,
     /// When it arrived, on the wall clock.
     pub arrived_at: SystemTime,
-    /// The properties of the content header but the header table.
+    /// The AMQP properties other than the headers.
     pub properties: Properties,
-    /// The header table. A name that was sent twice is here once.
+    /// The headers. Repeated names are collapsed into one entry.
     pub headers: BTreeMap<String, Value>,
     /// The body.
     pub body: Vec<u8>,
 }
 
-/// The properties of the content header (AMQP 0-9-1 section 1.8, class basic); `None` is not sent.
+/// The properties of class `basic` (AMQP 0-9-1, section 1.8). `None` means that the property is absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names are the protocol's")]
 pub struct Properties {
@@ -74,10 +74,10 @@ pub enum Value {
     },
 }
 
-/// What the header `postrider_position` says, such as `0/16B3748/3`.
+/// A parsed `postrider_position` header, such as `0/16B3748/3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// Where the transaction's commit record stands.
+    /// The LSN of the transaction's commit record.
     pub commit_lsn: PgLsn,
     /// The row change's index in the transaction.
     pub index: u32,
@@ -103,7 +103,7 @@ impl Delivery {
         }
     }
 
-    /// The property `message_id`, or nothing.
+    /// The `message_id` property, or an empty string if it is absent.
     pub fn message_id(&self) -> &str {
         self.properties.message_id.as_deref().unwrap_or_default()
     }
@@ -116,13 +116,13 @@ impl Delivery {
         }
     }
 
-    /// What the header `postrider_position` says; `None` if it is missing or unreadable.
+    /// Parses the `postrider_position` header. Returns `None` if it is missing or malformed.
     pub fn position(&self) -> Option<Position> {
         let (lsn, index) = self.text("postrider_position")?.rsplit_once('/')?;
         Some(Position { commit_lsn: lsn.parse().ok()?, index: index.parse().ok()? })
     }
 
-    /// The slot's position if this is a mark and no event.
+    /// The recorded slot position, if this message is a fault marker.
     pub fn mark(&self) -> Option<PgLsn> {
         self.text(MARK)?.parse().ok()
     }

@@ -1,67 +1,95 @@
-//! Getting what tests need: what is installed, else packages, else (of servers) containers, else an instruction.
+//! Finds or installs the servers and tools that tests need.
+//!
+//! Default servers come from the system's packages, with Docker Compose as a fallback. Specific versions come
+//! from conda-forge.
+
+mod apt;
+pub(crate) mod binaries;
+mod conda;
+pub mod languages;
+pub(crate) mod lock;
+pub mod versions;
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail, ensure};
 
-use crate::{apt, binaries, browser, compose, exporter, languages, other_version};
+use crate::servers::compose;
+use crate::tools::{browser, exporter};
+use versions::Versions;
+
+pub use conda::{FIRST_TIER, environment as conda};
+pub use versions::{postgres, rabbitmq};
 
 /// Where servers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Servers {
-    /// From programs of this machine.
+    /// Programs installed on this machine.
     Installed,
-    /// From Docker Compose: one pair to share; tests that break a server cannot run.
+    /// One shared pair in Docker Compose. Fault tests cannot run.
     Compose,
 }
 
-/// Sees to it that there are servers; `agree` is asked with the command lines before anything is installed.
-///
-/// # Errors
-/// What to install, where this cannot.
+/// Makes the selected servers available. `agree` must approve the commands that install system packages.
 pub fn servers(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<Servers> {
-    if missing().is_empty() {
-        return Ok(Servers::Installed);
-    }
+    let versions = Versions::selected()?;
     if apt::usable() {
-        packages(missing, agree)?;
+        packages(|| missing_servers(&versions), agree)?;
+    }
+    let missing = missing_servers(&versions);
+    if missing.is_empty() {
+        versions.postgres_bin()?;
+        versions.rabbitmq_bin()?;
         return Ok(Servers::Installed);
     }
-    if compose::usable() {
+    if versions == Versions::default() && compose::usable() {
         return Ok(Servers::Compose);
     }
     bail!(
-        "find a server of PostgreSQL (14 or later) and one of RabbitMQ (3.10 or later): missing here: {}. Install them by \
-         your system's packages or put their programs on PATH (they need not run), or start Docker with Compose; as root on \
-         Debian or Ubuntu this command installs them by itself",
-        missing().join(", ")
+        "find PostgreSQL 14 or later and RabbitMQ 3.10 or later. Install them (on Debian or Ubuntu: `sudo apt-get \
+         install {}`), or start Docker, or install micromamba and pass `--servers current`",
+        missing.join(" ")
     );
 }
 
-/// The same for all that tests need: servers, a pooler, a clock that can be set, a browser, Prometheus, and the languages that the inbox's
-/// clients are written in. What cannot be installed here is missed by the tests that need it, and by no other.
+/// Installs those of the given Debian packages that are not installed yet. This call blocks.
+pub fn apt(names: &[&str]) -> Result<()> {
+    let missing: Vec<_> = names.iter().copied().filter(|name| !apt::is_installed(name)).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    ensure!(apt::usable(), "find required packages: run `sudo apt-get install {}`", missing.join(" "));
+    apt::install(&missing)
+}
+
+/// Like [`servers`], and also installs pgbouncer, libfaketime, Prometheus, Chromium, Python and Node.js.
+///
+/// Without apt these tools are left out, and only the tests that need them fail.
 pub fn servers_and_languages(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<Servers> {
     if !apt::usable() {
         return servers(agree);
     }
-    packages(|| [missing(), beside(), browser::missing(), languages::missing()].concat(), agree)?;
-    Ok(Servers::Installed)
+    let versions = Versions::selected()?;
+    packages(
+        || [missing_servers(&versions), missing_tools(), browser::missing(), languages::missing()].concat(),
+        agree,
+    )?;
+    servers(|_| Ok(true))
 }
 
-/// Servers, Prometheus, and its exporter for Postgres.
-///
-/// # Errors
-/// What to install, where this cannot.
+/// Installs the servers, Prometheus and its PostgreSQL exporter.
 pub fn servers_and_prometheus(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<()> {
     let exporter = || (!binaries::on_path(exporter::PROGRAM)).then_some(exporter::PROGRAM);
-    let all = || missing().into_iter().chain(prometheus()).chain(exporter()).collect::<Vec<_>>();
+    let versions = Versions::selected()?;
+    let all =
+        || missing_servers(&versions).into_iter().chain(prometheus()).chain(exporter()).collect::<Vec<_>>();
     if !all().is_empty() && !apt::usable() {
         bail!("find {} on PATH: as root on Debian or Ubuntu this command installs them", all().join(" and "));
     }
     packages(all, agree)
 }
 
-/// Installs the packages that are missing, if any is.
+/// Installs the packages that `missing` lists, then checks that it lists none.
 fn packages(
     missing: impl Fn() -> Vec<&'static str>,
     agree: impl FnOnce(&[String]) -> Result<bool>,
@@ -71,7 +99,7 @@ fn packages(
         return Ok(());
     }
     if !agree(&apt::command_lines(&packages))? {
-        bail!("install {}: not agreed to", packages.join(" and "));
+        bail!("install {}: the installation was declined", packages.join(" and "));
     }
     apt::install(&packages)?;
     let still = missing();
@@ -81,20 +109,20 @@ fn packages(
     Ok(())
 }
 
-/// The servers' packages, by their names in Debian, whose programs are not here.
-fn missing() -> Vec<&'static str> {
+/// The Debian packages of the system servers that `versions` needs and that are not installed.
+fn missing_servers(versions: &Versions) -> Vec<&'static str> {
     let mut packages = Vec::new();
-    if binaries::postgres().is_none() {
+    if versions.postgres.is_none() && binaries::postgres().is_none() {
         packages.push("postgresql");
     }
-    if binaries::rabbitmq().is_none() || binaries::epmd().is_none() {
+    let epmd = binaries::rabbitmq().and_then(|bin| binaries::erlang_program(&bin, "epmd"));
+    if versions.rabbitmq.is_none() && epmd.is_none() {
         packages.push("rabbitmq-server");
     }
     packages
 }
 
-/// The same of what is tried together with them.
-fn beside() -> Vec<&'static str> {
+fn missing_tools() -> Vec<&'static str> {
     let tools = [("pgbouncer", binaries::pgbouncer as fn() -> _), ("libfaketime", binaries::faketime)];
     let tools = tools.into_iter().filter(|(_, find)| find().is_none()).map(|(name, _)| name);
     tools.chain(prometheus()).collect()
@@ -104,23 +132,17 @@ fn prometheus() -> Option<&'static str> {
     (!["prometheus", "promtool"].into_iter().all(binaries::on_path)).then_some("prometheus")
 }
 
-/// The library that shows a program another time, for `LD_PRELOAD`.
+/// The path of libfaketime, for `LD_PRELOAD`.
 pub fn faketime() -> Option<PathBuf> {
     binaries::faketime()
 }
 
-/// The programs of PostgreSQL 14, for [`crate::PostgresOptions::bin`]. Blocks while they are fetched, once a machine.
-///
-/// # Errors
-/// What to install, where they can neither be found nor fetched.
+/// Shorthand for [`postgres`] with version 14.
 pub fn postgres_14() -> Result<PathBuf> {
-    other_version::programs(14, "14.23.0-beta.17").context("find PostgreSQL 14")
+    postgres(14)
 }
 
-/// The programs of PostgreSQL 18, for [`crate::PostgresOptions::bin`]. Blocks while they are fetched, once a machine.
-///
-/// # Errors
-/// What to install, where they can neither be found nor fetched.
+/// Shorthand for [`postgres`] with version 18.
 pub fn postgres_18() -> Result<PathBuf> {
-    other_version::programs(18, "18.4.0-beta.17").context("find PostgreSQL 18")
+    postgres(18)
 }

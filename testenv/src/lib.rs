@@ -1,64 +1,53 @@
-//! Private Postgres and RabbitMQ servers, the faults that break them, and the oracle that judges the relay.
+//! Test infrastructure: private PostgreSQL and RabbitMQ servers, fault injection, and a delivery oracle.
 //!
-//! It depends on none of the crates it judges. Every server runs in its own temporary folder, on free ports of
-//! 127.0.0.1, and is gone when its value is dropped or when the process that owns it dies, however it dies.
+//! This crate shares no code with the product. Every server runs in a temporary directory on free loopback ports,
+//! and stops when its value is dropped or the owning process exits. Most tests start from [`TestEnv`].
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`install`] | Finds or installs servers and tools, and selects server versions |
+//! | [`process`] | Child processes, temporary directories and ports |
+//! | [`servers`] | Starts, stops and breaks PostgreSQL and RabbitMQ |
+//! | [`mod@link`] | A TCP proxy that injects network faults |
+//! | [`relay`] | Runs the `postrider` binary |
+//! | [`writer`], [`consumer`] | Write events and record their deliveries |
+//! | [`oracle`] | Compares the deliveries with the committed events |
+//! | [`tls`], [`logins`] | Certificates and the authentication test matrix |
+//! | [`tools`] | Chromium, Prometheus, pgbouncer and Debezium |
 
-mod account;
-mod addresses;
-mod apt;
-pub mod authority;
-mod binaries;
-pub mod browser;
-mod children;
-pub mod cluster;
-pub mod compose;
+mod compat;
 pub mod consumer;
-pub mod ctl;
-mod cut;
-pub mod debezium;
 mod delivery;
-mod epmd;
-mod exporter;
-pub mod frame;
-mod guard;
-mod home;
 pub mod install;
-pub mod languages;
 pub mod link;
-mod lock;
-mod log;
 pub mod logins;
 pub mod oracle;
-mod other_version;
-pub mod pair;
-pub mod pooler;
-mod port;
-pub mod postgres;
-mod postgres_options;
-mod preload;
-pub mod prometheus;
-mod pump;
-pub mod rabbitmq;
-pub mod refusal;
+pub mod process;
 pub mod relay;
-pub mod rig;
-pub mod scope;
-mod seed;
-pub mod sql;
+pub mod servers;
+mod test_env;
 pub mod tls;
-mod url;
+pub mod tools;
 mod wait;
-pub mod worker;
 pub mod writer;
 
-pub use addresses::Addresses;
+pub use install::languages;
+pub use link::{frame, refusal};
+pub use process::worker;
+pub use servers::postgres::sql;
+pub use servers::rabbitmq::{cluster, ctl};
+pub use servers::{compose, pair, postgres, rabbitmq, scope};
+pub use tls::authority;
+pub use tools::{browser, debezium, pooler, prometheus};
+
 pub use browser::Browser;
 pub use cluster::Cluster;
+pub use compat::{rig, rig::*};
 pub use ctl::Ctl;
-pub use cut::Cut;
 pub use debezium::Debezium;
-pub use exporter::Exporter;
 pub use frame::{Direction, Frame, Protocol};
+pub use install::versions::Versions;
+pub use link::cut::Cut;
 pub use link::{ArmedCut, Link};
 pub use pair::{Pair, Turn};
 pub use pooler::Pooler;
@@ -66,9 +55,11 @@ pub use postgres::{Postgres, PostgresOptions, Stop, Tls};
 pub use prometheus::Prometheus;
 pub use rabbitmq::{RabbitMq, RabbitMqOptions};
 pub use refusal::Refusal;
-pub use rig::Rig;
 pub use scope::Scope;
+pub use servers::addresses::Addresses;
 pub use sql::Sql;
+pub use test_env::TestEnv;
 pub use tls::Certificates;
+pub use tools::exporter::Exporter;
 pub use wait::{LIMIT, eventually};
 pub use worker::Worker;

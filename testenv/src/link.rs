@@ -1,6 +1,11 @@
-//! A TCP link to a server that can be cut, also inside a frame, stalled, slowed and refused.
+//! A TCP proxy that can reset, stall, throttle and refuse connections.
 //!
-//! It runs on a thread of its own, so that a test that blocks does not stall the link.
+//! The proxy has its own thread, so that a test that blocks does not stall it.
+
+pub(crate) mod cut;
+pub mod frame;
+mod pump;
+pub mod refusal;
 
 use std::net::TcpListener as StdListener;
 use std::sync::Arc;
@@ -13,43 +18,40 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cut::Cut;
-use crate::frame::{Direction, Frame, Protocol};
-use crate::port::Port;
-use crate::pump::{Flow, Route, Snare, Trap, carry};
-use crate::refusal::{Refusal, Rule};
+use crate::link::cut::Cut;
+use crate::link::frame::{Direction, Frame, Protocol};
+use crate::link::pump::{Flow, PendingCut, ProxyState, SharedCut, forward};
+use crate::link::refusal::{Refusal, Rule};
+use crate::process::port::Port;
 
-/// How long a call waits for the link's thread, which never waits for a peer.
+/// The timeout for requests to the proxy thread.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// A proxy on a free port of 127.0.0.1. Dropping it cuts every connection.
 #[derive(Debug)]
 pub struct Link {
     port: Port,
-    orders: Option<mpsc::UnboundedSender<Order>>,
+    requests: Option<mpsc::UnboundedSender<Request>>,
     flow: watch::Sender<Flow>,
-    trap: Trap,
+    pending_cut: SharedCut,
     rule: Rule,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What is done by the thread and answered when it is done; an answer is how many connections were open.
+/// A request to the proxy thread. The reply is the number of open connections.
 #[derive(Debug)]
-enum Order {
+enum Request {
     Cut(oneshot::Sender<usize>),
     Listen(bool, oneshot::Sender<usize>),
     Count(oneshot::Sender<usize>),
 }
 
-/// A cut that waits for its frame.
+/// A pending cut that fires when a matching frame arrives.
 #[derive(Debug)]
 pub struct ArmedCut(oneshot::Receiver<Cut>);
 
 impl ArmedCut {
-    /// Waits until the frame has come and the link is cut.
-    ///
-    /// # Errors
-    /// No such frame within `limit`.
+    /// Waits up to `limit` for the cut to fire.
     pub async fn fired(self, limit: Duration) -> Result<Cut> {
         let cut =
             timeout(limit, self.0).await.map_err(|_| anyhow!("cut inside a frame: none within {limit:?}"))?;
@@ -64,17 +66,23 @@ impl Link {
         let number = port.number();
         let listener = StdListener::bind(("127.0.0.1", number)).context("listen for the link")?;
         listener.set_nonblocking(true).context("listen for the link")?;
-        let (orders, inbox) = mpsc::unbounded_channel();
+        let (requests, inbox) = mpsc::unbounded_channel();
         let (flow, flows) = watch::channel(Flow::default());
-        let (trap, rule) = (Trap::default(), Rule::default());
-        let route = Route { target, protocol, flow: flows, trap: Arc::clone(&trap), rule: Arc::clone(&rule) };
+        let (pending_cut, rule) = (SharedCut::default(), Rule::default());
+        let state = ProxyState {
+            target,
+            protocol,
+            flow: flows,
+            pending_cut: Arc::clone(&pending_cut),
+            rule: Arc::clone(&rule),
+        };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the link")?;
         let thread = std::thread::Builder::new()
             .name(format!("link-{number}"))
-            .spawn(move || runtime.block_on(serve(listener, number, route, inbox)))
+            .spawn(move || runtime.block_on(serve(listener, number, state, inbox)))
             .context("start the link's thread")?;
-        Ok(Self { port, orders: Some(orders), flow, trap, rule, thread: Some(thread) })
+        Ok(Self { port, requests: Some(requests), flow, pending_cut, rule, thread: Some(thread) })
     }
 
     /// The port on 127.0.0.1.
@@ -82,7 +90,7 @@ impl Link {
         self.port.number()
     }
 
-    /// The same URL by way of this link: the port after the host is replaced.
+    /// Rewrites the port in `url` so that clients connect through this proxy.
     pub fn through(&self, url: &str) -> String {
         let authority_from = url.find("://").map_or(0, |at| at + 3);
         let authority_to = url[authority_from..].find(['/', '?']).map_or(url.len(), |at| authority_from + at);
@@ -95,83 +103,88 @@ impl Link {
 
     /// Resets every connection; new ones are accepted. Returns how many there were.
     pub async fn cut(&self) -> Result<usize> {
-        self.order(Order::Cut).await
+        self.request(Request::Cut).await
     }
 
-    /// Cuts the connection inside the next frame in `direction` for which `wanted` says yes: about half of its bytes
-    /// arrive, then both sides are reset. An earlier cut that still waits is given up.
+    /// Forwards about half of the next frame that matches `wanted`, then resets both sides. Replaces any
+    /// pending cut.
     pub fn cut_inside_frame(
         &self,
         direction: Direction,
         wanted: impl FnMut(&Frame) -> bool + Send + 'static,
     ) -> ArmedCut {
-        let (tell, told) = oneshot::channel();
-        *self.trap.lock().expect("no holder panics") =
-            Some(Snare { direction, wanted: Box::new(wanted), tell });
-        ArmedCut(told)
+        let (notify, fired) = oneshot::channel();
+        *self.pending_cut.lock().expect("the lock is not poisoned") =
+            Some(PendingCut { direction, wanted: Box::new(wanted), notify });
+        ArmedCut(fired)
     }
 
-    /// From now on every connection on which a message with this routing key is published is closed, by a
-    /// `connection.close` with this code. An earlier refusal that still lasts is given up.
+    /// Sends `connection.close` with `code` to any client that publishes with `routing_key`. Replaces any
+    /// earlier rule.
     pub fn close_over(&self, routing_key: &str, code: u16) -> Refusal {
         Refusal::begin(&self.rule, routing_key, code)
     }
 
-    /// From now on nothing is forwarded, though connections stay open and new ones are accepted.
+    /// Stops forwarding. Connections stay open and new ones are accepted.
     pub fn stall(&self) {
         self.flow.send_modify(|flow| flow.stalled = true);
     }
 
-    /// Ends [`Self::stall`]; what the peers sent meanwhile arrives.
+    /// Resumes forwarding after [`Self::stall`], without losing data.
     pub fn resume(&self) {
         self.flow.send_modify(|flow| flow.stalled = false);
     }
 
-    /// Limits each direction of each connection; none lifts the limit.
+    /// Throttles each direction of each connection. `None` removes the limit.
     pub fn rate(&self, bytes_per_second: Option<u32>) {
         self.flow.send_modify(|flow| flow.bytes_per_second = bytes_per_second);
     }
 
-    /// From now on a new connection is refused; open ones live.
+    /// Refuses new connections and keeps the existing ones.
     pub async fn refuse(&self) -> Result<()> {
-        self.order(|done| Order::Listen(false, done)).await.map(drop)
+        self.request(|done| Request::Listen(false, done)).await.map(drop)
     }
 
-    /// Ends [`Self::refuse`].
+    /// Accepts connections again after [`Self::refuse`].
     pub async fn accept(&self) -> Result<()> {
-        self.order(|done| Order::Listen(true, done)).await.map(drop)
+        self.request(|done| Request::Listen(true, done)).await.map(drop)
     }
 
     /// How many connections are open.
     pub async fn connections(&self) -> Result<usize> {
-        self.order(Order::Count).await
+        self.request(Request::Count).await
     }
 
-    async fn order(&self, make: impl FnOnce(oneshot::Sender<usize>) -> Order) -> Result<usize> {
+    async fn request(&self, make: impl FnOnce(oneshot::Sender<usize>) -> Request) -> Result<usize> {
         let (done, answer) = oneshot::channel();
-        let orders = self.orders.as_ref().context("reach the link: it is dropped")?;
-        orders.send(make(done)).context("reach the link's thread")?;
+        let requests = self.requests.as_ref().context("reach the link: it is dropped")?;
+        requests.send(make(done)).context("reach the link's thread")?;
         timeout(ANSWER_LIMIT, answer)
             .await
             .context("wait for the link's thread")?
-            .context("hear from the link")
+            .context("receive the proxy's reply")
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.orders = None;
+        self.requests = None;
         if let Some(thread) = self.thread.take() {
-            // It panics only if the link is broken, and then a test has seen it.
+            // A panic in the thread has already surfaced in the test as a broken connection.
             let _ = thread.join();
         }
     }
 }
 
 /// The link's thread: it owns the listener and all connections.
-async fn serve(listener: StdListener, port: u16, route: Route, mut orders: mpsc::UnboundedReceiver<Order>) {
+async fn serve(
+    listener: StdListener,
+    port: u16,
+    state: ProxyState,
+    mut requests: mpsc::UnboundedReceiver<Request>,
+) {
     let mut listener = Some(TcpListener::from_std(listener).expect("the runtime has a reactor"));
-    let (mut knife, _) = watch::channel(());
+    let (mut cut_signal, _) = watch::channel(());
     let mut connections = JoinSet::new();
     loop {
         let accepted = async {
@@ -181,18 +194,18 @@ async fn serve(listener: StdListener, port: u16, route: Route, mut orders: mpsc:
             }
         };
         tokio::select! {
-            // Orders first: whoever gave one waits for it.
+            // Requests come first because the test is waiting for the reply.
             biased;
-            order = orders.recv() => match order {
+            request = requests.recv() => match request {
                 None => break,
-                Some(Order::Count(done)) => {
+                Some(Request::Count(done)) => {
                     while connections.try_join_next().is_some() {}
                     let _ = done.send(connections.len());
                 }
-                Some(Order::Cut(done)) => {
-                    let _ = done.send(cut_all(&mut knife, &mut connections).await);
+                Some(Request::Cut(done)) => {
+                    let _ = done.send(cut_all(&mut cut_signal, &mut connections).await);
                 }
-                Some(Order::Listen(wanted, done)) => {
+                Some(Request::Listen(wanted, done)) => {
                     if wanted && listener.is_none() {
                         listener = Some(TcpListener::bind(("127.0.0.1", port)).await.expect("the port is ours"));
                     } else if !wanted {
@@ -203,20 +216,20 @@ async fn serve(listener: StdListener, port: u16, route: Route, mut orders: mpsc:
             },
             accepted = accepted => {
                 if let Ok((client, _)) = accepted {
-                    connections.spawn(carry(client, route.clone(), knife.subscribe()));
+                    connections.spawn(forward(client, state.clone(), cut_signal.subscribe()));
                 }
             }
-            // Keeps the set small; the result of a connection is for its peers to see.
+            // Reap finished connections.
             Some(_) = connections.join_next() => {}
         }
     }
-    cut_all(&mut knife, &mut connections).await;
+    cut_all(&mut cut_signal, &mut connections).await;
 }
 
-async fn cut_all(knife: &mut watch::Sender<()>, connections: &mut JoinSet<()>) -> usize {
+async fn cut_all(cut_signal: &mut watch::Sender<()>, connections: &mut JoinSet<()>) -> usize {
     while connections.try_join_next().is_some() {}
     let open = connections.len();
-    knife.send_replace(());
+    cut_signal.send_replace(());
     while connections.join_next().await.is_some() {}
     open
 }

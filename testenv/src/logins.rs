@@ -1,74 +1,74 @@
-//! Every way to log in to both servers, and every way to be refused, tried by the relay and by `doctor`.
+//! A test matrix of TLS and authentication settings for both servers.
 //!
-//! A trial is a relay that delivers an event and drains, or one that says why it cannot; `doctor` must come to the same
-//! result, since it has connections of its own.
+//! In each case the relay must either deliver an event and stop cleanly, or report the expected error.
+//! `doctor` opens its own connections, so it is checked too.
 
+mod fixture;
 mod postgres;
 mod rabbitmq;
 mod servers;
-mod stand;
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::relay::{Program, Relay};
-use stand::Stand;
+use fixture::Fixture;
 
 use crate::wait::LIMIT;
 
-/// What has to come of a trial.
+/// The expected outcome of a case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
     /// An event is delivered.
     Delivers,
-    /// The relay says this, and goes on trying.
+    /// The relay logs this text and keeps retrying.
     Waits(&'static str),
-    /// The relay says this, and ends.
+    /// The relay logs this text and exits.
     Ends(&'static str),
 }
 
-/// One line of the table.
+/// The result of one case.
 #[derive(Clone, Debug)]
 pub struct Row {
     /// `postgres` or `rabbitmq`.
     pub side: &'static str,
-    /// What the server shows and asks for.
+    /// How the server is configured.
     pub server: String,
     /// How the client is configured.
     pub client: String,
-    /// What had to come of it.
+    /// The expected outcome.
     pub expected: Expected,
-    /// What came of it; an error if that is something else.
+    /// The observed outcome, or an error if it differs from the expected one.
     pub found: Result<String, String>,
 }
 
-/// Tries all, or only one of each kind: that takes a few seconds beside the start of the servers.
-pub async fn run(binary: &Path, all: bool, said: impl FnMut(&Row)) -> Result<Vec<Row>> {
-    let stand = Stand::start(binary).await?;
-    let mut table = Table { rows: Vec::new(), said };
-    postgres::run(&stand, all, &mut table).await.context("try the logins to Postgres")?;
-    rabbitmq::run(&stand, all, &mut table).await.context("try the logins to RabbitMQ")?;
+/// Runs the whole matrix if `all` is set, or else a representative subset. Calls `on_result` after each case.
+pub async fn run(binary: &Path, all: bool, on_result: impl FnMut(&Row)) -> Result<Vec<Row>> {
+    let fixture = Fixture::start(binary).await?;
+    let mut table = Table { rows: Vec::new(), on_result };
+    postgres::run(&fixture, all, &mut table).await.context("try the logins to Postgres")?;
+    rabbitmq::run(&fixture, all, &mut table).await.context("try the logins to RabbitMQ")?;
     Ok(table.rows)
 }
 
 /// The rows so far.
 struct Table<F> {
     rows: Vec<Row>,
-    said: F,
+    on_result: F,
 }
 
 impl<F: FnMut(&Row)> Table<F> {
-    /// Tries one way.
+    /// Runs one case and records its result.
     async fn row(
         &mut self,
-        stand: &Stand,
+        fixture: &Fixture,
         side: &'static str,
         (server, client): (&str, &str),
         program: &Program,
         expected: Expected,
     ) {
-        let found = trial(stand, side, program, expected).await.map_err(|error| format!("{error:#}"));
+        let found = run_case(fixture, side, program, expected).await.map_err(|error| format!("{error:#}"));
         self.push(side, (server, client), expected, found);
     }
 
@@ -80,21 +80,21 @@ impl<F: FnMut(&Row)> Table<F> {
         found: Result<String, String>,
     ) {
         let row = Row { side, server: server.to_owned(), client: client.to_owned(), expected, found };
-        (self.said)(&row);
+        (self.on_result)(&row);
         self.rows.push(row);
     }
 }
 
-async fn trial(stand: &Stand, side: &str, program: &Program, expected: Expected) -> Result<String> {
+async fn run_case(fixture: &Fixture, side: &str, program: &Program, expected: Expected) -> Result<String> {
     let mut relay = program.run()?;
     let found = match expected {
         Expected::Delivers => {
-            stand.expect_delivery(&mut relay).await?;
-            stand.session(side).await?
+            fixture.expect_delivery(&mut relay).await?;
+            fixture.session(side).await?
         }
-        Expected::Waits(words) | Expected::Ends(words) => {
-            let line = relay.wait_log(words, LIMIT).await?;
-            sentence(&line)
+        Expected::Waits(text) | Expected::Ends(text) => {
+            let line = relay.wait_log(text, LIMIT).await?;
+            message_of(&line)
         }
     };
     let code = match expected {
@@ -103,42 +103,42 @@ async fn trial(stand: &Stand, side: &str, program: &Program, expected: Expected)
     };
     let ended = matches!(expected, Expected::Ends(_));
     ensure!((code == Some(0)) != ended, "the relay ended with {code:?}: {}", relay.log_text());
-    agrees(program, expected).await?;
+    check_doctor(program, expected).await?;
     Ok(found)
 }
 
-/// `doctor` finds the same.
-async fn agrees(program: &Program, expected: Expected) -> Result<()> {
+/// Checks that `doctor` reports the same outcome as the relay.
+async fn check_doctor(program: &Program, expected: Expected) -> Result<()> {
     let doctor = program.output(&["doctor"]).await?;
     let as_expected = match expected {
         Expected::Delivers => doctor.code == Some(0),
-        Expected::Waits(words) | Expected::Ends(words) => {
-            doctor.code != Some(0) && format!("{}{}", doctor.stdout, doctor.stderr).contains(words)
+        Expected::Waits(text) | Expected::Ends(text) => {
+            doctor.code != Some(0) && format!("{}{}", doctor.stdout, doctor.stderr).contains(text)
         }
     };
-    ensure!(as_expected, "the relay is as expected, and doctor is not: {doctor}");
+    ensure!(as_expected, "doctor disagrees with the relay: {doctor}");
     Ok(())
 }
 
-/// A log line without time, level and target, or what a command says.
-fn sentence(line: &str) -> String {
+/// Strips the timestamp, level and target from a log line, or the program name from an error.
+fn message_of(line: &str) -> String {
     let logged = [" WARN ", " ERROR "].iter().find_map(|level| line.split_once(level)?.1.split_once(": "));
-    let said = logged.or_else(|| line.split_once("postrider: "));
-    said.map_or(line, |(_, words)| words).to_owned()
+    let message = logged.or_else(|| line.split_once("postrider: "));
+    message.map_or(line, |(_, text)| text).to_owned()
 }
 
-/// It delivers with the first secret; the secret changes at the server and in the file, the connection breaks, and it
-/// delivers with the second.
-async fn survives<F: AsyncFnOnce() -> Result<()>>(
-    stand: &Stand,
+/// Checks that the relay delivers before and after `change`, which rotates the password and closes the
+/// connection.
+async fn check_rotation<F: AsyncFnOnce() -> Result<()>>(
+    fixture: &Fixture,
     relay: &mut Relay,
     change: F,
 ) -> Result<String> {
-    stand.expect_delivery(relay).await?;
+    fixture.expect_delivery(relay).await?;
     let seen = relay.log().len();
     change().await?;
     relay.wait_log_after(seen, "reconnecting", LIMIT).await?;
-    stand.expect_delivery(relay).await?;
+    fixture.expect_delivery(relay).await?;
     let code = relay.terminate(LIMIT).await?.code();
     ensure!(code == Some(0), "the relay ended with {code:?}: {}", relay.log_text());
     Ok("delivers, before and after".to_owned())

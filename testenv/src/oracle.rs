@@ -1,7 +1,7 @@
-//! The judge of every fault test: what Postgres says was committed against what the consumer received.
+//! Checks the delivery guarantees by comparing committed events with received messages.
 //!
-//! It believes nothing the relay says of itself: the truth is read from the database, the deliveries from a
-//! queue, and even `postrider_position` is checked against what the writer saw of the log.
+//! The oracle does not rely on anything that the relay reports. It reads events from the database and
+//! deliveries from a queue, and validates `postrider_position` against WAL positions recorded by the writer.
 
 mod commits;
 mod content;
@@ -18,31 +18,32 @@ use tokio_postgres::types::PgLsn;
 
 use crate::delivery::Delivery;
 
+pub use crate::compat::oracle::*;
 pub use commits::{Commit, Commits};
-pub use quarantine::{Kept, Quarantine, State};
+pub use quarantine::{Quarantine, QuarantineRow, State};
 pub use slot::Slot;
-pub use truth::{Event, Place, Truth};
-pub use verdict::{Offender, Verdict};
+pub use truth::{Event, Truth, WalBounds};
+pub use verdict::{Verdict, Violation};
 
-/// A moment after which copies of outstanding events may arrive: a crash, a cut, an overdue confirm.
+/// A failure after which duplicates are allowed, such as a crash, a lost connection or a confirm timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// How many deliveries had arrived at most when it happened.
+    /// An upper bound on the number of deliveries before the fault.
     pub arrived: usize,
-    /// The slot's `confirmed_flush_lsn` at that moment or earlier: what was reported as delivered by then may not
-    /// arrive again.
+    /// The slot's `confirmed_flush_lsn` at or before the fault. Events committed before it must not be
+    /// delivered again.
     pub persisted: PgLsn,
 }
 
-/// Judges `deliveries`, in the order in which they arrived, against the truth.
+/// Checks `deliveries`, in arrival order, for lost, uncommitted, reordered, duplicated and altered events.
 ///
-/// Marks among the deliveries ([`crate::consumer::Queue::mark`]) count as faults beside those in `faults`; where
-/// neither came before, no event may arrive twice. An event that was ever in quarantine ([`Truth::with`]) is sent
-/// from there whatever the slot has passed: behind any fault it may arrive again. What the broker itself handed out
-/// twice, because the consumer's connection was lost in between, is nobody's fault.
+/// Duplicates are allowed only after an entry of `faults` or a fault marker
+/// ([`crate::consumer::Queue::mark`]). Quarantined events ([`Truth::with`]) are resent independently of the
+/// slot, so they may be duplicated after any fault. Broker redeliveries after the consumer reconnected are
+/// ignored.
 pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdict {
     let mut verdict = Verdict::new(truth);
-    let mut floor = Floor { faults, seen: 0, persisted: None };
+    let mut floor = DuplicateFloor { faults, seen: 0, persisted: None };
     let mut first_copies: HashMap<&str, &Delivery> = HashMap::new();
     let mut order = order::Order::default();
     let mut positions = position::Positions::default();
@@ -59,7 +60,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
         }
         verdict.deliveries += 1;
         let Some(event) = truth.event(delivery.message_id()) else {
-            verdict.ghosts.push(Offender::ghost(delivery));
+            verdict.ghosts.push(Violation::ghost(delivery));
             continue;
         };
         verdict.altered.extend(event.differences(delivery));
@@ -67,7 +68,11 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
         if let Some(first) = first {
             verdict.duplicates += 1;
             verdict.altered.extend(copy_differences(event, first, delivery));
-            verdict.forbidden.extend(floor.forbids(event, delivery, truth.kept(&event.id).is_some()));
+            verdict.forbidden.extend(floor.forbids(
+                event,
+                delivery,
+                truth.quarantine_row(&event.id).is_some(),
+            ));
         } else {
             verdict.delivered += 1;
             verdict.out_of_order.extend(order.first_delivery(event));
@@ -75,34 +80,34 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
         }
     }
     for event in truth.events().filter(|event| !first_copies.contains_key(event.id.as_str())) {
-        let lost = match truth.kept(&event.id) {
+        let lost = match truth.quarantine_row(&event.id) {
             None => "committed, never delivered",
-            Some(kept) if kept.state == State::Delivered => {
-                "delivered by its row in quarantine, and it never arrived"
+            Some(quarantine_row) if quarantine_row.state == State::Delivered => {
+                "marked as delivered in the quarantine, but never arrived"
             }
-            Some(kept) => {
+            Some(quarantine_row) => {
                 verdict.quarantined += 1;
-                let holds_back = kept.holds_back && kept.state != State::Discarded;
-                verdict.out_of_order.extend(order.stays_back(event).filter(|_| holds_back));
+                let holds_back = quarantine_row.holds_back && quarantine_row.state != State::Discarded;
+                verdict.out_of_order.extend(order.check_quarantined(event).filter(|_| holds_back));
                 continue;
             }
         };
-        verdict.lost.push(Offender::new(event, lost));
+        verdict.lost.push(Violation::new(event, lost));
     }
-    verdict.ghosts.extend(truth.uncommitted().map(Offender::kept));
+    verdict.ghosts.extend(truth.uncommitted().map(Violation::quarantine_row));
     verdict.lost.sort();
     verdict
 }
 
 /// The lowest position that may still arrive again.
-struct Floor<'a> {
+struct DuplicateFloor<'a> {
     faults: &'a [Fault],
     seen: usize,
     persisted: Option<PgLsn>,
 }
 
-impl Floor<'_> {
-    /// Takes in the faults that happened before delivery `index` arrived.
+impl DuplicateFloor<'_> {
+    /// Applies the faults that happened before delivery `index`.
     fn advance(&mut self, index: usize) {
         while let Some(fault) = self.faults.get(self.seen).filter(|fault| fault.arrived <= index) {
             self.persisted = Some(fault.persisted);
@@ -110,31 +115,33 @@ impl Floor<'_> {
         }
     }
 
-    /// A later copy is allowed only if its commit was not yet passed by the slot at the last fault.
-    fn forbids(&self, event: &Event, copy: &Delivery, was_kept: bool) -> Option<Offender> {
+    /// Reports a duplicate unless its transaction was still unacknowledged at the last fault.
+    fn forbids(&self, event: &Event, copy: &Delivery, was_quarantined: bool) -> Option<Violation> {
         let Some(persisted) = self.persisted else {
-            return Some(Offender::new(event, "delivered again though nothing had failed"));
+            return Some(Violation::new(event, "delivered again though nothing had failed"));
         };
-        // A missing position is reported with the differences.
+        // A missing position is reported by the position check.
         let position = copy.position()?;
-        // A slot that stands at a commit record sends that transaction again; behind it, it does not.
-        (position.commit_lsn < persisted && !was_kept).then(|| {
-            let what = format!("delivered again at {position}, though the slot stood at {persisted}");
-            Offender::new(event, what)
+        // A slot positioned exactly at a commit record sends that transaction again.
+        (position.commit_lsn < persisted && !was_quarantined).then(|| {
+            let what = format!("delivered again at {position}, though the slot was at {persisted}");
+            Violation::new(event, what)
         })
     }
 }
 
-/// A copy has the same body and the same position as the first.
-fn copy_differences(event: &Event, first: &Delivery, copy: &Delivery) -> Vec<Offender> {
+/// Checks that a duplicate has the same body and position as the first delivery.
+fn copy_differences(event: &Event, first: &Delivery, copy: &Delivery) -> Vec<Violation> {
     let mut differences = Vec::new();
     if first.body != copy.body {
-        differences.push(Offender::new(event, "a copy has another body than the first"));
+        differences.push(Violation::new(event, "a duplicate has a different body"));
     }
     if first.position() != copy.position() {
         let positions = [first, copy].map(|d| d.text("postrider_position").unwrap_or("none").to_owned());
-        differences
-            .push(Offender::new(event, format!("a copy has another position: {}", positions.join(", "))));
+        differences.push(Violation::new(
+            event,
+            format!("a duplicate has a different position: {}", positions.join(", ")),
+        ));
     }
     differences
 }

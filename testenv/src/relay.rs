@@ -1,5 +1,4 @@
-//! The relay as a child process: started, watched and killed from outside, known only by its command line, its log
-//! and its pages.
+//! Runs the relay as a child process and observes it through its log and HTTP endpoints.
 
 pub(crate) mod http;
 mod program;
@@ -15,8 +14,8 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::eventually;
-use crate::guard::Guard;
-use crate::log::Log;
+use crate::process::guard::Guard;
+use crate::process::log::Log;
 
 pub use http::{Metrics, Response};
 pub use program::{Output, Program};
@@ -24,7 +23,7 @@ pub use usage::Usage;
 
 const LOG_LIMIT: Duration = Duration::from_secs(30);
 
-/// A running `postrider run`. Dropping it kills it, and so does the death of the process that owns it.
+/// A running `postrider` process. It is killed on drop or when the test process exits.
 #[derive(Debug)]
 pub struct Relay {
     child: Child,
@@ -39,27 +38,27 @@ impl Relay {
         self.child.id()
     }
 
-    /// An empty folder of its own, gone with it.
+    /// A temporary directory that is removed together with the relay.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// What it has written to stdout and stderr so far, line by line.
+    /// The lines written to stdout and stderr so far.
     pub fn log(&self) -> Vec<String> {
         self.log.lines()
     }
 
-    /// The log as one text, for messages.
+    /// The log as a single string, for error messages.
     pub fn log_text(&self) -> String {
         self.log.lines().join("\n")
     }
 
-    /// Waits for a line that contains `text`, from the first line on, and returns it.
+    /// Returns the first log line that contains `text`, waiting for it if necessary.
     pub async fn wait_log(&self, text: &str, limit: Duration) -> Result<String> {
         self.wait_log_after(0, text, limit).await
     }
 
-    /// The same, looking only behind the first `seen` lines.
+    /// Like [`Self::wait_log`], but skips the first `seen` lines.
     pub async fn wait_log_after(&self, seen: usize, text: &str, limit: Duration) -> Result<String> {
         self.log
             .wait(seen, limit, |line| line.contains(text))
@@ -67,7 +66,7 @@ impl Relay {
             .with_context(|| format!("wait to read {text:?}"))
     }
 
-    /// Where its pages are, as the log says it.
+    /// The HTTP listen address, taken from the log.
     pub async fn http_address(&self) -> Result<String> {
         self.log
             .wait(0, LOG_LIMIT, |line| http::address(line).is_some())
@@ -75,25 +74,25 @@ impl Relay {
             .map(|line| http::address(&line).expect("the line was chosen for its address").to_owned())
     }
 
-    /// Fetches one of its pages, such as `/readyz`.
+    /// Sends a GET request for `path`.
     pub async fn get(&self, path: &str) -> Result<Response> {
         let address = self.http_address().await?;
         http::get(&address, path).await.with_context(|| format!("fetch {path} from the relay"))
     }
 
-    /// `/metrics`, read.
+    /// Fetches and parses `/metrics`.
     pub async fn metrics(&self) -> Result<Metrics> {
         let page = self.get("/metrics").await?;
         anyhow::ensure!(page.status == 200, "fetch /metrics: {page:?}");
         Metrics::read(&page.body)
     }
 
-    /// The sum of all series of one metric; 0 is a value, an unknown metric is an error.
+    /// The sum of all series of a metric. Fails if the metric does not exist.
     pub async fn metric(&self, name: &str) -> Result<f64> {
         self.metrics().await?.sum(name, &[])
     }
 
-    /// `/status`, read.
+    /// Fetches and parses `/status`.
     pub async fn status(&self) -> Result<Value> {
         let page = self.get("/status").await?;
         serde_json::from_str(&page.body).with_context(|| format!("read /status: {page:?}"))
@@ -117,7 +116,7 @@ impl Relay {
         &mut self,
         what: &str,
         limit: Duration,
-        right: impl Fn(&Response) -> bool,
+        is_match: impl Fn(&Response) -> bool,
     ) -> Result<()> {
         let mut last = None;
         let what = format!("/readyz to say {what}");
@@ -126,7 +125,7 @@ impl Relay {
                 bail!("ask the relay: it has ended with {status}");
             }
             last = Some(self.get("/readyz").await);
-            Ok(matches!(&last, Some(Ok(page)) if right(page)).then_some(()))
+            Ok(matches!(&last, Some(Ok(page)) if is_match(page)).then_some(()))
         });
         let waited = waited.await;
         if waited.is_ok() {
@@ -138,41 +137,41 @@ impl Relay {
         })
     }
 
-    /// What it has used of the machine.
+    /// The CPU and memory usage of the process.
     pub fn usage(&self) -> Result<Usage> {
         Usage::of(self.pid())
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill(self.raw_pid(), signal).with_context(|| format!("send {signal} to the relay"))
     }
 
-    /// Kills it (SIGKILL) and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(&mut self) -> Result<()> {
         self.signal(Signal::SIGKILL)?;
         self.wait_exit(Duration::from_secs(10)).await.map(drop)
     }
 
-    /// Asks it to end (SIGTERM) and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn terminate(&mut self, limit: Duration) -> Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
         self.wait_exit(limit).await
     }
 
-    /// Waits until it has ended by itself; its log is complete then.
+    /// Waits for the process to exit and reads the rest of its log.
     pub async fn wait_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let child = &mut self.child;
         let exit = eventually("the relay to end", limit, async || Ok(child.try_wait()?)).await;
         let exit = exit.with_context(|| format!("its log:\n{}", self.log.lines().join("\n")))?;
-        self.guard.rest()?;
+        self.guard.unwatch()?;
         self.log.end().await?;
         Ok(exit)
     }
 
-    /// Whether it has not ended.
+    /// Whether the process is still running.
     pub fn is_running(&mut self) -> Result<bool> {
-        Ok(self.child.try_wait().context("look after the relay")?.is_none())
+        Ok(self.child.try_wait().context("check whether the relay is running")?.is_none())
     }
 
     fn raw_pid(&self) -> Pid {
@@ -182,9 +181,9 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // It may have ended already; either way it is reaped, and the guard must not look for its number again.
+        // Errors mean that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = self.guard.rest();
+        let _ = self.guard.unwatch();
     }
 }

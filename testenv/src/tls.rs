@@ -1,4 +1,6 @@
-//! Certificates for one server: an authority of its own, and a certificate for localhost and 127.0.0.1.
+//! Creates a private CA and a server certificate for `localhost` and 127.0.0.1.
+
+pub mod authority;
 
 use std::path::{Path, PathBuf};
 
@@ -8,8 +10,8 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-use crate::authority::Identity;
-use crate::home::Home;
+use crate::process::work_dir::WorkDir;
+use crate::tls::authority::Identity;
 
 /// The PEM files of a server with TLS.
 #[derive(Clone, Debug)]
@@ -25,23 +27,23 @@ impl Certificates {
         &self.authority
     }
 
-    /// Puts another certificate into the server's files, which it reads when it is told to.
+    /// Overwrites the certificate and key files. The server must reload them afterwards.
     pub fn replace(&self, identity: &Identity) -> Result<()> {
         std::fs::write(&self.certificate, &identity.chain).context("replace the certificate")?;
         std::fs::write(&self.key, &identity.key).context("replace the key")
     }
 
     /// Makes the files in the server's folder.
-    pub(crate) fn create(home: &Home) -> Result<Self> {
+    pub(crate) fn create(work_dir: &WorkDir) -> Result<Self> {
         let (authority, certificate, key) = pems().context("make certificates")?;
-        let authority = home.write("authority.pem", &authority)?;
-        // A client under another user reads it too.
+        let authority = work_dir.write("authority.pem", &authority)?;
+        // Clients run as a different user and must be able to read the file.
         let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-        std::fs::set_permissions(&authority, readable).context("open the authority's certificate")?;
+        std::fs::set_permissions(&authority, readable).context("make the CA certificate readable")?;
         Ok(Self {
             authority,
-            certificate: home.write("server.pem", &certificate)?,
-            key: home.write("server.key", &key)?,
+            certificate: work_dir.write("server.pem", &certificate)?,
+            key: work_dir.write("server.key", &key)?,
         })
     }
 }

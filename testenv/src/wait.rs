@@ -1,4 +1,4 @@
-//! Waiting for something to become true, with a limit that is generous and never measured.
+//! Polls for a condition with a timeout.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -6,26 +6,22 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio::time::{Instant, sleep};
 
-/// For whatever has to happen at some time: far more than it takes, also on a busy machine that is three times as slow as
-/// the one it was written on. Nothing measures it; it is there so that a test that hangs ends.
+/// The default timeout. It only ends tests that hang, and is long enough for a slow, busy machine.
 pub const LIMIT: Duration = Duration::from_secs(180);
 
-/// How long to sleep after the first look, and at most: each look costs the servers something, and most waits are long.
+/// The initial and maximum polling intervals. The interval grows to limit the load on the servers.
 const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(100)];
 
-/// Looks until `look` yields something.
-///
-/// # Errors
-/// What `look` itself answers, or that `what` did not come within `limit`.
+/// Calls `poll` until it returns a value or an error. `what` describes the condition in the timeout error.
 pub async fn eventually<T>(
     what: impl Display,
     limit: Duration,
-    mut look: impl AsyncFnMut() -> Result<Option<T>>,
+    mut poll: impl AsyncFnMut() -> Result<Option<T>>,
 ) -> Result<T> {
     let end = Instant::now() + limit;
     let [mut pause, longest] = PAUSES;
     loop {
-        if let Some(found) = look().await? {
+        if let Some(found) = poll().await? {
             return Ok(found);
         }
         if Instant::now() >= end {

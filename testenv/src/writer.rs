@@ -1,9 +1,9 @@
-//! A shop that writes outbox rows in real transactions, and keeps its own books in the same transactions.
+//! A load generator that models a shop. Each transaction writes outbox rows and copies them to a ledger
+//! table.
 //!
-//! Each event belongs to an order, whose row stays locked from the first event until the commit: so the commit
-//! order of one aggregate's events is the order of its `aggregate_seq`, 1, 2, 3 … without gaps, however many
-//! writers there are. What was committed is never the writer's word but the ledger's
-//! ([`crate::oracle::Truth::of_ledger`]).
+//! Every event belongs to an order, whose row is locked until commit. `aggregate_seq` therefore follows
+//! commit order without gaps, for any number of writers. The oracle reads the committed events from the
+//! ledger ([`crate::oracle::Truth::of_ledger`]).
 
 mod backlog;
 mod ledger;
@@ -21,40 +21,39 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::eventually;
-use transaction::{End, Pen, Script};
+use transaction::{Connection, Outcome, Plan};
 
 pub use backlog::Backlog;
 pub use ledger::create as create_shop;
 pub use load::Load;
 
-/// Between two tries to reach a server that is away.
+/// The delay between reconnection attempts.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What the writers believe to have done. It is for progress and for asserting that a test was under load; the
-/// ledger alone says what is committed.
+/// Client-side progress counters. After a lost connection, only the ledger shows what was committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Written {
     /// Committed transactions.
     pub transactions: u64,
-    /// Events in them.
+    /// Events in committed transactions.
     pub events: u64,
     /// Transactions rolled back on purpose.
     pub rolled_back: u64,
-    /// Transactions that broke with their connection, or in a deadlock; some of them may be committed.
+    /// Transactions interrupted by a lost connection or a deadlock. Some may have committed.
     pub broken: u64,
 }
 
-/// Running writers; dropping it ends them in the middle of what they do.
+/// A group of writer tasks. Dropping it aborts them.
 #[derive(Debug)]
 pub struct Writer {
-    books: Arc<Books>,
+    counters: Arc<Counters>,
     stop: watch::Sender<bool>,
     tasks: JoinSet<Result<()>>,
 }
 
-/// What the writers share.
+/// Counters shared by the writer tasks.
 #[derive(Debug, Default)]
-struct Books {
+struct Counters {
     transactions: AtomicU64,
     events: AtomicU64,
     rolled_back: AtomicU64,
@@ -69,33 +68,33 @@ impl Writer {
     }
 
     fn spawn(url: &str, load: &Load, limit: Option<u64>) -> Self {
-        let books = Arc::new(Books::default());
+        let counters = Arc::new(Counters::default());
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         for number in 0..load.writers {
-            let shift = Shift {
+            let task = WriteLoop {
                 url: url.to_owned(),
                 load: load.clone(),
                 random: fastrand::Rng::with_seed(load.seed.wrapping_mul(1 << 16).wrapping_add(number.into())),
                 limit: limit.map(|limit| share(limit, load.writers, number)),
-                books: Arc::clone(&books),
+                counters: Arc::clone(&counters),
             };
-            tasks.spawn(shift.work(stopped.clone()));
+            tasks.spawn(task.work(stopped.clone()));
         }
-        Self { books, stop, tasks }
+        Self { counters, stop, tasks }
     }
 
-    /// What has been done so far.
+    /// The progress so far.
     pub fn written(&self) -> Written {
-        self.books.written()
+        self.counters.written()
     }
 
     /// When the writers sent COMMIT for each event that was committed since the last call, by message id.
     pub fn take_commit_times(&self) -> HashMap<String, Instant> {
-        std::mem::take(&mut self.books.commit_times.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.counters.commit_times.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Waits until so many more events are committed than now.
+    /// Waits until `more` additional events have been committed.
     pub async fn wait_events(&self, more: u64, limit: Duration) -> Result<()> {
         let goal = self.written().events + more;
         eventually(&format!("{more} more events"), limit, async || {
@@ -104,10 +103,8 @@ impl Writer {
         .await
     }
 
-    /// Ends the writers after the transactions they are in.
-    ///
-    /// # Errors
-    /// What a writer stumbled over: anything but a lost connection or a deadlock.
+    /// Stops the writers after their current transactions. Returns any error other than a lost connection or
+    /// a deadlock.
     pub async fn stop(&mut self) -> Result<Written> {
         self.stop.send_replace(true);
         self.join().await
@@ -121,7 +118,7 @@ impl Writer {
     }
 }
 
-/// Writes so many transactions, committed and rolled back ones together, and returns.
+/// Runs a fixed number of transactions, including those that roll back.
 pub async fn write(url: &str, load: &Load, transactions: u64) -> Result<Written> {
     let mut writer = Writer::spawn(url, load, Some(transactions));
     let written = writer.join().await?;
@@ -130,52 +127,53 @@ pub async fn write(url: &str, load: &Load, transactions: u64) -> Result<Written>
     Ok(written)
 }
 
-/// How many of `total` the worker with this number does.
+/// The part of `total` that is assigned to worker `number`.
 fn share(total: u64, workers: u32, number: u32) -> u64 {
     let (workers, number) = (u64::from(workers), u64::from(number));
     total / workers + u64::from(number < total % workers)
 }
 
-/// One writer's work.
-struct Shift {
+/// One connection's write loop.
+struct WriteLoop {
     url: String,
     load: Load,
     random: fastrand::Rng,
     limit: Option<u64>,
-    books: Arc<Books>,
+    counters: Arc<Counters>,
 }
 
-impl Shift {
+impl WriteLoop {
     async fn work(mut self, stopped: watch::Receiver<bool>) -> Result<()> {
-        let mut pen = Pen::connect(&self.url, &self.load.outbox).await.context("start a writer")?;
-        let mut beat = self.load.transactions_per_second.map(|rate| {
-            let mut beat = interval(Duration::from_secs_f64(f64::from(self.load.writers) / rate));
-            // After an outage the rate goes on; nothing is caught up.
-            beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            beat
+        let mut connection =
+            Connection::connect(&self.url, &self.load.outbox).await.context("start a writer")?;
+        let mut ticker = self.load.transactions_per_second.map(|rate| {
+            let mut ticker = interval(Duration::from_secs_f64(f64::from(self.load.writers) / rate));
+            // Do not catch up with a burst after an outage.
+            ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            ticker
         });
         let mut done = 0;
         while !*stopped.borrow() && self.limit.is_none_or(|limit| done < limit) {
-            if let Some(beat) = &mut beat {
-                beat.tick().await;
+            if let Some(ticker) = &mut ticker {
+                ticker.tick().await;
             }
-            let script = Script::draw(&self.load, &mut self.random);
-            let end = pen.play(&script).await?;
-            let is_lost = matches!(end, End::Lost);
-            self.books.enter(end);
+            let plan = Plan::generate(&self.load, &mut self.random);
+            let outcome = connection.execute(&plan).await?;
+            let is_lost = matches!(outcome, Outcome::Lost);
+            self.counters.record(outcome);
             done += 1;
             if is_lost {
                 let Some(fresh) = self.reconnect(&stopped).await else { break };
-                pen = fresh;
+                connection = fresh;
             }
         }
         Ok(())
     }
 
-    async fn reconnect(&self, stopped: &watch::Receiver<bool>) -> Option<Pen> {
+    async fn reconnect(&self, stopped: &watch::Receiver<bool>) -> Option<Connection> {
         while !*stopped.borrow() {
-            if let Ok(pen) = Pen::connect(&self.url, &self.load.outbox).await {
-                return Some(pen);
+            if let Ok(connection) = Connection::connect(&self.url, &self.load.outbox).await {
+                return Some(connection);
             }
             sleep(PAUSE).await;
         }
@@ -183,17 +181,17 @@ impl Shift {
     }
 }
 
-impl Books {
-    fn enter(&self, end: End) {
-        let counter = match end {
-            End::Committed { message_ids, at } => {
+impl Counters {
+    fn record(&self, outcome: Outcome) {
+        let counter = match outcome {
+            Outcome::Committed { message_ids, at } => {
                 self.events.fetch_add(message_ids.len() as u64, Ordering::Relaxed);
                 let mut times = self.commit_times.lock().unwrap_or_else(PoisonError::into_inner);
                 times.extend(message_ids.into_iter().map(|id| (id, at)));
                 &self.transactions
             }
-            End::RolledBack => &self.rolled_back,
-            End::Deadlock | End::Lost => &self.broken,
+            Outcome::RolledBack => &self.rolled_back,
+            Outcome::Deadlock | Outcome::Lost => &self.broken,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }

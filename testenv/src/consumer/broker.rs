@@ -1,4 +1,4 @@
-//! One connection to the broker with one channel, every wait with a limit.
+//! A broker connection with one channel and a timeout on every operation.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,20 +9,20 @@ use anyhow::{Context as _, Result};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::ear::{Ear, Word};
+use super::callbacks::{BrokerReply, ChannelCallbacks};
 
-/// For each exchange of words with the broker.
+/// The timeout for each request.
 const LIMIT: Duration = Duration::from_secs(20);
 const HEARTBEAT_S: u16 = 10;
 
-/// An open connection; dropping it closes it as well as it can.
+/// An open connection. Dropping it attempts to close it.
 pub(super) struct Broker {
     pub(super) channel: Channel,
     connection: Connection,
-    /// What it says of what is published.
-    pub(super) heard: mpsc::UnboundedReceiver<Word>,
+    /// Confirms, nacks and returns for published messages.
+    pub(super) replies: mpsc::UnboundedReceiver<BrokerReply>,
     /// Why the broker has closed the channel.
-    farewell: Arc<OnceLock<String>>,
+    close_reason: Arc<OnceLock<String>>,
 }
 
 impl Broker {
@@ -32,37 +32,37 @@ impl Broker {
         let mut arguments =
             OpenConnectionArguments::new(&address.host, address.port, &address.user, &address.password);
         arguments.virtual_host(&address.vhost).connection_name("testenv").heartbeat(HEARTBEAT_S);
-        let connection = within("connect to the broker", Connection::open(&arguments)).await?;
-        let channel = within("open a channel", connection.open_channel(None)).await?;
-        let farewell = Arc::default();
-        // Without one a consumer that the broker cancels would wait for ever.
-        let (words, heard) = mpsc::unbounded_channel();
-        let ear = Ear { words, farewell: Arc::clone(&farewell) };
-        within("register for channel events", channel.register_callback(ear)).await?;
-        Ok(Self { channel, connection, heard, farewell })
+        let connection = with_timeout("connect to the broker", Connection::open(&arguments)).await?;
+        let channel = with_timeout("open a channel", connection.open_channel(None)).await?;
+        let close_reason = Arc::default();
+        // Without a callback, a consumer cancelled by the broker would wait forever.
+        let (sender, replies) = mpsc::unbounded_channel();
+        let callbacks = ChannelCallbacks { sender, close_reason: Arc::clone(&close_reason) };
+        with_timeout("register for channel events", channel.register_callback(callbacks)).await?;
+        Ok(Self { channel, connection, replies, close_reason })
     }
 
-    /// Waits for the broker as [`within`] does, and says why it has closed the channel if it has.
-    pub(super) async fn ask<T>(
+    /// Like [`with_timeout`], but adds the channel's close reason to the error.
+    pub(super) async fn request<T>(
         &self,
         what: &str,
         answer: impl Future<Output = Result<T, amqprs::error::Error>>,
     ) -> Result<T> {
-        within(what, answer).await.with_context(|| {
-            let why = self.farewell.get().map_or("it did not say why", String::as_str);
-            format!("hear from the broker ({why})")
+        with_timeout(what, answer).await.with_context(|| {
+            let why = self.close_reason.get().map_or("no close reason", String::as_str);
+            format!("complete a broker request ({why})")
         })
     }
 
-    /// Closes it; what was written before has been read by the broker then.
+    /// Closes the connection. On success the broker has read everything that was sent.
     pub(super) async fn close(self) -> Result<()> {
-        within("close the channel", self.channel.close()).await?;
-        within("close the connection", self.connection.close()).await
+        with_timeout("close the channel", self.channel.close()).await?;
+        with_timeout("close the connection", self.connection.close()).await
     }
 }
 
-/// Waits for the broker, but not for ever.
-pub(super) async fn within<T>(
+/// Awaits a broker operation with a timeout.
+pub(super) async fn with_timeout<T>(
     what: &str,
     answer: impl Future<Output = Result<T, amqprs::error::Error>>,
 ) -> Result<T> {
@@ -100,15 +100,8 @@ impl Address {
 }
 
 fn percent_decoded(text: &str) -> Result<String> {
-    let mut bytes = Vec::new();
-    let mut parts = text.split('%');
-    bytes.extend_from_slice(parts.next().unwrap_or_default().as_bytes());
-    for part in parts {
-        let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.with_context(|| format!("read %{part}"))?);
-        bytes.extend_from_slice(&part.as_bytes()[2..]);
-    }
-    String::from_utf8(bytes).context("read a percent-encoded text")
+    let decoded = percent_encoding::percent_decode_str(text).decode_utf8();
+    Ok(decoded.context("decode a part of the URL")?.into_owned())
 }
 
 #[cfg(test)]
@@ -128,7 +121,7 @@ mod tests {
         check("amqp://a%40b:p%2Fw@localhost:5673/", "a@b", "localhost", 5673, "/");
         check("amqp://u:p@h:1/%2Fshop", "u", "h", 1, "/shop");
         assert_eq!(Address::parse("amqp://u:p%2Fw@h/v").unwrap().password, "p/w");
-        for url in ["amqps://h", "amqp://user@h", "amqp://u:p%2@h", "amqp://u:p@h:port"] {
+        for url in ["amqps://h", "amqp://user@h", "amqp://u:p%FF@h", "amqp://u:p@h:port"] {
             assert!(Address::parse(url).is_err(), "{url}");
         }
     }

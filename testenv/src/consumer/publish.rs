@@ -1,4 +1,4 @@
-//! Publishing by a client that is not the relay's: marks, and deliveries for the judge's own tests.
+//! Publishes test messages and fault markers directly, without the relay.
 
 use amqprs::channel::{BasicPublishArguments, ConfirmSelectArguments};
 use amqprs::{BasicProperties, FieldTable};
@@ -6,42 +6,43 @@ use anyhow::{Context as _, Result, bail};
 use tokio::time::timeout;
 
 use super::broker::Broker;
-use super::ear::Word;
+use super::callbacks::BrokerReply;
 use crate::LIMIT;
 use crate::delivery::{Properties, Value};
 
-/// What to publish.
+/// A message to publish.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Parcel {
-    /// Its properties.
+pub struct Message {
+    /// The AMQP properties.
     pub properties: Properties,
-    /// Its headers; [`Value::Other`] cannot be sent.
+    /// The headers. [`Value::Other`] is not supported.
     pub headers: Vec<(String, Value)>,
-    /// Its body.
+    /// The body.
     pub body: Vec<u8>,
 }
 
-/// Publishes to one route, in order, and returns when the broker has confirmed all.
-///
-/// # Errors
-/// Also when it is refused or returned.
-pub async fn publish(url: &str, exchange: &str, routing_key: &str, parcels: Vec<Parcel>) -> Result<()> {
+/// Publishes messages in order and waits for their confirms. A nack or a return is an error.
+pub async fn publish(url: &str, exchange: &str, routing_key: &str, messages: Vec<Message>) -> Result<()> {
     let mut broker = Broker::open(url).await?;
-    broker.ask("select confirms", broker.channel.confirm_select(ConfirmSelectArguments::new(false))).await?;
-    let last = parcels.len() as u64;
+    broker
+        .request("select confirms", broker.channel.confirm_select(ConfirmSelectArguments::new(false)))
+        .await?;
+    let last = messages.len() as u64;
     let route = BasicPublishArguments::new(exchange, routing_key).mandatory(true).finish();
-    for Parcel { properties, headers, body } in parcels {
+    for Message { properties, headers, body } in messages {
         let properties = content_header(properties, headers)?;
-        broker.ask("publish", broker.channel.basic_publish(properties, body, route.clone())).await?;
+        broker.request("publish", broker.channel.basic_publish(properties, body, route.clone())).await?;
     }
-    // Single confirms may overtake each other; so they are counted, and a multiple one counts all up to its tag.
+    // Confirms can arrive out of order, so track each delivery tag.
     let mut open: std::collections::BTreeSet<u64> = (1..=last).collect();
     while !open.is_empty() {
-        let word = timeout(LIMIT, broker.heard.recv()).await.context("wait for confirms in time")?;
-        match word.context("wait for confirms on an open channel")? {
-            Word::Confirmed { tag, multiple: true } => open.retain(|open| *open > tag),
-            Word::Confirmed { tag, multiple: false } => _ = open.remove(&tag),
-            Word::Refused(why) => bail!("publish to exchange {exchange:?} with {routing_key:?}: {why}"),
+        let reply = timeout(LIMIT, broker.replies.recv()).await.context("wait for confirms in time")?;
+        match reply.context("wait for confirms on an open channel")? {
+            BrokerReply::Confirmed { tag, multiple: true } => open.retain(|open| *open > tag),
+            BrokerReply::Confirmed { tag, multiple: false } => _ = open.remove(&tag),
+            BrokerReply::Refused(why) => {
+                bail!("publish to exchange {exchange:?} with {routing_key:?}: {why}")
+            }
         }
     }
     broker.close().await

@@ -1,4 +1,4 @@
-//! A queue of the test's own: declared, bound, marked, looked into.
+//! Declares, binds and inspects test queues.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use anyhow::{Context as _, Result};
 use tokio_postgres::types::PgLsn;
 
 use super::broker::Broker;
-use super::publish::{self, Parcel};
+use super::publish::{self, Message};
 use crate::delivery::{Delivery, MARK, Properties, Value};
 use crate::wait::{LIMIT, eventually};
 
-/// What kind of durable queue to declare.
+/// The type of a durable queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueKind {
     /// A classic queue.
@@ -24,8 +24,8 @@ pub enum QueueKind {
     Quorum,
 }
 
-/// A durable queue on a broker. The value is only its address: each call connects anew, so that it works
-/// after whatever has happened to the broker.
+/// The address of a durable queue. Each method opens a new connection, so the value stays usable across
+/// broker restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Queue {
     url: String,
@@ -53,13 +53,12 @@ impl Queue {
         let mut declare = QueueDeclareArguments::durable_client_named(name);
         declare.arguments(table);
         let broker = Broker::open(url).await?;
-        broker.ask("declare the queue", broker.channel.queue_declare(declare)).await?;
+        broker.request("declare the queue", broker.channel.queue_declare(declare)).await?;
         broker.close().await?;
         Ok(queue)
     }
 
-    /// The usual beginning: declares the queue, the durable topic exchange as the relay declares it, and binds
-    /// the one to every routing key of the other.
+    /// Declares a queue and a durable topic exchange, and binds them with the routing key `#`.
     pub async fn bound(url: &str, name: &str, kind: QueueKind, exchange: &str) -> Result<Self> {
         let queue = Self::declare(url, name, kind, &[]).await?;
         queue.bind(exchange, "#").await?;
@@ -71,12 +70,12 @@ impl Queue {
         let declare = ExchangeDeclareArguments::of_type(exchange, ExchangeType::Topic).durable(true).finish();
         let bind = QueueBindArguments::new(&self.name, exchange, routing_key);
         let broker = Broker::open(&self.url).await?;
-        broker.ask("declare the exchange", broker.channel.exchange_declare(declare)).await?;
-        broker.ask("bind the queue", broker.channel.queue_bind(bind)).await?;
+        broker.request("declare the exchange", broker.channel.exchange_declare(declare)).await?;
+        broker.request("bind the queue", broker.channel.queue_bind(bind)).await?;
         broker.close().await
     }
 
-    /// Declares the durable headers exchange and binds the queue to it: it gets what has all these headers.
+    /// Declares a durable headers exchange and binds the queue for messages that match all `headers`.
     pub async fn bind_headers(&self, exchange: &str, headers: &[(&str, Value)]) -> Result<()> {
         let declare =
             ExchangeDeclareArguments::of_type(exchange, ExchangeType::Headers).durable(true).finish();
@@ -87,16 +86,16 @@ impl Queue {
         }
         let bind = QueueBindArguments::new(&self.name, exchange, "").arguments(table).finish();
         let broker = Broker::open(&self.url).await?;
-        broker.ask("declare the exchange", broker.channel.exchange_declare(declare)).await?;
-        broker.ask("bind the queue", broker.channel.queue_bind(bind)).await?;
+        broker.request("declare the exchange", broker.channel.exchange_declare(declare)).await?;
+        broker.request("bind the queue", broker.channel.queue_bind(bind)).await?;
         broker.close().await
     }
 
-    /// Takes the queue off the exchange, for this routing key.
+    /// Removes the binding with this routing key.
     pub async fn unbind(&self, exchange: &str, routing_key: &str) -> Result<()> {
         let unbind = QueueUnbindArguments::new(&self.name, exchange, routing_key);
         let broker = Broker::open(&self.url).await?;
-        broker.ask("unbind the queue", broker.channel.queue_unbind(unbind)).await?;
+        broker.request("unbind the queue", broker.channel.queue_unbind(unbind)).await?;
         broker.close().await
     }
 
@@ -110,55 +109,60 @@ impl Queue {
         &self.name
     }
 
-    /// Writes where the slot stood into the queue, behind everything that was published before; the oracle reads it
-    /// there. Read the slot first, then mark, then do the harm (after a crash: once the slot is free again).
+    /// Appends a fault marker with the slot position. After the marker, the oracle accepts duplicates from
+    /// that position onward.
+    ///
+    /// Read the slot, add the marker, and then inject the fault. After a crash, wait until the slot is
+    /// inactive before reading it.
     pub async fn mark(&self, persisted: PgLsn) -> Result<()> {
-        let parcel = Parcel {
+        let message = Message {
             properties: Properties { delivery_mode: Some(2), ..Properties::default() },
             headers: vec![(MARK.to_owned(), Value::Text(persisted.to_string()))],
             body: Vec::new(),
         };
-        publish::publish(&self.url, "", &self.name, vec![parcel]).await.context("mark the queue")
+        publish::publish(&self.url, "", &self.name, vec![message]).await.context("mark the queue")
     }
 
-    /// How many messages wait in it.
+    /// The number of ready messages.
     pub async fn depth(&self) -> Result<u32> {
-        let (depth, _) = self.look().await?;
+        let (depth, _) = self.counts().await?;
         Ok(depth)
     }
 
-    /// The same, once nobody consumes: what a consumer had at work when it went is put back a moment later.
+    /// The number of messages once all consumers are gone and their unacknowledged messages have been
+    /// requeued.
     pub async fn left(&self) -> Result<u32> {
         eventually("the consumers to be gone", LIMIT, async || {
-            let (depth, consumers) = self.look().await?;
+            let (depth, consumers) = self.counts().await?;
             Ok((consumers == 0).then_some(depth))
         })
         .await
     }
 
-    /// Messages that are ready, and consumers.
-    async fn look(&self) -> Result<(u32, u32)> {
+    /// Returns the number of ready messages and the number of consumers.
+    async fn counts(&self) -> Result<(u32, u32)> {
         eventually("an answer of the queue", LIMIT, async || {
             let passive = QueueDeclareArguments::durable_client_named(&self.name).passive(true).finish();
             let broker = Broker::open(&self.url).await?;
-            let answer = broker.ask("look at the queue", broker.channel.queue_declare(passive)).await?;
+            let answer = broker.request("look at the queue", broker.channel.queue_declare(passive)).await?;
             let (_, depth, consumers) = answer.context("read the queue's depth")?;
-            // A quorum queue's zeros may only mean that its leader was not heard within 250 ms
-            // (`rabbit_quorum_queue:stat/2`). A get has no such limit; what it finds goes back with the channel.
+            // A quorum queue also reports zeros when its leader does not answer within 250 ms
+            // (`rabbit_quorum_queue:stat/2`). Verify with `basic.get`; closing the channel requeues any
+            // message that it fetched.
             let get = BasicGetArguments::new(&self.name).finish();
             let sure = (depth, consumers) != (0, 0)
-                || broker.ask("look for a message", broker.channel.basic_get(get)).await?.is_none();
+                || broker.request("look for a message", broker.channel.basic_get(get)).await?.is_none();
             broker.close().await?;
             Ok(sure.then_some((depth, consumers)))
         })
         .await
     }
 
-    /// Takes one message out, if there is one: for looking at every property.
+    /// Removes and returns the first message, if there is one.
     pub async fn take(&self) -> Result<Option<Delivery>> {
         let get = BasicGetArguments::new(&self.name).no_ack(true).finish();
         let broker = Broker::open(&self.url).await?;
-        let answer = broker.ask("take a message", broker.channel.basic_get(get)).await?;
+        let answer = broker.request("take a message", broker.channel.basic_get(get)).await?;
         broker.close().await?;
         Ok(answer.map(|(got, properties, body)| {
             let route = (got.exchange().clone(), got.routing_key().clone(), got.redelivered());
@@ -171,20 +175,20 @@ impl Queue {
         eventually("a message", limit, async || self.take().await).await
     }
 
-    /// Removes all that waits in it.
+    /// Removes all ready messages.
     pub async fn purge(&self) -> Result<()> {
         let broker = Broker::open(&self.url).await?;
         broker
-            .ask("purge the queue", broker.channel.queue_purge(QueuePurgeArguments::new(&self.name)))
+            .request("purge the queue", broker.channel.queue_purge(QueuePurgeArguments::new(&self.name)))
             .await?;
         broker.close().await
     }
 
-    /// Removes it.
+    /// Deletes the queue.
     pub async fn delete(&self) -> Result<()> {
         let broker = Broker::open(&self.url).await?;
         broker
-            .ask("delete the queue", broker.channel.queue_delete(QueueDeleteArguments::new(&self.name)))
+            .request("delete the queue", broker.channel.queue_delete(QueueDeleteArguments::new(&self.name)))
             .await?;
         broker.close().await
     }

@@ -1,34 +1,34 @@
-//! What the servers show and ask for, changed while they run.
+//! Changes the certificates and authentication rules of running servers.
 
 use anyhow::{Context as _, Result};
 
 use super::LIMIT;
-use crate::authority::Identity;
+use crate::tls::authority::Identity;
 use crate::{Postgres, RabbitMq, eventually};
 
 impl Postgres {
-    /// From now on it shows this certificate.
-    pub(super) async fn show(&self, identity: &Identity) -> Result<()> {
-        self.certificates().context("it has certificates")?.replace(identity)?;
+    /// Replaces the server certificate.
+    pub(super) async fn set_certificate(&self, identity: &Identity) -> Result<()> {
+        self.certificates().context("find the server's certificates")?.replace(identity)?;
         self.reload_and_wait().await
     }
 
-    /// From now on it asks clients for a certificate, and believes those of this authority.
+    /// Requests client certificates and verifies them against `authority`.
     pub(super) async fn trust_clients_of(&self, authority: &str) -> Result<()> {
         let file = self.write("clients.pem", authority)?;
         self.configure(&[("ssl_ca_file", file.display().to_string())])?;
         self.reload_and_wait().await
     }
 
-    /// From now on these lines say who gets in over TCP.
-    pub(super) async fn let_in(&self, lines: &str) -> Result<()> {
+    /// Replaces the `pg_hba.conf` rules for TCP connections.
+    pub(super) async fn set_hba(&self, lines: &str) -> Result<()> {
         self.write("data/pg_hba.conf", &format!("local all all trust\n{lines}\n"))?;
         self.reload_and_wait().await
     }
 
-    /// Lets it read its files again, and waits until new sessions know them.
+    /// Reloads the configuration and waits until it applies to new sessions.
     pub(super) async fn reload_and_wait(&self) -> Result<()> {
-        // A new session says when the postmaster has read them.
+        // A new session inherits the postmaster's load time.
         let loaded = async || -> Result<String> {
             let sql = self.connect("postgres").await?;
             let row = sql.query_one("select pg_conf_load_time()::text", &[]).await;
@@ -44,10 +44,10 @@ impl Postgres {
 }
 
 impl RabbitMq {
-    /// From now on it shows this certificate.
-    pub(super) async fn show(&self, identity: &Identity) -> Result<()> {
-        self.certificates().context("it has certificates")?.replace(identity)?;
-        // Erlang keeps what it has read of them for two minutes.
+    /// Replaces the server certificate.
+    pub(super) async fn set_certificate(&self, identity: &Identity) -> Result<()> {
+        self.certificates().context("find the server's certificates")?.replace(identity)?;
+        // Erlang caches PEM files for two minutes.
         self.ctl().eval("ssl:clear_pem_cache().").await.map(drop)
     }
 }

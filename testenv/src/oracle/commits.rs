@@ -1,4 +1,4 @@
-//! Where each transaction's commit record stands, read by Postgres itself from a slot beside the relay's.
+//! Reads commit LSNs from a second replication slot, independently of the relay.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use super::truth::Event;
 /// The commit record of one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// The transaction, the lower 32 bits of its id.
+    /// The lower 32 bits of the transaction id.
     pub xid: u32,
-    /// Where the commit record begins: the slot has passed the transaction once it stands behind this.
+    /// The start of the commit record. The transaction is acknowledged once the slot is past this LSN.
     pub commit_lsn: PgLsn,
-    /// Where the commit record ends: what is acknowledged.
+    /// The end of the commit record, which is the position that the relay acknowledges.
     pub end_lsn: PgLsn,
 }
 
@@ -26,8 +26,8 @@ pub struct Commits {
 }
 
 impl Commits {
-    /// Creates the slot that [`Self::read`] looks into; call it before the first event, after the publication.
-    /// It holds back WAL until it is dropped.
+    /// Creates the slot for [`Self::read`]. Call it after creating the publication and before the first
+    /// event. The slot retains WAL until it is dropped.
     pub async fn watch(sql: &Client, slot: &str) -> Result<()> {
         sql.execute("select pg_create_logical_replication_slot($1::text, 'pgoutput')", &[&slot])
             .await
@@ -64,12 +64,12 @@ impl Commits {
         self.by_lsn.range(..lsn).next_back().map(|(_, commit)| *commit)
     }
 
-    /// The last commit of all.
+    /// The latest commit.
     pub fn last(&self) -> Option<Commit> {
         self.by_lsn.values().next_back().copied()
     }
 
-    /// All, in order.
+    /// All commits in LSN order.
     pub fn iter(&self) -> impl Iterator<Item = &Commit> {
         self.by_lsn.values()
     }

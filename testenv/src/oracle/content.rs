@@ -1,19 +1,19 @@
-//! What an event says, in the database and in its delivery.
+//! Compares the body and headers of a delivery with the committed event.
 
 use super::truth::Event;
-use super::verdict::Offender;
+use super::verdict::Violation;
 use crate::delivery::{Delivery, Value};
 
 impl Event {
-    /// Where a delivery says something else than the database.
-    pub(super) fn differences(&self, delivery: &Delivery) -> Vec<Offender> {
+    /// Lists the differences between this event and `delivery`.
+    pub(super) fn differences(&self, delivery: &Delivery) -> Vec<Violation> {
         let mut found = Vec::new();
         if delivery.body != self.payload.as_deref().unwrap_or_default() {
-            found.push(Offender::new(self, "the body is not what Postgres prints"));
+            found.push(Violation::new(self, "the body differs from the stored payload"));
         }
         let is_null = delivery.headers.get("payload_null") == Some(&Value::Bool(true));
         if is_null != self.payload.is_none() {
-            found.push(Offender::new(self, format!("the header payload_null says {is_null}")));
+            found.push(Violation::new(self, format!("the header payload_null says {is_null}")));
         }
         let expected = [
             ("aggregate_type", Value::Text(self.aggregate_type.clone())),
@@ -24,7 +24,7 @@ impl Event {
             let sent = delivery.headers.get(name);
             if sent != Some(&expected) {
                 let sent = sent.map_or("nothing".to_owned(), Value::to_string);
-                found.push(Offender::new(self, format!("the header {name} is {sent} and not {expected}")));
+                found.push(Violation::new(self, format!("the header {name} is {sent} and not {expected}")));
             }
         }
         found

@@ -1,32 +1,32 @@
-//! Order: the first deliveries of one aggregate arrive as they were committed.
+//! Checks that the first deliveries of each aggregate arrive in commit order.
 
 use std::collections::HashMap;
 
 use super::truth::Event;
-use super::verdict::Offender;
+use super::verdict::Violation;
 
-/// The youngest event of each aggregate that has been delivered so far.
+/// The highest sequence number delivered so far for each aggregate.
 #[derive(Default)]
 pub(super) struct Order<'a> {
-    youngest: HashMap<(&'a str, &'a str), i64>,
+    latest: HashMap<(&'a str, &'a str), i64>,
 }
 
 impl<'a> Order<'a> {
-    /// Takes in an event's first delivery, and objects if a younger event of its aggregate came before.
-    pub(super) fn first_delivery(&mut self, event: &'a Event) -> Option<Offender> {
+    /// Records a first delivery. Reports it if a later event of the aggregate has already arrived.
+    pub(super) fn first_delivery(&mut self, event: &'a Event) -> Option<Violation> {
         let key = (event.aggregate_type.as_str(), event.aggregate_id.as_str());
-        let youngest = self.youngest.entry(key).or_insert(i64::MIN);
-        if event.aggregate_seq <= *youngest {
-            return Some(Offender::new(event, format!("delivered after #{youngest}")));
+        let latest = self.latest.entry(key).or_insert(i64::MIN);
+        if event.aggregate_seq <= *latest {
+            return Some(Violation::new(event, format!("delivered after #{latest}")));
         }
-        *youngest = event.aggregate_seq;
+        *latest = event.aggregate_seq;
         None
     }
 
-    /// Objects if a younger event of the aggregate was delivered, though this one waits in quarantine.
-    pub(super) fn stays_back(&self, event: &'a Event) -> Option<Offender> {
+    /// Reports a quarantined event if a later event of its aggregate was delivered.
+    pub(super) fn check_quarantined(&self, event: &'a Event) -> Option<Violation> {
         let key = (event.aggregate_type.as_str(), event.aggregate_id.as_str());
-        let youngest = self.youngest.get(&key).filter(|youngest| event.aggregate_seq < **youngest)?;
-        Some(Offender::new(event, format!("in quarantine, yet #{youngest} was delivered")))
+        let latest = self.latest.get(&key).filter(|latest| event.aggregate_seq < **latest)?;
+        Some(Violation::new(event, format!("in quarantine, yet #{latest} was delivered")))
     }
 }

@@ -1,14 +1,14 @@
-//! The header `postrider_position` against what the writer saw of the log, so that it can be believed.
+//! Validates the `postrider_position` header against WAL positions recorded by the writer.
 
 use std::collections::{BTreeMap, HashMap};
 
 use tokio_postgres::types::PgLsn;
 
 use super::truth::Event;
-use super::verdict::Offender;
+use super::verdict::Violation;
 use crate::delivery::Delivery;
 
-/// Which commit record belongs to which transaction, as far as deliveries have told.
+/// The mapping between transactions and commit LSNs seen in deliveries. It must be one-to-one.
 #[derive(Default)]
 pub(super) struct Positions {
     commits: HashMap<u32, PgLsn>,
@@ -16,16 +16,16 @@ pub(super) struct Positions {
 }
 
 impl Positions {
-    /// Takes in a delivery, and objects if its position cannot be right.
-    pub(super) fn check(&mut self, event: &Event, delivery: &Delivery) -> Option<Offender> {
+    /// Records a delivery and reports it if its position is impossible.
+    pub(super) fn check(&mut self, event: &Event, delivery: &Delivery) -> Option<Violation> {
         let Some(position) = delivery.position() else {
             let sent = delivery.headers.get("postrider_position");
-            return Some(Offender::new(event, format!("postrider_position is unreadable: {sent:?}")));
+            return Some(Violation::new(event, format!("postrider_position is unreadable: {sent:?}")));
         };
         let place = event.place?;
         let commit_lsn = *self.commits.entry(place.xid).or_insert(position.commit_lsn);
         let xid = *self.transactions.entry(position.commit_lsn).or_insert(place.xid);
-        let objection = if position.index != place.index {
+        let problem = if position.index != place.index {
             format!("it is number {} of its transaction", place.index)
         } else if position.commit_lsn < place.written_lsn {
             format!("it was inserted after {}", place.written_lsn)
@@ -38,6 +38,6 @@ impl Positions {
         } else {
             return None;
         };
-        Some(Offender::new(event, format!("postrider_position is {position}, but {objection}")))
+        Some(Violation::new(event, format!("postrider_position is {position}, but {problem}")))
     }
 }

@@ -1,6 +1,4 @@
-//! What stands in `postrider.quarantine`: events that are accounted for though the broker has not taken them.
-//!
-//! The table is read by SQL, as an operator would; whatever the relay says of it elsewhere counts for nothing.
+//! Reads `postrider.quarantine` directly with SQL. An event stored there is not counted as lost.
 
 use std::fmt;
 
@@ -9,50 +7,50 @@ use tokio_postgres::Client;
 
 use crate::delivery::Position;
 
-/// The rows of one slot, in the order of the log.
+/// The quarantine rows of one slot, in WAL order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quarantine {
-    rows: Vec<Kept>,
+    rows: Vec<QuarantineRow>,
 }
 
-/// One row.
+/// A row of the quarantine table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
-    /// Where the event stands in the log.
+pub struct QuarantineRow {
+    /// The event's WAL position.
     pub position: Position,
-    /// The event's id; `None` where the outbox row did not give it.
+    /// The event id, if the outbox row had one.
     pub message_id: Option<String>,
-    /// What has become of it.
+    /// The row's state.
     pub state: State,
     /// Whether later events of its aggregate have to wait behind it (scope `key`).
     pub holds_back: bool,
-    /// Why it is there, one word.
+    /// The reason code, such as `unrouted`.
     pub reason: String,
-    /// Attempts made.
+    /// The number of delivery attempts.
     pub attempts: i32,
 }
 
-/// What has become of an event in quarantine.
+/// The state of a quarantined event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Nobody has asked for it.
+    /// No retry has been requested.
     Parked,
-    /// It is being sent.
+    /// A retry is in progress.
     Released,
-    /// The broker has confirmed it, by the relay's word: it has to have arrived.
+    /// The relay recorded a confirm, so the event must have arrived.
     Delivered,
-    /// An operator has given it up.
+    /// An operator discarded the event.
     Discarded,
 }
 
 impl Quarantine {
-    /// Reads it.
+    /// Reads the rows of `slot`.
     pub async fn read(sql: &Client, slot: &str) -> Result<Self> {
         let query = "select commit_lsn, index, message_id, state, scope, reason, attempts
                        from postrider.quarantine where slot = $1 order by commit_lsn, index";
         let rows = sql.query(query, &[&slot]).await.context("read the quarantine")?;
-        let kept = rows.iter().map(|row| {
-            Ok(Kept {
+        let quarantine_row = rows.iter().map(|row| {
+            Ok(QuarantineRow {
                 position: Position { commit_lsn: row.get(0), index: row.get::<_, i64>(1).try_into()? },
                 message_id: row.get(2),
                 state: State::of(row.get(3))?,
@@ -61,32 +59,32 @@ impl Quarantine {
                 attempts: row.get(6),
             })
         });
-        Ok(Self { rows: kept.collect::<Result<_>>()? })
+        Ok(Self { rows: quarantine_row.collect::<Result<_>>()? })
     }
 
-    /// The rows, in the order of the log.
-    pub fn rows(&self) -> &[Kept] {
+    /// All rows in WAL order.
+    pub fn rows(&self) -> &[QuarantineRow] {
         &self.rows
     }
 
     /// The rows in this state.
-    pub fn in_state(&self, state: State) -> impl Iterator<Item = &Kept> {
+    pub fn in_state(&self, state: State) -> impl Iterator<Item = &QuarantineRow> {
         self.rows.iter().filter(move |row| row.state == state)
     }
 
-    /// The rows that nothing has become of yet.
+    /// The number of parked or released rows.
     pub fn undelivered(&self) -> usize {
         self.rows.iter().filter(|row| matches!(row.state, State::Parked | State::Released)).count()
     }
 
     /// The row of the event with this id.
-    pub fn of(&self, message_id: &str) -> Option<&Kept> {
+    pub fn of(&self, message_id: &str) -> Option<&QuarantineRow> {
         self.rows.iter().find(|row| row.message_id.as_deref() == Some(message_id))
     }
 }
 
-impl FromIterator<Kept> for Quarantine {
-    fn from_iter<I: IntoIterator<Item = Kept>>(rows: I) -> Self {
+impl FromIterator<QuarantineRow> for Quarantine {
+    fn from_iter<I: IntoIterator<Item = QuarantineRow>>(rows: I) -> Self {
         Self { rows: rows.into_iter().collect() }
     }
 }
@@ -98,7 +96,7 @@ impl State {
             "released" => State::Released,
             "delivered" => State::Delivered,
             "discarded" => State::Discarded,
-            other => bail!("read a state of the quarantine: {other:?} is none"),
+            other => bail!("read a state of the quarantine: unknown state {other:?}"),
         })
     }
 }

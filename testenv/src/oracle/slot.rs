@@ -1,4 +1,4 @@
-//! Where a slot stands, and whether it may.
+//! Reads a replication slot and checks that it has not passed an undelivered event.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio_postgres::types::PgLsn;
 
 use super::commits::{Commit, Commits};
 use super::truth::Truth;
-use super::verdict::Offender;
+use super::verdict::Violation;
 use crate::delivery::Delivery;
 use crate::eventually;
 
@@ -39,7 +39,9 @@ impl Slot {
             .with_context(|| format!("read slot {name}"))?;
         let Some(row) = row else { return Ok(None) };
         Ok(Some(Self {
-            confirmed_flush_lsn: row.try_get(0).with_context(|| format!("read where slot {name} stands"))?,
+            confirmed_flush_lsn: row
+                .try_get(0)
+                .with_context(|| format!("read the position of slot {name}"))?,
             restart_lsn: row.get(1),
             active_pid: row.get(2),
             wal_status: row.get(3),
@@ -60,21 +62,21 @@ impl Slot {
         .await
     }
 
-    /// Waits until nobody reads the slot: after a crash of its reader its position moves until then.
+    /// Waits until the slot is inactive. After its client crashes, the position can still advance until then.
     pub async fn wait_free(sql: &Client, name: &str, limit: Duration) -> Result<Self> {
         Self::wait(sql, name, "free", limit, |slot| slot.active_pid.is_none()).await
     }
 
-    /// Events that the slot has passed though they were not delivered and, as far as the truth knows of the quarantine
-    /// ([`Truth::with`]), are not there either: each one breaks P1 at this very moment.
+    /// Lists acknowledged events that are neither delivered nor quarantined ([`Truth::with`]). A crash would
+    /// lose them.
     ///
-    /// Read the slot first, deliveries and quarantine after: what is delivered in between offends nobody.
+    /// Read the slot before the deliveries and the quarantine, or concurrent progress causes false reports.
     pub fn passed_undelivered(
         &self,
         truth: &Truth,
         commits: &Commits,
         delivered: &[Delivery],
-    ) -> Vec<Offender> {
+    ) -> Vec<Violation> {
         let passed: HashMap<u32, &Commit> = commits
             .iter()
             .filter(|commit| commit.commit_lsn < self.confirmed_flush_lsn)
@@ -88,7 +90,7 @@ impl Slot {
                 let commit = passed.get(&event.place?.xid)?;
                 let what =
                     format!("undelivered, yet the slot has passed its commit at {}", commit.commit_lsn);
-                Some(Offender::new(event, what))
+                Some(Violation::new(event, what))
             })
             .collect();
         found.sort();

@@ -1,4 +1,4 @@
-//! Each kind of violation, made on purpose, is found, and named as what it is.
+//! Checks that the oracle detects and classifies each kind of violation.
 
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
@@ -18,7 +18,7 @@ fn truth() -> Truth {
     ] {
         let lsn = |offset: u64| PgLsn::from(u64::from(xid) * 100 - 50 + offset);
         let next_lsn = (id == "a2").then_some(lsn(100));
-        let place = Place { xid, index, written_lsn: lsn(0), next_lsn };
+        let place = WalBounds { xid, index, written_lsn: lsn(0), next_lsn };
         truth
             .add(Event {
                 id: id.to_owned(),
@@ -33,7 +33,7 @@ fn truth() -> Truth {
     truth
 }
 
-/// The event as a flawless relay delivers it: transaction 70 commits at 7000, which is 0/1B58.
+/// A correct delivery of the event. Transaction 70 commits at LSN 7000 (0/1B58), and so on.
 fn delivery(id: &str) -> Delivery {
     let truth = truth();
     let event = truth.event(id).cloned().unwrap_or_else(|| Event {
@@ -45,7 +45,7 @@ fn delivery(id: &str) -> Delivery {
         place: None,
     });
     let place =
-        event.place.unwrap_or(Place { xid: 90, index: 0, written_lsn: PgLsn::from(0), next_lsn: None });
+        event.place.unwrap_or(WalBounds { xid: 90, index: 0, written_lsn: PgLsn::from(0), next_lsn: None });
     let commit_lsn = PgLsn::from(u64::from(place.xid) * 100);
     let headers = BTreeMap::from([
         ("aggregate_type".to_owned(), Value::Text(event.aggregate_type)),
@@ -80,8 +80,8 @@ fn mark(xid: u64) -> Delivery {
     Delivery { properties: Properties::default(), headers, body: Vec::new(), ..delivery("a1") }
 }
 
-/// The message ids of the offenders, each kind after its letter.
-fn offences(verdict: &Verdict) -> String {
+/// Formats each violation as a letter for its kind and the message id.
+fn summarize(verdict: &Verdict) -> String {
     let kinds = [
         ("L", &verdict.lost),
         ("G", &verdict.ghosts),
@@ -89,15 +89,15 @@ fn offences(verdict: &Verdict) -> String {
         ("D", &verdict.forbidden),
         ("A", &verdict.altered),
     ];
-    let named = kinds.iter().flat_map(|(kind, offenders)| {
-        offenders.iter().map(move |offender| format!("{kind}:{}", offender.message_id))
+    let named = kinds.iter().flat_map(|(kind, violations)| {
+        violations.iter().map(move |violation| format!("{kind}:{}", violation.message_id))
     });
     named.collect::<Vec<_>>().join(" ")
 }
 
 fn check(deliveries: &[Delivery], faults: &[Fault], expected: &str) {
     let verdict = judge(&truth(), deliveries, faults);
-    assert_eq!(offences(&verdict), expected, "{verdict}");
+    assert_eq!(summarize(&verdict), expected, "{verdict}");
     assert_eq!(verdict.is_clean(), expected.is_empty());
 }
 
@@ -113,7 +113,7 @@ fn what_arrives_once_and_in_order_is_clean() {
 }
 
 #[test]
-fn nothing_written_is_no_success() {
+fn an_empty_run_fails() {
     assert!(judge(&Truth::default(), &[], &[]).expect_clean().is_err());
 }
 
@@ -124,7 +124,7 @@ fn a_loss_is_found() {
 }
 
 #[test]
-fn a_ghost_is_found() {
+fn an_uncommitted_event_is_found() {
     check(&deliveries(&["a1", "rolled-back", "a2", "a3", "a4", "b1"]), &[], "G:rolled-back");
     let mut nameless = delivery("a1");
     nameless.properties.message_id = None;
@@ -132,7 +132,7 @@ fn a_ghost_is_found() {
 }
 
 #[test]
-fn an_event_behind_its_younger_is_found() {
+fn reordering_is_found() {
     check(&deliveries(&["a1", "a3", "a2", "a4", "b1"]), &[], "O:a2");
     check(&deliveries(&["a4", "a1", "a2", "a3", "b1"]), &[], "O:a1 O:a2 O:a3");
 }
@@ -143,12 +143,12 @@ fn a_copy_before_any_fault_is_found() {
 }
 
 #[test]
-fn a_copy_of_what_the_slot_has_passed_is_found() {
+fn a_duplicate_of_an_acknowledged_event_is_found() {
     let again = |marked: u64, copies: &[&str]| {
         [deliveries(&["a1", "a2", "a3"]), vec![mark(marked)], deliveries(copies), deliveries(&["a4", "b1"])]
             .concat()
     };
-    // The slot stood at transaction 71: 70 is paid, 71 is owed.
+    // With the slot at transaction 71, transaction 70 is acknowledged and 71 is not.
     check(&again(71, &["a3"]), &[], "");
     check(&again(71, &["a2", "a3"]), &[], "D:a2");
     check(&again(72, &["a2", "a3"]), &[], "D:a2 D:a3");
@@ -172,12 +172,12 @@ fn a_copy_does_not_excuse_the_order_of_first_deliveries() {
 }
 
 #[test]
-fn what_the_broker_hands_out_again_is_nobodys_fault() {
+fn broker_redeliveries_are_ignored() {
     let again = |session, redelivered| Delivery { redelivered, session, ..delivery("a2") };
     let arrived = |copy| [deliveries(&["a1", "a2"]), vec![copy], deliveries(&["a3", "a4", "b1"])].concat();
     check(&arrived(again(1, true)), &[], "");
     assert_eq!(judge(&truth(), &arrived(again(1, true)), &[]).redelivered, 1);
-    // The flag alone, or a new connection alone, excuses nothing.
+    // A redelivery requires both the flag and a new connection.
     check(&arrived(again(0, true)), &[], "D:a2");
     check(&arrived(again(1, false)), &[], "D:a2");
 }
@@ -195,8 +195,8 @@ fn an_altered_delivery_is_found() {
     alter(|delivery| _ = delivery.headers.insert("aggregate_id".to_owned(), Value::Long(7)));
     alter(|delivery| _ = delivery.headers.insert("aggregate_seq".to_owned(), Value::Int(2)));
     alter(|delivery| _ = delivery.headers.remove("postrider_position"));
-    // Number 0 of its transaction; before it was inserted; behind the next; where its transaction is not; where
-    // another is.
+    // The cases are: a wrong index, an LSN before the insert, an LSN after the next event, an LSN that
+    // differs within the transaction, and the LSN of another transaction.
     alter(|delivery| position(delivery, "0/1B58/0"));
     alter(|delivery| position(delivery, "0/100/1"));
     alter(|delivery| position(delivery, "0/1B8A/1"));
@@ -218,7 +218,7 @@ fn a_null_payload_is_an_empty_body_with_a_header() {
     truth.add(Event { place: None, ..event }).unwrap();
     let mut null = delivery("null");
     let verdict = judge(&truth, &[deliveries(&ALL), vec![null.clone()]].concat(), &[]);
-    assert_eq!(offences(&verdict), "A:null", "{verdict}");
+    assert_eq!(summarize(&verdict), "A:null", "{verdict}");
     null.headers.insert("payload_null".to_owned(), Value::Bool(true));
     judge(&truth, &[deliveries(&ALL), vec![null]].concat(), &[]).expect_clean().unwrap();
 }
@@ -229,8 +229,8 @@ fn a_copy_that_differs_from_the_first_is_found() {
     position(&mut copy, "0/2000/0");
     let arrived = [deliveries(&ALL), vec![mark(70), copy]].concat();
     let verdict = judge(&truth(), &arrived, &[]);
-    let words: Vec<_> = verdict.altered.iter().map(|offender| offender.what.as_str()).collect();
-    assert!(words.iter().any(|what| what.contains("a copy has another position")), "{verdict}");
+    let words: Vec<_> = verdict.altered.iter().map(|violation| violation.what.as_str()).collect();
+    assert!(words.iter().any(|what| what.contains("a duplicate has a different position")), "{verdict}");
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn a_passed_and_undelivered_event_is_found() {
             wal_status: None,
         };
         let found = slot.passed_undelivered(&truth(), &commits, &deliveries(delivered));
-        let ids: Vec<_> = found.iter().map(|offender| offender.message_id.as_str()).collect();
+        let ids: Vec<_> = found.iter().map(|violation| violation.message_id.as_str()).collect();
         assert_eq!(ids, expected, "at {confirmed}");
     };
     check(7040, &["a1", "a2"], &[]);
@@ -260,62 +260,79 @@ fn a_passed_and_undelivered_event_is_found() {
     check(7140, &["a1", "a2"], &["a3", "a4"]);
     let slot =
         Slot { confirmed_flush_lsn: 7140.into(), restart_lsn: None, active_pid: None, wal_status: None };
-    let truth =
-        truth().with(&Quarantine::from_iter([kept("a3", State::Parked), kept("a4", State::Delivered)]));
+    let truth = truth().with(&Quarantine::from_iter([
+        quarantine_row("a3", State::Parked),
+        quarantine_row("a4", State::Delivered),
+    ]));
     let found = slot.passed_undelivered(&truth, &commits, &deliveries(&["a1", "a2"]));
-    assert_eq!(found.iter().map(|offender| offender.message_id.as_str()).collect::<Vec<_>>(), ["a4"]);
+    assert_eq!(found.iter().map(|violation| violation.message_id.as_str()).collect::<Vec<_>>(), ["a4"]);
     assert_eq!(commits.before(7100.into()).unwrap().end_lsn, 7040.into());
 }
 
-/// The event's row in quarantine, in this state; later events of its aggregate wait behind it.
-fn kept(id: &str, state: State) -> Kept {
+/// A quarantine row that blocks later events of its aggregate.
+fn quarantine_row(id: &str, state: State) -> QuarantineRow {
     let position = delivery(id).position().unwrap();
     let reason = "unrouted".to_owned();
-    Kept { position, message_id: Some(id.to_owned()), state, holds_back: true, reason, attempts: 12 }
+    QuarantineRow { position, message_id: Some(id.to_owned()), state, holds_back: true, reason, attempts: 12 }
 }
 
-fn check_kept(rows: &[Kept], delivered: &[Delivery], expected: &str, quarantined: usize) {
+fn check_quarantine(rows: &[QuarantineRow], delivered: &[Delivery], expected: &str, quarantined: usize) {
     let verdict = judge(&truth().with(&rows.iter().cloned().collect()), delivered, &[]);
-    assert_eq!((offences(&verdict).as_str(), verdict.quarantined), (expected, quarantined), "{verdict}");
+    assert_eq!((summarize(&verdict).as_str(), verdict.quarantined), (expected, quarantined), "{verdict}");
 }
 
 #[test]
-fn what_stands_in_quarantine_is_not_lost() {
-    let parked = [kept("a3", State::Parked), kept("a4", State::Released)];
-    check_kept(&parked, &deliveries(&["a1", "a2", "b1"]), "", 2);
-    check_kept(&parked[..1], &deliveries(&["a1", "a2", "b1"]), "L:a4", 1);
-    // A row that says it was delivered is no delivery.
-    check_kept(&[kept("a4", State::Delivered)], &deliveries(&["a1", "a2", "a3", "b1"]), "L:a4", 0);
-    check_kept(&[kept("a4", State::Delivered)], &deliveries(&ALL), "", 0);
+fn quarantined_events_are_not_lost() {
+    let parked = [quarantine_row("a3", State::Parked), quarantine_row("a4", State::Released)];
+    check_quarantine(&parked, &deliveries(&["a1", "a2", "b1"]), "", 2);
+    check_quarantine(&parked[..1], &deliveries(&["a1", "a2", "b1"]), "L:a4", 1);
+    // The state `delivered` does not replace an actual delivery.
+    check_quarantine(
+        &[quarantine_row("a4", State::Delivered)],
+        &deliveries(&["a1", "a2", "a3", "b1"]),
+        "L:a4",
+        0,
+    );
+    check_quarantine(&[quarantine_row("a4", State::Delivered)], &deliveries(&ALL), "", 0);
 }
 
 #[test]
-fn what_overtakes_the_quarantine_is_found() {
+fn overtaking_a_quarantined_event_is_found() {
     let rest = deliveries(&["a1", "a2", "a4", "b1"]);
-    check_kept(&[kept("a3", State::Parked)], &rest, "O:a3", 1);
-    check_kept(&[kept("a3", State::Discarded)], &rest, "", 1);
-    check_kept(&[Kept { holds_back: false, ..kept("a3", State::Parked) }], &rest, "", 1);
-    // And once it has arrived, as everywhere.
-    check_kept(&[kept("a3", State::Delivered)], &deliveries(&["a1", "a2", "a4", "a3", "b1"]), "O:a3", 0);
+    check_quarantine(&[quarantine_row("a3", State::Parked)], &rest, "O:a3", 1);
+    check_quarantine(&[quarantine_row("a3", State::Discarded)], &rest, "", 1);
+    check_quarantine(
+        &[QuarantineRow { holds_back: false, ..quarantine_row("a3", State::Parked) }],
+        &rest,
+        "",
+        1,
+    );
+    // The normal order check applies after a retry.
+    check_quarantine(
+        &[quarantine_row("a3", State::Delivered)],
+        &deliveries(&["a1", "a2", "a4", "a3", "b1"]),
+        "O:a3",
+        0,
+    );
 }
 
 #[test]
-fn a_row_of_nothing_committed_is_a_ghost() {
-    let row = Kept { message_id: Some("c1".to_owned()), ..kept("a1", State::Parked) };
-    check_kept(&[row], &deliveries(&ALL), "G:c1", 0);
+fn an_uncommitted_quarantine_row_is_found() {
+    let row = QuarantineRow { message_id: Some("c1".to_owned()), ..quarantine_row("a1", State::Parked) };
+    check_quarantine(&[row], &deliveries(&ALL), "G:c1", 0);
 }
 
 #[test]
-fn behind_a_fault_what_was_in_quarantine_may_arrive_again() {
+fn quarantined_events_may_be_duplicated_after_a_fault() {
     let again = |mark: Vec<Delivery>| [deliveries(&ALL), mark, deliveries(&["a2"])].concat();
-    let rows = [kept("a2", State::Delivered)];
-    check_kept(&rows, &again(vec![mark(72)]), "", 0);
-    check_kept(&[], &again(vec![mark(72)]), "D:a2", 0);
-    check_kept(&rows, &again(vec![]), "D:a2", 0);
+    let rows = [quarantine_row("a2", State::Delivered)];
+    check_quarantine(&rows, &again(vec![mark(72)]), "", 0);
+    check_quarantine(&[], &again(vec![mark(72)]), "D:a2", 0);
+    check_quarantine(&rows, &again(vec![]), "D:a2", 0);
 }
 
 #[test]
-fn the_verdict_names_the_first_few() {
+fn the_report_lists_examples() {
     let text = judge(&truth(), &deliveries(&["a2"]), &[]).to_string();
     assert!(text.contains("lost                          4"), "{text}");
     assert!(text.contains("order/7 #1 (a1): committed, never delivered"), "{text}");

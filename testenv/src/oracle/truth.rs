@@ -1,4 +1,4 @@
-//! The truth: which events are committed, read from Postgres itself.
+//! The oracle's ground truth: the committed events, read from PostgreSQL.
 
 use std::collections::HashMap;
 
@@ -6,14 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 use tokio_postgres::Client;
 use tokio_postgres::types::PgLsn;
 
-use super::quarantine::{Kept, Quarantine, State};
+use super::quarantine::{Quarantine, QuarantineRow, State};
 use crate::delivery::Delivery;
 
-/// Every committed event, and how many were written at all.
+/// The committed events, their quarantine rows, and the number of attempted inserts.
 #[derive(Clone, Debug, Default)]
 pub struct Truth {
     events: HashMap<String, Event>,
-    kept: HashMap<String, Kept>,
+    quarantine_row: HashMap<String, QuarantineRow>,
     attempted: u64,
 }
 
@@ -24,32 +24,32 @@ pub struct Event {
     pub id: String,
     /// The aggregate's type.
     pub aggregate_type: String,
-    /// The aggregate.
+    /// The aggregate's id.
     pub aggregate_id: String,
-    /// 1, 2, 3 … in the order of commits; its header is sent only if the outbox has it.
+    /// The event's number within its aggregate, in commit order and starting at 1.
     pub aggregate_seq: i64,
     /// The payload's bytes as Postgres prints them; `None` for SQL NULL.
     pub payload: Option<Vec<u8>>,
-    /// Where the writer saw it go into the log; `None` for events that the writer did not write.
-    pub place: Option<Place>,
+    /// The WAL bounds recorded by the test writer, or `None` if the event was inserted some other way.
+    pub place: Option<WalBounds>,
 }
 
-/// What the writer's transaction saw of the log.
+/// An event's transaction, and bounds for its commit LSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// The transaction, the lower 32 bits of its id.
+pub struct WalBounds {
+    /// The lower 32 bits of the transaction id.
     pub xid: u32,
     /// The event's index among the transaction's surviving events, from 0.
     pub index: u32,
-    /// The end of the log when it was inserted: the commit record cannot stand before it.
+    /// The WAL insert position when the event was written. This is a lower bound for the commit LSN.
     pub written_lsn: PgLsn,
-    /// The end of the log when a later transaction inserted the aggregate's next event, which it could do only after
-    /// this one's commit record.
+    /// The WAL insert position when another transaction wrote the aggregate's next event. The row lock makes
+    /// this an upper bound for the commit LSN.
     pub next_lsn: Option<PgLsn>,
 }
 
 impl Truth {
-    /// Reads the writer's ledger; it holds even if the outbox rows are deleted.
+    /// Reads the writer's ledger table, which stays complete when outbox rows are deleted.
     pub async fn of_ledger(sql: &Client) -> Result<Self> {
         let rows = sql
             .query(
@@ -65,7 +65,7 @@ impl Truth {
         let mut truth = Self::default();
         for row in rows {
             let xid: u64 = row.get::<_, &str>(5).parse().context("read a transaction id")?;
-            let place = Place {
+            let place = WalBounds {
                 xid: u32::try_from(xid & u64::from(u32::MAX))?,
                 index: u32::try_from(row.get::<_, i64>(7))?,
                 written_lsn: row.get(6),
@@ -86,7 +86,7 @@ impl Truth {
         Ok(truth)
     }
 
-    /// Reads an outbox table whose rows stay and carry `aggregate_seq`, for events that a test wrote by hand.
+    /// Reads events directly from an outbox table. Its rows must be retained and must have `aggregate_seq`.
     pub async fn of_outbox(sql: &Client, table: &str) -> Result<Self> {
         let query = format!(
             "select id::text, aggregate_type, aggregate_id, aggregate_seq, payload::text from {table}"
@@ -97,7 +97,7 @@ impl Truth {
                 id: row.get(0),
                 aggregate_type: row.get(1),
                 aggregate_id: row.get(2),
-                aggregate_seq: row.try_get(3).context("read aggregate_seq, which order is judged by")?,
+                aggregate_seq: row.try_get(3).context("read aggregate_seq, which the order check needs")?,
                 payload: row.get::<_, Option<String>>(4).map(String::into_bytes),
                 place: None,
             })?;
@@ -114,15 +114,15 @@ impl Truth {
         Ok(())
     }
 
-    /// From now on what stands in quarantine counts as accounted for; without this it is lost.
+    /// Adds the quarantine rows, so that their events are not reported as lost.
     #[must_use]
     pub fn with(mut self, quarantine: &Quarantine) -> Self {
-        let named = |row: &Kept| Some((row.message_id.clone()?, row.clone()));
-        self.kept = quarantine.rows().iter().filter_map(named).collect();
+        let named = |row: &QuarantineRow| Some((row.message_id.clone()?, row.clone()));
+        self.quarantine_row = quarantine.rows().iter().filter_map(named).collect();
         self
     }
 
-    /// Only the events that are not among these deliveries: what is still to come, for a consumer to wait for.
+    /// Removes the events in `deliveries`, leaving those that have yet to arrive.
     #[must_use]
     pub fn without(mut self, deliveries: &[Delivery]) -> Self {
         for delivery in deliveries {
@@ -132,23 +132,23 @@ impl Truth {
     }
 
     /// The event's row in quarantine, in whatever state.
-    pub(super) fn kept(&self, message_id: &str) -> Option<&Kept> {
-        self.kept.get(message_id)
+    pub(super) fn quarantine_row(&self, message_id: &str) -> Option<&QuarantineRow> {
+        self.quarantine_row.get(message_id)
     }
 
     /// Whether the event is accounted for without having arrived.
-    pub(super) fn is_kept(&self, message_id: &str) -> bool {
-        self.kept(message_id).is_some_and(|row| row.state != State::Delivered)
+    pub(super) fn is_quarantined(&self, message_id: &str) -> bool {
+        self.quarantine_row(message_id).is_some_and(|row| row.state != State::Delivered)
     }
 
     /// Rows in quarantine of events that are not committed.
-    pub(super) fn uncommitted(&self) -> impl Iterator<Item = &Kept> {
-        self.kept.iter().filter(|(id, _)| !self.events.contains_key(*id)).map(|(_, row)| row)
+    pub(super) fn uncommitted(&self) -> impl Iterator<Item = &QuarantineRow> {
+        self.quarantine_row.iter().filter(|(id, _)| !self.events.contains_key(*id)).map(|(_, row)| row)
     }
 
-    /// The events that have to arrive: all but those that stand in quarantine.
+    /// The events that must arrive, which excludes quarantined events.
     pub fn awaited(&self) -> impl Iterator<Item = &Event> {
-        self.events().filter(|event| !self.is_kept(&event.id))
+        self.events().filter(|event| !self.is_quarantined(&event.id))
     }
 
     /// How many events are committed.
@@ -161,8 +161,8 @@ impl Truth {
         self.events.is_empty()
     }
 
-    /// How many events were written and rolled back. A crash of Postgres may skip up to 32 of the sequence's
-    /// numbers, which then count here.
+    /// The number of rolled-back events. Each PostgreSQL crash can inflate it by up to 32 skipped sequence
+    /// values.
     pub fn rolled_back(&self) -> u64 {
         self.attempted.saturating_sub(self.events.len() as u64)
     }

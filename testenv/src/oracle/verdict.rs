@@ -1,48 +1,48 @@
-//! What the oracle found.
+//! The oracle's report.
 
 use std::fmt;
 
 use anyhow::{Result, bail};
 
-use super::quarantine::Kept;
+use super::quarantine::QuarantineRow;
 use super::truth::{Event, Truth};
 use crate::delivery::Delivery;
 
-/// How many offenders of a kind are named.
-const NAMED: usize = 5;
+/// The number of examples printed for each kind of violation.
+const MAX_EXAMPLES: usize = 5;
 
-/// What the oracle found; its text is a table, and names the first few offenders of each kind.
+/// Counts and violations from one check. `Display` prints a table with a few examples of each violation.
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
-    /// Events in committed transactions, by the database.
+    /// Events in committed transactions.
     pub committed: usize,
-    /// Events written and rolled back, by the ledger's sequence, which no rollback turns back.
+    /// Events that were written and rolled back.
     pub rolled_back: u64,
     /// Committed events that arrived at least once.
     pub delivered: usize,
-    /// Committed events that never arrived and stand in quarantine.
+    /// Committed events that were quarantined and not delivered.
     pub quarantined: usize,
-    /// Everything that arrived from the relay, copies and ghosts too.
+    /// All messages from the relay, including duplicates and uncommitted events.
     pub deliveries: usize,
-    /// What the broker handed out again because the consumer's own connection was lost.
+    /// Messages that the broker redelivered after the consumer reconnected.
     pub redelivered: usize,
-    /// Copies, allowed ones too.
+    /// All duplicates, whether allowed or not.
     pub duplicates: usize,
-    /// Committed, never delivered (P1).
-    pub lost: Vec<Offender>,
-    /// Delivered, never committed (P2).
-    pub ghosts: Vec<Offender>,
-    /// First deliveries behind a younger event of their aggregate (P3).
-    pub out_of_order: Vec<Offender>,
-    /// Copies of what the slot had passed before the last fault, or without any fault (P4).
-    pub forbidden: Vec<Offender>,
-    /// Deliveries whose body, aggregate or position is not what the database says.
-    pub altered: Vec<Offender>,
+    /// Committed events that were never delivered.
+    pub lost: Vec<Violation>,
+    /// Delivered events that were never committed.
+    pub ghosts: Vec<Violation>,
+    /// Events first delivered after a later event of their aggregate.
+    pub out_of_order: Vec<Violation>,
+    /// Duplicates without a preceding fault, or of events acknowledged before the last fault.
+    pub forbidden: Vec<Violation>,
+    /// Deliveries whose body, aggregate or position differs from the database.
+    pub altered: Vec<Violation>,
 }
 
-/// One event, and what is wrong with it.
+/// A violation of a delivery guarantee by one event.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Offender {
+pub struct Violation {
     /// The aggregate and the event's number in it, such as `order/17 #3`.
     pub event: String,
     /// What is wrong.
@@ -56,26 +56,26 @@ impl Verdict {
         Self { committed: truth.len(), rolled_back: truth.rolled_back(), ..Self::default() }
     }
 
-    /// Whether every promise was kept: allowed duplicates are all it forgives.
+    /// Whether there are no violations.
     pub fn is_clean(&self) -> bool {
-        self.kinds().iter().all(|(_, offenders)| offenders.is_empty())
+        self.kinds().iter().all(|(_, violations)| violations.is_empty())
     }
 
-    /// An error that holds the whole verdict unless it is clean, and something was written and judged at all.
+    /// Fails with the full report if there is a violation. Also fails if nothing was committed.
     pub fn expect_clean(&self) -> Result<()> {
         if self.committed == 0 {
-            bail!("judge the relay: nothing was committed");
+            bail!("check the deliveries: nothing was committed");
         }
         if !self.is_clean() {
-            bail!("find every promise kept:\n{self}");
+            bail!("verify the delivery guarantees:\n{self}");
         }
         Ok(())
     }
 
-    fn kinds(&self) -> [(&'static str, &[Offender]); 5] {
+    fn kinds(&self) -> [(&'static str, &[Violation]); 5] {
         [
             ("lost", &self.lost),
-            ("ghosts", &self.ghosts),
+            ("uncommitted", &self.ghosts),
             ("out of order", &self.out_of_order),
             ("forbidden duplicates", &self.forbidden),
             ("altered", &self.altered),
@@ -96,27 +96,27 @@ impl fmt::Display for Verdict {
         for (name, count) in counts {
             writeln!(f, "{name:<22}{count:>9}")?;
         }
-        for (name, offenders) in self.kinds() {
-            writeln!(f, "{name:<22}{:>9}", offenders.len())?;
-            for offender in offenders.iter().take(NAMED) {
-                writeln!(f, "    {offender}")?;
+        for (name, violations) in self.kinds() {
+            writeln!(f, "{name:<22}{:>9}", violations.len())?;
+            for violation in violations.iter().take(MAX_EXAMPLES) {
+                writeln!(f, "    {violation}")?;
             }
-            if offenders.len() > NAMED {
-                writeln!(f, "    and {} more", offenders.len() - NAMED)?;
+            if violations.len() > MAX_EXAMPLES {
+                writeln!(f, "    and {} more", violations.len() - MAX_EXAMPLES)?;
             }
         }
         Ok(())
     }
 }
 
-impl Offender {
+impl Violation {
     pub(super) fn new(event: &Event, what: impl Into<String>) -> Self {
         let name = format!("{}/{} #{}", event.aggregate_type, event.aggregate_id, event.aggregate_seq);
         Self { event: name, what: what.into(), message_id: event.id.clone() }
     }
 
     /// A row in quarantine of an event that is not committed.
-    pub(super) fn kept(row: &Kept) -> Self {
+    pub(super) fn quarantine_row(row: &QuarantineRow) -> Self {
         Self {
             event: format!("the row at {}", row.position),
             what: format!("{} in quarantine, never committed", row.state),
@@ -134,7 +134,7 @@ impl Offender {
     }
 }
 
-impl fmt::Display for Offender {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({}): {}", self.event, self.message_id, self.what)
     }

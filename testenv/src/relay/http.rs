@@ -1,4 +1,4 @@
-//! The relay's pages over the simplest HTTP/1.1 there is, and Prometheus' text read back.
+//! A minimal HTTP/1.1 client and a parser for the Prometheus text format.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// One answer.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// The status code.
@@ -20,7 +20,7 @@ pub struct Response {
     pub body: String,
 }
 
-/// The address in a log line that speaks of HTTP, such as `127.0.0.1:9465`.
+/// Extracts an address such as `127.0.0.1:9465` from a log line that mentions HTTP.
 pub(super) fn address(line: &str) -> Option<&str> {
     let at = line.find("127.0.0.1:").filter(|_| line.to_lowercase().contains("http"))?;
     let port = at + "127.0.0.1:".len();
@@ -28,12 +28,12 @@ pub(super) fn address(line: &str) -> Option<&str> {
     (digits > 0 && &line[port..port + digits] != "0").then(|| &line[at..port + digits])
 }
 
-/// Fetches one page.
+/// Sends a GET request.
 pub(super) async fn get(address: &str, path: &str) -> Result<Response> {
     request(address, &format!("GET {path}"), "", LIMIT).await
 }
 
-/// Asks for `what`, a method and a path, with this body.
+/// Sends a request. `what` is the method and the path, such as `POST /session`.
 pub(crate) async fn request(address: &str, what: &str, body: &str, limit: Duration) -> Result<Response> {
     let fetched = timeout(limit, async {
         let mut stream = TcpStream::connect(address).await?;
@@ -43,15 +43,16 @@ pub(crate) async fn request(address: &str, what: &str, body: &str, limit: Durati
         );
         stream.write_all(request.as_bytes()).await?;
         let mut answer = Vec::new();
-        // Not every server closes the connection, though it is asked to.
+        // Some servers ignore `Connection: close`.
         while !is_whole(&answer) && stream.read_buf(&mut answer).await? > 0 {}
         anyhow::Ok(answer)
     });
-    let answer = fetched.await.with_context(|| format!("hear from {address} within {limit:?}"))??;
+    let answer =
+        fetched.await.with_context(|| format!("get a response from {address} within {limit:?}"))??;
     response(&String::from_utf8(answer).context("read the answer as text")?)
 }
 
-/// Whether the body is as long as the headers say, if they do.
+/// Whether the response has a `Content-Length` and that many body bytes have arrived.
 fn is_whole(answer: &[u8]) -> bool {
     let Some(end) = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") else { return false };
     let head = String::from_utf8_lossy(&answer[..end]).to_lowercase();
@@ -85,7 +86,7 @@ struct Series {
 }
 
 impl Metrics {
-    /// Reads the text.
+    /// Parses the text format.
     pub fn read(text: &str) -> Result<Self> {
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         let series = lines.map(|line| series(line).with_context(|| format!("read the series {line:?}")));
@@ -134,7 +135,7 @@ fn series(line: &str) -> Result<Series> {
     Ok(Series { name: name.to_owned(), labels, value })
 }
 
-/// The text up to the closing quote, and what stands behind it.
+/// Unescapes a label value up to its closing quote. Also returns the remaining input.
 fn quoted(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut characters = text.char_indices();
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_is_found_where_http_is_spoken_of() {
+    fn the_http_address_is_extracted_from_the_log() {
         let check = |line, expected| assert_eq!(address(line), expected, "{line}");
         check("INFO listening on http://127.0.0.1:40001/", Some("127.0.0.1:40001"));
         check("HTTP listen=127.0.0.1:8", Some("127.0.0.1:8"));
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_is_cut_off_is_no_page() {
+    fn a_truncated_response_is_rejected() {
         let whole = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 2\r\n\r\n{}";
         assert_eq!(response(whole).unwrap().status, 503);
         assert!(response(&whole[..whole.len() - 1]).is_err());

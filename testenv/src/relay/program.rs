@@ -1,4 +1,4 @@
-//! How the binary is called: its path, its configuration by environment, its arguments.
+//! Builds and runs `postrider` command lines.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result, bail};
 use tokio::time::timeout;
 
 use super::Relay;
-use crate::guard::Guard;
-use crate::log::Log;
-use crate::seed;
+use crate::process::guard::Guard;
+use crate::process::log::Log;
+use crate::process::seed;
 
 const PREFIX: &str = "POSTRIDER_";
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
 
-/// The `postrider` binary and the configuration it gets; nothing of the caller's own `POSTRIDER_*` is passed on.
+/// The `postrider` binary with a configuration. Inherited `POSTRIDER_*` variables are removed.
 #[derive(Clone, Debug)]
 pub struct Program {
     path: PathBuf,
@@ -25,26 +25,26 @@ pub struct Program {
     arguments: Vec<OsString>,
 }
 
-/// How a command has ended, and what it said.
+/// The exit code and output of a finished command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Output {
-    /// The exit code; none if a signal ended it.
+    /// The exit code, or `None` if a signal killed the process.
     pub code: Option<i32>,
-    /// What it wrote to stdout.
+    /// The standard output.
     pub stdout: String,
-    /// What it wrote to stderr.
+    /// The standard error.
     pub stderr: String,
 }
 
 impl Program {
-    /// The binary at `path`, with its pages on any free port.
+    /// Uses the binary at `path`, with its HTTP server on any free port.
     pub fn new(path: impl AsRef<Path>) -> Self {
         let program =
             Self { path: path.as_ref().to_owned(), environment: BTreeMap::new(), arguments: Vec::new() };
         program.set("http.listen", "127.0.0.1:0")
     }
 
-    /// Sets a key such as `postgres.url`, by the environment.
+    /// Sets a configuration key, such as `postgres.url`, through the environment.
     #[must_use]
     pub fn set(self, key: &str, value: impl Into<OsString>) -> Self {
         let name = format!("{PREFIX}{}", key.replace('.', "_").to_uppercase());
@@ -65,12 +65,12 @@ impl Program {
         self
     }
 
-    /// Starts `postrider run`; it need not be ready when this returns.
+    /// Starts `postrider run` without waiting for it to become ready.
     pub fn run(&self) -> Result<Relay> {
         self.start(&["run"])
     }
 
-    /// The same with another command that takes its time.
+    /// Starts any long-running command in the background.
     pub fn start(&self, arguments: &[&str]) -> Result<Relay> {
         let folder = std::env::temp_dir().join(format!("postrider-relay-{:016x}", seed::random()));
         std::fs::create_dir(&folder).with_context(|| format!("create {}", folder.display()))?;
@@ -83,7 +83,7 @@ impl Program {
         Ok(Relay { child, guard, log, folder })
     }
 
-    /// Runs a command such as `init` or `slot list` to its end, which comes within two minutes.
+    /// Runs a command to completion, with a timeout of two minutes.
     pub async fn output(&self, arguments: &[&str]) -> Result<Output> {
         let mut command = tokio::process::Command::from(self.command(arguments));
         command.stdin(Stdio::null()).kill_on_drop(true);
@@ -96,7 +96,7 @@ impl Program {
         })
     }
 
-    /// The same, for commands that have to succeed; returns what it wrote to stdout.
+    /// Runs a command that must succeed and returns its stdout.
     pub async fn expect(&self, arguments: &[&str]) -> Result<String> {
         let output = self.output(arguments).await?;
         if output.code != Some(0) {
@@ -105,7 +105,7 @@ impl Program {
         Ok(output.stdout)
     }
 
-    /// How the binary is called, for those who start it in another way.
+    /// Builds the command without starting it.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.path);
         for (name, _) in std::env::vars_os() {

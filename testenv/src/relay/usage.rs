@@ -1,14 +1,14 @@
-//! What a process has used of the machine, by Linux's /proc (the proc(5) manual page).
+//! Reads the CPU and memory usage of a process from `/proc`; see proc(5).
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-/// A clock tick of /proc, which is a hundredth of a second on every Linux that Postgres runs on.
+/// The unit of CPU times in `/proc` (`USER_HZ` is 100).
 const TICK: Duration = Duration::from_millis(10);
 
-/// What a process has used so far.
+/// The resource usage of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
     /// CPU time of all its threads, in user and kernel mode.
@@ -20,7 +20,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Reads it for any process.
+    /// Reads the usage of process `pid`.
     pub fn of(pid: u32) -> Result<Self> {
         let read = |name| {
             let path = format!("/proc/{pid}/{name}");
@@ -31,7 +31,7 @@ impl Usage {
     }
 
     fn parse(stat: &str, status: &str) -> Option<Self> {
-        // The name before may hold spaces and brackets; utime and stime are fields 14 and 15.
+        // The command name may contain spaces and parentheses. `utime` and `stime` are fields 14 and 15.
         let (_, fields) = stat.rsplit_once(')')?;
         let ticks: Vec<u32> =
             fields.split_whitespace().skip(11).take(2).map_while(|f| f.parse().ok()).collect();
@@ -53,13 +53,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_own_use_can_be_read() {
+    fn reads_the_usage_of_this_process() {
         let usage = Usage::of(std::process::id()).unwrap();
         assert!(usage.rss_bytes > 0 && usage.peak_rss_bytes >= usage.rss_bytes, "{usage:?}");
     }
 
     #[test]
-    fn a_name_with_brackets_is_no_trouble() {
+    fn command_names_may_contain_parentheses() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 4 0 100 1 1";
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t    1024 kB\n";
         let expected = Usage { cpu: Duration::from_secs(3), rss_bytes: 1 << 20, peak_rss_bytes: 2 << 20 };

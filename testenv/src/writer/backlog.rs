@@ -1,4 +1,4 @@
-//! A backlog, written by the server itself: many transactions in little time.
+//! Writes a large backlog quickly with a server-side loop.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::Sql;
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// One statement a transaction; the last commit flushes all of them. Events that one transaction has for one order
-/// are numbered by how many of them come behind.
+/// Each transaction is one statement, and only the last commit waits for the disk. Events of the same order
+/// within a transaction are numbered backwards from the order's new sequence number.
 const BLOCK: &str = r#"do $$
 begin
     for t in 1 .. :transactions loop
@@ -38,14 +38,14 @@ begin
     end loop;
 end $$"#;
 
-/// What to write at once, before a relay runs or while it is away.
+/// The size and shape of a backlog.
 #[derive(Clone, Debug)]
 pub struct Backlog {
-    /// How many transactions.
+    /// The number of transactions.
     pub transactions: u32,
-    /// Events in each of them.
+    /// Events per transaction.
     pub events: u32,
-    /// How many orders they belong to, in turn.
+    /// The number of aggregates, which are used round-robin.
     pub orders: u32,
     /// The size of a payload, at least about fifty bytes.
     pub payload_bytes: u32,
@@ -66,7 +66,7 @@ impl Default for Backlog {
 }
 
 impl Backlog {
-    /// Writes it into the shop, ledger and all, by one connection that waits for the disk only at the end.
+    /// Writes the events and their ledger rows.
     pub async fn write(&self, url: &str) -> Result<()> {
         let Self { transactions, events, orders, payload_bytes, outbox } = self;
         let sql = Sql::connect(url).await?;

@@ -1,10 +1,10 @@
-//! The shop's own tables: orders, whose rows are the locks, and the ledger, which is the truth.
+//! The writer's tables: `orders` serializes each aggregate, and `ledger` records every event for the oracle.
 
 use anyhow::{Context as _, Result};
 use tokio_postgres::Client;
 
-/// The ledger has one row for each event, written by the statement that wrote the event. Its sequence counts
-/// what was rolled back as well, as no rollback turns a sequence back.
+/// An event and its ledger row are written by one statement. The ledger's sequence also counts rolled-back
+/// events.
 const SHOP: &str = "
 create schema shop;
 create table shop.orders (

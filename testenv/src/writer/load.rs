@@ -1,8 +1,8 @@
-//! What to write, and how fast.
+//! Parameters of the generated workload.
 
 use std::ops::RangeInclusive;
 
-/// What to write, and how fast.
+/// The shape and rate of the workload.
 #[derive(Clone, Debug)]
 pub struct Load {
     /// How many different orders the events belong to.
@@ -19,11 +19,11 @@ pub struct Load {
     pub null_payloads: f64,
     /// The size of a payload, at least about a hundred bytes.
     pub payload_bytes: usize,
-    /// All writers together; none: as fast as Postgres takes it.
+    /// The combined rate of all writers. `None` means unlimited.
     pub transactions_per_second: Option<f64>,
     /// The outbox table.
     pub outbox: String,
-    /// What the choices are drawn from.
+    /// The random seed.
     pub seed: u64,
 }
 

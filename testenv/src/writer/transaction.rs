@@ -1,4 +1,4 @@
-//! One transaction: drawn by lot, then played against Postgres.
+//! Generates random transactions and executes them.
 
 use std::time::{Duration, Instant};
 
@@ -11,19 +11,19 @@ use super::ledger;
 use super::load::Load;
 use crate::Sql;
 
-/// A server that does not answer a whole transaction for so long is as good as lost.
+/// A transaction that takes longer is treated as a lost connection.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// What one transaction writes.
+/// The planned contents of one transaction.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Script {
-    lines: Vec<Line>,
+pub(super) struct Plan {
+    events: Vec<PlannedEvent>,
     commit: bool,
 }
 
 /// One event, and whether a savepoint around it is rolled back.
 #[derive(Clone, Debug, PartialEq)]
-struct Line {
+struct PlannedEvent {
     order: String,
     payload: Option<String>,
     headers: Option<String>,
@@ -34,7 +34,7 @@ struct Line {
 
 /// How a transaction ended.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum Outcome {
     Committed {
         message_ids: Vec<String>,
         at: Instant,
@@ -42,29 +42,29 @@ pub(super) enum End {
     RolledBack,
     /// The server chose this transaction to end a deadlock.
     Deadlock,
-    /// The connection is gone; whether the transaction is committed only the database knows.
+    /// The connection was lost, so the outcome is unknown.
     Lost,
 }
 
-impl Script {
-    pub(super) fn draw(load: &Load, random: &mut fastrand::Rng) -> Self {
+impl Plan {
+    pub(super) fn generate(load: &Load, random: &mut fastrand::Rng) -> Self {
         let count = random.u32(load.events.clone());
         let mut orders: Vec<u32> = (0..count).map(|_| random.u32(0..load.orders)).collect();
-        // All transactions lock in one order, so that they seldom deadlock.
+        // A consistent lock order makes deadlocks rare.
         orders.sort_unstable();
-        let mut lines = Vec::new();
+        let mut events = Vec::new();
         for order in orders {
-            lines.push(Line::draw(order, load, random));
+            events.push(PlannedEvent::generate(order, load, random));
             if random.f64() < load.savepoints {
-                lines.push(Line { undone: true, ..Line::draw(order, load, random) });
+                events.push(PlannedEvent { undone: true, ..PlannedEvent::generate(order, load, random) });
             }
         }
-        Self { lines, commit: random.f64() >= load.rolled_back }
+        Self { events, commit: random.f64() >= load.rolled_back }
     }
 }
 
-impl Line {
-    fn draw(order: u32, load: &Load, random: &mut fastrand::Rng) -> Self {
+impl PlannedEvent {
+    fn generate(order: u32, load: &Load, random: &mut fastrand::Rng) -> Self {
         let customer = random.u32(1..1_000);
         let trace = random.u128(1..);
         let mut sometimes = |text: String| random.bool().then_some(text);
@@ -83,8 +83,8 @@ impl Line {
     }
 }
 
-/// JSON that tells when somebody has parsed and printed it: odd spaces, a repeated key, digits beyond a double's,
-/// escapes beside the characters they stand for.
+/// Builds JSON that would change if it were parsed and serialized again: irregular spaces, a repeated key, a
+/// very large number and optional escapes.
 fn payload(bytes: usize, customer: u32, random: &mut fastrand::Rng) -> String {
     let total = random.u32(..);
     let head = format!(
@@ -96,64 +96,62 @@ fn payload(bytes: usize, customer: u32, random: &mut fastrand::Rng) -> String {
 }
 
 /// A writer's connection, with the statement prepared on it.
-pub(super) struct Pen {
+pub(super) struct Connection {
     sql: Sql,
     event: Statement,
 }
 
-impl Pen {
+impl Connection {
     pub(super) async fn connect(url: &str, outbox: &str) -> Result<Self> {
         let sql = Sql::connect(url).await?;
         let event = timeout(LIMIT, sql.prepare(&ledger::event(outbox))).await.context("prepare in time")?;
         Ok(Self { sql, event: event.context("prepare the statement that writes an event")? })
     }
 
-    /// Plays a script.
-    ///
-    /// # Errors
-    /// Everything that is neither a lost connection nor a deadlock: the test is wrong then.
-    pub(super) async fn play(&mut self, script: &Script) -> Result<End> {
-        match timeout(LIMIT, self.play_out(script)).await {
-            Err(_) => Ok(End::Lost),
-            Ok(Ok(end)) => Ok(end),
-            Ok(Err(error)) if is_lost(&error) => Ok(End::Lost),
-            Ok(Err(error)) if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) => Ok(End::Deadlock),
+    /// Executes the transaction. Lost connections and deadlocks are outcomes; any other failure is an error.
+    pub(super) async fn execute(&mut self, plan: &Plan) -> Result<Outcome> {
+        match timeout(LIMIT, self.try_execute(plan)).await {
+            Err(_) => Ok(Outcome::Lost),
+            Ok(Ok(outcome)) => Ok(outcome),
+            Ok(Err(error)) if is_lost(&error) => Ok(Outcome::Lost),
+            Ok(Err(error)) if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) => Ok(Outcome::Deadlock),
             Ok(Err(error)) => Err(error).context("write a transaction"),
         }
     }
 
-    async fn play_out(&mut self, script: &Script) -> Result<End, Error> {
+    async fn try_execute(&mut self, plan: &Plan) -> Result<Outcome, Error> {
         let mut transaction = self.sql.transaction().await?;
         let mut message_ids = Vec::new();
-        for line in &script.lines {
-            if line.undone {
+        for planned in &plan.events {
+            if planned.undone {
                 let savepoint = transaction.savepoint("undone").await?;
-                line.write(&savepoint, &self.event).await?;
+                planned.write(&savepoint, &self.event).await?;
                 savepoint.rollback().await?;
             } else {
-                message_ids.push(line.write(&transaction, &self.event).await?);
+                message_ids.push(planned.write(&transaction, &self.event).await?);
             }
         }
-        if !script.commit {
+        if !plan.commit {
             transaction.rollback().await?;
-            return Ok(End::RolledBack);
+            return Ok(Outcome::RolledBack);
         }
         let at = Instant::now();
         transaction.commit().await?;
-        Ok(End::Committed { message_ids, at })
+        Ok(Outcome::Committed { message_ids, at })
     }
 }
 
-impl Line {
+impl PlannedEvent {
     async fn write(&self, transaction: &Transaction<'_>, event: &Statement) -> Result<String, Error> {
-        let Line { order, payload, headers, correlation_id, traceparent, undone: _ } = self;
+        let PlannedEvent { order, payload, headers, correlation_id, traceparent, undone: _ } = self;
         let row =
             transaction.query_one(event, &[order, payload, headers, correlation_id, traceparent]).await?;
         Ok(row.get(0))
     }
 }
 
-/// The server has gone or is going (class 08; 57P01 to 57P03), or the client found the connection closed.
+/// Whether the connection failed (SQLSTATE class 08 or a client-side error) or the server is shutting down
+/// (57P).
 fn is_lost(error: &Error) -> bool {
     match error.code() {
         Some(code) => code.code().starts_with("08") || code.code().starts_with("57P"),

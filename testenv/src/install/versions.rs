@@ -1,0 +1,108 @@
+//! Selects the PostgreSQL and RabbitMQ versions that tests run on.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use anyhow::{Context as _, Error, Result, bail};
+
+use super::{binaries, conda};
+
+/// The environment variable that selects the default servers; see [`Versions`] for its values.
+pub const VARIABLE: &str = "TESTENV_SERVERS";
+/// The PostgreSQL version that `current` selects.
+pub const CURRENT_POSTGRES: u32 = 18;
+/// The RabbitMQ version that `current` selects.
+pub const CURRENT_RABBITMQ: &str = "4.2";
+
+/// Server versions, parsed from `system`, `current` or a list such as `postgres=17,rabbitmq=4.2`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Versions {
+    /// A PostgreSQL major version, or `None` for the newest installed server.
+    pub postgres: Option<u32>,
+    /// A RabbitMQ version, or `None` for the installed server.
+    pub rabbitmq: Option<String>,
+}
+
+impl Versions {
+    /// The versions selected by [`VARIABLE`]. They apply to every server whose options do not set `bin`.
+    pub fn selected() -> Result<Self> {
+        let value = std::env::var_os(VARIABLE).unwrap_or_default();
+        value.to_string_lossy().parse().with_context(|| format!("read {VARIABLE}"))
+    }
+
+    /// The directory of PostgreSQL's programs.
+    pub fn postgres_bin(&self) -> Result<PathBuf> {
+        match self.postgres {
+            Some(major) => postgres(major),
+            None => binaries::postgres().context("find a PostgreSQL server: run `cargo xtask install`"),
+        }
+    }
+
+    /// The directory of RabbitMQ's scripts.
+    pub fn rabbitmq_bin(&self) -> Result<PathBuf> {
+        match &self.rabbitmq {
+            Some(version) => rabbitmq(version),
+            None => binaries::rabbitmq().context("find a RabbitMQ server: run `cargo xtask install`"),
+        }
+    }
+}
+
+impl FromStr for Versions {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let mut versions = Self::default();
+        let is_number = |text: &str| text.parse::<u32>().is_ok();
+        for item in text.split(',') {
+            match item.split_once('=') {
+                None if matches!(item, "" | "system") => {}
+                None if item == "current" => {
+                    versions.postgres = Some(CURRENT_POSTGRES);
+                    versions.rabbitmq = Some(CURRENT_RABBITMQ.to_owned());
+                }
+                Some(("postgres", major)) if is_number(major) => versions.postgres = Some(major.parse()?),
+                Some(("rabbitmq", version)) if version.split('.').all(is_number) => {
+                    versions.rabbitmq = Some(version.to_owned());
+                }
+                _ => bail!(
+                    "expected `system`, `current` or a list like `postgres=17,rabbitmq=4.2`, found {item:?}"
+                ),
+            }
+        }
+        Ok(versions)
+    }
+}
+
+/// The `bin` directory of a PostgreSQL major version. Blocks to install it from conda-forge if necessary.
+pub fn postgres(major: u32) -> Result<PathBuf> {
+    let system = PathBuf::from(format!("/usr/lib/postgresql/{major}/bin"));
+    if system.join("postgres").is_file() {
+        return Ok(system);
+    }
+    Ok(conda::environment(&format!("postgresql={major}"))?.join("bin"))
+}
+
+/// The script directory of a RabbitMQ version. Blocks to install it from conda-forge if necessary.
+pub fn rabbitmq(version: &str) -> Result<PathBuf> {
+    Ok(conda::environment(&format!("rabbitmq-server={version}"))?.join("lib/rabbitmq/sbin"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_presets_and_lists() {
+        let parse = |text: &str| text.parse::<Versions>().unwrap();
+        assert_eq!(parse("system"), parse(""));
+        assert_eq!(parse("current"), parse("postgres=18,rabbitmq=4.2"));
+        assert_eq!(parse("postgres=14"), Versions { postgres: Some(14), rabbitmq: None });
+    }
+
+    #[test]
+    fn rejects_unknown_names_and_malformed_versions() {
+        for text in ["latest", "18", "mysql=8", "postgres=", "postgres=17.2", "rabbitmq=4.", "rabbitmq=x"] {
+            assert!(text.parse::<Versions>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! PostgreSQL and RabbitMQ servers for tests, individually or as a pair.
+
+pub(crate) mod addresses;
+pub mod compose;
+pub mod pair;
+pub mod postgres;
+pub mod rabbitmq;
+pub mod scope;
+pub(crate) mod url;

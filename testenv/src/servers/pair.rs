@@ -1,0 +1,112 @@
+//! A PostgreSQL server and a RabbitMQ node, either shared by many tests or private to a fault test.
+//!
+//! `cargo xtask test` starts one shared pair and passes its addresses to all test processes through
+//! [`SHARED`]. Under plain `cargo test`, each process starts its own shared pair on first use.
+
+use std::fs::{File, OpenOptions};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use nix::fcntl::{Flock, FlockArg};
+use nix::unistd::Uid;
+use tokio::sync::OnceCell;
+
+use crate::eventually;
+use crate::servers::addresses::Addresses;
+use crate::servers::postgres::{Postgres, PostgresOptions};
+use crate::servers::rabbitmq::{RabbitMq, RabbitMqOptions};
+
+/// The environment variable with the path of a file that [`Addresses::write`] wrote.
+pub const SHARED: &str = "TESTENV_PAIR";
+
+/// The maximum number of private pairs on the machine. It exceeds two cores because fault tests mostly wait
+/// for timeouts.
+pub const TURNS: usize = 3;
+/// How long a test may wait for a [`Turn`].
+const TURN_LIMIT: Duration = Duration::from_secs(30 * 60);
+
+/// Both servers. Dropping the pair stops them and removes their data.
+#[derive(Debug)]
+pub struct Pair {
+    /// The database server.
+    pub postgres: Postgres,
+    /// The broker.
+    pub rabbitmq: RabbitMq,
+    // Dropped last, so that the next test starts only after these servers have stopped.
+    _turn: Option<Turn>,
+}
+
+impl Pair {
+    /// Starts both servers at the same time.
+    pub async fn start(postgres: PostgresOptions, rabbitmq: RabbitMqOptions) -> Result<Self> {
+        let (postgres, rabbitmq) = tokio::try_join!(Postgres::start(postgres), RabbitMq::start(rabbitmq))?;
+        Ok(Self { postgres, rabbitmq, _turn: None })
+    }
+
+    /// Waits for a [`Turn`] and starts a pair that the test may break.
+    pub async fn private(postgres: PostgresOptions, rabbitmq: RabbitMqOptions) -> Result<Self> {
+        Self::in_turn(Turn::take().await?, postgres, rabbitmq).await
+    }
+
+    /// Like [`Self::private`], for a caller that already holds a turn.
+    pub async fn in_turn(turn: Turn, postgres: PostgresOptions, rabbitmq: RabbitMqOptions) -> Result<Self> {
+        Ok(Self { _turn: Some(turn), ..Self::start(postgres, rabbitmq).await? })
+    }
+
+    /// Starts a pair for many concurrent tests, with `fsync` off.
+    pub async fn for_sharing() -> Result<Self> {
+        // Autovacuum would cycle constantly through hundreds of short-lived databases.
+        let settings = [("max_replication_slots", "512"), ("autovacuum_naptime", "1h")];
+        let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let postgres = PostgresOptions { fsync: false, settings, ..PostgresOptions::default() };
+        Self::start(postgres, RabbitMqOptions::default()).await
+    }
+
+    /// The connection details of both servers.
+    pub fn addresses(&self) -> Addresses {
+        Addresses {
+            postgres_port: self.postgres.port(),
+            rabbitmq_port: self.rabbitmq.port(),
+            ctl: self.rabbitmq.ctl().clone(),
+        }
+    }
+}
+
+/// Returns the addresses of the shared pair, starting it if necessary.
+pub(crate) async fn shared() -> Result<&'static Addresses> {
+    static FOUND: OnceCell<Addresses> = OnceCell::const_new();
+    // This is never dropped. The watchdogs stop the servers when the process exits.
+    static STARTED: OnceCell<Pair> = OnceCell::const_new();
+    let find = async || match std::env::var_os(SHARED) {
+        Some(path) => Addresses::read(Path::new(&path)),
+        None => Ok(STARTED.get_or_try_init(Pair::for_sharing).await?.addresses()),
+    };
+    FOUND.get_or_try_init(find).await.context("find the servers that tests share")
+}
+
+/// A machine-wide permit to run private servers. It is released on drop or process exit.
+#[derive(Debug)]
+pub struct Turn {
+    _lock: Flock<File>,
+}
+
+impl Turn {
+    /// Waits for one of the [`TURNS`] permits.
+    pub async fn take() -> Result<Self> {
+        eventually("this test's turn", TURN_LIMIT, async || Self::free()).await
+    }
+
+    /// Takes a permit if one is available.
+    pub fn free() -> Result<Option<Self>> {
+        for number in 0..TURNS {
+            let path = std::env::temp_dir().join(format!("postrider-turn-{}-{number}", Uid::effective()));
+            let file = OpenOptions::new().create(true).append(true).open(&path);
+            let file = file.context("open the turn's lock")?;
+            if let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+                return Ok(Some(Self { _lock: lock }));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,118 @@
+//! The standard fixture for tests of the `postrider` binary.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+
+use crate::consumer::{Consumer, Queue, QueueKind};
+use crate::oracle::{Slot, Truth, Verdict, judge};
+use crate::relay::Program;
+use crate::servers::postgres::sql::Sql;
+use crate::servers::scope::Scope;
+use crate::writer::{Backlog, Load, Writer, create_shop};
+
+const ROLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sql/roles.sql");
+const RELAY_ROLE: &str = "postrider_relay";
+const RELAY_PASSWORD: &str = "relay-secret";
+
+/// A database, slot, publication, exchange and queue named after one [`Scope`], and the binary configured to
+/// use them.
+#[derive(Clone, Debug)]
+pub struct TestEnv {
+    /// The database and the broker.
+    pub scope: Scope,
+    /// The binary, connecting as the relay role. Use it for `run`.
+    pub program: Program,
+    /// The binary, connecting as the superuser. Use it for commands such as `init`.
+    pub admin: Program,
+    /// A queue bound to the exchange for every routing key.
+    pub queue: Queue,
+}
+
+impl TestEnv {
+    /// Runs `postrider init` and creates the roles, the writer's tables and a quorum queue.
+    pub async fn new(scope: Scope, binary: impl AsRef<Path>) -> Result<Self> {
+        let queue = Queue::bound(&scope.amqp_url(), scope.name(), QueueKind::Quorum, scope.name()).await?;
+        let env = Self::without_objects(scope, binary, queue);
+        env.admin.expect(&["init"]).await?;
+        env.grant().await?;
+        let sql = env.sql().await?;
+        create_shop(&sql).await?;
+        Ok(env)
+    }
+
+    /// Builds the configuration without creating database objects or roles.
+    pub fn without_objects(scope: Scope, binary: impl AsRef<Path>, queue: Queue) -> Self {
+        let admin = Program::new(binary)
+            .set("postgres.url", scope.admin_url())
+            .set("postgres.slot", scope.name())
+            .set("postgres.publication", scope.name())
+            .set("rabbitmq.url", scope.amqp_url())
+            .set("rabbitmq.exchange", scope.name());
+        let program = admin.clone().set("postgres.url", scope.postgres_url(RELAY_ROLE, RELAY_PASSWORD));
+        Self { scope, program, admin, queue }
+    }
+
+    /// Runs `roles.sql` and gives the relay's role its password.
+    pub async fn grant(&self) -> Result<()> {
+        let roles = std::fs::read_to_string(ROLES).context("read sql/roles.sql")?;
+        // Roles are shared by all databases but advisory locks are not, so every test locks in the database
+        // `postgres`.
+        let lock = Sql::connect(&self.scope.addresses().admin_url("postgres")).await?;
+        lock.batch_execute("select pg_advisory_lock(7205)").await.context("wait to create roles")?;
+        let sql = self.sql().await?;
+        sql.batch_execute(&roles).await.context("run sql/roles.sql")?;
+        let password = format!("alter role {RELAY_ROLE} password '{RELAY_PASSWORD}'");
+        sql.batch_execute(&password).await.context("set the relay's password")
+    }
+
+    /// The database URL for the relay role.
+    pub fn relay_url(&self) -> String {
+        self.scope.postgres_url(RELAY_ROLE, RELAY_PASSWORD)
+    }
+
+    /// A superuser's connection.
+    pub async fn sql(&self) -> Result<Sql> {
+        self.scope.connect().await
+    }
+
+    /// The name of slot, publication and exchange.
+    pub fn name(&self) -> &str {
+        self.scope.name()
+    }
+
+    /// Starts writing events in the background.
+    pub fn write(&self, load: &Load) -> Writer {
+        Writer::start(&self.scope.admin_url(), load)
+    }
+
+    /// Writes a backlog of events.
+    pub async fn write_backlog(&self, backlog: &Backlog) -> Result<()> {
+        backlog.write(&self.scope.admin_url()).await
+    }
+
+    /// Reads the committed events from the writer's ledger.
+    pub async fn truth(&self) -> Result<Truth> {
+        let sql = self.sql().await?;
+        Truth::of_ledger(&sql).await
+    }
+
+    /// Reads the state of the replication slot.
+    pub async fn slot(&self) -> Result<Slot> {
+        let sql = self.sql().await?;
+        Slot::read(&sql, self.name()).await?.context("find the relay's slot")
+    }
+
+    /// Adds a fault marker with the current slot position; see [`Queue::mark`].
+    pub async fn mark(&self) -> Result<()> {
+        self.queue.mark(self.slot().await?.confirmed_flush_lsn).await
+    }
+
+    /// Checks that every committed event arrives within `limit` and that the oracle finds no violation.
+    pub async fn expect_clean(&self, consumer: Consumer, limit: std::time::Duration) -> Result<Verdict> {
+        let truth = self.truth().await?;
+        let verdict = judge(&truth, &consumer.finish(&truth, limit).await?, &[]);
+        verdict.expect_clean()?;
+        Ok(verdict)
+    }
+}

@@ -1,0 +1,7 @@
+//! Third-party programs that the second test tier and the benchmarks run next to the relay.
+
+pub mod browser;
+pub mod debezium;
+pub(crate) mod exporter;
+pub mod pooler;
+pub mod prometheus;
