@@ -1,19 +1,18 @@
-//! `cargo xtask bench`: how fast the relay is, beside what bounds it: Postgres' own reader of the same log, and a
-//! publisher that does nothing else.
+//! `cargo xtask bench`: measures the relay against two baselines, `pg_recvlogical` and a bare AMQP publisher.
 //!
-//! A figure of a leg that lost or repeated anything is no figure but an error.
+//! A measurement fails if it loses an event or delivers an unexpected duplicate.
 
-mod against;
 mod backlog;
+mod compare;
 mod depth;
-mod digits;
-mod leg;
+mod env;
+pub(crate) mod http_load;
 mod pace;
 pub(crate) mod publisher;
 mod quantile;
-mod rig;
 mod steady;
 mod table;
+mod throughput;
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -24,39 +23,39 @@ use testenv::consumer::QueueKind;
 use testenv::install::Servers;
 
 use backlog::Case;
+use env::BenchEnv;
 use pace::Steady;
-use rig::Rig;
 
-/// Events in a second: one at a time, and no more than half of what two slow cores carry together with the writer.
+/// Events per second for the latency runs. At the first rate events travel alone; the second uses at most
+/// half of two slow cores.
 const STEADY: [u32; 2] = [200, 1000];
 
-/// What to measure.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// A tenth of the events, for a first impression
+    /// Use a tenth of the events
     #[arg(long)]
     quick: bool,
-    /// Also classic queues, large transactions, large payloads, many aggregates and few
+    /// Also vary the queue type, transaction size, payload size and number of aggregates
     #[arg(long)]
     all: bool,
-    /// Events of a drain
+    /// Number of events in the backlog
     #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1000..))]
     events: u32,
-    /// How often each leg runs; the median counts
+    /// Number of runs per measurement; the median is reported
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=99))]
     runs: u32,
-    /// Only what has this in its title, or `steady`
+    /// Run only the cases whose title contains this word, or `steady` for latency
     #[arg(long, value_name = "WORD")]
     only: Option<String>,
-    /// Instead of all that: the relay beside another program, first message by message, then how fast
+    /// Compare messages and throughput with another program instead
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["all", "only"])]
     against: Option<Other>,
-    /// Do not ask before a missing server is installed
+    /// Install missing packages without asking
     #[arg(long)]
     yes: bool,
 }
 
-/// What carries an outbox as well.
+/// Other outbox relays to compare with.
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Other {
     /// Debezium's engine with its outbox event router; it needs Java and Maven
@@ -69,12 +68,12 @@ impl Arguments {
     }
 }
 
-/// Builds what is measured and what measures it in the release profile, and goes on as the latter.
+/// Builds the relay and xtask in release mode, then replaces this process with the release build.
 pub(crate) fn build(root: &Path) -> Result<()> {
     if !cfg!(debug_assertions) {
         return Ok(());
     }
-    let mut cargo = crate::cargo();
+    let mut cargo = crate::workspace::cargo();
     cargo.args(["build", "--release", "--package", "postrider", "--package", "xtask"]).current_dir(root);
     ensure!(cargo.status().context("start cargo")?.success(), "build the release profile");
     let own = std::env::current_exe().context("find this program")?;
@@ -89,11 +88,11 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         servers == Servers::Installed,
         "measure: the servers must run on this machine, not in a container"
     );
-    let rig = Rig::start().await?;
-    let machine = rig.machine().await?;
+    let env = BenchEnv::start().await?;
+    let machine = env.machine().await?;
     println!("{machine}");
     if let Some(Other::Debezium) = arguments.against {
-        return against::debezium(&rig, arguments.events(), arguments.runs).await;
+        return compare::debezium(&env, arguments.events(), arguments.runs).await;
     }
     let mut cases = cases(&arguments);
     cases.retain(|case| arguments.only.as_ref().is_none_or(|word| case.to_string().contains(word)));
@@ -101,31 +100,32 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     for (number, case) in (1..).zip(&cases) {
         println!("\n{case}");
         let database = format!("drain{number}");
-        let readings = leg::drain(&rig, &database, case, arguments.runs, number == 1).await?;
+        let readings = throughput::drain(&env, &database, case, arguments.runs, number == 1).await?;
         table::drain(&readings);
         summary.push((case.to_string(), readings));
     }
     if arguments.all {
-        println!("\n{machine}; runs of each leg: {}\n", arguments.runs);
+        println!("\n{machine}; runs per measurement: {}\n", arguments.runs);
         table::markdown(&summary);
     }
     if arguments.only.as_ref().is_none_or(|word| "steady".contains(word)) {
         for rate in STEADY {
-            let steady = Steady { rate, seconds: if arguments.quick { 5 } else { 20 }, patient: false };
-            table::steady(steady, &steady.measure(&rig, arguments.runs).await?);
+            let steady = Steady { rate, seconds: if arguments.quick { 5 } else { 20 }, allow_overrun: false };
+            table::steady(steady, &steady.measure(&env, arguments.runs).await?);
         }
     }
     Ok(())
 }
 
-/// Every leg once with few events, in whatever profile this is: the figures say nothing, but that the legs still run.
+/// Runs each measurement once with few events, to check that the benchmark works. The figures are
+/// meaningless.
 pub(crate) async fn smoke() -> Result<()> {
-    let rig = Rig::start().await?;
+    let env = BenchEnv::start().await?;
     let case =
         Case { queue: QueueKind::Quorum, events: 2000, rows: 1, aggregates: 100, bytes: 300, per_key: 1 };
-    leg::drain(&rig, "smoke", &case, 1, true).await.context("run a drain of the bench")?;
-    let steady = Steady { rate: 200, seconds: 1, patient: true }.measure(&rig, 1).await;
-    steady.map(drop).context("run the steady leg of the bench")
+    throughput::drain(&env, "smoke", &case, 1, true).await.context("run the throughput benchmark")?;
+    let steady = Steady { rate: 200, seconds: 1, allow_overrun: true }.measure(&env, 1).await;
+    steady.map(drop).context("run the latency benchmark")
 }
 
 fn cases(arguments: &Arguments) -> Vec<Case> {
@@ -138,15 +138,15 @@ fn cases(arguments: &Arguments) -> Vec<Case> {
             Case { rows: events, ..main },
             Case { aggregates: 100_000, ..main },
             Case { bytes: 10, ..main },
-            // As many as take a second or more: else the figures are those of the relay's start.
+            // Each case must last at least a second, or the relay's startup dominates it.
             Case { bytes: 10_000, events: events / 5, ..main },
             Case { bytes: 1_000_000, events: (events / 250).max(20), ..main },
             Case { queue: QueueKind::Classic, ..main },
             Case { queue: QueueKind::Classic, rows: 1000, ..main },
-            // Few aggregates let few events out at once: fewer events take as long.
+            // Few aggregates limit concurrency, so these cases need fewer events.
             Case { aggregates: 100, events: events / 2, ..main },
             Case { aggregates: 1, events: events / 50, ..main },
-            // Order is kept only while nothing is rejected.
+            // With several events per aggregate in flight, order holds only while none is rejected.
             Case { aggregates: 1, events: events / 5, per_key: 64, ..main },
         ]);
     }

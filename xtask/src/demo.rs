@@ -1,9 +1,10 @@
-//! `cargo xtask demo`: a shop, a relay and a consumer on real servers, and a relay that is killed on the way.
+//! `cargo xtask demo`: runs a sample shop, the relay and a consumer on real servers, and kills the relay
+//! halfway.
 //!
-//! Every number it shows is computed from Postgres and from what the consumer received; the relay is not asked.
+//! All figures come from PostgreSQL and the consumer, not from the relay.
 
+mod fixture;
 mod progress;
-mod stage;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,93 +17,92 @@ use testenv::relay::{Program, Relay};
 use testenv::writer::{Load, Writer};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
+pub(crate) use fixture::Fixture;
+use fixture::SLOT;
 use progress::{Latencies, Screen};
-use stage::SLOT;
-pub(crate) use stage::{Stage, build};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// How often the numbers are taken.
+/// The refresh interval of the progress line.
 const TICK: Duration = Duration::from_millis(250);
-/// How long the relay stays dead: long enough to be seen on the screen.
-const DEAD: Duration = Duration::from_secs(1);
+/// How long the relay stays down, so that the outage is visible.
+const DOWNTIME: Duration = Duration::from_secs(1);
 
-/// How to show it.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Leave everything running at the end, and say where
+    /// Keep the servers and the relay running afterwards, and print their addresses
     #[arg(long)]
     keep: bool,
-    /// How long the shop writes
+    /// How long to write events
     #[arg(long, default_value_t = 20, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2..=3600))]
     seconds: u64,
-    /// How many transactions the shop writes in a second
+    /// Transactions per second
     #[arg(long, default_value_t = 300, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
-    /// Do not ask before a missing server is installed
+    /// Install missing packages without asking
     #[arg(long)]
     yes: bool,
 }
 
 pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
     let servers = crate::install::servers(arguments.yes)?;
-    let binary = build(root)?;
-    let stage = Stage::set(root, &binary, servers).await?;
-    let sql = stage.admin().await?;
-    let consumer = Consumer::start(&stage.queue).await?;
-    let mut relay = start(&stage.program).await?;
+    let binary = crate::workspace::build_relay(root)?;
+    let fixture = Fixture::new(root, &binary, servers).await?;
+    let sql = fixture.admin().await?;
+    let consumer = Consumer::start(&fixture.queue).await?;
+    let mut relay = start(&fixture.program).await?;
     let load = Load { transactions_per_second: Some(f64::from(arguments.rate)), ..Load::default() };
-    let mut show = Show {
-        stage: &stage,
+    let mut show = Demo {
+        fixture: &fixture,
         sql: &sql,
         consumer: &consumer,
-        writer: Writer::start(&stage.shop_url, &load),
+        writer: Writer::start(&fixture.shop_url, &load),
         latencies: Latencies::default(),
         screen: Screen::new(),
         begun: Instant::now(),
     };
     let half = Duration::from_secs(arguments.seconds) / 2;
-    show.play(half).await?;
+    show.run_for(half).await?;
     show.kill(&mut relay).await?;
-    show.play(DEAD).await?;
-    relay = start(&stage.program).await?;
-    show.screen.say("the relay runs again");
-    show.play(half.saturating_sub(DEAD)).await?;
-    let Show { mut writer, mut latencies, mut screen, .. } = show;
+    show.run_for(DOWNTIME).await?;
+    relay = start(&fixture.program).await?;
+    show.screen.print("relay restarted");
+    show.run_for(half.saturating_sub(DOWNTIME)).await?;
+    let Demo { mut writer, mut latencies, mut screen, .. } = show;
     writer.stop().await?;
     latencies.commit(writer.take_commit_times());
-    screen.say("the shop is closed; what is still in flight arrives");
+    screen.print("writer stopped; waiting for the remaining events");
 
     let truth = Truth::of_ledger(&sql).await?;
-    consumer.wait_all(&truth, LIMIT).await.unwrap_or_else(|error| screen.say(&format!("{error:#}")));
+    consumer.wait_all(&truth, LIMIT).await.unwrap_or_else(|error| screen.print(&format!("{error:#}")));
     latencies.arrive(&consumer);
     let verdict = judge(&truth, &consumer.finish(&truth, Duration::from_secs(5)).await?, &[]);
     progress::table(&verdict, &latencies);
-    judged(&verdict)?;
+    check_verdict(&verdict)?;
     if arguments.keep {
-        return stage.keep(&relay).await;
+        return fixture.keep(&relay).await;
     }
     let exit = relay.terminate(LIMIT).await?;
     ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
     Ok(())
 }
 
-/// Starts the relay and waits until events flow.
+/// Starts the relay and waits until it is ready.
 pub(crate) async fn start(program: &Program) -> Result<Relay> {
     let mut relay = program.run()?;
     relay.wait_ready(LIMIT).await?;
     Ok(relay)
 }
 
-/// What would make the demo a failure.
-fn judged(verdict: &Verdict) -> Result<()> {
-    ensure!(verdict.is_clean(), "keep every promise:\n{verdict}");
-    ensure!(verdict.committed > 0, "show anything: the shop has written nothing");
+/// Fails if a delivery guarantee was violated or nothing was written.
+fn check_verdict(verdict: &Verdict) -> Result<()> {
+    ensure!(verdict.is_clean(), "verify the delivery guarantees:\n{verdict}");
+    ensure!(verdict.committed > 0, "run the demo: no events were written");
     Ok(())
 }
 
-/// The part in which events flow.
-struct Show<'a> {
-    stage: &'a Stage,
+/// The state of the demo while the writer runs.
+struct Demo<'a> {
+    fixture: &'a Fixture,
     sql: &'a Sql,
     consumer: &'a Consumer,
     writer: Writer,
@@ -111,9 +111,9 @@ struct Show<'a> {
     begun: Instant,
 }
 
-impl Show<'_> {
-    /// Lets time pass, and shows how things are.
-    async fn play(&mut self, time: Duration) -> Result<()> {
+impl Demo<'_> {
+    /// Displays progress for `time`.
+    async fn run_for(&mut self, time: Duration) -> Result<()> {
         let end = Instant::now() + time;
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -126,28 +126,29 @@ impl Show<'_> {
         Ok(())
     }
 
-    /// Takes in what was committed and what has arrived since the last call.
+    /// Records the commits and deliveries since the last call.
     fn count(&mut self) {
         self.latencies.commit(self.writer.take_commit_times());
         self.latencies.arrive(self.consumer);
     }
 
-    /// Kills the relay as no orderly end would, with events in flight if there are any within a second, and marks in
-    /// the queue how far it had reported.
+    /// Waits up to a second for events to be in flight, kills the relay, and queues a fault marker for the
+    /// oracle.
     async fn kill(&mut self, relay: &mut Relay) -> Result<()> {
-        let limit = Instant::now() + DEAD;
+        let limit = Instant::now() + DOWNTIME;
         while self.latencies.in_flight() == 0 && Instant::now() < limit {
             sleep(Duration::from_millis(1)).await;
             self.count();
         }
         relay.kill().await?;
         let count = self.latencies.in_flight();
-        self.screen.say(&format!("SIGKILL to the relay, {count} events in flight; the shop goes on"));
+        self.screen
+            .print(&format!("relay killed (SIGKILL) with {count} events in flight; the writer continues"));
         let slot = Slot::wait_free(self.sql, SLOT, LIMIT).await?;
-        self.stage.queue.mark(slot.confirmed_flush_lsn).await
+        self.fixture.queue.mark(slot.confirmed_flush_lsn).await
     }
 
-    /// How much log the server has written beyond what the slot has acknowledged.
+    /// The amount of WAL that the slot has not acknowledged.
     async fn lag_bytes(&self) -> Result<i64> {
         let query = "select pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint
                        from pg_replication_slots where slot_name = $1";
@@ -155,14 +156,14 @@ impl Show<'_> {
     }
 }
 
-impl Stage {
+impl Fixture {
     /// Leaves everything running until Ctrl-C, and prints what arrives.
     async fn keep(&self, relay: &Relay) -> Result<()> {
-        println!("\nEverything runs on; Ctrl-C ends it.\n");
+        println!("\nThe servers and the relay are still running. Press Ctrl-C to stop them.\n");
         println!("  Postgres   {}", self.shop_url);
         println!("  RabbitMQ   {}, exchange postrider, queue {}", self.queue.url(), self.queue.name());
         println!("  relay      http://{}/status, /metrics, /readyz, /livez", relay.http_address().await?);
-        println!("\nWrite an event, and it arrives here:\n\n  psql '{}' -c \\", self.shop_url);
+        println!("\nInsert an event to see it printed here:\n\n  psql '{}' -c \\", self.shop_url);
         println!(
             "    \"insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload) \
              values ('order', '4711', 'placed', '{{\\\"total\\\": 42}}')\"\n"
@@ -181,7 +182,6 @@ impl Stage {
         };
         tokio::select! {
             biased;
-            // The person's word comes first.
             stop = tokio::signal::ctrl_c() => stop.context("wait for Ctrl-C"),
             () = show => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! `cargo xtask dist`: what people install, built on this machine, each with its size.
+//! `cargo xtask dist`: builds the release artifacts and prints their sizes.
 
 mod binary;
 mod package;
@@ -13,23 +13,22 @@ use anyhow::{Context as _, Result, ensure};
 use binary::Binary;
 use tools::Tools;
 
-/// The binary is small, or a dependency too many has come in.
+/// A size limit that catches accidental growth of the dependencies.
 const BINARY_BYTES_MAX: u64 = 15_000_000;
 
-/// Where to put it.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// The folder for the artifacts; what else is there stays [default: dist in cargo's target folder]
+    /// Output directory; other files in it are kept [default: dist in Cargo's target directory]
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
 }
 
 pub(crate) fn run(root: &Path, arguments: Arguments) -> Result<()> {
     let target = target_folder(root)?;
-    let tools = Tools::ready(&target.join("dist-tools"))?;
+    let tools = Tools::install(&target.join("dist-tools"))?;
     let binary = Binary::build(root, &target, &tools)?;
     let out = arguments.out.unwrap_or_else(|| target.join("dist"));
-    // Some of the tools run elsewhere.
+    // Some tools run in a different working directory.
     let out = std::path::absolute(out).context("find the folder for the artifacts")?;
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
     let artifacts = [
@@ -50,9 +49,9 @@ pub(crate) fn run(root: &Path, arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Where cargo builds: a variable or a configuration may have moved it.
+/// Cargo's target directory, which may have been overridden.
 fn target_folder(root: &Path) -> Result<PathBuf> {
-    let mut metadata = crate::cargo();
+    let mut metadata = crate::workspace::cargo();
     metadata.args(["metadata", "--format-version=1", "--no-deps"]).current_dir(root);
     let metadata: serde_json::Value =
         serde_json::from_slice(&output(&mut metadata)?).context("read cargo's metadata")?;
@@ -69,8 +68,8 @@ fn size(path: &Path) -> Result<String> {
     Ok(format!("{}.{:03} MB", bytes / 1_000_000, bytes / 1000 % 1000))
 }
 
-/// Runs a program that speaks to the person at the terminal.
-fn run_aloud(command: &mut Command) -> Result<()> {
+/// Prints and runs a command, sending its output to stderr.
+fn run_verbose(command: &mut Command) -> Result<()> {
     eprintln!("+ {}", line(command));
     let done = command.stdin(Stdio::null()).stdout(Stdio::from(std::io::stderr())).status();
     let done = done.with_context(|| format!("start {}", line(command)))?;
@@ -78,7 +77,7 @@ fn run_aloud(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// What a program prints.
+/// Runs a command and returns its stdout.
 fn output(command: &mut Command) -> Result<Vec<u8>> {
     let done = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
     let done = done.with_context(|| format!("start {}", line(command)))?;

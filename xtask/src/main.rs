@@ -1,185 +1,155 @@
-//! Development commands, run as `cargo xtask NAME`. They know the binary only as a program.
+//! Development commands, run as `cargo xtask NAME`. They run the relay as a program and do not link its crates.
 
-mod alerts;
-mod audit;
 mod bench;
-mod chaos;
-mod corpus;
-mod dashboard;
+mod checks;
 mod demo;
+mod digits;
 mod dist;
-mod fuzz;
-mod http_load;
+mod generate;
 mod install;
-mod interop;
-mod logins;
-mod mutants;
-mod picture;
+mod scenarios;
 mod slot;
 mod test;
-mod tidy;
+mod workspace;
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context as _, Result};
-use clap::Parser;
+use anyhow::{Context as _, Error, Result};
+use clap::{Parser, Subcommand};
+use testenv::install::versions::{self, Versions};
 
-/// Development commands of Postrider.
+use checks::{audit, fuzz, mutants, tidy};
+use generate::{corpus, dashboard, picture};
+use scenarios::{alerts, chaos, interop, logins};
+
+/// Development commands for Postrider
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
+struct Cli {
+    /// Server versions: `system`, `current` (PostgreSQL 18, RabbitMQ 4.2), or a list like
+    /// `postgres=17,rabbitmq=4.2`. Defaults to `TESTENV_SERVERS`, or else `system`
+    #[arg(long, global = true, value_name = "VERSIONS")]
+    servers: Option<String>,
+    #[command(subcommand)]
+    task: Task,
+}
+
+#[derive(clap::Args)]
+struct Consent {
+    /// Install missing packages without asking
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Subcommand)]
 enum Task {
-    /// Shows the relay at work on real servers, kills it on the way, and counts what arrived
+    /// Run the relay on private servers, kill it halfway, and check what was delivered
     Demo(demo::Arguments),
-    /// Checks everything: format, rules, lints, docs, and the tests of all four rings on real servers
+    /// Run the tests
     Test(test::Arguments),
-    /// The same without questions, as it runs on a machine without a person
+    /// Run both test tiers without prompts (the same as `test --all --yes`)
     Ci,
-    /// Installs the servers and languages that tests need, if any is missing
-    Install {
-        /// Do not ask
-        #[arg(long)]
-        yes: bool,
-    },
-    /// Checks the rules that no compiler knows
+    /// Install the system packages that the tests need
+    Install(Consent),
+    /// Check the repository layout, dependency boundaries and import cycles
     Tidy,
-    /// Runs `postrider slot` from this checkout
+    /// Run `postrider slot` from this checkout
     #[command(disable_help_flag = true)]
     Slot {
-        /// What comes after `postrider slot`
+        /// Arguments for `postrider slot`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
-    /// Measures the relay while its HTTP pages are misused in every way at once
-    HttpLoad(http_load::Arguments),
-    /// Checks licences, sources and known vulnerabilities of all that is linked, with cargo-deny
+    /// Measure throughput while the relay's HTTP server is overloaded
+    HttpLoad(bench::http_load::Arguments),
+    /// Check the licenses, sources and advisories of dependencies with cargo-deny
     Audit,
-    /// Tries every way to log in to both servers, and prints what came of each
+    /// Test the TLS and authentication methods of both servers
     Logins,
-    /// Breaks the code on purpose, patch by patch, and expects the tests to mind
-    Mutants {
-        /// Only the mutants whose name holds this
-        only: Option<String>,
-    },
-    /// Takes the manual's picture of the page for people anew
-    Picture {
-        /// Do not ask before what is missing is installed
-        #[arg(long)]
-        yes: bool,
-    },
-    /// Records anew what a real Postgres sends, for the decoder's tests
+    /// Run cargo-mutants on the state machine
+    Mutants(mutants::Arguments),
+    /// Regenerate the screenshot of the status page
+    Picture(Consent),
+    /// Regenerate the pgoutput recordings for the decoder's tests
     Corpus,
-    /// Breaks servers, links and relays at random for minutes, and judges what was delivered
+    /// Inject random faults under load and check the deliveries
     Chaos(chaos::Arguments),
-    /// Gives damaged recordings of a real Postgres to the decoder and the whole relay
+    /// Feed mutated pgoutput recordings to the decoder and the state machine
     Fuzz(fuzz::Arguments),
-    /// Lets real consumers of other frameworks read what the presets of messages make
+    /// Test the presets against real consumers and producers of other frameworks
     Interop(interop::Arguments),
-    /// Builds what people install: the binary, its Debian package, its list of crates
+    /// Build the release binary, Debian package and bill of materials
     Dist(dist::Arguments),
-    /// Makes the fault behind each alert, and sees a real Prometheus raise it and fall silent again
-    Alerts {
-        /// Do not ask before what is missing is installed
-        #[arg(long)]
-        yes: bool,
-    },
-    /// Writes the Grafana dashboard anew, from the manual's table of metrics
+    /// Check that each Prometheus alert fires and resolves
+    Alerts(Consent),
+    /// Regenerate the Grafana dashboard from the documented metrics
     Dashboard {
-        /// Hold it against Grafana's own types, from npm
+        /// Also validate it against Grafana's types from npm
         #[arg(long)]
         schema: bool,
     },
-    /// Measures the relay beside Postgres' own reader and a bare publisher, in the release profile
+    /// Measure the throughput and latency of a release build
     Bench(bench::Arguments),
     #[command(hide = true)]
     BenchPublisher(bench::publisher::Arguments),
 }
 
-fn main() -> ExitCode {
-    match run(Task::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("xtask: failed to {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+#[tokio::main]
+async fn main() -> ExitCode {
+    run(Cli::parse()).await.unwrap_or_else(|error| {
+        eprintln!("xtask: failed to {error:#}");
+        ExitCode::FAILURE
+    })
 }
 
-fn run(task: Task) -> Result<()> {
-    let root = root()?;
-    match task {
-        Task::Demo(arguments) => wait(demo::run(&root, arguments)),
-        Task::Test(arguments) => wait(test::run(&root, arguments)),
-        Task::Ci => wait(test::run(&root, test::Arguments::without_questions())),
-        Task::Install { yes } => install::servers_and_languages(&root, yes).map(drop),
-        Task::Tidy => tidy::check(&root),
-        Task::HttpLoad(arguments) => wait(http_load::run(&root, arguments)),
-        Task::Audit => audit::run(&root),
-        Task::Logins => wait(logins::run(&root)),
-        Task::Slot { arguments } => slot::run(&root, &arguments),
-        Task::Mutants { only } => mutants::run(&root, only.as_deref()),
-        Task::Picture { yes } => wait(picture::take(&root, yes)),
-        Task::Corpus => wait(corpus::record()),
-        Task::Chaos(arguments) => wait(chaos::run(&root, arguments)),
-        Task::Fuzz(arguments) => fuzz::run(&root, &arguments),
-        Task::Interop(arguments) => wait(async {
+async fn run(cli: Cli) -> Result<ExitCode> {
+    if let Some(servers) = &cli.servers {
+        select_servers(servers)?;
+    }
+    let root = &workspace::root()?;
+    match cli.task {
+        Task::Demo(arguments) => demo::run(root, arguments).await?,
+        Task::Test(arguments) => return test::run(root, arguments).await,
+        Task::Ci => return test::run(root, test::Arguments::ci()).await,
+        Task::Install(Consent { yes }) => _ = install::servers_and_languages(yes)?,
+        Task::Tidy => tidy::check(root)?,
+        Task::HttpLoad(arguments) => bench::http_load::run(root, arguments).await?,
+        Task::Audit => audit::run(root)?,
+        Task::Logins => logins::run(root).await?,
+        Task::Slot { arguments } => slot::run(root, &arguments)?,
+        Task::Mutants(arguments) => mutants::run(root, &arguments)?,
+        Task::Picture(Consent { yes }) => picture::take(root, yes).await?,
+        Task::Corpus => corpus::record().await?,
+        Task::Chaos(arguments) => chaos::run(root, arguments).await?,
+        Task::Fuzz(arguments) => fuzz::run(root, &arguments)?,
+        Task::Interop(arguments) => {
             let yes = arguments.yes;
-            match interop::run(&root, arguments).await? {
-                Some(tests) => test::run(&root, test::Arguments::only(yes, tests)).await,
-                None => Ok(()),
+            if let Some(tests) = interop::run(root, arguments).await? {
+                return test::run(root, test::Arguments::cargo_test(yes, tests)).await;
             }
-        }),
-        Task::Dist(arguments) => dist::run(&root, arguments),
-        Task::Alerts { yes } => wait(alerts::run(&root, yes)),
-        Task::Dashboard { schema } => dashboard::write(&root, schema),
+        }
+        Task::Dist(arguments) => dist::run(root, arguments)?,
+        Task::Alerts(Consent { yes }) => alerts::run(root, yes).await?,
+        Task::Dashboard { schema } => dashboard::write(root, schema)?,
         Task::Bench(arguments) => {
-            bench::build(&root)?;
-            wait(bench::run(arguments))
+            bench::build(root)?;
+            bench::run(arguments).await?;
         }
-        Task::BenchPublisher(arguments) => wait(bench::publisher::run(arguments)),
+        Task::BenchPublisher(arguments) => bench::publisher::run(arguments).await?,
     }
+    Ok(ExitCode::SUCCESS)
 }
 
-fn wait(work: impl Future<Output = Result<()>>) -> Result<()> {
-    let runtime = tokio::runtime::Runtime::new().context("start a runtime")?;
-    runtime.block_on(work)
-}
-
-/// The checkout.
-fn root() -> Result<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    root.canonicalize().context("find the checkout")
-}
-
-/// Cargo as it was called, so that a chosen toolchain stays chosen.
-fn cargo() -> Command {
-    let mut cargo = Command::new(cargo_path());
-    forget_xtask(&mut cargo);
-    cargo
-}
-
-/// The same with a low priority, beside something that should not wait for it: nice(1).
-fn cargo_behind() -> Command {
-    let mut cargo = Command::new("nice");
-    cargo.arg(cargo_path());
-    forget_xtask(&mut cargo);
-    cargo
-}
-
-fn cargo_path() -> OsString {
-    std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
-}
-
-/// Takes from a command's environment what cargo has told this program of itself: build scripts look at that, and what
-/// they have built would be built again.
-fn forget_xtask(command: &mut Command) {
-    for (name, _) in std::env::vars_os() {
-        if name
-            .to_str()
-            .is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
-        {
-            command.env_remove(name);
-        }
+/// Applies `--servers` to this process and its children. Setting a variable in place is unsafe, so xtask executes
+/// itself again with the variable set.
+fn select_servers(servers: &str) -> Result<()> {
+    servers.parse::<Versions>().context("read --servers")?;
+    if std::env::var(versions::VARIABLE).as_deref() == Ok(servers) {
+        return Ok(());
     }
+    let mut xtask = Command::new(std::env::current_exe().context("find the xtask binary")?);
+    xtask.args(std::env::args_os().skip(1)).env(versions::VARIABLE, servers);
+    Err(Error::new(xtask.exec()).context("restart xtask"))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask slot`: the binary's own command, so that both print the same.
+//! `cargo xtask slot`: runs `postrider slot` from this checkout.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -6,9 +6,9 @@ use std::path::Path;
 
 use anyhow::{Error, Result};
 
-/// Becomes `postrider slot ARGUMENTS`, built from this checkout.
+/// Replaces this process with `cargo run`.
 pub(crate) fn run(root: &Path, arguments: &[OsString]) -> Result<()> {
-    let mut cargo = crate::cargo();
+    let mut cargo = crate::workspace::cargo();
     cargo.args(["run", "--quiet", "--all-features", "--bin", "postrider", "--manifest-path"]);
     cargo.arg(root.join("Cargo.toml")).args(["--", "slot"]).args(arguments);
     Err(Error::new(cargo.exec()).context("start cargo"))

@@ -1,144 +1,154 @@
-//! `cargo xtask test`: everything that has to hold before a commit lands, ended by one plain line of counts.
+//! `cargo xtask test`: builds the tests once, runs one or both tiers, and prints `N passed, N failed`.
 
-mod counts;
-mod durations;
-mod programs;
+mod binaries;
+mod checks;
+mod libtest;
+mod plan;
 mod report;
-mod rings;
 
+use std::collections::VecDeque;
 use std::ffi::OsString;
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Mutex;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use testenv::compose::Compose;
-use testenv::install::{self, Servers};
-use testenv::{Addresses, Pair};
+use testenv::install::Servers;
+use testenv::process::{Account, WorkDir};
+use testenv::{Versions, pair};
+use tokio::runtime::Handle;
 
-use crate::{cargo, cargo_behind, tidy};
-use programs::Program;
+use crate::{install, workspace};
+use checks::Check;
+use plan::{Job, Selection};
+use report::Report;
 
-/// What to test, and whether to ask.
-#[derive(clap::Args)]
+#[derive(clap::Args, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 pub(crate) struct Arguments {
-    /// Do not ask before what is missing is installed
+    /// Run only the tests and checks whose name, as shown by --list, contains one of these strings
+    #[arg(value_name = "FILTER")]
+    filters: Vec<String>,
+    /// Run the second tier instead: lints, docs, other languages, the browser, clusters, versions and upgrades
+    #[arg(long)]
+    extended: bool,
+    /// Run both tiers
+    #[arg(long)]
+    all: bool,
+    /// Print the names of the selected tests without running them
+    #[arg(long)]
+    list: bool,
+    /// Install missing packages without asking
     #[arg(long)]
     yes: bool,
-    /// Only `cargo test` with these arguments, on the shared servers
-    #[arg(last = true)]
-    only: Vec<OsString>,
+    /// Run `cargo test` with these arguments, ignoring tiers
+    #[arg(last = true, conflicts_with_all = ["filters", "extended", "all", "list"])]
+    cargo: Vec<OsString>,
 }
 
 impl Arguments {
-    pub(crate) fn without_questions() -> Self {
-        Self { yes: true, only: Vec::new() }
+    pub(crate) fn ci() -> Self {
+        Self { all: true, yes: true, ..Self::default() }
     }
 
-    /// Only `cargo test` with these arguments.
-    pub(crate) fn only(yes: bool, arguments: &[&str]) -> Self {
-        Self { yes, only: arguments.iter().map(Into::into).collect() }
+    pub(crate) fn cargo_test(yes: bool, arguments: &[&str]) -> Self {
+        Self { yes, cargo: arguments.iter().map(Into::into).collect(), ..Self::default() }
     }
 }
 
-/// Runs the checks, then all tests on a pair of servers that they share.
-pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
-    let servers = crate::install::servers_and_languages(root, arguments.yes)?;
-    // Said aloud here, where a person sees it, rather than inside a test.
-    for bin in [install::postgres_14()?, install::postgres_18()?] {
-        eprintln!("servers: {}", bin.display());
-    }
-    let only = (!arguments.only.is_empty()).then_some(arguments.only);
-    if only.is_none() {
-        tidy::check(root)?;
-        pass(cargo(), root, &["fmt", "--all", "--check"])?;
-    }
-    // Built before the servers run: they would only slow it down.
-    let all: Vec<OsString> = WORKSPACE.iter().map(Into::into).collect();
-    let programs = Program::build(root, &before_dashes(only.as_ref().unwrap_or(&all)))?;
-
-    let shared = Shared::start(servers).await?;
-    let (counts, checks) = if let Some(only) = only {
-        (report::watch(cargo_test(root, &only), &shared, |line, _| println!("{line}"))?, Ok(()))
-    } else {
-        let (report, checks) = rings::run(root, programs, &shared)?;
-        // Alone: its servers are its own. The counts are told whatever becomes of it.
-        let smoke = crate::bench::smoke().await;
-        report.print_slowest();
-        (report.counts, checks.and(smoke))
+pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
+    let report = Report::new();
+    let selection = Selection {
+        first_tier: arguments.all || !arguments.extended,
+        second_tier: arguments.all || arguments.extended,
+        repeat_versioned: Versions::selected()? == Versions::default(),
+        filters: arguments.filters,
     };
-    drop(shared);
-    println!("{} passed, {} failed", counts.passed, counts.failed);
-    checks?;
-    ensure!(counts.succeeded && counts.failed == 0, "pass all tests");
-    ensure!(counts.passed > 0, "run any test");
-    ensure!(counts.ignored == 0, "run all tests: {} are ignored", counts.ignored);
-    Ok(())
-}
-
-/// Lints and docs: the compiler's work, for the time in which tests wait.
-fn lint(root: &Path) -> Result<()> {
-    for arguments in [
-        &["clippy", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"][..],
-        &["doc", "--workspace", "--all-features", "--no-deps", "--document-private-items"],
-    ] {
-        pass(cargo_behind(), root, arguments)?;
+    let checks =
+        Check::ALL.into_iter().filter(|check| selection.second_tier && selection.matches(check.name()));
+    let checks: Vec<_> = checks.collect();
+    if arguments.list {
+        for job in plan::jobs(&binaries::build(root)?, &selection) {
+            job.tests.iter().for_each(|test| println!("{}", job.label(test)));
+        }
+        for check in checks {
+            println!("{}", check.name());
+        }
+        return Ok(ExitCode::SUCCESS);
     }
-    Ok(())
-}
 
-/// Runs cargo and fails with it.
-fn pass(mut cargo: Command, root: &Path, arguments: &[&str]) -> Result<()> {
-    let line = format!("cargo {}", arguments.join(" "));
-    eprintln!("+ {line}");
-    cargo.args(arguments).current_dir(root).env("RUSTDOCFLAGS", "-D warnings");
-    ensure!(cargo.status().context("start cargo")?.success(), "pass {line}");
-    Ok(())
-}
-
-/// The servers that all test processes share, and the file that tells them where they are.
-struct Shared {
-    _servers: Running,
-    file: std::path::PathBuf,
-}
-
-enum Running {
-    Installed(Box<Pair>),
-    Compose(Compose),
-}
-
-impl Shared {
-    async fn start(servers: Servers) -> Result<Self> {
-        let servers = match servers {
-            Servers::Installed => Running::Installed(Box::new(Pair::for_sharing().await?)),
-            Servers::Compose => Running::Compose(Compose::up()?),
-        };
-        let addresses: Addresses = match &servers {
-            Running::Installed(pair) => pair.addresses(),
-            Running::Compose(compose) => compose.addresses(),
-        };
-        let file = std::env::temp_dir().join(format!("postrider-pair-{}.json", std::process::id()));
-        addresses.write(&file)?;
-        Ok(Self { _servers: servers, file })
+    let servers = if selection.second_tier || !arguments.cargo.is_empty() {
+        install::servers_and_languages(arguments.yes)?
+    } else {
+        install::servers(arguments.yes)?
+    };
+    let containers = (servers == Servers::Compose).then(Containers::start).transpose()?;
+    let shared_pair = containers.as_ref().map(|containers| containers.addresses.as_path());
+    if !arguments.cargo.is_empty() {
+        let mut cargo = workspace::cargo();
+        cargo.args(["test", "--no-fail-fast"]).args(&arguments.cargo).current_dir(root);
+        cargo.envs(shared_pair.map(|path| (pair::SHARED, path)));
+        libtest::run_cargo_test(cargo, &report)?;
+        return Ok(report.finish());
     }
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        // A file of three lines in the temporary folder may stay.
-        let _ = std::fs::remove_file(&self.file);
+    if selection.second_tier && selection.filters.is_empty() {
+        // Install these now, so that a missing micromamba is reported once and before the build.
+        let current: Versions = "current".parse()?;
+        current.postgres_bin()?;
+        current.rabbitmq_bin()?;
     }
+
+    let binaries = binaries::build(root)?;
+    let jobs = plan::jobs(&binaries, &selection);
+    ensure!(
+        !jobs.is_empty() || !checks.is_empty(),
+        "find a test that matches {:?}: use --all to include both tiers, or --list to see the names",
+        selection.filters
+    );
+    let (exclusive, concurrent): (Vec<_>, Vec<_>) =
+        checks.into_iter().partition(|check| check.is_exclusive());
+    let runtime = Handle::current();
+    std::thread::scope(|scope| {
+        scope.spawn(|| runtime.block_on(checks::run(root, &concurrent, &report)));
+        run_jobs(jobs, shared_pair, &report);
+    });
+    checks::run(root, &exclusive, &report).await;
+    drop(containers);
+    Ok(report.finish())
 }
 
-/// Everything that is tested.
-const WORKSPACE: [&str; 2] = ["--workspace", "--all-features"];
-
-fn cargo_test(root: &Path, arguments: &[OsString]) -> Command {
-    let mut command = cargo();
-    command.args(["test", "--no-fail-fast"]).args(arguments).current_dir(root);
-    command
+/// Runs three test processes at a time, because integration tests spend much of their time waiting.
+///
+/// Two workers take the longest jobs, so that none of those is left to run alone at the end. The third takes the
+/// shortest, so that unit test failures appear early.
+fn run_jobs(jobs: Vec<Job<'_>>, shared_pair: Option<&Path>, report: &Report) {
+    let queue = &Mutex::new(VecDeque::from(jobs));
+    std::thread::scope(|scope| {
+        for pop in [VecDeque::pop_front, VecDeque::pop_front, VecDeque::pop_back] {
+            let next = move || pop(&mut queue.lock().expect("the lock is not poisoned"));
+            scope.spawn(move || {
+                while let Some(job) = next() {
+                    libtest::run_job(&job, shared_pair, report);
+                }
+            });
+        }
+    });
 }
 
-/// What is cargo's own, without what it hands on to the test programs.
-fn before_dashes(arguments: &[OsString]) -> Vec<OsString> {
-    arguments.iter().take_while(|argument| *argument != "--").cloned().collect()
+/// The servers in Docker Compose, and a file with their addresses for the test processes.
+struct Containers {
+    addresses: PathBuf,
+    _compose: Compose,
+    _work_dir: WorkDir,
+}
+
+impl Containers {
+    fn start() -> Result<Self> {
+        let compose = Compose::up()?;
+        let work_dir = WorkDir::create("compose", Account::current())?;
+        let addresses = work_dir.folder().join("addresses.json");
+        compose.addresses().write(&addresses)?;
+        Ok(Self { addresses, _compose: compose, _work_dir: work_dir })
+    }
 }

@@ -1,4 +1,4 @@
-//! The events that every leg carries.
+//! Describes and writes the backlog of a throughput case.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,19 +9,19 @@ use testenv::consumer::QueueKind;
 use tokio::time::timeout;
 use tokio_postgres::types::PgLsn;
 
-use super::digits::thousands;
+use crate::digits::thousands;
 
 const LIMIT: Duration = Duration::from_secs(1800);
 
-/// What is drained, and into which queue.
+/// The parameters of one throughput case.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Case {
     pub(super) queue: QueueKind,
-    /// How many events.
+    /// The total number of events.
     pub(super) events: u32,
     /// Events in one transaction.
     pub(super) rows: u32,
-    /// How many aggregates they belong to, in no order.
+    /// The number of aggregates. Events are assigned to them by hash.
     pub(super) aggregates: u32,
     /// The size of a payload.
     pub(super) bytes: u32,
@@ -30,15 +30,15 @@ pub(super) struct Case {
 }
 
 impl Case {
-    /// So many events may be at the broker at once, if nothing else limits them.
+    /// The number of unconfirmed events that per-aggregate ordering allows.
     pub(super) fn out(&self) -> u32 {
         self.aggregates.saturating_mul(self.per_key)
     }
 
-    /// Writes the events without waiting for the disk; returns where the log ends behind them.
+    /// Writes the events with asynchronous commits and returns the end of the WAL.
     pub(super) async fn write(&self, sql: &Sql) -> Result<PgLsn> {
         let Self { events, rows, aggregates, bytes, .. } = self;
-        ensure!(events % rows == 0, "write {events} events: they are no whole transactions of {rows}");
+        ensure!(events % rows == 0, "write {events} events: the count must be a multiple of {rows}");
         let block = format!(
             "do $$
             begin
@@ -56,9 +56,9 @@ impl Case {
         let written = timeout(LIMIT, sql.batch_execute(&block)).await.context("write the events in time")?;
         written.context("write the events")?;
         let end = sql.query_one("select pg_current_wal_insert_lsn()", &[]).await?.get(0);
-        // Now, so that it does not happen while something is measured.
-        for rest in ["vacuum (analyze) postrider.outbox", "checkpoint"] {
-            sql.batch_execute(rest).await.with_context(|| format!("run {rest}"))?;
+        // Run maintenance now, so that it does not disturb a measurement.
+        for statement in ["vacuum (analyze) postrider.outbox", "checkpoint"] {
+            sql.batch_execute(statement).await.with_context(|| format!("run {statement}"))?;
         }
         Ok(end)
     }
@@ -76,7 +76,7 @@ impl fmt::Display for Case {
         let at_once = if per_key == 1 { String::new() } else { format!(", {per_key} of each at once") };
         write!(
             f,
-            "{queue} queue: {events} events of {bytes} bytes, {transactions} a transaction, {aggregates} aggregates{at_once}"
+            "{queue} queue: {events} events of {bytes} bytes, {transactions} per transaction, {aggregates} aggregates{at_once}"
         )
     }
 }

@@ -1,4 +1,4 @@
-//! The queue's own count of what it holds: the one clock for every leg that publishes.
+//! Measures throughput by polling the queue length, which treats every publisher alike.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use lapin::{Channel, Connection, ConnectionProperties};
 use tokio::time::{sleep, timeout};
 
 const LIMIT: Duration = Duration::from_secs(20);
-/// Between two looks.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A leg that adds nothing for so long is broken.
+/// A measurement fails if the queue does not grow for this long.
 const STALL: Duration = Duration::from_secs(30);
 
-/// A connection that asks how deep a queue is.
+/// A connection that polls the length of one queue.
 pub(super) struct Depth {
     _connection: Connection,
     channel: Channel,
@@ -35,11 +35,11 @@ impl Depth {
     pub(super) async fn count(&self) -> Result<u32> {
         let passive = QueueDeclareOptions { passive: true, durable: true, ..QueueDeclareOptions::default() };
         let look = self.channel.queue_declare(self.queue.as_str().into(), passive, FieldTable::default());
-        let queue = timeout(LIMIT, look).await.context("look at the queue in time")?;
-        Ok(queue.context("look at the queue")?.message_count())
+        let queue = timeout(LIMIT, look).await.context("inspect the queue in time")?;
+        Ok(queue.context("inspect the queue")?.message_count())
     }
 
-    /// Waits until the queue holds so many, and says how many came in a second, from the first look that saw any.
+    /// Waits for `events` messages. Returns messages per second, counted from the first non-empty poll.
     pub(super) async fn fill(&self, events: u32) -> Result<f64> {
         let (mut first, mut last) = (None, (Instant::now(), 0));
         while last.1 < events {
@@ -55,11 +55,11 @@ impl Depth {
         let (began, early) = first.context("fill the queue: it was not empty")?;
         let (ended, all) = last;
         ensure!(all == events, "fill the queue: {all} messages of {events} events");
-        ensure!(all > early, "measure {events} events: they were all there at the first look");
+        ensure!(all > early, "measure {events} events: all had arrived before the first poll");
         Ok(f64::from(all - early) / ended.duration_since(began).as_secs_f64())
     }
 
-    /// Waits until the queue holds at least so many.
+    /// Waits until the queue holds at least `events` messages.
     pub(super) async fn reach(&self, events: u32) -> Result<()> {
         let mut last = (Instant::now(), 0);
         while last.1 < events {

@@ -1,23 +1,23 @@
-//! A steady rate, and for how long it is kept.
+//! The rate and duration of a latency measurement.
 
 use std::time::Duration;
 
-/// What every leg leaves out at its start.
+/// Samples from this initial period are discarded.
 pub(super) const WARM_UP: Duration = Duration::from_secs(1);
 
-/// How much a leg at a steady rate carries.
+/// A constant-rate workload.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Steady {
-    /// Events in a second.
+    /// Events per second.
     pub(super) rate: u32,
-    /// For how long, after the warm-up.
+    /// The duration after the warm-up.
     pub(super) seconds: u32,
-    /// A machine that cannot keep the rate may take longer: all events are written all the same.
-    pub(super) patient: bool,
+    /// If set, a machine that cannot sustain the rate keeps writing until all events are written.
+    pub(super) allow_overrun: bool,
 }
 
 impl Steady {
-    /// Events in all, those of the warm-up too.
+    /// The total number of events, including the warm-up.
     pub(super) fn events(self) -> u32 {
         let seconds = Duration::from_secs(self.seconds.into()) + WARM_UP;
         self.rate * u32::try_from(seconds.as_secs()).expect("less than a century")

@@ -1,8 +1,8 @@
-//! The bare publisher: what lapin can do when nothing else happens, in a process of its own.
+//! The baseline for the relay: a separate process that only publishes, using lapin.
 //!
-//! It has none of the relay's code and the relay's shape: lanes, each with a window out, each awaited whole before
-//! the next, and no more messages out than the relay may have. It publishes what stands in the outbox table, read before
-//! it is told to go.
+//! Like the relay, it uses several channels, waits for a whole window of confirms before sending the next,
+//! and limits the number of unconfirmed messages. It loads the outbox table into memory before the
+//! measurement starts.
 
 mod child;
 mod message;
@@ -21,9 +21,9 @@ use lapin::{Channel, Confirmation, Connection, ConnectionProperties, ExchangeKin
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
+use super::env::EXCHANGE;
 use super::pace::{Steady, WARM_UP};
 use super::quantile::Latency;
-use super::rig::EXCHANGE;
 pub(super) use child::Child;
 use message::Message;
 
@@ -32,37 +32,36 @@ const WINDOW: usize = 128;
 const LIMIT: Duration = Duration::from_secs(1800);
 const CONFIRM_LIMIT: Duration = Duration::from_secs(30);
 
-/// Where to read and where to publish.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[arg(long)]
     postgres: String,
     #[arg(long)]
     rabbitmq: String,
-    /// Events in a second; without it, as many as the broker takes
+    /// Events per second; unlimited by default
     #[arg(long, requires = "seconds")]
     rate: Option<u32>,
-    /// For how long, after a warm-up
+    /// Duration after the warm-up
     #[arg(long)]
     seconds: Option<u32>,
-    /// Without a rate: messages that wait for their confirms, at most
+    /// Maximum number of unconfirmed messages when no rate is set
     #[arg(long, default_value_t = LANES * WINDOW)]
     out: usize,
 }
 
-/// Reads the events, says so, waits for a line, publishes, and lives until nobody listens any more.
+/// Loads the events, prints `ready`, publishes after reading a line from stdin, and exits when stdin closes.
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let messages = message::read(&arguments.postgres).await?;
     let open = open(&arguments.rabbitmq);
     let (_connection, lanes) = timeout(CONFIRM_LIMIT, open).await.context("open the lanes in time")??;
     println!("ready");
-    stdin().read_line(&mut String::new()).context("wait for the word to go")?;
+    stdin().read_line(&mut String::new()).context("wait for the start signal")?;
     let work = async {
         match arguments.rate.zip(arguments.seconds) {
             None => drain(lanes, messages, arguments.out).await.map(|()| "done".to_owned()),
-            Some((rate, seconds)) => {
-                steady(lanes, messages, Steady { rate, seconds, patient: false }).await.map(Latency::to_line)
-            }
+            Some((rate, seconds)) => steady(lanes, messages, Steady { rate, seconds, allow_overrun: false })
+                .await
+                .map(Latency::to_line),
         }
     };
     println!("{}", timeout(LIMIT, work).await.context("publish in time")??);
@@ -84,7 +83,7 @@ async fn open(url: &str) -> Result<(Connection, Vec<Channel>)> {
     Ok((connection, lanes))
 }
 
-/// Publishes all, as fast as it can.
+/// Publishes all messages as fast as possible.
 async fn drain(mut lanes: Vec<Channel>, messages: Vec<Message>, out: usize) -> Result<()> {
     lanes.truncate(out.max(1));
     let window = (out / lanes.len()).clamp(1, WINDOW);
@@ -112,7 +111,8 @@ async fn publish_all(lane: &Channel, messages: &[Message]) -> Result<()> {
     let mut publishing = Vec::with_capacity(messages.len());
     for message in messages {
         let mut publish = Box::pin(publish(lane, message));
-        // The first poll puts the message in its place; waiting for each to be written would cost a thread's turn.
+        // The first poll enqueues the message in order. Awaiting each write would cost a thread switch per
+        // message.
         let begun = poll_fn(|cx| Poll::Ready(publish.as_mut().poll(cx))).await;
         publishing.push((publish, begun));
     }
@@ -129,7 +129,7 @@ async fn publish_all(lane: &Channel, messages: &[Message]) -> Result<()> {
     Ok(())
 }
 
-/// Publishes at a steady rate, each message when it is due, and says how long the confirms took.
+/// Publishes at a constant rate and returns the confirm latency.
 async fn steady(lanes: Vec<Channel>, mut messages: Vec<Message>, plan: Steady) -> Result<Latency> {
     messages.truncate(plan.events() as usize);
     let began = Instant::now();

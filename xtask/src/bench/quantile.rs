@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-/// The middle of what was measured and its slow end, in milliseconds.
+/// Latency percentiles in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Latency {
     pub(super) p50: f64,
@@ -14,10 +14,10 @@ pub(super) struct Latency {
 }
 
 impl Latency {
-    /// Of single measurements.
+    /// Computes nearest-rank percentiles of individual samples.
     pub(super) fn of(mut all: Vec<Duration>) -> Result<Self> {
         all.sort_unstable();
-        ensure!(!all.is_empty(), "take percentiles of nothing");
+        ensure!(!all.is_empty(), "compute percentiles: there are no samples");
         let at = |permille: usize| {
             let index = (all.len() * permille).div_ceil(1000).saturating_sub(1);
             all[index].as_secs_f64() * 1e3
@@ -25,8 +25,8 @@ impl Latency {
         Ok(Self { p50: at(500), p99: at(990), p999: at(999) })
     }
 
-    /// Of a Prometheus histogram: upper bounds in seconds with the count at or below each; within a bucket,
-    /// a straight line.
+    /// Interpolates percentiles linearly from Prometheus buckets, given as upper bound in seconds and
+    /// cumulative count.
     pub(super) fn of_buckets(buckets: &[(f64, f64)]) -> Result<Self> {
         let total = buckets.last().map_or(0.0, |bucket| bucket.1);
         ensure!(total > 0.0, "take percentiles of an empty histogram");
@@ -44,12 +44,12 @@ impl Latency {
         Ok(Self { p50: at(0.5) * 1e3, p99: at(0.99) * 1e3, p999: at(0.999) * 1e3 })
     }
 
-    /// As one line from one process to another.
+    /// Serializes the percentiles as one line of JSON.
     pub(super) fn to_line(self) -> String {
         json!({ "p50": self.p50, "p99": self.p99, "p999": self.p999 }).to_string()
     }
 
-    /// What [`Self::to_line`] wrote.
+    /// The inverse of [`Self::to_line`].
     pub(super) fn from_line(line: &str) -> Result<Self> {
         let found: Value = serde_json::from_str(line).with_context(|| format!("read {line:?}"))?;
         let number = |name: &str| found[name].as_f64().with_context(|| format!("find {name} in {line:?}"));
@@ -57,7 +57,7 @@ impl Latency {
     }
 }
 
-/// The middle one; of an even number, the mean of the two in the middle.
+/// The median of a non-empty slice.
 pub(super) fn median(figures: &[f64]) -> f64 {
     let mut sorted = figures.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_of_the_sorted() {
+    fn percentiles_use_the_nearest_rank() {
         let all = (1..=200).rev().map(Duration::from_millis).collect();
         assert_eq!(Latency::of(all).unwrap(), Latency { p50: 100.0, p99: 198.0, p999: 200.0 });
         let one = Latency::of(vec![Duration::from_millis(7)]).unwrap();
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn within_a_bucket_the_line_is_straight() {
+    fn buckets_are_interpolated_linearly() {
         let buckets = [(0.001, 0.0), (0.002, 50.0), (0.004, 100.0), (f64::INFINITY, 100.0)];
         let latency = Latency::of_buckets(&buckets).unwrap();
         assert!((latency.p50 - 2.0).abs() < 1e-9, "{latency:?}");
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_crosses_to_another_process() {
+    fn latency_round_trips_through_json() {
         let latency = Latency { p50: 0.25, p99: 12.5, p999: 40.0 };
         assert_eq!(Latency::from_line(&latency.to_line()).unwrap(), latency);
     }

@@ -1,5 +1,4 @@
-//! The relay at a steady rate far below its limit: how long an event takes, beside what a bare publisher's own
-//! confirm takes on the same machine.
+//! Measures latency at a constant rate well below capacity, for the relay and for the bare publisher.
 
 mod writer;
 
@@ -12,19 +11,19 @@ use testenv::relay::{Program, Relay};
 use tokio::time::sleep;
 
 use super::backlog::Case;
+use super::env::BenchEnv;
 use super::pace::{Steady, WARM_UP};
 use super::publisher::Child;
 use super::quantile::Latency;
-use super::rig::Rig;
 use writer::{Writer, Written};
 
 const DATABASE: &str = "steady";
 const LIMIT: Duration = Duration::from_secs(60);
-/// What one run has shown.
+/// The results of one run.
 pub(super) struct Run {
     /// The bare publisher, from publish to confirm, with nothing else on the machine.
     pub(super) alone: Latency,
-    /// The same while as many events a second are committed in Postgres, as they are beside the relay.
+    /// The bare publisher while a writer commits at the same rate, as it does when the relay is measured.
     pub(super) beside: Latency,
     /// The relay.
     pub(super) relay: Relayed,
@@ -32,23 +31,23 @@ pub(super) struct Run {
 
 /// The relay's latencies.
 pub(super) struct Relayed {
-    /// From commit to confirm, as the relay's own histogram has it, each bucket taken as evenly filled.
+    /// From commit to confirm, interpolated from the relay's histogram.
     pub(super) delivery: Latency,
-    /// From the hand-over to the broker to the confirm, by the same means.
+    /// From publish to confirm, interpolated from the relay's histogram.
     pub(super) publish: Latency,
-    /// From the insert's answer at the writer to the arrival at the consumer: less than from the commit.
+    /// From the insert's response to the consumer. This is a lower bound for the latency from commit.
     pub(super) answered: Latency,
-    /// From the sending of the insert to the arrival: more than from the commit.
+    /// From sending the insert to the consumer. This is an upper bound for the latency from commit.
     pub(super) sent: Latency,
 }
 
 impl Steady {
-    /// Runs every leg so often, one after the other.
-    pub(super) async fn measure(self, rig: &Rig, runs: u32) -> Result<Vec<Run>> {
-        let sql = rig.database(DATABASE).await?;
-        let url = rig.pair.postgres.admin_url(DATABASE);
-        // For the tables. What the bare publisher sends lies before the slots that are read.
-        rig.relay(DATABASE, DATABASE).await?;
+    /// Takes each measurement `runs` times.
+    pub(super) async fn measure(self, env: &BenchEnv, runs: u32) -> Result<Vec<Run>> {
+        let sql = env.database(DATABASE).await?;
+        let url = env.pair.postgres.admin_url(DATABASE);
+        // Create the tables. The bare publisher's rows are written before the measured slots exist.
+        env.relay(DATABASE, DATABASE).await?;
         let case = Case {
             queue: QueueKind::Quorum,
             events: self.events(),
@@ -60,22 +59,22 @@ impl Steady {
         case.write(&sql).await?;
         let mut all = Vec::new();
         for run in 1..=runs {
-            let alone = self.publisher(rig, None).await.context("measure the bare publisher")?;
-            let beside = self.publisher(rig, Some(&url)).await;
+            let alone = self.publisher(env, None).await.context("measure the bare publisher")?;
+            let beside = self.publisher(env, Some(&url)).await;
             let beside = beside.context("measure the bare publisher beside a writer")?;
-            let program = rig.relay(DATABASE, &format!("{DATABASE}{run}")).await?;
-            let relay = self.relay(rig, &program, &url).await.context("measure the relay")?;
+            let program = env.relay(DATABASE, &format!("{DATABASE}{run}")).await?;
+            let relay = self.relay(env, &program, &url).await.context("measure the relay")?;
             all.push(Run { alone, beside, relay });
             eprintln!("run {run} of {runs}: done");
         }
-        rig.remove(DATABASE).await?;
+        env.remove(DATABASE).await?;
         Ok(all)
     }
 
-    async fn publisher(self, rig: &Rig, writer: Option<&str>) -> Result<Latency> {
-        let (queue, consumer) = listen(rig).await?;
+    async fn publisher(self, env: &BenchEnv, writer: Option<&str>) -> Result<Latency> {
+        let (queue, consumer) = start_consuming(env).await?;
         let options = [format!("--rate={}", self.rate), format!("--seconds={}", self.seconds)];
-        let mut child = Child::start(rig, DATABASE, &options).await?;
+        let mut child = Child::start(env, DATABASE, &options).await?;
         let writer = writer.map(|url| Writer::start(url, self.rate));
         child.go().await?;
         let latency = Latency::from_line(&child.done().await?)?;
@@ -83,23 +82,23 @@ impl Steady {
         if let Some(writer) = writer {
             self.kept_up(&writer.stop(self.least()).await?)?;
         }
-        hang_up(queue, consumer, self.events() as usize).await?;
+        finish_consuming(queue, consumer, self.events() as usize).await?;
         Ok(latency)
     }
 
-    async fn relay(self, rig: &Rig, program: &Program, url: &str) -> Result<Relayed> {
-        let (queue, consumer) = listen(rig).await?;
+    async fn relay(self, env: &BenchEnv, program: &Program, url: &str) -> Result<Relayed> {
+        let (queue, consumer) = start_consuming(env).await?;
         let mut relay = program.run()?;
         relay.wait_ready(LIMIT).await?;
         let began = Instant::now();
         let writer = Writer::start(url, self.rate);
         sleep(WARM_UP).await;
-        let before = Page::of(&relay).await?;
+        let before = Scrape::of(&relay).await?;
         sleep(Duration::from_secs(self.seconds.into())).await;
-        let after = Page::of(&relay).await?;
+        let after = Scrape::of(&relay).await?;
         let written = writer.stop(self.least()).await?;
         self.kept_up(&written)?;
-        let arrived = hang_up(queue, consumer, written.len()).await?;
+        let arrived = finish_consuming(queue, consumer, written.len()).await?;
         let exit = relay.terminate(LIMIT).await?;
         ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
 
@@ -121,12 +120,12 @@ impl Steady {
         })
     }
 
-    /// So many events are written, however long it takes.
+    /// The number of events that must be written before the writer may stop.
     fn least(self) -> u32 {
-        if self.patient { self.events() } else { 0 }
+        if self.allow_overrun { self.events() } else { 0 }
     }
 
-    /// Makes sure that the rate was what the table says.
+    /// Checks that the writer reached at least 95% of the requested rate.
     fn kept_up(self, written: &[Written]) -> Result<()> {
         let (events, expected) = (written.len(), self.events() as usize);
         ensure!(
@@ -137,26 +136,26 @@ impl Steady {
     }
 }
 
-async fn listen(rig: &Rig) -> Result<(Queue, Consumer)> {
-    let queue = rig.queue(QueueKind::Quorum).await?;
+async fn start_consuming(env: &BenchEnv) -> Result<(Queue, Consumer)> {
+    let queue = env.queue(QueueKind::Quorum).await?;
     let consumer = Consumer::start(&queue).await?;
-    rig.rest().await?;
+    env.wait_idle().await?;
     Ok((queue, consumer))
 }
 
 /// Waits for the last event, makes sure that each arrived once, and removes the queue.
-async fn hang_up(queue: Queue, consumer: Consumer, events: usize) -> Result<Vec<Delivery>> {
+async fn finish_consuming(queue: Queue, consumer: Consumer, events: usize) -> Result<Vec<Delivery>> {
     consumer.wait_distinct(events, LIMIT).await?;
     let arrived = consumer.stop().await?;
-    ensure!(arrived.len() == events, "trust the figures: {} messages of {events} events", arrived.len());
+    ensure!(arrived.len() == events, "validate the run: {} messages of {events} events", arrived.len());
     queue.delete().await?;
     Ok(arrived)
 }
 
-/// The relay's metrics at one time.
-struct Page(String);
+/// One scrape of the relay's metrics.
+struct Scrape(String);
 
-impl Page {
+impl Scrape {
     async fn of(relay: &Relay) -> Result<Self> {
         Ok(Self(relay.get("/metrics").await?.body))
     }
@@ -167,7 +166,7 @@ impl Page {
         Latency::of_buckets(&since.collect::<Vec<_>>()).with_context(|| format!("read {histogram}"))
     }
 
-    /// Upper bounds, and how many are at or below each.
+    /// The upper bound and cumulative count of each bucket.
     fn buckets(&self, histogram: &str) -> Result<Vec<(f64, f64)>> {
         let start = format!("{histogram}_bucket{{");
         let lines = self.0.lines().filter_map(|line| line.strip_prefix(&start));
@@ -187,9 +186,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_histogram_is_what_came_between_two_scrapes() {
+    fn latency_uses_the_difference_between_scrapes() {
         let page = |first, second| {
-            Page(format!(
+            Scrape(format!(
                 "x_bucket{{slot=\"s\",le=\"0.001\"}} {first}\nx_bucket{{slot=\"s\",le=\"+Inf\"}} {second}\nx_sum 1\n"
             ))
         };

@@ -1,12 +1,12 @@
-//! What a person reads: a line a figure, a column a run, the median last.
+//! Prints benchmark results with one row per figure, one column per run, and the median last.
 
-use super::digits::thousands;
-use super::leg::{Reading, Rest, Run};
 use super::pace::Steady;
 use super::quantile::{Latency, median};
 use super::steady;
+use super::throughput::{Extras, Reading, Run};
+use crate::digits::thousands;
 
-/// The figures of a drain.
+/// Prints the results of a throughput case.
 pub(super) fn drain(runs: &[Run]) {
     heading(runs.len());
     let pair = |name, decimals, figure: &dyn Fn(&Run) -> f64| {
@@ -21,21 +21,21 @@ pub(super) fn drain(runs: &[Run]) {
     pair("      broker           CPU µs/event", 1, &|run| run.relay.broker_us);
     pair("      relay            peak RSS MiB", 1, &|run| run.relay.peak_rss_mib);
     pair("relay / bare publisher", 2, &Run::ratio);
-    let rest: Vec<_> = runs.iter().filter_map(|run| run.rest.as_ref()).collect();
-    if rest.is_empty() {
+    let extras: Vec<_> = runs.iter().filter_map(|run| run.extras.as_ref()).collect();
+    if extras.is_empty() {
         return;
     }
-    let rest = |name, decimals, figure: fn(&Rest) -> f64| {
-        line(name, decimals, &rest.iter().copied().map(figure).collect::<Vec<_>>());
+    let extras = |name, decimals, figure: fn(&Extras) -> f64| {
+        line(name, decimals, &extras.iter().copied().map(figure).collect::<Vec<_>>());
     };
-    rest("relay killed           duplicates a kill", 0, |run| run.duplicates_per_kill);
-    rest("relay without a queue  events/s", 0, |run| run.unrouted.events_per_s);
-    rest("      relay            CPU µs/event", 1, |run| run.unrouted.own_us);
-    rest("pg_recvlogical         events/s", 0, |run| run.recvlogical.events_per_s);
-    rest("      walsender        CPU µs/event", 1, |run| run.recvlogical.walsender_us);
+    extras("relay killed           duplicates per kill", 0, |run| run.duplicates_per_kill);
+    extras("relay without a queue  events/s", 0, |run| run.unrouted.events_per_s);
+    extras("      relay            CPU µs/event", 1, |run| run.unrouted.own_us);
+    extras("pg_recvlogical         events/s", 0, |run| run.recvlogical.events_per_s);
+    extras("      walsender        CPU µs/event", 1, |run| run.recvlogical.walsender_us);
 }
 
-/// The relay's figures, and those of Debezium, if it ran.
+/// Prints the comparison with Debezium.
 pub(super) fn beside(relay: &[Reading], debezium: &[Reading]) {
     heading(relay.len());
     for (name, runs) in
@@ -60,10 +60,10 @@ pub(super) fn beside(relay: &[Reading], debezium: &[Reading]) {
     ratio("peak RSS", |run| run.peak_rss_mib);
 }
 
-/// The medians of all drains, for a page.
+/// Prints the medians of all throughput cases as a Markdown table.
 pub(super) fn markdown(cases: &[(String, Vec<Run>)]) {
     println!(
-        "| drain | events/s | of the bare publisher | CPU µs an event: relay, walsender, broker | peak RSS, MiB |"
+        "| drain | events/s | of the bare publisher | CPU µs per event: relay, walsender, broker | peak RSS, MiB |"
     );
     println!("| --- | --- | --- | --- | --- |");
     for (case, runs) in cases {
@@ -80,7 +80,7 @@ pub(super) fn markdown(cases: &[(String, Vec<Run>)]) {
     }
 }
 
-/// The figures at a steady rate.
+/// Prints the results of a latency measurement.
 pub(super) fn steady(plan: Steady, runs: &[steady::Run]) {
     let Steady { rate, seconds, .. } = plan;
     println!("\n{} events/s for {seconds} s, quorum queue with a consumer, in milliseconds", thousands(rate));
@@ -95,7 +95,7 @@ pub(super) fn steady(plan: Steady, runs: &[steady::Run]) {
         one(&format!("{:<44} p99.9", ""), &|latency| latency.p999);
     };
     lines("publisher alone: publish → confirm", &|run| run.alone);
-    lines("publisher beside the writer: the same", &|run| run.beside);
+    lines("publisher with the writer: the same", &|run| run.beside);
     lines("relay: commit → confirm, its own histogram", &|run| run.relay.delivery);
     lines("relay: publish → confirm, its own histogram", &|run| run.relay.publish);
     lines("relay: insert answered → at the consumer", &|run| run.relay.answered);
@@ -105,7 +105,7 @@ pub(super) fn steady(plan: Steady, runs: &[steady::Run]) {
         line(name, 2, &all);
     };
     ratio("relay / publisher alone, p99", |run| run.alone);
-    ratio("relay / publisher beside the writer, p99", |run| run.beside);
+    ratio("relay / publisher with the writer, p99", |run| run.beside);
 }
 
 fn heading(runs: usize) {

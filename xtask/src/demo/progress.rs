@@ -1,4 +1,4 @@
-//! What a person sees while events flow, and the table at the end.
+//! The demo's progress line and final summary.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{IsTerminal as _, Write as _, stdout};
@@ -7,16 +7,18 @@ use std::time::{Duration, Instant};
 use testenv::consumer::Consumer;
 use testenv::oracle::Verdict;
 
-/// What "now" means for rates and percentiles.
+use crate::digits::thousands;
+
+/// The sliding window for rates and percentiles.
 const WINDOW: Duration = Duration::from_secs(2);
-/// How often a line comes where nothing can be redrawn.
+/// The interval between progress lines when stdout is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(2);
 
-/// From the moment the shop sent COMMIT to the arrival at the consumer, for each event's first delivery.
+/// Tracks the time from sending COMMIT to each event's first delivery.
 #[derive(Default)]
 pub(super) struct Latencies {
     commits: HashMap<String, Instant>,
-    /// Arrived, and not yet known to be committed: the shop hears of its commit later than the relay may.
+    /// Deliveries that arrived before the writer reported their commit.
     early: HashMap<String, Instant>,
     committed: usize,
     seen: usize,
@@ -25,7 +27,7 @@ pub(super) struct Latencies {
 }
 
 impl Latencies {
-    /// Takes in commits of the shop.
+    /// Records commit times.
     pub(super) fn commit(&mut self, commits: HashMap<String, Instant>) {
         self.committed += commits.len();
         for (id, at) in commits {
@@ -36,7 +38,7 @@ impl Latencies {
         }
     }
 
-    /// Takes in what has arrived since the last call.
+    /// Records the deliveries since the last call.
     pub(super) fn arrive(&mut self, consumer: &Consumer) {
         let deliveries = consumer.since(self.seen);
         self.seen += deliveries.len();
@@ -59,7 +61,7 @@ impl Latencies {
         self.all.push(latency);
     }
 
-    /// What has arrived within the last [`WINDOW`].
+    /// The latencies of the deliveries within the last [`WINDOW`].
     fn recent(&mut self) -> Vec<Duration> {
         let now = Instant::now();
         self.recent.retain(|(arrived, _)| now.duration_since(*arrived) < WINDOW);
@@ -67,7 +69,7 @@ impl Latencies {
     }
 }
 
-/// The terminal, or what stands in its place.
+/// Redraws one line on a terminal, or prints periodic lines otherwise.
 pub(super) struct Screen {
     redraws: bool,
     last_line: Option<Instant>,
@@ -78,7 +80,7 @@ impl Screen {
         Self { redraws: stdout().is_terminal(), last_line: None }
     }
 
-    /// One line about now.
+    /// Displays the current figures.
     pub(super) fn progress(&mut self, elapsed: Duration, latencies: &mut Latencies, lag_bytes: i64) {
         if !self.redraws && self.last_line.is_some_and(|last| last.elapsed() < LINE_EVERY) {
             return;
@@ -98,57 +100,57 @@ impl Screen {
         );
         if self.redraws {
             print!("\r\x1b[K{line}");
-            // A terminal that has gone is told nothing more.
             let _ = stdout().flush();
         } else {
             println!("{line}");
         }
     }
 
-    /// One line that stays.
-    pub(super) fn say(&mut self, line: &str) {
+    /// Prints a line that is not overwritten.
+    pub(super) fn print(&mut self, line: &str) {
         let start = if self.redraws { "\r\x1b[K" } else { "" };
         println!("{start}         {line}");
     }
 }
 
-/// What it all came to.
+/// Prints the final summary.
 pub(super) fn table(verdict: &Verdict, latencies: &Latencies) {
     let mut all = latencies.all.clone();
     println!();
     for (name, count, what) in [
-        ("committed", verdict.committed, "events, by the ledger in Postgres"),
+        ("committed", verdict.committed, "events, counted in PostgreSQL"),
         (
             "rolled back",
             usize::try_from(verdict.rolled_back).unwrap_or(usize::MAX),
             "with a transaction or a savepoint",
         ),
-        ("delivered", verdict.delivered, "of the committed, to the consumer"),
+        ("delivered", verdict.delivered, "committed events that reached the consumer"),
         ("lost", verdict.lost.len(), ""),
-        ("ghosts", verdict.ghosts.len(), "delivered, never committed"),
-        ("out of order", verdict.out_of_order.len(), "behind a younger event of the same order"),
+        ("uncommitted", verdict.ghosts.len(), "delivered, never committed"),
+        ("out of order", verdict.out_of_order.len(), "delivered after a later event of the same aggregate"),
         ("altered", verdict.altered.len(), "in body, aggregate or position"),
-        (
-            "duplicates",
-            verdict.duplicates,
-            "delivered, but not yet reported to Postgres when the relay was killed",
-        ),
+        ("duplicates", verdict.duplicates, "delivered, but not yet acknowledged when the relay was killed"),
     ] {
         println!("{}", format!("{name:<14}{:>9}   {what}", thousands(count)).trim_end());
     }
     if !verdict.forbidden.is_empty() {
-        println!("{:<14}{:>9}   of what was settled before", "", thousands(verdict.forbidden.len()));
+        println!(
+            "{:<14}{:>9}   of these had already been acknowledged",
+            "",
+            thousands(verdict.forbidden.len())
+        );
     }
     let (p50, p99) = (percentile(&mut all, 50), percentile(&mut all, 99));
     let max = all.last().copied();
     println!(
-        "\ncommit to delivery: p50 {}, p99 {}, longest {} (the relay was away for a while)",
+        "\ncommit to delivery: p50 {}, p99 {}, longest {} (includes the relay's restart)",
         milliseconds(p50),
         milliseconds(p99),
         milliseconds(max)
     );
 }
-/// The value that so many percent do not exceed; sorts on the way.
+
+/// Sorts `values` and returns the nearest-rank percentile.
 fn percentile(values: &mut [Duration], percent: usize) -> Option<Duration> {
     values.sort_unstable();
     let rank = (values.len() * percent).div_ceil(100);
@@ -157,19 +159,6 @@ fn percentile(values: &mut [Duration], percent: usize) -> Option<Duration> {
 
 fn milliseconds(duration: Option<Duration>) -> String {
     duration.map_or("-".to_owned(), |duration| format!("{:.1} ms", duration.as_secs_f64() * 1000.0))
-}
-
-/// 1234567 as 1,234,567.
-pub(super) fn thousands(number: usize) -> String {
-    let digits = number.to_string();
-    let mut out = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }
 
 #[cfg(test)]
@@ -184,14 +173,5 @@ mod tests {
         assert_eq!(percentile(&mut values, 99), Some(ms(198)));
         assert_eq!(percentile(&mut [ms(7)], 99), Some(ms(7)));
         assert_eq!(percentile(&mut [], 50), None);
-    }
-
-    #[test]
-    fn thousands_are_grouped() {
-        let check = |number, expected| assert_eq!(thousands(number), expected);
-        check(0, "0");
-        check(999, "999");
-        check(1_000, "1,000");
-        check(1_234_567, "1,234,567");
     }
 }

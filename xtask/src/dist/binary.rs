@@ -1,4 +1,5 @@
-//! The binary: static where this toolchain has the standard library for that, else linked against an old C library.
+//! Builds the release binary. It is static if the musl target is installed, and otherwise links to an old
+//! glibc.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,22 +8,23 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use super::tools::Tools;
-use super::{output, run_aloud};
+use super::{output, run_verbose};
 
-/// As old as the standard library allows (the rustc book, "Platform Support"): Debian 8, Ubuntu 14.04, RHEL 7.
+/// The oldest glibc that Rust supports (the rustc book, "Platform Support"). It covers Debian 8, Ubuntu 14.04
+/// and RHEL 7.
 const GLIBC: &str = "2.17";
 
-/// A build, taken apart.
+/// A release build, split into an executable and its debug symbols.
 pub(super) struct Binary {
-    /// As rustc names it.
+    /// The target triple.
     pub(super) triple: String,
-    /// Which C library it needs.
+    /// A description of the required C library.
     pub(super) libc: String,
-    /// Where cargo has built it.
+    /// Cargo's output directory.
     pub(super) folder: PathBuf,
-    /// What people run.
+    /// The stripped executable.
     pub(super) stripped: PathBuf,
-    /// What a debugger reads beside it.
+    /// The debug symbols.
     pub(super) symbols: PathBuf,
 }
 
@@ -42,9 +44,9 @@ impl Binary {
         let mut build = tools.cargo()?;
         build.args(["zigbuild", "--release", "--locked", "--package", "postrider", "--target", &zig_triple]);
         if std::env::var_os("RUSTFLAGS").is_none() {
-            build.env("RUSTFLAGS", without_our_paths(root)?);
+            build.env("RUSTFLAGS", remap_flags(root)?);
         }
-        run_aloud(build.current_dir(root))?;
+        run_verbose(build.current_dir(root))?;
         let folder = target.join(&triple).join("release");
         let parts = folder.join("dist");
         fs::create_dir_all(&parts).with_context(|| format!("create {}", parts.display()))?;
@@ -55,17 +57,17 @@ impl Binary {
             symbols: parts.join("postrider.debug"),
             folder,
         };
-        binary.take_apart()?;
+        binary.split_symbols()?;
         Ok(binary)
     }
 
-    /// The debugger finds the symbols by the link in the binary, beside it or in `/usr/lib/debug`.
-    fn take_apart(&self) -> Result<()> {
+    /// Moves the symbols to a separate file, which debuggers find next to the binary or in `/usr/lib/debug`.
+    fn split_symbols(&self) -> Result<()> {
         let built = self.folder.join("postrider");
         let objcopy = || Command::new("objcopy");
-        run_aloud(objcopy().arg("--only-keep-debug").arg(&built).arg(&self.symbols))?;
+        run_verbose(objcopy().arg("--only-keep-debug").arg(&built).arg(&self.symbols))?;
         let link = format!("--add-gnu-debuglink={}", self.symbols.display());
-        run_aloud(objcopy().args(["--strip-all", &link]).arg(&built).arg(&self.stripped))
+        run_verbose(objcopy().args(["--strip-all", &link]).arg(&built).arg(&self.stripped))
     }
 
     /// The name of an artifact of this build.
@@ -74,7 +76,7 @@ impl Binary {
     }
 }
 
-/// Whether this toolchain can build for it.
+/// Whether the standard library for `triple` is installed.
 fn has_std(triple: &str) -> Result<bool> {
     let library = output(Command::new("rustc").args(["--print", "target-libdir", "--target", triple]))?;
     let library = String::from_utf8(library).context("read the name of a folder")?;
@@ -82,8 +84,8 @@ fn has_std(triple: &str) -> Result<bool> {
     Ok(files.any(|file| file.is_ok_and(|file| file.file_name().to_string_lossy().starts_with("libstd-"))))
 }
 
-/// Panics name the place in the source: not the folders of who has built it.
-fn without_our_paths(root: &Path) -> Result<String> {
+/// Compiler flags that keep the build machine's paths out of panic messages.
+fn remap_flags(root: &Path) -> Result<String> {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
     let sources = home.context("find the folder of cargo: set CARGO_HOME")?.join("registry/src");
@@ -95,7 +97,7 @@ fn without_our_paths(root: &Path) -> Result<String> {
     let mut words = Vec::new();
     for (from, to) in flags {
         let from = from.to_str().filter(|from| !from.contains(char::is_whitespace));
-        let Some(from) = from else { bail!("build in a folder with a name of letters, without spaces") };
+        let Some(from) = from else { bail!("remap source paths: they must be UTF-8 and contain no spaces") };
         words.push(format!("--remap-path-prefix={from}={to}"));
     }
     Ok(words.join(" "))

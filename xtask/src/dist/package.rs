@@ -1,4 +1,4 @@
-//! The Debian package, and the list of what the binary is made of.
+//! Builds the Debian package and the software bill of materials.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,14 +8,14 @@ use anyhow::{Context as _, Result};
 
 use super::binary::Binary;
 use super::tools::Tools;
-use super::{output, run_aloud};
+use super::{output, run_verbose};
 
 const MANIFEST: &str = "crates/postrider/Cargo.toml";
 const MAINTAINER: &str = "The Postrider authors <maintainers@postrider.invalid>";
 
 /// Builds the package as `crates/postrider/Cargo.toml` describes it.
 pub(super) fn debian(root: &Path, binary: &Binary, tools: &Tools, out: &Path) -> Result<Vec<PathBuf>> {
-    words(root, binary)?;
+    generate_files(root, binary)?;
     let mut deb = tools.cargo()?;
     deb.args(["deb", "--no-build", "--no-strip", "--target", &binary.triple, "--manifest-path", MANIFEST]);
     deb.arg("--output").arg(out).env("SOURCE_DATE_EPOCH", commit_time(root)?).current_dir(root);
@@ -23,14 +23,14 @@ pub(super) fn debian(root: &Path, binary: &Binary, tools: &Tools, out: &Path) ->
     Ok(printed.lines().map(PathBuf::from).collect())
 }
 
-/// What the binary says of itself: manual pages, completions, and the configuration with its defaults.
-fn words(root: &Path, binary: &Binary) -> Result<()> {
+/// Generates the man pages, shell completions, example configuration and changelog.
+fn generate_files(root: &Path, binary: &Binary) -> Result<()> {
     let parts = binary.stripped.parent().context("find the folder of the parts")?;
     let man = parts.join("man");
     if man.exists() {
-        fs::remove_dir_all(&man).context("remove the manual pages of before")?;
+        fs::remove_dir_all(&man).context("remove the old man pages")?;
     }
-    run_aloud(Command::new(&binary.stripped).arg("man").arg(&man))?;
+    run_verbose(Command::new(&binary.stripped).arg("man").arg(&man))?;
     fs::create_dir_all(parts.join("completions")).context("create a folder for completions")?;
     for (words, file) in [
         (&["completions", "bash"][..], "completions/bash"),
@@ -43,11 +43,13 @@ fn words(root: &Path, binary: &Binary) -> Result<()> {
     }
     let changes = parts.join("changelog.Debian");
     fs::write(&changes, changelog(root)?).context("write the list of changes")?;
-    // The same bytes at any time: no name and no time inside.
-    run_aloud(Command::new("gzip").args(["-9", "--no-name", "--force", "--recursive"]).arg(changes).arg(man))
+    // `--no-name` omits the timestamp, which keeps the build reproducible.
+    run_verbose(
+        Command::new("gzip").args(["-9", "--no-name", "--force", "--recursive"]).arg(changes).arg(man),
+    )
 }
 
-/// Debian wants one in each package; what has changed stands in the log of the repository.
+/// Debian requires a changelog. This one only names the commit.
 fn changelog(root: &Path) -> Result<String> {
     let mut commit = Command::new("git");
     let commit = output(commit.args(["log", "-1", "--format=%h, %aD"]).current_dir(root))?;
@@ -59,14 +61,15 @@ fn changelog(root: &Path) -> Result<String> {
     ))
 }
 
-/// Every crate in the binary, by `CycloneDX`.
+/// Lists every crate in the binary in `CycloneDX` format.
 pub(super) fn bill_of_materials(root: &Path, binary: &Binary, tools: &Tools, out: &Path) -> Result<PathBuf> {
     let mut cyclonedx = tools.cargo()?;
     cyclonedx.args(["cyclonedx", "--format", "json", "--spec-version", "1.5", "--target", &binary.triple]);
     cyclonedx.args(["--override-filename", "bill-of-materials", "--manifest-path", MANIFEST]);
-    run_aloud(cyclonedx.env("SOURCE_DATE_EPOCH", commit_time(root)?).current_dir(root))?;
+    run_verbose(cyclonedx.env("SOURCE_DATE_EPOCH", commit_time(root)?).current_dir(root))?;
     let list = out.join(binary.name(".cdx.json"));
-    // It writes one beside the manifest of each package of ours, and our folders into them.
+    // The tool writes a file next to each workspace manifest, with absolute paths. Keep one and remove the
+    // paths.
     let text = fs::read_to_string(root.join("crates/postrider/bill-of-materials.json"));
     let text = text.context("read the list that cyclonedx has written")?;
     fs::write(&list, text.replace(&*root.to_string_lossy(), "/postrider"))
@@ -82,7 +85,7 @@ pub(super) fn bill_of_materials(root: &Path, binary: &Binary, tools: &Tools, out
     Ok(list)
 }
 
-/// The same sources give the same package.
+/// The commit's timestamp, used as `SOURCE_DATE_EPOCH` for reproducible builds.
 fn commit_time(root: &Path) -> Result<String> {
     let time = output(Command::new("git").args(["log", "-1", "--format=%ct"]).current_dir(root))?;
     Ok(String::from_utf8(time).context("read the time of the last commit")?.trim().to_owned())

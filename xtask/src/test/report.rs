@@ -1,75 +1,76 @@
-//! What test programs have said: how many passed, and which were slow.
+//! Prints test results as they arrive and summarizes them at the end.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::process::ExitCode;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
-use anyhow::{Context as _, Result};
-use testenv::pair;
-
-use super::Shared;
-use super::counts::Counts;
-use super::durations::Durations;
-
-/// How many of the slowest tests are named.
+/// The number of slowest tests that the summary lists.
 const SLOWEST: usize = 10;
 
-/// Of one program, or of all.
+/// The results of a run, shared by all worker threads.
+pub(super) struct Report {
+    started: Instant,
+    results: Mutex<Results>,
+}
+
 #[derive(Default)]
-pub(crate) struct Report {
-    pub(crate) counts: Counts,
-    slowest: Vec<(Duration, String)>,
+struct Results {
+    passed: usize,
+    failed: usize,
+    seconds_by_test: Vec<(f64, String)>,
+    failures: Vec<String>,
 }
 
 impl Report {
-    /// Runs what has so many threads for its tests, and shows what it says once it has ended: others say something too.
-    pub(crate) fn of(command: Command, shared: &Shared, name: &str, threads: usize) -> Result<Self> {
-        let mut lines = Vec::new();
-        let mut durations = Durations::new(threads);
-        let counts = watch(command, shared, |line, now| {
-            durations.add(line, now);
-            lines.push(line.to_owned());
-        })?;
-        println!("\n     Tests of {name}{}", lines.join("\n"));
-        let slowest = durations.slowest(SLOWEST).into_iter();
-        Ok(Self { counts, slowest: slowest.map(|(took, test)| (took, format!("{name}: {test}"))).collect() })
+    pub(super) fn new() -> Self {
+        Self { started: Instant::now(), results: Mutex::default() }
     }
 
-    /// Adds another program's.
-    pub(crate) fn join(all: &Mutex<Self>, one: Self) {
-        let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
-        all.counts.join(&one.counts);
-        all.slowest.extend(one.slowest);
-        all.slowest.sort_unstable_by(|one, other| other.cmp(one));
-        all.slowest.truncate(SLOWEST);
+    pub(super) fn pass(&self, name: &str, seconds: f64) {
+        println!("ok {seconds:>6.1} s  {name}");
+        let mut results = self.lock();
+        results.passed += 1;
+        results.seconds_by_test.push((seconds, name.to_owned()));
     }
 
-    /// Names the slowest tests.
-    pub(crate) fn print_slowest(&self) {
-        println!("\nthe {SLOWEST} slowest tests:");
-        for (took, test) in &self.slowest {
-            println!("{:>7.1} s  {test}", took.as_secs_f64());
+    pub(super) fn fail(&self, name: &str, output: &str) {
+        println!("FAILED       {name}\n    {}\n", output.trim().replace('\n', "\n    "));
+        let mut results = self.lock();
+        results.failed += 1;
+        results.failures.push(name.to_owned());
+    }
+
+    /// Adds results that Cargo has already printed.
+    pub(super) fn add_counts(&self, passed: usize, failed: usize) {
+        let mut results = self.lock();
+        results.passed += passed;
+        results.failed += failed;
+    }
+
+    pub(super) fn summary(&self) -> String {
+        let results = self.lock();
+        format!("{} passed, {} failed", results.passed, results.failed)
+    }
+
+    /// Prints the slowest tests, the failures and the summary line.
+    pub(super) fn finish(self) -> ExitCode {
+        let summary = self.summary();
+        let mut results = self.lock();
+        if results.seconds_by_test.len() > SLOWEST {
+            results.seconds_by_test.sort_by(|a, b| b.0.total_cmp(&a.0));
+            println!("\nSlowest tests:");
+            for (seconds, name) in &results.seconds_by_test[..SLOWEST] {
+                println!("{seconds:>9.1} s  {name}");
+            }
         }
+        if !results.failures.is_empty() {
+            println!("\nFailures:\n    {}", results.failures.join("\n    "));
+        }
+        println!("\nFinished in {} s\n{summary}", self.started.elapsed().as_secs());
+        if results.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
-}
 
-/// Runs a command that tests, hands on each line as it comes, and adds up what the lines tell.
-pub(crate) fn watch(
-    mut command: Command,
-    shared: &Shared,
-    mut show: impl FnMut(&str, Instant),
-) -> Result<Counts> {
-    command.env(pair::SHARED, &shared.file).stdout(Stdio::piped());
-    let mut tests = command.spawn().context("start the tests")?;
-    let output = tests.stdout.take().context("read the tests' output")?;
-    let mut counts = Counts::default();
-    for line in BufReader::new(output).split(b'\n') {
-        let line = line.context("read the tests' output")?;
-        let line = String::from_utf8_lossy(&line);
-        show(&line, Instant::now());
-        counts.add(&line);
+    fn lock(&self) -> MutexGuard<'_, Results> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    counts.succeeded = tests.wait().context("wait for the tests")?.success();
-    Ok(counts)
 }

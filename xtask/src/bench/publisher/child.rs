@@ -1,4 +1,4 @@
-//! The bare publisher's process, from outside.
+//! Controls the bare publisher process over its stdin and stdout.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{self, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::bench::rig::Rig;
+use crate::bench::env::BenchEnv;
 
 const LIMIT: Duration = Duration::from_secs(1800);
 
-/// A bare publisher that waits for the word to go.
+/// A running bare publisher.
 pub(in crate::bench) struct Child {
     process: process::Child,
     stdin: ChildStdin,
@@ -21,39 +21,39 @@ pub(in crate::bench) struct Child {
 }
 
 impl Child {
-    /// Starts one that has read the outbox of `database`, and is connected.
-    pub(in crate::bench) async fn start(rig: &Rig, database: &str, options: &[String]) -> Result<Self> {
+    /// Starts the process and waits until it has loaded the outbox of `database` and connected.
+    pub(in crate::bench) async fn start(env: &BenchEnv, database: &str, options: &[String]) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe().context("find this program")?);
         command.arg("bench-publisher");
-        command.arg("--postgres").arg(rig.pair.postgres.admin_url(database));
-        command.arg("--rabbitmq").arg(rig.pair.rabbitmq.guest_url());
+        command.arg("--postgres").arg(env.pair.postgres.admin_url(database));
+        command.arg("--rabbitmq").arg(env.pair.rabbitmq.guest_url());
         command.args(options);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn().context("start the bare publisher")?;
-        let stdin = process.stdin.take().context("speak to the bare publisher")?;
-        let stdout = process.stdout.take().context("listen to the bare publisher")?;
+        let stdin = process.stdin.take().context("write to the bare publisher")?;
+        let stdout = process.stdout.take().context("read from the bare publisher")?;
         let mut child = Self { process, stdin, lines: BufReader::new(stdout).lines() };
         let line = child.line().await?;
         ensure!(line == "ready", "prepare the bare publisher: it said {line:?}");
         Ok(child)
     }
 
-    /// Lets it publish.
+    /// Starts the publishing.
     pub(in crate::bench) async fn go(&mut self) -> Result<()> {
-        self.stdin.write_all(b"go\n").await.context("give the word to go")
+        self.stdin.write_all(b"go\n").await.context("send the start signal")
     }
 
-    /// Waits until all its messages are confirmed; returns what it has to say.
+    /// Waits until all messages are confirmed and returns the result line.
     pub(in crate::bench) async fn done(&mut self) -> Result<String> {
         self.line().await
     }
 
-    /// What it has used of the machine.
+    /// The CPU and memory usage of the process.
     pub(in crate::bench) fn usage(&self) -> Result<Usage> {
         Usage::of(self.process.id().context("find the bare publisher: it has ended")?)
     }
 
-    /// Lets it end.
+    /// Closes stdin and waits for the process to exit.
     pub(in crate::bench) async fn end(mut self) -> Result<()> {
         drop(self.stdin);
         let exit = timeout(LIMIT, self.process.wait()).await.context("end the bare publisher in time")??;
@@ -63,7 +63,7 @@ impl Child {
 
     async fn line(&mut self) -> Result<String> {
         let line =
-            timeout(LIMIT, self.lines.next_line()).await.context("hear of the bare publisher in time")?;
-        line.context("listen to the bare publisher")?.context("listen to the bare publisher: it has ended")
+            timeout(LIMIT, self.lines.next_line()).await.context("read from the bare publisher in time")?;
+        line.context("read from the bare publisher")?.context("read from the bare publisher: it has ended")
     }
 }

@@ -1,4 +1,4 @@
-//! The events as messages, as the contract has them.
+//! Builds messages in the relay's default format from outbox rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,6 @@ const READ: &str = r#"
            extract(epoch from occurred_at)::bigint
       from postrider.outbox"#;
 
-/// One message.
 pub(super) struct Message {
     id: String,
     aggregate_type: String,
@@ -28,11 +27,11 @@ pub(super) struct Message {
     aggregate_seq: i64,
     occurred_at: String,
     timestamp: u64,
-    /// As long as a real one.
+    /// A placeholder with the length of a real `postrider_position`.
     position: String,
 }
 
-/// All that stands in the outbox.
+/// Loads every row of the outbox.
 pub(super) async fn read(url: &str) -> Result<Vec<Message>> {
     let sql = Sql::connect(url).await?;
     let rows = timeout(LIMIT, sql.query(READ, &[])).await.context("read the outbox in time")?;

@@ -1,4 +1,4 @@
-//! An application that writes one event a transaction, at a steady rate, and knows when each was committed.
+//! Writes one event per transaction at a constant rate and records the timing of each insert.
 
 use std::time::{Duration, Instant};
 
@@ -8,16 +8,16 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-/// Each waits for the disk at every commit: enough of them for the rate, on a disk that takes 10 ms.
+/// Enough connections to sustain the rate when each commit takes 10 ms.
 const CONNECTIONS: u32 = 16;
 const INSERT: &str = "
     insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, aggregate_seq)
     values ('order', $1, 'placed', $2::text::json, $3)
     returning id::text";
 
-/// Running connections.
+/// A group of writer tasks.
 pub(super) struct Writer {
-    /// Each connection ends once it has written so many events.
+    /// Once set, each connection stops when it has written this many events.
     stop: watch::Sender<Option<usize>>,
     tasks: JoinSet<Result<Vec<Written>>>,
 }
@@ -25,14 +25,14 @@ pub(super) struct Writer {
 /// One committed event.
 pub(super) struct Written {
     pub(super) id: String,
-    /// When the insert, which commits by itself, was sent.
+    /// When the autocommit insert was sent.
     pub(super) sent: Instant,
-    /// When its answer came.
+    /// When the response arrived.
     pub(super) answered: Instant,
 }
 
 impl Writer {
-    /// Starts to write so many events a second.
+    /// Starts writing `rate` events per second.
     pub(super) fn start(url: &str, rate: u32) -> Self {
         let (stop, stopped) = watch::channel(None);
         let mut tasks = JoinSet::new();
@@ -42,7 +42,7 @@ impl Writer {
         Self { stop, tasks }
     }
 
-    /// Ends after what is under way, and not before at least so many events are written; returns all that were.
+    /// Stops once `least` events have been written and returns all written events.
     pub(super) async fn stop(mut self, least: u32) -> Result<Vec<Written>> {
         self.stop.send_replace(Some(least.div_ceil(CONNECTIONS) as usize));
         let mut all = Vec::new();
@@ -63,7 +63,7 @@ async fn write(
     let insert = sql.prepare(INSERT).await.context("prepare the insert")?;
     let mut random = fastrand::Rng::with_seed(number.into());
     let mut written = Vec::new();
-    // In turn, not all at once.
+    // Stagger the connections evenly.
     let beat = Duration::from_secs(CONNECTIONS.into()) / rate;
     sleep(beat * number / CONNECTIONS).await;
     let mut beat = interval(beat);

@@ -1,0 +1,305 @@
+//! Throughput measurements. The same backlog is drained by the bare publisher, the relay and
+//! `pg_recvlogical`, and by a relay that is killed repeatedly or has no bound queue.
+
+use std::fmt;
+use std::process::{ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::Sql;
+use testenv::consumer::{Delivery, Queue};
+use testenv::relay::{Program, Usage};
+use tokio::process::Command;
+use tokio::time::sleep;
+use tokio_postgres::types::PgLsn;
+
+use super::backlog::Case;
+use super::depth::Depth;
+use super::env::BenchEnv;
+use super::publisher::Child;
+
+const LIMIT: Duration = Duration::from_secs(60);
+/// The number of kills, spread evenly over the backlog.
+const KILLS: u32 = 3;
+/// The interval for sampling the walsender's CPU time.
+const PAUSE: Duration = Duration::from_millis(5);
+const PLUGIN: [(&str, &str); 3] =
+    [("proto_version", "1"), ("publication_names", "postrider"), ("messages", "true")];
+
+/// The results of one run of a case.
+pub(super) struct Run {
+    /// The bare publisher.
+    pub(super) publisher: Reading,
+    /// The relay.
+    pub(super) relay: Reading,
+    /// Present only for the first case.
+    pub(super) extras: Option<Extras>,
+}
+
+/// Measurements that vary little between cases.
+pub(super) struct Extras {
+    /// `pg_recvlogical`.
+    pub(super) recvlogical: Reading,
+    /// The mean number of duplicates after killing the relay at full throughput.
+    pub(super) duplicates_per_kill: f64,
+    /// The relay with no bound queue. Every message is returned and accepted as unrouted.
+    pub(super) unrouted: Reading,
+}
+
+impl Run {
+    /// The relay's throughput relative to the bare publisher's.
+    pub(super) fn ratio(&self) -> f64 {
+        self.relay.events_per_s / self.publisher.events_per_s
+    }
+}
+
+/// One measurement. CPU times are in microseconds per event, and 0 where they do not apply.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Reading {
+    pub(super) events_per_s: f64,
+    pub(super) own_us: f64,
+    pub(super) walsender_us: f64,
+    pub(super) broker_us: f64,
+    pub(super) peak_rss_mib: f64,
+}
+
+/// The state shared by the measurements of a case.
+struct Drain<'a> {
+    env: &'a BenchEnv,
+    database: &'a str,
+    sql: Sql,
+    case: &'a Case,
+    /// The end of the WAL after the backlog was written.
+    end: PgLsn,
+}
+
+/// Measures the bare publisher and the relay `runs` times, alternating so that noise affects both. With
+/// `extras`, also takes the [`Extras`] measurements.
+pub(super) async fn drain(
+    env: &BenchEnv,
+    database: &str,
+    case: &Case,
+    runs: u32,
+    extras: bool,
+) -> Result<Vec<Run>> {
+    let sql = env.database(database).await?;
+    let slot = |name: &str, run: u32| format!("{database}_{name}{run}");
+    // Each measurement needs its own slot, created before the backlog is written.
+    for run in 1..=runs {
+        let names: &[_] = if extras { &["relay", "killed", "unrouted", "recv"] } else { &["relay"] };
+        for name in names {
+            env.relay(database, &slot(name, run)).await?;
+        }
+    }
+    let end = case.write(&sql).await?;
+    let drain = Drain { env, database, sql, case, end };
+    let mut all = Vec::new();
+    for run in 1..=runs {
+        let note =
+            |name: &str, reading: &dyn fmt::Display| eprintln!("run {run} of {runs}: {name} {reading}");
+        let slot = |name: &str| slot(name, run);
+        // Swap the order in each run to cancel out drift in the machine's speed.
+        let ((publisher, sent), (relay, relayed)) = if run % 2 == 1 {
+            let publisher = drain.publisher().await?;
+            (publisher, drain.relay(&slot("relay")).await?)
+        } else {
+            let relay = drain.relay(&slot("relay")).await?;
+            (drain.publisher().await?, relay)
+        };
+        ensure_same_shape(&sent, &relayed)?;
+        note("bare publisher:", &publisher);
+        note("relay:", &relay);
+        let extras = if extras {
+            let recvlogical = drain.recvlogical(&slot("recv")).await.context("measure pg_recvlogical")?;
+            note("pg_recvlogical:", &recvlogical);
+            let duplicates_per_kill = drain.kills(&slot("killed")).await.context("measure kills")?;
+            note("duplicates per kill:", &duplicates_per_kill.round());
+            let unrouted = drain.unrouted(&slot("unrouted")).await.context("measure without a queue")?;
+            note("relay without a queue:", &unrouted);
+            Some(Extras { recvlogical, duplicates_per_kill, unrouted })
+        } else {
+            None
+        };
+        all.push(Run { publisher, relay, extras });
+    }
+    env.remove(database).await?;
+    Ok(all)
+}
+
+impl Drain<'_> {
+    async fn recvlogical(&self, slot: &str) -> Result<Reading> {
+        let postgres = &self.env.pair.postgres;
+        let mut command = Command::new(postgres.bin().join("pg_recvlogical"));
+        command.arg("--dbname").arg(postgres.admin_url(self.database)).args(["--slot", slot, "--start"]);
+        command.args(["--no-loop", "--file", "/dev/null", "--endpos", &self.end.to_string()]);
+        for (name, value) in PLUGIN {
+            command.arg("--option").arg(format!("{name}={value}"));
+        }
+        let started = Instant::now();
+        let mut reader = command.stdin(Stdio::null()).kill_on_drop(true).spawn()?;
+        let walsender = self.env.walsender(&self.sql, slot).await?;
+        let mut used = Duration::ZERO;
+        let exit: ExitStatus = loop {
+            // The walsender exits with its client, so keep the last successful sample.
+            used = Usage::of(walsender).map_or(used, |usage| usage.cpu.max(used));
+            if let Some(exit) = reader.try_wait()? {
+                break exit;
+            }
+            sleep(PAUSE).await;
+        };
+        let took = started.elapsed();
+        ensure!(exit.success(), "read the log: {exit}");
+        self.env.acknowledged(&self.sql, slot, self.end).await?;
+        Ok(Reading {
+            events_per_s: f64::from(self.case.events) / took.as_secs_f64(),
+            walsender_us: self.per_event(used),
+            ..Reading::default()
+        })
+    }
+
+    async fn publisher(&self) -> Result<(Reading, Delivery)> {
+        let (queue, depth) = self.empty_queue().await?;
+        let mut child =
+            Child::start(self.env, self.database, &[format!("--out={}", self.case.out())]).await?;
+        let (broker, own) = (self.env.broker_cpu()?, child.usage()?.cpu);
+        child.go().await?;
+        let events_per_s = depth.fill(self.case.events).await?;
+        child.done().await?;
+        let reading = Reading {
+            events_per_s,
+            own_us: self.per_event(child.usage()?.cpu.saturating_sub(own)),
+            broker_us: self.per_event(self.env.broker_cpu()?.saturating_sub(broker)),
+            ..Reading::default()
+        };
+        child.end().await?;
+        Ok((reading, self.close(queue, depth).await?))
+    }
+
+    async fn relay(&self, slot: &str) -> Result<(Reading, Delivery)> {
+        let (queue, depth) = self.empty_queue().await?;
+        let filled = depth.fill(self.case.events);
+        let reading = self.relayed(slot, &self.program(slot), filled).await?;
+        Ok((reading, self.close(queue, depth).await?))
+    }
+
+    /// With no queue to poll, this measures from the relay's start until the slot is fully acknowledged.
+    async fn unrouted(&self, slot: &str) -> Result<Reading> {
+        self.env.wait_idle().await?;
+        // By default each route would be retried for minutes.
+        let program = self.program(slot).set("quarantine.unrouted", "accept").set("retry.attempts", "1");
+        let started = Instant::now();
+        let acknowledged = async {
+            self.env.acknowledged(&self.sql, slot, self.end).await?;
+            Ok(f64::from(self.case.events) / started.elapsed().as_secs_f64())
+        };
+        self.relayed(slot, &program, acknowledged).await
+    }
+
+    /// Runs the relay until `arrived` returns the throughput, and records resource usage.
+    async fn relayed(
+        &self,
+        slot: &str,
+        program: &Program,
+        arrived: impl Future<Output = Result<f64>>,
+    ) -> Result<Reading> {
+        let broker = self.env.broker_cpu()?;
+        let mut relay = program.run()?;
+        let events_per_s =
+            arrived.await.with_context(|| format!("the relay's log:\n{}", relay.log_text()))?;
+        let walsender = self.env.walsender(&self.sql, slot).await?;
+        let (own, walsender) = (relay.usage()?, Usage::of(walsender)?.cpu);
+        let broker = self.env.broker_cpu()?.saturating_sub(broker);
+        let peak_rss = u32::try_from(own.peak_rss_bytes / 1024).context("measure the relay's memory")?;
+        // Wait for the acknowledgement, so that no duplicates can follow.
+        self.env.acknowledged(&self.sql, slot, self.end).await?;
+        let exit = relay.terminate(LIMIT).await?;
+        ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
+        Ok(Reading {
+            events_per_s,
+            own_us: self.per_event(own.cpu),
+            walsender_us: self.per_event(walsender),
+            broker_us: self.per_event(broker),
+            peak_rss_mib: f64::from(peak_rss) / 1024.0,
+        })
+    }
+
+    /// Kills the relay repeatedly at full throughput and returns the duplicates per kill.
+    async fn kills(&self, slot: &str) -> Result<f64> {
+        let program = self.program(slot);
+        let (queue, depth) = self.empty_queue().await?;
+        for kill in 1..=KILLS {
+            let mut relay = program.run()?;
+            // The queue length includes duplicates, so later kills come slightly early.
+            depth.reach(self.case.events / (KILLS + 1) * kill).await?;
+            relay.kill().await?;
+        }
+        let mut relay = program.run()?;
+        self.env.acknowledged(&self.sql, slot, self.end).await?;
+        let exit = relay.terminate(LIMIT).await?;
+        ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
+        self.env.wait_idle().await?;
+        let (count, events) = (depth.count().await?, self.case.events);
+        ensure!(count >= events, "validate the run: {count} messages of {events} events");
+        queue.delete().await?;
+        Ok(f64::from(count - events) / f64::from(KILLS))
+    }
+
+    fn program(&self, slot: &str) -> Program {
+        self.env.program(self.database, slot).set("rabbitmq.events_per_key", self.case.per_key.to_string())
+    }
+
+    async fn empty_queue(&self) -> Result<(Queue, Depth)> {
+        let queue = self.env.queue(self.case.queue).await?;
+        let depth = Depth::open(queue.url(), queue.name()).await?;
+        ensure!(depth.count().await? == 0, "find the queue empty");
+        self.env.wait_idle().await?;
+        Ok((queue, depth))
+    }
+
+    /// Checks the message count, deletes the queue and returns its first message.
+    async fn close(&self, queue: Queue, depth: Depth) -> Result<Delivery> {
+        let (count, events) = (depth.count().await?, self.case.events);
+        ensure!(count == events, "validate the run: {count} messages of {events} events");
+        let first = queue.take().await?.context("take a message out of a full queue")?;
+        queue.delete().await?;
+        Ok(first)
+    }
+
+    fn per_event(&self, cpu: Duration) -> f64 {
+        cpu.as_secs_f64() * 1e6 / f64::from(self.case.events)
+    }
+}
+
+impl fmt::Display for Reading {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { events_per_s, own_us, walsender_us, broker_us, peak_rss_mib } = self;
+        write!(
+            f,
+            "{events_per_s:.0} events/s; CPU µs/event: own {own_us:.1}, walsender {walsender_us:.1}, "
+        )?;
+        write!(f, "broker {broker_us:.1}; peak RSS {peak_rss_mib:.1} MiB")
+    }
+}
+
+/// Checks that both publishers send the same properties, header types and body size.
+fn ensure_same_shape(one: &Delivery, other: &Delivery) -> Result<()> {
+    let shape = |delivery: &Delivery| {
+        let headers: Vec<_> =
+            delivery.headers.iter().map(|(name, value)| format!("{name} {}", value.letter())).collect();
+        let sent = &delivery.properties;
+        let properties = [
+            sent.content_type.clone(),
+            sent.delivery_mode.map(|mode| mode.to_string()),
+            sent.message_type.clone(),
+            sent.app_id.clone(),
+            sent.message_id.as_ref().map(|id| id.len().to_string()),
+            sent.timestamp.map(|seconds| seconds.to_string().len().to_string()),
+            sent.correlation_id.clone(),
+        ];
+        let route = (delivery.exchange.clone(), delivery.routing_key.clone());
+        (route, properties, headers, delivery.body.len())
+    };
+    let (one, other) = (shape(one), shape(other));
+    ensure!(one == other, "compare like with like: the bare publisher sends {one:?}, the relay {other:?}");
+    Ok(())
+}

@@ -1,0 +1,219 @@
+//! `cargo xtask dashboard`: generates the Grafana dashboard from the metric tables in the documentation.
+//!
+//! Other tests keep those tables in step with the code. Metrics without a panel in [`ROWS`] get one in a
+//! final row.
+
+mod metric;
+mod panel;
+mod schema;
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+
+use metric::{Metric, read};
+use panel::{Panel, Unit};
+
+const DASHBOARD: &str = "crates/postrider/dist/grafana/postrider.json";
+/// Grafana's grid has 24 columns.
+const COLUMNS: usize = 24;
+const HEIGHT: usize = 8;
+
+/// The dashboard's rows, each with a title and panels.
+const ROWS: &[(&str, &[Panel])] = &[
+    (
+        "Delivery",
+        &[
+            Panel("State of the relays", Unit::State, &["postrider_ready"]),
+            Panel(
+                "Events delivered",
+                Unit::PerSecond,
+                &["postrider_events_published_total", "postrider_events_unrouted_total"],
+            ),
+            Panel("Commit-to-confirm latency", Unit::Seconds, &["postrider_delivery_seconds"]),
+            Panel(
+                "Age of the oldest outstanding event",
+                Unit::Seconds,
+                &["postrider_oldest_unconfirmed_seconds"],
+            ),
+        ],
+    ),
+    (
+        "Delivery failures",
+        &[
+            Panel("Retries", Unit::PerSecond, &["postrider_events_retried_total"]),
+            Panel(
+                "Events quarantined or held",
+                Unit::PerSecond,
+                &["postrider_events_quarantined_total", "postrider_events_held_total"],
+            ),
+            Panel("Events in quarantine", Unit::Number, &["postrider_quarantine_events"]),
+        ],
+    ),
+    (
+        "Postgres",
+        &[
+            Panel(
+                "Slot lag and retained WAL",
+                Unit::Bytes,
+                &["postrider_slot_lag_bytes", "postrider_slot_retained_bytes"],
+            ),
+            Panel("WAL remaining until the slot is invalidated", Unit::Bytes, &["postrider_slot_safe_bytes"]),
+            Panel("Slot WAL status", Unit::State, &["postrider_slot_wal_status"]),
+        ],
+    ),
+    (
+        "Relay and broker",
+        &[
+            Panel("Publish-to-confirm latency", Unit::Seconds, &["postrider_publish_seconds"]),
+            Panel(
+                "Events in memory",
+                Unit::Number,
+                &["postrider_in_flight_events", "postrider_unreported_events"],
+            ),
+            Panel("Bytes in memory", Unit::Bytes, &["postrider_in_flight_bytes"]),
+            Panel("Outages", Unit::PerSecond, &["postrider_sessions_total"]),
+        ],
+    ),
+    (
+        "Canary",
+        &[
+            Panel("Round-trip time", Unit::Seconds, &["postrider_canary_seconds"]),
+            Panel("Time since the last canary", Unit::Seconds, &["postrider_canary_age_seconds"]),
+        ],
+    ),
+    (
+        "Consumers with an inbox",
+        &[
+            Panel(
+                "Messages handled, and duplicates",
+                Unit::PerSecond,
+                &["postrider_inbox_handled_total", "postrider_inbox_duplicates_total"],
+            ),
+            Panel(
+                "Failures",
+                Unit::PerSecond,
+                &["postrider_inbox_retries_total", "postrider_inbox_parked_total"],
+            ),
+            Panel("Handler duration", Unit::Seconds, &["postrider_inbox_handler_seconds"]),
+        ],
+    ),
+];
+
+/// Writes the dashboard. With `check`, also validates it against Grafana's TypeScript types.
+pub(crate) fn write(root: &Path, check: bool) -> Result<()> {
+    let text = serde_json::to_string_pretty(&dashboard(root)?).context("write the dashboard as JSON")?;
+    let path = root.join(DASHBOARD);
+    std::fs::write(&path, text + "\n").with_context(|| format!("write {}", path.display()))?;
+    println!("wrote {DASHBOARD}");
+    if check { schema::check(&path) } else { Ok(()) }
+}
+
+fn metrics(root: &Path) -> Result<Vec<Metric>> {
+    let is_manual = |path: &&String| Path::new(path).extension().is_some_and(|extension| extension == "md");
+    let mut metrics = Vec::new();
+    for page in crate::workspace::files(root)?.iter().filter(is_manual) {
+        let text = std::fs::read_to_string(root.join(page)).with_context(|| format!("read {page}"))?;
+        metrics.extend(read(&text));
+    }
+    metrics.sort_by(|a, b| a.name.cmp(&b.name));
+    metrics.dedup_by(|a, b| a.name == b.name);
+    ensure!(!metrics.is_empty(), "find a table of metrics in the documentation");
+    Ok(metrics)
+}
+
+/// Builds the dashboard's JSON model.
+fn dashboard(root: &Path) -> Result<Value> {
+    let metrics = metrics(root)?;
+    let find = |name: &str| {
+        let found = metrics.iter().find(|metric| metric.name == name);
+        found.with_context(|| format!("find the metric {name} in the manuals: the dashboard shows it"))
+    };
+    let mut grid = Grid::default();
+    for (title, panels) in ROWS {
+        grid.row(title);
+        for Panel(title, unit, names) in *panels {
+            let shown = names.iter().map(|name| find(name)).collect::<Result<Vec<_>>>()?;
+            grid.add(panels.len(), |id, place| panel::json(id, &place, title, *unit, &shown));
+        }
+    }
+    let placed: Vec<&str> =
+        ROWS.iter().flat_map(|(_, panels)| *panels).flat_map(|Panel(.., names)| *names).copied().collect();
+    let rest: Vec<_> = metrics.iter().filter(|metric| !placed.contains(&&*metric.name)).collect();
+    if !rest.is_empty() {
+        grid.row("More");
+    }
+    for metric in rest {
+        let title = metric.name.trim_start_matches("postrider_").trim_end_matches("_total").replace('_', " ");
+        grid.add(3, |id, place| panel::json(id, &place, &title, Unit::of(metric), &[metric]));
+    }
+    Ok(json!({
+        "title": "Postrider",
+        "uid": "postrider",
+        "description": "Postrider's relays, slots and consumers. Written by `cargo xtask dashboard`.",
+        "tags": ["postrider", "postgresql", "rabbitmq"],
+        "schemaVersion": 39,
+        "version": 1,
+        "editable": true,
+        "graphTooltip": 1,
+        "refresh": "30s",
+        "time": {"from": "now-3h", "to": "now"},
+        "timezone": "browser",
+        "annotations": {"list": []},
+        "links": [],
+        "templating": {"list": [
+            {
+                "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
+                "hide": 0, "multi": false, "includeAll": false, "refresh": 1, "regex": "", "options": [],
+            },
+            {
+                "name": "slot", "label": "Slot", "type": "query", "datasource": panel::source(),
+                "query": {"query": "label_values(postrider_ready, slot)", "refId": "slot"},
+                "hide": 0, "multi": true, "includeAll": true, "allValue": ".*", "refresh": 2, "sort": 1, "regex": "",
+                "options": [], "current": {"text": "All", "value": "$__all"},
+            },
+        ]},
+        "panels": grid.panels,
+    }))
+}
+
+/// Lays out panels from left to right and top to bottom.
+#[derive(Default)]
+struct Grid {
+    panels: Vec<Value>,
+    x: usize,
+    y: usize,
+}
+
+impl Grid {
+    fn row(&mut self, title: &str) {
+        self.wrap();
+        let place = json!({"x": 0, "y": self.y, "w": COLUMNS, "h": 1});
+        let id = self.panels.len() + 1;
+        self.panels.push(
+            json!({"id": id, "type": "row", "title": title, "collapsed": false, "gridPos": place, "panels": []}),
+        );
+        self.y += 1;
+    }
+
+    /// Adds a panel that is one of `per_row` equally wide panels.
+    fn add(&mut self, per_row: usize, panel: impl FnOnce(usize, Value) -> Value) {
+        let width = COLUMNS / per_row;
+        if self.x + width > COLUMNS {
+            self.wrap();
+        }
+        let place = json!({"x": self.x, "y": self.y, "w": width, "h": HEIGHT});
+        self.panels.push(panel(self.panels.len() + 1, place));
+        self.x += width;
+    }
+
+    fn wrap(&mut self) {
+        if self.x > 0 {
+            (self.x, self.y) = (0, self.y + HEIGHT);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! Builds the queries and JSON model of a Grafana panel.
+
+use serde_json::{Value, json};
+
+use super::metric::{Kind, Metric};
+
+/// A panel's title, unit and metrics.
+pub(super) struct Panel(pub(super) &'static str, pub(super) Unit, pub(super) &'static [&'static str]);
+
+/// The unit of a panel's values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unit {
+    PerSecond,
+    Seconds,
+    Bytes,
+    Number,
+    /// An enumeration. The series of the current state is 1 and all others are 0.
+    State,
+}
+
+impl Unit {
+    /// Derives the unit from the metric's type and name.
+    pub(super) fn of(metric: &Metric) -> Self {
+        match metric.kind {
+            Kind::Counter => Unit::PerSecond,
+            _ if metric.name.ends_with("_seconds") => Unit::Seconds,
+            _ if metric.name.ends_with("_bytes") => Unit::Bytes,
+            _ => Unit::Number,
+        }
+    }
+
+    /// Grafana's identifier for the unit.
+    fn id(self) -> &'static str {
+        match self {
+            Unit::PerSecond => "cps",
+            Unit::Seconds => "s",
+            Unit::Bytes => "bytes",
+            Unit::Number | Unit::State => "short",
+        }
+    }
+}
+
+/// A reference to the dashboard's data source variable.
+pub(super) fn source() -> Value {
+    json!({"type": "prometheus", "uid": "${datasource}"})
+}
+
+/// Builds the panel's JSON model.
+pub(super) fn json(id: usize, place: &Value, title: &str, unit: Unit, metrics: &[&Metric]) -> Value {
+    let single = metrics.len() == 1;
+    let targets: Vec<Value> = metrics
+        .iter()
+        .flat_map(|metric| queries(metric, unit, single))
+        .zip('A'..)
+        .map(|((expr, legend), letter)| {
+            json!({
+                "refId": letter, "datasource": source(), "expr": expr, "legendFormat": legend,
+                "range": true, "instant": false, "editorMode": "code",
+            })
+        })
+        .collect();
+    let help: Vec<_> = metrics.iter().map(|metric| metric.help.as_str()).collect();
+    let (kind, custom, options) = match unit {
+        Unit::State => (
+            "state-timeline",
+            json!({"fillOpacity": 80, "lineWidth": 0}),
+            json!({
+                "mergeValues": true, "showValue": "never", "alignValue": "left", "rowHeight": 0.9,
+                "legend": {"displayMode": "list", "placement": "bottom", "showLegend": false, "calcs": []},
+                "tooltip": {"mode": "single", "sort": "none"},
+            }),
+        ),
+        _ => (
+            "timeseries",
+            json!({"drawStyle": "line", "lineWidth": 1, "fillOpacity": 10, "showPoints": "auto", "spanNulls": false}),
+            json!({
+                "legend": {"displayMode": "list", "placement": "bottom", "showLegend": true, "calcs": []},
+                "tooltip": {"mode": "multi", "sort": "desc"},
+            }),
+        ),
+    };
+    json!({
+        "id": id,
+        "type": kind,
+        "title": title,
+        "description": help.join(" "),
+        "gridPos": place,
+        "datasource": source(),
+        "targets": targets,
+        "fieldConfig": {"defaults": {"unit": unit.id(), "min": 0, "custom": custom}, "overrides": []},
+        "options": options,
+    })
+}
+
+/// Returns each query with its legend. The legend names the metric unless it is the `single` one in the
+/// panel.
+fn queries(metric: &Metric, unit: Unit, single: bool) -> Vec<(String, String)> {
+    let Metric { name, kind, labels, .. } = metric;
+    let origin = metric.origin();
+    let chosen = if origin == "slot" { "{slot=~\"$slot\"}" } else { "" };
+    let by = [vec![origin.to_owned()], labels.clone()].concat();
+    let mut legend = by.iter().map(|label| format!("{{{{{label}}}}}")).collect::<Vec<_>>().join(" ");
+    if !single {
+        let word = name.trim_start_matches("postrider_").trim_end_matches("_total").replace('_', " ");
+        legend = format!("{legend} {word}");
+    }
+    let by = by.join(", ");
+    match kind {
+        // Filter out zeros, so that only states that occurred get a row.
+        Kind::Gauge if unit == Unit::State => {
+            vec![(format!("max by ({by}) ({name}{chosen}) > 0"), legend)]
+        }
+        Kind::Gauge => vec![(format!("max by ({by}) ({name}{chosen})"), legend)],
+        Kind::Counter => vec![(format!("sum by ({by}) (rate({name}{chosen}[$__rate_interval]))"), legend)],
+        Kind::Histogram => [("0.5", "median"), ("0.99", "99 %")]
+            .map(|(share, word)| {
+                let buckets = format!("sum by (le, {by}) (rate({name}_bucket{chosen}[$__rate_interval]))");
+                (format!("histogram_quantile({share}, {buckets})"), format!("{legend} {word}"))
+            })
+            .to_vec(),
+    }
+}

@@ -1,0 +1,49 @@
+//! `cargo xtask picture`: takes the documentation's screenshot of the status page.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use serde_json::json;
+use testenv::Browser;
+use testenv::consumer::Consumer;
+use testenv::writer::{Load, Writer};
+use tokio::time::sleep;
+
+use crate::demo::{Fixture, start};
+
+const PICTURE: &str = "crates/postrider/dist/page.webp";
+/// Longer than the window over which the page computes its event rate.
+const WORK: Duration = Duration::from_secs(12);
+
+/// Events for a missing exchange, so that the page has a problem to show.
+const TROUBLE: &str = "
+    insert into postrider.outbox (aggregate_type, aggregate_id, event_type, exchange)
+    select 'invoice', id, 'archived', 'archive' from generate_series(1, 2) as id;";
+
+/// Runs the relay under load and saves the screenshot.
+pub(crate) async fn take(root: &Path, yes: bool) -> Result<()> {
+    let servers = crate::install::servers_and_languages(yes)?;
+    let fixture = Fixture::new(root, &crate::workspace::build_relay(root)?, servers).await?;
+    let _consumer = Consumer::start(&fixture.queue).await?;
+    let relay = start(&fixture.program).await?;
+    let load = Load { transactions_per_second: Some(300.0), ..Load::default() };
+    let mut writer = Writer::start(&fixture.shop_url, &load);
+    fixture.admin().await?.batch_execute(TROUBLE).await.context("write undeliverable events")?;
+    sleep(WORK).await;
+
+    let browser = Browser::start().await?;
+    let mut size = json!({"width": 1100, "height": 800, "deviceScaleFactor": 1.5, "mobile": false});
+    browser.devtools("Emulation.setDeviceMetricsOverride", &size).await?;
+    browser.open(&format!("http://{}/", relay.http_address().await?)).await?;
+    size["height"] = browser.run("return document.documentElement.scrollHeight").await?;
+    browser.devtools("Emulation.setDeviceMetricsOverride", &size).await?;
+    let picture = browser.picture("webp").await?;
+    writer.stop().await?;
+    let path = root.join(PICTURE);
+    std::fs::create_dir_all(path.parent().context("find the picture's folder")?)
+        .context("create a folder")?;
+    std::fs::write(&path, &picture).with_context(|| format!("write {}", path.display()))?;
+    println!("{PICTURE}: {} bytes", picture.len());
+    Ok(())
+}

@@ -1,0 +1,6 @@
+//! Long-running end-to-end scenarios on real servers.
+
+pub(crate) mod alerts;
+pub(crate) mod chaos;
+pub(crate) mod interop;
+pub(crate) mod logins;

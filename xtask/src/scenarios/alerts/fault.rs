@@ -1,0 +1,168 @@
+//! The faults that trigger alerts, and the runbook's fix for each.
+
+use anyhow::{Context as _, Result};
+use testenv::consumer::{Queue, QueueKind, Value};
+use testenv::eventually;
+
+use super::consumer::Watched;
+use super::fixture::{Fixture, LIMIT};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    FullQueue,
+    BrokerStopped,
+    BrokerBlocked,
+    NoBinding,
+    NoStandby,
+    NoRelay,
+    Replay,
+    HandlerFails,
+}
+
+/// Five events for a queue that holds one message.
+const EVENTS_FOR_A_FULL_QUEUE: &str = "
+    insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, exchange, routing_key)
+    select 'full', n::text, 'placed', '{}', '', 'full' from generate_series(1, 5) n";
+/// Events that make the consumer's handler fail.
+const BAD_EVENTS: &str = "
+    insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+    select 'bad', n::text, 'bad', '{}' from generate_series(1, 30) n";
+/// The slot may retain six WAL segments of 16 MB.
+const KEEP: &str = "96MB";
+const FILL_A_SEGMENT: &str = "select pg_logical_emit_message(false, 'fill', 'x'); select pg_switch_wal()";
+
+impl Fault {
+    pub(super) const ALL: [Fault; 8] = [
+        Fault::FullQueue,
+        Fault::BrokerStopped,
+        Fault::BrokerBlocked,
+        Fault::NoBinding,
+        Fault::NoStandby,
+        Fault::NoRelay,
+        Fault::Replay,
+        Fault::HandlerFails,
+    ];
+
+    pub(super) fn description(self) -> &'static str {
+        match self {
+            Fault::FullQueue => "a full queue rejects events while the WAL grows",
+            Fault::BrokerStopped => "the broker is stopped",
+            Fault::BrokerBlocked => "the broker has a memory alarm",
+            Fault::NoBinding => "no queue is bound any more",
+            Fault::NoStandby => "the standby relay is killed",
+            Fault::NoRelay => "both relays are killed",
+            Fault::Replay => "all events are replayed twice",
+            Fault::HandlerFails => "a consumer's handler always fails for some events",
+        }
+    }
+
+    /// The alerts that must fire. Additional alerts are allowed.
+    pub(super) fn raises(self) -> &'static [&'static str] {
+        match self {
+            Fault::FullQueue => &[
+                "PostriderEventsLate",
+                "PostriderSlotRetainsWal",
+                "PostriderSlotNearlyLost",
+                "PostriderSlotNotReserved",
+            ],
+            Fault::BrokerStopped => &["PostriderNotProgressing", "PostriderCanarySilent"],
+            Fault::BrokerBlocked => &["PostriderBlocked"],
+            Fault::NoBinding => &["PostriderQuarantineGrows", "PostriderHeld"],
+            Fault::NoStandby => &["PostriderStandbyMissing"],
+            Fault::NoRelay => &["PostriderAbsent"],
+            Fault::Replay => &["PostriderInboxDuplicates"],
+            Fault::HandlerFails => &["PostriderInboxRetries", "PostriderInboxFailed"],
+        }
+    }
+
+    pub(super) async fn inject(self, fixture: &mut Fixture) -> Result<()> {
+        let env = &fixture.env;
+        match self {
+            Fault::FullQueue => {
+                fixture.pair.postgres.configure(&[("max_slot_wal_keep_size", KEEP)])?;
+                fixture.pair.postgres.reload()?;
+                full_queue(fixture).await?;
+                let sql = env.sql().await?;
+                sql.batch_execute(EVENTS_FOR_A_FULL_QUEUE).await.context("write the events")?;
+                eventually("the slot to exceed its WAL limit", LIMIT, async || {
+                    sql.batch_execute(FILL_A_SEGMENT).await?;
+                    let status =
+                        "select wal_status = 'unreserved' from pg_replication_slots where slot_name = $1";
+                    Ok(sql.query_one(status, &[&env.name()]).await?.get::<_, bool>(0).then_some(()))
+                })
+                .await
+            }
+            Fault::BrokerStopped => {
+                fixture.pair.rabbitmq.remember_queues().await?;
+                fixture.pair.rabbitmq.stop().await.map(drop)
+            }
+            Fault::BrokerBlocked => fixture.pair.rabbitmq.block().await,
+            Fault::NoBinding => env.queue.unbind(env.name(), "#").await,
+            Fault::NoStandby => fixture.relays.pop().context("find the standby")?.1.kill().await,
+            Fault::NoRelay => {
+                // Kill the standby first, so that it cannot take over.
+                while let Some((_, mut relay)) = fixture.relays.pop() {
+                    relay.kill().await?;
+                }
+                Ok(())
+            }
+            Fault::Replay => {
+                let sql = env.sql().await?;
+                let since = sql.query_one("select now()::text", &[]).await?.get::<_, String>(0);
+                let watched =
+                    Watched::start(&fixture.root, &fixture.example, env, &fixture.prometheus).await?;
+                fixture.consumer = Some(watched);
+                for _ in 0..2 {
+                    fixture.env.admin.expect(&["replay", "--since", &since]).await?;
+                }
+                Ok(())
+            }
+            Fault::HandlerFails => Ok(env.sql().await?.batch_execute(BAD_EVENTS).await?),
+        }
+    }
+
+    pub(super) async fn fix(self, fixture: &mut Fixture) -> Result<()> {
+        let env = &fixture.env;
+        match self {
+            Fault::FullQueue => {
+                fixture.pair.postgres.configure(&[("max_slot_wal_keep_size", "-1")])?;
+                fixture.pair.postgres.reload()?;
+                let full = full_queue(fixture).await?;
+                let relay = fixture.active_relay()?;
+                eventually("the last event to be taken", LIMIT, async || {
+                    full.purge().await?;
+                    let oldest = relay.metric("postrider_oldest_unconfirmed_seconds").await?;
+                    Ok((oldest < 5.0).then_some(()))
+                })
+                .await
+            }
+            Fault::BrokerStopped => fixture.pair.rabbitmq.start_again().await,
+            Fault::BrokerBlocked => fixture.pair.rabbitmq.unblock().await,
+            Fault::NoBinding => {
+                env.queue.bind(env.name(), "#").await?;
+                fixture.active_relay()?.wait_ready(LIMIT).await?;
+                fixture.env.admin.expect(&["quarantine", "retry", "--all"]).await.map(drop)
+            }
+            Fault::NoStandby | Fault::NoRelay => fixture.start().await,
+            Fault::Replay => Ok(()),
+            Fault::HandlerFails => {
+                let sql = env.sql().await?;
+                let failed = "select message_id from postrider.inbox where status = 'failed'";
+                for row in sql.query(failed, &[]).await? {
+                    let id = row.get::<_, &str>(0);
+                    env.admin
+                        .expect(&["inbox", "discard", "--consumer", "report", "--id", id, "--yes"])
+                        .await?;
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Declares a queue that holds one message and rejects further ones.
+async fn full_queue(fixture: &Fixture) -> Result<Queue> {
+    let arguments =
+        [("x-max-length", Value::Long(1)), ("x-overflow", Value::Text("reject-publish".to_owned()))];
+    Queue::declare(&fixture.env.scope.amqp_url(), "full", QueueKind::Classic, &arguments).await
+}

@@ -1,0 +1,117 @@
+//! `cargo xtask chaos`: injects a seeded sequence of faults into the servers, network and relay under
+//! constant load.
+//!
+//! Afterwards the quarantine is retried and the queue is drained. The oracle then checks for lost,
+//! uncommitted, reordered, altered and wrongly duplicated events.
+
+mod duplicates;
+mod fault;
+mod fixture;
+mod inject;
+mod quarantine;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
+use testenv::oracle::judge;
+use testenv::writer::{Load, Writer};
+use tokio::time::sleep;
+
+use fault::{Fault, Sequence};
+use fixture::{Fixture, LIMIT};
+
+/// The time allowed for delivering outstanding events after the last fault.
+const DRAIN_LIMIT: Duration = Duration::from_secs(180);
+
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// Random seed; the same seed gives the same sequence of faults
+    #[arg(long)]
+    seed: Option<u64>,
+    /// How long to inject faults
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=1440))]
+    minutes: u64,
+    /// Transactions per second
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    rate: u32,
+    /// Install missing packages without asking
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
+    crate::install::servers(arguments.yes)?;
+    let binary = crate::workspace::build_relay(root)?;
+    let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
+    println!("chaos: seed {seed}, {} minutes of faults", arguments.minutes);
+    let mut fixture = Fixture::new(&binary).await?;
+    let result = run_faults(&mut fixture, seed, &arguments).await;
+    if let Err(error) = result {
+        let logs = fixture.save_logs(seed)?;
+        bail!("{error:#}\nreplay it with --seed {seed}; the logs are in {}", logs.display());
+    }
+    Ok(())
+}
+
+async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &Arguments) -> Result<()> {
+    fixture.start()?;
+    fixture.relay().wait_ready(LIMIT).await?;
+    let load = Load {
+        orders: 100,
+        events: 1..=6,
+        transactions_per_second: Some(f64::from(arguments.rate)),
+        seed,
+        ..Load::default()
+    };
+    let mut writer = fixture.env.write(&load);
+    fixture.consume().await?;
+    let began = Instant::now();
+    let end = Duration::from_secs(60 * arguments.minutes);
+    let mut faults = Vec::new();
+    for fault in Sequence::new(seed).take_while(|_| began.elapsed() < end) {
+        sleep(fault.pause).await;
+        faults.push(fault);
+        let number = faults.len();
+        println!("{:7.1} s  {number:>3}  {fault}", began.elapsed().as_secs_f64());
+        inject::inject(fixture, number, &fault)
+            .await
+            .with_context(|| format!("survive fault {number}: {fault}"))?;
+        fixture.ensure_running()?;
+        if fault.recovers {
+            // If every aggregate is quarantined, only a successful retry can end a hold.
+            quarantine::retry(&fixture.env).await?;
+            let ready = fixture.relay().wait_ready(LIMIT).await;
+            ready.with_context(|| format!("be ready again after fault {number}: {fault}"))?;
+        }
+    }
+    println!("{:7.1} s       no more faults", began.elapsed().as_secs_f64());
+    settle(fixture, &mut writer, &faults).await
+}
+
+/// Stops the writer after a few more events, waits for all deliveries and runs the oracle.
+async fn settle(fixture: &mut Fixture, writer: &mut Writer, faults: &[Fault]) -> Result<()> {
+    writer.wait_events(100, LIMIT).await?;
+    writer.stop().await?;
+    let began = Instant::now();
+    fixture.wait_caught_up(DRAIN_LIMIT).await?;
+    let parked = quarantine::release(&fixture.env, DRAIN_LIMIT).await?;
+    println!("all outstanding events were delivered after {:.1?}", began.elapsed());
+    let truth = fixture.env.truth().await?;
+    let deliveries = fixture.empty().await?;
+    let mut verdict = judge(&truth, &deliveries, &[]);
+    let ids = quarantine::ids(&fixture.env).await?;
+    let (again, forbidden) = verdict.forbidden.into_iter().partition(|copy| ids.contains(&copy.message_id));
+    verdict.forbidden = forbidden;
+    let again: Vec<_> = again;
+    println!("{verdict}");
+    println!("duplicates by kind of fault:");
+    for (kind, cost) in duplicates::by_kind(faults, &deliveries) {
+        println!("{:>7}  after {:>2} x {kind} (at most {})", cost.duplicates, cost.faults, cost.most);
+    }
+    println!("{parked} events were quarantined; their retries caused {} duplicates", again.len());
+    println!("peak memory of the relay: {} MiB", fixture.peak_bytes() >> 20);
+    verdict.expect_clean()?;
+    fixture.relay().wait_ready(LIMIT).await?;
+    fixture.end().await
+}

@@ -1,0 +1,67 @@
+//! Writes poison events, and fixes and retries them as an operator would.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use testenv::{TestEnv, eventually};
+
+/// A nonexistent exchange. Publishing to it makes the broker close the channel.
+const NOWHERE: &str = "nowhere";
+
+/// Writes three events of one aggregate, each in a transaction of its own; the second is poison.
+pub(super) async fn poison(env: &TestEnv, aggregate: &str) -> Result<()> {
+    let statement = "with event as (
+             insert into postrider.outbox
+                    (aggregate_type, aggregate_id, event_type, payload, aggregate_seq, exchange)
+             values ('poisoned', $1, 'placed', '{ \"seq\":1 }', $2, $3)
+             returning id, aggregate_type, aggregate_id, aggregate_seq, payload
+         )
+         insert into shop.ledger (id, aggregate_type, aggregate_id, aggregate_seq, payload)
+         select id, aggregate_type, aggregate_id, aggregate_seq, payload::text from event";
+    let sql = env.sql().await?;
+    for (seq, exchange) in [(1_i64, None), (2, Some(NOWHERE)), (3, None)] {
+        sql.execute(statement, &[&aggregate, &seq, &exchange]).await.context("write poison")?;
+    }
+    Ok(())
+}
+
+/// Fixes the exchange of poison events and requests a retry of everything, without waiting for it.
+pub(super) async fn retry(env: &TestEnv) -> Result<()> {
+    let fix = "update postrider.quarantine set exchange = $1 where exchange = $2";
+    env.sql().await?.execute(fix, &[&env.name(), &NOWHERE]).await.context("fix the poison events")?;
+    env.admin.expect(&["quarantine", "retry", "--all", "--no-wait"]).await.map(drop)
+}
+
+/// The interval between retry requests. A retry that fails parks the event again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How many rows are in these states.
+async fn count(env: &TestEnv, states: &str) -> Result<i64> {
+    let query = format!("select count(*) from postrider.quarantine where state in ({states})");
+    Ok(env.sql().await?.query_one(&query, &[]).await.context("count what is in quarantine")?.get(0))
+}
+
+/// Retries until the quarantine is empty. Returns the number of events that were ever quarantined.
+pub(super) async fn release(env: &TestEnv, limit: Duration) -> Result<i64> {
+    let mut asked = None;
+    eventually("everything to leave the quarantine", limit, async || {
+        if count(env, "'parked', 'released'").await? == 0 {
+            return Ok(Some(()));
+        }
+        if asked.is_none_or(|asked: Instant| asked.elapsed() > RETRY_INTERVAL) {
+            asked = Some(Instant::now());
+            retry(env).await?;
+        }
+        Ok(None)
+    })
+    .await?;
+    count(env, "'delivered', 'discarded'").await
+}
+
+/// The ids of all events that were ever quarantined. They may be duplicated regardless of the slot position.
+pub(super) async fn ids(env: &TestEnv) -> Result<HashSet<String>> {
+    let query = "select message_id from postrider.quarantine where message_id is not null";
+    let rows = env.sql().await?.query(query, &[]).await.context("read the quarantine")?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
