@@ -50,7 +50,7 @@ pub use message::reason::Reason;
 pub use outbox::columns::{Columns, Role, Source};
 pub use outbox::command::{Command, OperatorAction};
 pub use outbox::extra::{Extra, ExtraError, ExtraPlace};
-pub use outbox::relation::RelationName;
+pub use outbox::relation::{FollowedTable, RelationName};
 pub use outbox::timestamp::{rfc3339, rfc3339_us};
 pub use pgoutput::decode::DecodeError;
 pub use pgoutput::frame::Frame;

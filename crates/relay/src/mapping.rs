@@ -333,6 +333,7 @@ impl Mapping {
             exchange,
             routing_key: &scratch.routing_key,
             message_id: custom_id.as_deref().unwrap_or(message_id),
+            outbox_id: event.id.filter(|id| custom_id.as_ref().is_some_and(|custom| custom != id)),
             event_type: custom_type.as_deref().unwrap_or(event_type),
             correlation_id: if self.properties.has_custom_correlation_id() {
                 correlation_id.as_deref()

@@ -36,7 +36,7 @@ pub struct Message {
     pub timestamp_s: Option<u64>,
     block: Arc<[u8]>,
     /// Where each [`Part`] ends in the block; the body is the rest.
-    ends: [u32; 6],
+    ends: [u32; 7],
     has_correlation_id: bool,
     /// A body that is too large to be copied into the block.
     large_body: Option<Bytes>,
@@ -50,15 +50,19 @@ enum Part {
     EventType,
     CorrelationId,
     ContentType,
+    OutboxId,
     Headers,
 }
 
 /// The input of [`Message::new`].
+#[derive(Default)]
 pub(crate) struct Parts<'a> {
     pub(crate) position: Position,
     pub(crate) exchange: Arc<str>,
     pub(crate) routing_key: &'a str,
     pub(crate) message_id: &'a str,
+    /// See [`Message::outbox_id`].
+    pub(crate) outbox_id: Option<&'a str>,
     pub(crate) event_type: &'a str,
     pub(crate) correlation_id: Option<&'a str>,
     pub(crate) content_type: &'a str,
@@ -80,9 +84,10 @@ impl Message {
             short_string("type", parts.event_type)?,
             short_string("correlation id", parts.correlation_id.unwrap_or_default())?,
             short_string("content type", parts.content_type)?,
+            parts.outbox_id.unwrap_or_default(),
         ];
         block.clear();
-        let mut ends = [0; 6];
+        let mut ends = [0; 7];
         for (part, end) in texts.map(str::as_bytes).into_iter().chain([parts.headers]).zip(&mut ends) {
             block.extend_from_slice(part);
             *end = u32::try_from(block.len()).expect("a row is at most 1 GiB");
@@ -111,6 +116,7 @@ impl Message {
             exchange,
             routing_key: self.routing_key(),
             message_id: self.message_id(),
+            outbox_id: self.outbox_id(),
             event_type: self.event_type(),
             correlation_id: self.correlation_id(),
             content_type: self.content_type(),
@@ -134,6 +140,11 @@ impl Message {
     /// The property `message_id`.
     pub fn message_id(&self) -> &str {
         self.text(Part::MessageId)
+    }
+
+    /// The id of the outbox row, if a template has made `message_id` differ from it. It is not published.
+    pub(crate) fn outbox_id(&self) -> Option<&str> {
+        Some(self.text(Part::OutboxId)).filter(|id| !id.is_empty())
     }
 
     /// The property `type`.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::ack::{AckReporter, CheckId, CheckOutcome};
 use crate::context::{BufferUsage, Context, Now};
 use crate::mapping::change::Mapper;
+use crate::outbox::relation::FollowedTable;
 use crate::publish::{Broker, PublishResult, Scheduler};
 use crate::quarantine::{JobId, JobResult, Quarantine};
 use crate::settings::Settings;
@@ -78,6 +79,12 @@ impl Relay {
     /// Sets the cluster and timeline of the next session. They prefix generated message ids.
     pub fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
         self.mapper.set_server_identity(system_identifier, timeline);
+    }
+
+    /// Sets the tables that are outboxes even if the stream gives them a name that is not configured. Call this
+    /// before [`on_session_start`](Self::on_session_start). The list stays in effect until it is replaced.
+    pub fn follow_tables(&mut self, tables: Vec<FollowedTable>) {
+        self.mapper.follow_tables(tables);
     }
 
     /// Turns [`Effect::Outcomes`] on or off.

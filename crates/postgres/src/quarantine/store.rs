@@ -25,18 +25,22 @@ const ROW_MAX: usize = 128 << 20;
 
 /// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
 /// copy it again.
-const STORE: &str = "
-insert into postrider.quarantine (slot, commit_lsn, index, state, scope, reason, detail, attempts,
-  aggregate_key, aggregate_type, aggregate_id, exchange, routing_key, message_id, event_type,
-  correlation_id, content_type, timestamp_s, headers, outbox_row, committed_at, body)
-select $1, commit_lsn, index, state, scope, reason, detail, attempts,
-  aggregate_key, aggregate_type, aggregate_id, exchange, routing_key, message_id, event_type,
-  correlation_id, content_type, timestamp_s, headers::json, outbox_row::json, committed_at, body
-from unnest($2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21, $22)
-  as t (commit_lsn, index, state, scope, reason, detail, attempts,
-  aggregate_key, aggregate_type, aggregate_id, exchange, routing_key, message_id, event_type,
-  correlation_id, content_type, timestamp_s, headers, outbox_row, committed_at, body)
-on conflict do nothing";
+fn insert_statement(has_outbox_id: bool) -> String {
+    const COLUMNS: &str = "commit_lsn, index, state, scope, reason, detail, attempts, aggregate_key, aggregate_type,
+        aggregate_id, exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s";
+    let outbox_id = if has_outbox_id { "outbox_id," } else { "" };
+    format!(
+        "insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, committed_at, {outbox_id} body)
+         select $1, {COLUMNS}, headers::json, outbox_row::json, committed_at, {outbox_id} body
+         from unnest($2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21,
+                     $22, $23) as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, body)
+         on conflict do nothing"
+    )
+}
+
+/// Tables created by an earlier release lack `outbox_id` until `init` adds it, possibly while the relay runs.
+const HAS_OUTBOX_ID: &str = "
+select from pg_attribute where attrelid = to_regclass('postrider.quarantine') and attname = 'outbox_id'";
 
 /// Sets `further` to $4 in the row at ($2, $3). This is a separate statement because tables created by an
 /// earlier release lack the column.
@@ -133,7 +137,8 @@ impl Transaction<'_> {
         });
         let committed_at = column(rows, |row| time(row.committed_us));
         let body = column(rows, |row| row.draft.body.as_deref());
-        let parameters: [super::Parameter<'_>; 21] = [
+        let outbox_id = column(rows, |row| row.draft.outbox_id().map(|id| encoding.text(id)));
+        let parameters: [super::Parameter<'_>; 22] = [
             (&commit_lsn, Type::PG_LSN_ARRAY),
             (&index, Type::INT8_ARRAY),
             (&state, Type::TEXT_ARRAY),
@@ -154,9 +159,11 @@ impl Transaction<'_> {
             (&headers, Type::TEXT_ARRAY),
             (&outbox_row, Type::TEXT_ARRAY),
             (&committed_at, Type::TIMESTAMPTZ_ARRAY),
+            (&outbox_id, Type::TEXT_ARRAY),
             (&body, Type::BYTEA_ARRAY),
         ];
-        let new = self.execute(STORE, &parameters).await?;
+        let has_outbox_id = self.execute(HAS_OUTBOX_ID, &[]).await? > 0;
+        let new = self.execute(&insert_statement(has_outbox_id), &parameters).await?;
         let further =
             |row: &NewRow| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
         let further: Vec<_> = rows.iter().filter_map(further).collect();

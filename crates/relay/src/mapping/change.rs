@@ -4,7 +4,7 @@
 use crate::lsn::Position;
 use crate::mapping::{Mapped, Mapping, Settings, UnmappableRow};
 use crate::outbox::command::{Command, OperatorRequest};
-use crate::outbox::relation::{Described, Relation, RelationName, Relations};
+use crate::outbox::relation::{Described, FollowedTable, Relation, RelationName, Relations};
 use crate::pgoutput::decode::{DecodeError, Decoded, decode};
 
 /// The meaning of one pgoutput message.
@@ -107,17 +107,29 @@ impl Ignored {
 pub struct Mapper {
     mapping: Mapping,
     relations: Relations,
+    skipped_table: Option<RelationName>,
 }
 
 impl Mapper {
     /// Creates a mapper that knows no relations yet.
     pub fn new(settings: Settings) -> Mapper {
-        Mapper { mapping: Mapping::new(settings), relations: Relations::default() }
+        Mapper { mapping: Mapping::new(settings), relations: Relations::default(), skipped_table: None }
     }
 
     /// Forgets all relations. The server describes them again in each session.
     pub fn reset(&mut self) {
-        self.relations = Relations::default();
+        self.relations.reset();
+    }
+
+    /// See [`crate::Relay::follow_tables`].
+    pub(crate) fn follow_tables(&mut self, tables: Vec<FollowedTable>) {
+        self.relations.followed = tables;
+    }
+
+    /// After the first ignored insert into a table that is not an outbox, returns that table. A relation message
+    /// is not enough for a warning: the server also describes partitions whose rows it sends as their root's.
+    pub(crate) fn take_skipped_table(&mut self) -> Option<RelationName> {
+        self.skipped_table.take()
     }
 
     /// Sets the commit time of the following rows, in microseconds since the Unix epoch.
@@ -140,7 +152,7 @@ impl Mapper {
     /// [`Change::is_row`].
     pub fn read(&mut self, frame: &[u8], position: Position) -> Result<Change, DecodeError> {
         Ok(match decode(frame)? {
-            Decoded::Insert { relation, new } => match self.relations.by_id(relation) {
+            Decoded::Insert { relation, new } => match self.relations.by_id(relation, position.commit_lsn) {
                 Some(Relation::Outbox(layout)) => {
                     if new.len() != layout.width {
                         return Err(DecodeError {
@@ -161,7 +173,10 @@ impl Mapper {
                     }
                     Err(why) => Change::BadCommand(why),
                 },
-                Some(Relation::Other) => Change::Ignored(Ignored::OtherTable),
+                Some(Relation::Other) => {
+                    self.skipped_table = self.relations.take_name(relation);
+                    Change::Ignored(Ignored::OtherTable)
+                }
                 None => return Err(DecodeError { what: "the OID of a known relation", at: 1 }),
             },
             Decoded::Update { .. } => Change::Ignored(Ignored::Update),
@@ -223,6 +238,33 @@ mod tests {
         assert_eq!(mapper.read(INSERT, POSITION), Ok(Change::Ignored(Ignored::OtherTable)));
         mapper.reset();
         assert_eq!(mapper.read(INSERT, POSITION), Err(unknown));
+    }
+
+    const RENAMED: &[u8] = b"R\0\0\0\x07public\0renamed\0d\0\x01\x01id\0\0\0\0\x17\xff\xff\xff\xff";
+
+    #[test]
+    fn another_table_is_reported_at_its_first_row_only() {
+        let mut mapper = Mapper::new(Settings::default());
+        let skipped = [RENAMED, INSERT, INSERT].map(|frame| {
+            mapper.read(frame, POSITION).unwrap();
+            mapper.take_skipped_table()
+        });
+        assert_eq!(skipped, [None, Some(RelationName::new("public", "renamed")), None]);
+    }
+
+    #[test]
+    fn a_followed_table_is_an_outbox_under_any_name_until_its_end_position() {
+        let mut mapper =
+            Mapper::new(Settings { exchange: "{table}".parse().unwrap(), ..Settings::default() });
+        let name = RelationName::new("public", "events");
+        mapper.follow_tables(vec![FollowedTable { oid: 7, name, until: Some(Lsn(2)) }]);
+        mapper.reset();
+        assert_eq!(mapper.read(RENAMED, POSITION), Ok(Change::Description));
+        // The row lacks the required columns, so it is an unmappable event.
+        let Ok(Change::Refused(row)) = mapper.read(INSERT, POSITION) else { panic!("the row was skipped") };
+        assert_eq!(row.draft.exchange.as_deref(), Some("events"));
+        let later = Position { commit_lsn: Lsn(2), index: 0 };
+        assert_eq!(mapper.read(INSERT, later), Ok(Change::Ignored(Ignored::OtherTable)));
     }
 
     #[test]

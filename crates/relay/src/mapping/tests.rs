@@ -89,3 +89,18 @@ fn a_routing_key_placeholder_requires_a_value() {
     check(Value::Null, Err((Reason::NullColumn, "the column event_version is NULL")));
     check(Value::Unchanged, Err((Reason::MissingColumn, "the table has no column event_version")));
 }
+
+#[test]
+fn the_quarantine_gets_the_row_id_when_a_template_changes_the_message_id() {
+    let shape = Shape { message_id: "{schema}/{id}".parse().unwrap(), ..Shape::default() };
+    let mapping = Mapping::new(Settings { shape, ..Settings::default() });
+    let map =
+        |version| mapping.map(&layout(ColumnType::Json), &row(Value::Null, version, Value::Null), POSITION);
+    let valid = StoredMessage::from(&map(Value::Null).unwrap().message);
+    let unmappable = *map(Value::Text(b"not a number")).unwrap_err().draft;
+    for stored in [valid, unmappable] {
+        assert_eq!((stored.message_id.as_deref(), stored.outbox_id()), (Some("postrider/1"), Some("1")));
+        let retried = stored.complete(POSITION, 0).unwrap();
+        assert!(retried.headers().all(|(name, _)| !name.starts_with("postrider_")));
+    }
+}

@@ -3,8 +3,9 @@
 use crate::lsn::Position;
 use crate::message::body::Body;
 use crate::message::header_table::read;
+use crate::message::header_value::HeaderValue;
 use crate::message::headers::Headers;
-use crate::message::stored::{StoredMessage, owned};
+use crate::message::stored::{OUTBOX_ID, StoredMessage, owned};
 use crate::outbox::relation::RelationName;
 use crate::outbox::row::{Cell, Row};
 use crate::outbox::timestamp::Timestamp;
@@ -58,6 +59,9 @@ impl Mapping {
         is_complete &= self.properties.add_headers(&event, &mut headers.all).is_ok();
         let Properties { message_id, event_type, correlation_id } =
             self.properties.render(&event).unwrap_or_default();
+        if let Some(id) = id.filter(|id| message_id.as_ref().is_some_and(|custom| custom != id)) {
+            headers.all.push(OUTBOX_ID, HeaderValue::Text(id));
+        }
         let mut routing_key = String::new();
         let routed = routable && self.destination.routing_key(&event, &mut routing_key).is_ok();
         StoredMessage {

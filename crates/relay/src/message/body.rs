@@ -11,6 +11,12 @@ pub(crate) enum Body<'a> {
     Owned(Bytes),
 }
 
+impl Default for Body<'_> {
+    fn default() -> Self {
+        Body::Borrowed(&[])
+    }
+}
+
 impl Body<'_> {
     /// Copies a borrowed body. Sharing the slice instead would keep the whole network buffer alive.
     pub(crate) fn into_bytes(self) -> Bytes {

@@ -13,6 +13,9 @@ use super::reason::{MappingError, Reason};
 use crate::lsn::Position;
 use crate::message::{Message, Parts};
 
+/// A reserved entry of [`StoredMessage::headers`], which is stored but not published as a header.
+pub(crate) const OUTBOX_ID: &str = "postrider_outbox_id";
+
 /// A message whose parts may be missing or invalid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredMessage {
@@ -30,7 +33,7 @@ pub struct StoredMessage {
     pub content_type: Option<Arc<str>>,
     /// The property `timestamp`, whole seconds since the Unix epoch.
     pub timestamp_s: Option<u64>,
-    /// All headers except `postrider_position`.
+    /// All headers except `postrider_position`, and reserved entries for values that have no field here.
     pub headers: Vec<(Arc<str>, HeaderValue)>,
     /// Row headers that AMQP cannot represent, with their JSON text. The message cannot be sent until this is
     /// empty.
@@ -45,6 +48,7 @@ pub struct StoredMessage {
 
 impl From<&Message> for StoredMessage {
     fn from(message: &Message) -> StoredMessage {
+        let reserved = message.outbox_id().map(|id| (OUTBOX_ID, HeaderValue::Text(id)));
         StoredMessage {
             exchange: Some(Arc::clone(&message.exchange)),
             routing_key: Some(message.routing_key().into()),
@@ -53,7 +57,7 @@ impl From<&Message> for StoredMessage {
             correlation_id: message.correlation_id().map(Box::from),
             content_type: Some(message.content_type().into()),
             timestamp_s: message.timestamp_s,
-            headers: owned(message.headers()),
+            headers: owned(message.headers().chain(reserved)),
             bad_headers: Vec::new(),
             body: Some(message.to_body()),
             row: None,
@@ -70,6 +74,15 @@ pub(crate) fn owned<'a>(
 }
 
 impl StoredMessage {
+    /// The id of the outbox row, which differs from `message_id` if that comes from a template.
+    pub fn outbox_id(&self) -> Option<&str> {
+        let reserved = self.headers.iter().find_map(|header| match header {
+            (name, HeaderValue::Text(id)) if &**name == OUTBOX_ID => Some(&**id),
+            _ => None,
+        });
+        reserved.or(self.message_id.as_deref())
+    }
+
     /// Validates the parts and builds the message. The size of the header frame is checked later, against the
     /// connection's `frame_max`.
     pub fn complete(self, position: Position, message_bytes_max: usize) -> Result<Message, MappingError> {
@@ -94,13 +107,16 @@ impl StoredMessage {
             if name.len() > SHORT_STRING_BYTES_MAX {
                 return Err((Reason::BadHeader, format!("a header's name has {} bytes", name.len())));
             }
-            headers.push(name, value.borrowed());
+            if &**name != OUTBOX_ID {
+                headers.push(name, value.borrowed());
+            }
         }
         let parts = Parts {
             position,
             exchange: required("exchange", self.exchange)?,
             routing_key: required("routing key", self.routing_key.as_deref())?,
             message_id: required("message id", self.message_id.as_deref())?,
+            outbox_id: None,
             event_type: required("type", self.event_type.as_deref())?,
             correlation_id: self.correlation_id.as_deref(),
             content_type: required("content type", self.content_type.as_deref())?,

@@ -11,14 +11,38 @@ use super::columns::{Columns, Role};
 use super::command::CommandLayout;
 use super::extra::Extra;
 use super::json_path::JsonPath;
+use crate::lsn::Lsn;
 use crate::pgoutput::decode::RelationMessage;
 
 /// The relations and types of one session.
 #[derive(Debug, Default)]
 pub(crate) struct Relations {
-    relations: HashMap<u32, Relation>,
+    entries: HashMap<u32, Entry>,
+    /// Kept from one session to the next.
+    pub(crate) followed: Vec<FollowedTable>,
     /// The types that are not built in, by OID.
     types: HashMap<u32, ColumnType>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    relation: Relation,
+    /// The name in the stream, until [`Relations::take_name`] is called.
+    name: Option<RelationName>,
+    /// See [`FollowedTable::until`].
+    until: Option<Lsn>,
+}
+
+/// An outbox table that is recognized by its OID. The stream names a table as it was called when the row was
+/// written, which is not the configured name if the table has been renamed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FollowedTable {
+    /// The table's OID.
+    pub oid: u32,
+    /// The name to use for its routes and for `{schema}` and `{table}`.
+    pub name: RelationName,
+    /// If set, only transactions that commit below this position contain events of this table.
+    pub until: Option<Lsn>,
 }
 
 /// A schema-qualified name as it is stored in the catalog, without SQL quoting or case folding.
@@ -126,6 +150,12 @@ impl Layout {
 }
 
 impl Relations {
+    /// Forgets what the previous session described.
+    pub(crate) fn reset(&mut self) {
+        self.entries.clear();
+        self.types.clear();
+    }
+
     /// Records a type message. For a domain, `name` is the name of its base type.
     pub(crate) fn add_type(&mut self, id: u32, schema: &[u8], name: &[u8]) {
         let kind = match (schema, name) {
@@ -151,7 +181,9 @@ impl Relations {
         let is_this_table = |table: &&RelationName| {
             table.name.as_bytes() == message.name && table.schema.as_bytes() == message.schema
         };
-        let relation = if let Some(table) = outboxes.iter().find(is_this_table) {
+        let configured = outboxes.iter().find(is_this_table);
+        let followed = self.followed.iter().find(|table| configured.is_none() && table.oid == message.id);
+        let relation = if let Some(table) = configured.or(followed.map(|table| &table.name)) {
             let present = message.columns.iter().map(|column| (column.name, self.kind(column.type_id)));
             let present: Vec<_> = present.collect();
             Relation::Outbox(Box::new(Layout::new(table.clone(), &present, columns, extras)))
@@ -160,22 +192,32 @@ impl Relations {
         } else {
             Relation::Other
         };
-        match (self.relations.insert(message.id, relation), self.relations.get(&message.id)) {
-            (Some(Relation::Outbox(before)), Some(Relation::Outbox(now))) => {
-                let lost = now.lost(&before);
+        let name = RelationName::new(
+            &String::from_utf8_lossy(message.schema),
+            &String::from_utf8_lossy(message.name),
+        );
+        let described = match (self.entries.get(&message.id).map(|entry| &entry.relation), &relation) {
+            (Some(Relation::Outbox(before)), Relation::Outbox(now)) => {
+                let lost = now.lost(before);
                 if lost.is_empty() { Described::Known } else { Described::ColumnsLost(lost) }
             }
-            (_, Some(Relation::Other)) => {
-                let text = |bytes| String::from_utf8_lossy(bytes);
-                Described::Other(RelationName::new(&text(message.schema), &text(message.name)))
-            }
+            (_, Relation::Other) => Described::Other(name.clone()),
             _ => Described::Known,
-        }
+        };
+        let until = followed.and_then(|table| table.until);
+        self.entries.insert(message.id, Entry { relation, name: Some(name), until });
+        described
     }
 
-    /// The relation of this id, if it was described in this session.
-    pub(crate) fn by_id(&self, id: u32) -> Option<&Relation> {
-        self.relations.get(&id)
+    /// How to treat a row of relation `id` that commits at `commit_lsn`. `None` if it was never described.
+    pub(crate) fn by_id(&self, id: u32, commit_lsn: Lsn) -> Option<&Relation> {
+        let Entry { relation, until, .. } = self.entries.get(&id)?;
+        Some(if until.is_some_and(|until| commit_lsn >= until) { &Relation::Other } else { relation })
+    }
+
+    /// Returns the relation's name once per relation message, so that a warning is not built for every row.
+    pub(crate) fn take_name(&mut self, id: u32) -> Option<RelationName> {
+        self.entries.get_mut(&id)?.name.take()
     }
 
     fn kind(&self, type_id: u32) -> ColumnType {

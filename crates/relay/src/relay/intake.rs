@@ -7,7 +7,6 @@ use crate::lsn::Position;
 use crate::mapping::change::{Change, Ignored};
 use crate::mapping::{Mapped, RouteResult, UnmappableRow};
 use crate::message::aggregate_key::AggregateKey;
-use crate::message::body::Body;
 use crate::message::reason::Reason;
 use crate::message::{Message, Parts};
 use crate::outbox::relation::RelationName;
@@ -118,14 +117,14 @@ impl Relay {
                 if let Ignored::Unknown(letter) = ignored {
                     telemetry.notify_once(&format!("letter {letter}"), Notice::UnknownMessage { letter });
                 }
+                if let Some(RelationName { schema, name }) = self.mapper.take_skipped_table() {
+                    let table = format!("{schema}.{name}");
+                    telemetry.notify_once(&format!("table {table}"), Notice::OtherTable { table });
+                }
                 self.count_ignored(ignored);
             }
-            Change::Description => {}
+            Change::Description | Change::OtherTable(_) => {}
             Change::ColumnsLost(columns) => telemetry.notify(Notice::ColumnsLost { columns }),
-            Change::OtherTable(RelationName { schema, name }) => {
-                let table = format!("{schema}.{name}");
-                telemetry.notify_once(&format!("table {table}"), Notice::OtherTable { table });
-            }
         }
         Ok(())
     }
@@ -158,11 +157,8 @@ fn canary_message(queue: &str, id: &[u8], position: Position) -> Option<Message>
         routing_key: queue,
         message_id: std::str::from_utf8(id).unwrap_or_default(),
         event_type: "canary",
-        correlation_id: None,
         content_type: "text/plain",
-        timestamp_s: None,
-        headers: &[],
-        body: Body::Borrowed(&[]),
+        ..Parts::default()
     };
     Message::new(parts, &mut Vec::new()).ok()
 }

@@ -96,7 +96,7 @@ pub enum Notice {
         /// Their names.
         columns: Vec<Box<str>>,
     },
-    /// The publication includes a table that is not an outbox.
+    /// A row was ignored because its table is in the publication but is not an outbox.
     OtherTable {
         /// The schema-qualified name.
         table: String,
