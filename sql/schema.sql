@@ -49,6 +49,7 @@ create table if not exists postrider.relay (
     stats_epoch       timestamptz,          -- the statistics that counted them
     confirmed_xid     xid8,                 -- events of all transactions below it are delivered for certain,
     confirmed_at      timestamptz,          -- and of those committed before: for `postrider recover`
+    delivered_lsn     pg_lsn not null default '0/0',  -- the slot's position at the last checkpoint, to verify it after a promotion
     existing_rows     bigint,               -- rows of before the slot that are sent first (postrider.existing),
     existing_sent     bigint,               -- and how many of them are
     existing_lsn      pg_lsn,               -- their place in the log
@@ -60,6 +61,7 @@ create table if not exists postrider.relay (
 alter table postrider.relay
     add column if not exists confirmed_xid xid8,
     add column if not exists confirmed_at timestamptz,
+    add column if not exists delivered_lsn pg_lsn not null default '0/0',
     add column if not exists existing_rows bigint,
     add column if not exists existing_sent bigint,
     add column if not exists existing_lsn pg_lsn,
@@ -159,3 +161,6 @@ begin
     return emit.id;
 end
 $$;
+
+-- The version of the objects in this file. Raise it in each release that changes them.
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 3 $$;

@@ -60,10 +60,15 @@ impl Checkpoints {
     }
 }
 
-/// Stores a checkpoint ($1 slot, $2 xid, $3 time), unless a quarantine job has locked the row.
-pub(crate) const WRITE: &str = "
-update postrider.relay set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz
-where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)";
+/// Stores a checkpoint ($1 slot, $2 xid, $3 time), unless a quarantine job has locked the row. `delivered` is the
+/// slot's position, if the table has a column for it.
+pub(crate) fn write(delivered: Option<Lsn>) -> String {
+    let delivered = delivered.map_or_else(String::new, |lsn| format!(", delivered_lsn = '{lsn}'"));
+    format!(
+        "update postrider.relay set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{delivered}
+         where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)"
+    )
+}
 
 #[cfg(test)]
 mod tests {

@@ -12,6 +12,7 @@
 //! | `connect` | connection strings, TLS, login and error classification |
 //! | `preflight` | checks of the server, publication and slot |
 //! | `stream` | the replication protocol |
+//! | `failover` | continuing with a slot after a promotion or an upgrade |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
 //! | `backfill` | sending outbox rows that the slot will never stream |
 //! | `setup` | `init` and slot management |
@@ -25,6 +26,7 @@ mod compat;
 mod connect;
 mod doctor;
 mod error;
+mod failover;
 mod operator;
 mod position;
 mod preflight;
@@ -46,6 +48,9 @@ pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_sett
 pub use connect::url::UrlError;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
+pub use failover::adopt::Continuity;
+pub use failover::history::TimelineHistory;
+pub use failover::proof::DeliveredPosition;
 pub use operator::filter::Filter;
 pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
 pub use operator::payload::Payloads;
@@ -56,6 +61,7 @@ pub use preflight::cloud::Provider;
 pub use preflight::inspect::{
     Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,
 };
+pub use preflight::standbys::StandbyFacts;
 pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
 pub use prune::outbox::{DeliveredXid, Pruned};

@@ -175,6 +175,16 @@ pub(crate) enum Slot {
         #[command(flatten)]
         output: Output,
     },
+    /// Accept an existing slot after an upgrade, a restore or a manual change
+    Adopt {
+        /// The slot name (default: `postgres.slot`)
+        name: Option<String>,
+        /// Confirm that the slot should be used as it is
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Drop a slot, including the events it has not delivered
     Drop {
         /// The slot name (default: `postgres.slot`)

@@ -18,6 +18,7 @@ use crate::connect::encoding::Encoding;
 use crate::connect::server::{Host, Secrets, Server, Writable};
 use crate::connect::session_settings;
 use crate::connect::sqlstate::{self, Operation, chain};
+use crate::connect::timeline::Primary;
 use crate::error::Error;
 
 use crate::connect::socket::{Endpoint, SocketError};
@@ -35,6 +36,8 @@ pub(crate) struct Session {
     /// The major version, such as 15.
     pub(crate) version: u32,
     pub(crate) encoding: Encoding,
+    /// The cluster and timeline at login. `None` on a standby, or if they could not be read.
+    pub(crate) primary: Option<Primary>,
     /// The text and prepared form of the most recent inspection query.
     pub(crate) inspect: Mutex<Option<(String, Statement)>>,
     pub(crate) checkpoints: Checkpoints,
@@ -46,25 +49,8 @@ pub(crate) struct Session {
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Admin {
-    /// Connects to the first host in the list that accepts writes.
-    pub async fn connect(server: &Server) -> Result<Admin, Error> {
-        let (mut problem, mut outages) = (None, Vec::new());
-        for host in &server.hosts {
-            match Self::connect_host(server, host).await {
-                Ok(admin) => return Ok(admin),
-                Err(Error::Outage(why)) => outages.push(why),
-                Err(other) => problem = problem.or(Some(other)),
-            }
-        }
-        // A rejection is fatal only if every host answered, because an unreachable one might accept the
-        // login.
-        match problem {
-            Some(problem) if outages.is_empty() => Err(problem),
-            _ => Err(Error::Outage(outages.join("; "))),
-        }
-    }
-
-    async fn connect_host(server: &Server, host: &Host) -> Result<Admin, Error> {
+    /// Tries each address of one host.
+    pub(super) async fn connect_host(server: &Server, host: &Host) -> Result<Admin, Error> {
         let mut last = Error::Outage(format!("connect to {host}: it has no address"));
         for endpoint in addresses(server, host).await? {
             for &encrypted in encryption_attempts(server, &endpoint) {
@@ -256,7 +242,7 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailur
     if !options_arrived {
         return Err(pooled());
     }
-    if standby {
+    if standby && server.writable != Writable::NotRequired {
         return Err(LoginFailure::outage(&endpoint, IS_STANDBY));
     }
     if read_only && server.writable == Writable::ReadWrite {
@@ -267,11 +253,19 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailur
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
     let version = u32::try_from(version).unwrap_or_default();
-    let inspect = Mutex::default();
-    let server = server.clone();
-    let checkpoints = Checkpoints::default();
-    let session =
-        Session { server, endpoint, client, version, encoding, inspect, checkpoints, _driver: driver };
+    let primary = Primary::read(&client).await.map_err(failed)?;
+    let (server, inspect, checkpoints) = (server.clone(), Mutex::default(), Checkpoints::default());
+    let session = Session {
+        server,
+        endpoint,
+        client,
+        version,
+        encoding,
+        primary,
+        inspect,
+        checkpoints,
+        _driver: driver,
+    };
     Ok(Admin(Arc::new(session)))
 }
 

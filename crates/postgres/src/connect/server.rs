@@ -11,6 +11,7 @@ use postrider_credentials::Password;
 use rustls::ClientConfig;
 use tokio_postgres::config::ChannelBinding;
 
+use crate::connect::timeline::Timelines;
 use crate::connect::tls::{SslMode, TlsSettings};
 use crate::connect::url::{UrlError, settings};
 
@@ -30,6 +31,7 @@ pub struct Server {
     /// None where no way to connect is encrypted.
     tls: Option<Arc<TlsSettings>>,
     pub(crate) writable: Writable,
+    pub(crate) timelines: Timelines,
     /// Whether a login by password is bound to the encrypted session.
     pub(crate) channel_binding: ChannelBinding,
 }
@@ -41,6 +43,8 @@ pub(crate) enum Writable {
     Primary,
     /// A primary whose sessions may write by default (`target_session_attrs=read-write`).
     ReadWrite,
+    /// Any server, including a standby. Used to inspect the other hosts.
+    NotRequired,
 }
 
 /// One host of the list.
@@ -138,6 +142,7 @@ impl Server {
             ssl_mode: tls.mode,
             tls: encrypted.then(|| Arc::new(tls)),
             writable,
+            timelines: Timelines::default(),
             channel_binding,
         })
     }

@@ -1,5 +1,6 @@
 //! The PostgreSQL checks of `postrider doctor`: problems that stop the relay, and risks for the future.
 
+mod hosts;
 mod privileges;
 mod server_facts;
 mod settings;
@@ -86,6 +87,14 @@ pub enum FindingCode {
     AheadOfStandbys,
     /// The slot is not synchronized to standbys.
     NotOnStandbys,
+    /// A slot in `synchronized_standby_slots` has no standby, which blocks the stream.
+    BlockedByStandby,
+    /// `synchronous_standby_names` matches the relay.
+    RelayIsSynchronous,
+    /// Another host of the connection string is a primary too.
+    TwoPrimaries,
+    /// Another host of the connection string has no usable copy of the slot.
+    StandbySlot,
     /// More than half of the WAL that the slot may keep is used.
     SlotFilling,
     /// The slot retains more WAL than `max_slot_wal_keep_size`.
@@ -128,6 +137,8 @@ impl Admin {
                 }
                 findings.extend(facts.wal(target, &inspection));
                 findings.extend(facts.standbys(self.version(), target, &inspection));
+                findings.extend(standbys::settings(&inspection));
+                findings.extend(self.check_other_hosts(target.slot()).await);
             }
             // The missing privilege is already among the findings.
             Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}

@@ -1,8 +1,9 @@
 //! Findings about failover: whether the slot survives it, and whether a published commit can be lost.
 
 use super::server_facts::ServerFacts;
-use super::{Finding, FindingCode, warning};
+use super::{Finding, FindingCode, Severity, warning};
 use crate::preflight::inspect::Inspection;
+use crate::preflight::standbys::StandbyFacts;
 use crate::target::{RelayTarget, double_quoted};
 
 impl ServerFacts {
@@ -37,6 +38,19 @@ impl ServerFacts {
         };
         warning(FindingCode::AheadOfStandbys, "the slot may be ahead of the standbys".to_owned(), why, cure)
     }
+}
+
+/// These findings have no executable fix, because both settings are the administrator's choice about durability.
+pub(super) fn settings(inspection: &Inspection) -> impl Iterator<Item = Finding> {
+    let is_failover_slot = inspection.slot.as_ref().is_some_and(|slot| slot.failover == Some(true));
+    let blocked = inspection.standbys.unavailable().filter(|_| is_failover_slot).map(|what| Finding {
+        severity: Severity::Error,
+        ..warning(FindingCode::BlockedByStandby, what, StandbyFacts::BLOCKED_ADVICE, Vec::new())
+    });
+    let synchronous = inspection.standbys.relay_is_synchronous().map(|what| {
+        warning(FindingCode::RelayIsSynchronous, what, StandbyFacts::SYNCHRONOUS_ADVICE, Vec::new())
+    });
+    blocked.into_iter().chain(synchronous)
 }
 
 /// The fix needs a replication connection (PostgreSQL manual, "Streaming Replication Protocol").

@@ -252,8 +252,10 @@ impl Inspection {
             ));
         };
         if let Some(record) = &self.record
-            && self.slot.is_some()
-            && record.publication_oid != publication.oid
+            && let Some(slot) = &self.slot
+&& record.publication_oid != publication.oid
+// An upgrade or a restore assigns a new OID. The identity check reports that case.
+&& (record.system_identifier == self.system_identifier || !self.publication_is_older_than(slot))
         {
             return Err(fatal_problem(
                 Reason::PublicationReplaced,

@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer};
 use crate::checkpoint::Checkpoint;
 use crate::position::{lsn, lsn_or_zero};
 use crate::preflight::cloud::{PROVIDER, Provider};
+use crate::preflight::standbys::{STANDBYS, StandbyFacts};
 use crate::target::{RelayTarget, TableName, literal};
 
 /// The state of the server, slot, publication and tables at one moment.
@@ -56,6 +57,9 @@ pub struct Inspection {
     pub mark: Option<Checkpoint>,
     /// The cloud provider, if this is a managed server.
     pub provider: Option<Provider>,
+    /// The settings for physical standbys that affect the relay.
+    #[serde(default)]
+    pub standbys: StandbyFacts,
 }
 
 /// A row of `pg_replication_slots`, with the slot's statistics.
@@ -202,6 +206,13 @@ pub struct RelayRow {
     /// The first transaction after the gap.
     #[serde(default)]
     pub gap_to: Option<String>,
+    /// The slot's position at the last checkpoint or session start. `None` if the table lacks the column.
+    #[serde(default, deserialize_with = "lsn")]
+    pub delivered_lsn: Option<Lsn>,
+    /// The row is older than its table's catalog entry. Only `pg_upgrade` causes that: it recreates the catalog and
+    /// keeps the data files.
+    #[serde(default)]
+    pub predates_table: bool,
 }
 
 fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
@@ -230,7 +241,8 @@ pub(crate) fn statement(version: u32, recorded: bool, target: &RelayTarget) -> S
     };
     let record = if recorded {
         format!(
-            "(select to_jsonb(r) || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'))
+            "(select to_jsonb(r) || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
+      'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
     from postrider.relay r where r.slot = {slot}), 'schema', true"
         )
     } else {
@@ -299,6 +311,7 @@ select jsonb_build_object(
     where n.nspname = 'postrider'),
   'role', current_user,
   'provider', {PROVIDER},
+  'standbys', {STANDBYS},
   'mark', case when not pg_is_in_recovery() then jsonb_build_object(
     'xid', pg_snapshot_xmin(pg_current_snapshot())::text, 'at', now(), 'wal_lsn', pg_current_wal_insert_lsn()) end,
   'record', {record})::text"

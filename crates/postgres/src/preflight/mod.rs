@@ -6,3 +6,4 @@ pub(crate) mod inspect;
 pub(crate) mod relay_row;
 pub(crate) mod run;
 pub(crate) mod slot_identity;
+pub(crate) mod standbys;

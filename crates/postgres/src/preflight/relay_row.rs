@@ -31,15 +31,21 @@ on conflict (slot) do update set
   existing_rows = null, existing_sent = null, existing_lsn = null,
   gap_from = coalesce(r.gap_from, r.confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot())";
 
-/// Clears the recorded position and updates the timeline when a relay starts streaming slot $1.
-pub(crate) const OPENED: &str = "
-update postrider.relay set watermark = null,
-  timeline = ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer
-where slot = $1::text and (watermark is not null
-  or timeline <> ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer)";
+/// Clears the exact position and updates the timeline when a relay starts streaming slot $1. The slot's current
+/// position is kept as `delivered_lsn`, if the table has that column.
+pub(crate) fn opened(inspection: &Inspection) -> String {
+    let position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+    let delivered = inspection.record.as_ref().and_then(|record| record.delivered_lsn).and(position);
+    let delivered = delivered.map_or_else(String::new, |lsn| format!(", delivered_lsn = '{lsn}'"));
+    let timeline = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
+    format!(
+        "update postrider.relay set watermark = null, timeline = {timeline}{delivered}
+         where slot = $1::text and (watermark is not null or timeline <> {timeline})"
+    )
+}
 
 /// Records the slot's position after a clean shutdown, unless another relay has taken over. The statements
-/// run as one transaction and lock the row first, so that a concurrent [`OPENED`] is applied afterwards.
+/// run as one transaction and lock the row first, so that a concurrent [`opened`] is applied afterwards.
 pub(crate) fn drained(slot: &str) -> String {
     let slot = literal(slot);
     format!(

@@ -71,7 +71,8 @@ impl Admin {
             self.0.checkpoints.due(confirmed, row.confirmed_xid.as_deref(), inspection.mark.as_ref(), last);
         let Some(checkpoint) = due else { return Ok(()) };
         let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
-        self.query("record a checkpoint", Operation::Relay, checkpoint::WRITE, &parameters).await.map(drop)
+        let statement = checkpoint::write(row.delivered_lsn.and(Some(confirmed)));
+        self.query("record a checkpoint", Operation::Relay, &statement, &parameters).await.map(drop)
     }
 
     async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {

@@ -3,13 +3,15 @@
 //! PostgreSQL identifies a slot only by name. Without this check, a slot that was dropped and recreated would
 //! silently skip the events committed in between.
 
+use postrider_relay::Lsn;
+
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::checks::{INIT, RECOVER, fatal, fatal_problem};
 use crate::preflight::inspect::{Inspection, RelayRow, SlotFacts};
-use crate::target::{RelayTarget, literal, quoted};
+use crate::target::{RelayTarget, quoted};
 
-/// SQL assignments that record a gap for `postrider recover`.
-const GAP: &str = ", gap_from = coalesce(gap_from, confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot())";
+const ADOPT: &str = "postrider slot adopt --yes";
+const ADOPT_EFFECT: &str = "the fix keeps the slot and records a gap, and `postrider recover` then sends what is still in the outbox";
 
 impl Inspection {
     pub(crate) fn check_slot_identity(
@@ -21,60 +23,73 @@ impl Inspection {
         let Some(record) = &self.record else {
             return Err(self.unrecorded(target, slot));
         };
-        // The publication is unchanged, so any slot created after the row was written can use it.
-        let accept = |identity: &str, gap: &str| {
-            let slot_literal = literal(name);
-            vec![format!(
-                "update postrider.relay set {identity}watermark = null, decoded_txns = 0{gap} where slot = {slot_literal}"
-            )]
-        };
+        let elsewhere = |what: String, why: &str| Err(fatal(Reason::SlotElsewhere, &what, why, &[ADOPT]));
+        if self.is_upgraded() {
+            return elsewhere(
+                format!("the cluster was upgraded with pg_upgrade since the slot {name} was last used"),
+                "PostgreSQL does not show whether pg_upgrade migrated the slot or someone created it afterwards; the \
+                 fix keeps the slot, and records a gap if the outbox has rows that it may skip",
+            );
+        }
         if record.system_identifier != self.system_identifier {
-            return Err(fatal_problem(
-                Reason::SlotElsewhere,
+            return elsewhere(
                 format!("the slot {name} was recorded on another cluster ({})", record.system_identifier),
                 &format!(
-                    "this cluster is {}, so the database was copied, restored or upgraded, and events \
-                     committed between the two slots are in neither; the fix accepts that and records \
-                     the current slot",
+                    "this cluster is {}, so the database was copied or restored, and events committed between the \
+                     two slots are in neither; {ADOPT_EFFECT}",
                     self.system_identifier
                 ),
-                accept(
-                    &format!(
-                        "system_identifier = {}, timeline = {}, ",
-                        literal(&self.system_identifier),
-                        self.timeline.unwrap_or(record.timeline)
-                    ),
-                    "",
-                ),
-            ));
+            );
         }
-        let promoted = self.timeline.filter(|&timeline| timeline != record.timeline);
-        if let Some(timeline) = promoted.filter(|_| slot.synced != Some(true)) {
-            return Err(fatal_problem(
-                Reason::SlotElsewhere,
+        if let Some(timeline) = self.timeline.filter(|&timeline| timeline != record.timeline) {
+            let proven = slot.confirmed_flush_lsn <= self.stored_delivered_lsn();
+            // The oldest schema can store neither a checkpoint nor a gap, so only the server's flag is available.
+            let trusted = !record.marks && slot.synced == Some(true);
+            if self.is_promoted() && (proven || trusted) {
+                return Ok(());
+            }
+            return elsewhere(
                 format!("the slot {name} was recorded on timeline {}", record.timeline),
                 &format!(
-                    "the server is on timeline {timeline} after a promotion or restore, and the slot \
-                     was not synchronized as a failover slot, so events may have been skipped; the fix \
-                     records the current slot, and `postrider recover` then sends what is still in the \
-                     outbox"
+                    "the server is on timeline {timeline}, and nothing stored proves that the slot skips no event; \
+                     after a promotion, `postrider run` resolves this by itself; otherwise {ADOPT_EFFECT}"
                 ),
-                accept(&format!("timeline = {timeline}, "), GAP),
-            ));
+            );
         }
         if let Some(evidence) = self.replaced(record, slot) {
-            return Err(fatal_problem(
+            return Err(fatal(
                 Reason::SlotReplaced,
-                format!("the slot {name} is not the one that was recorded"),
+                &format!("the slot {name} is not the one that was recorded"),
                 &format!(
-                    "{evidence}, so it was advanced or recreated outside Postrider, and events \
-                     committed in between were skipped; the fix records the current slot, and \
-                     `postrider recover` then sends what is still in the outbox"
+                    "{evidence}, so it was advanced or recreated outside Postrider, and events committed in between \
+                     were skipped; {ADOPT_EFFECT}"
                 ),
-                accept("", GAP),
+                &[ADOPT],
             ));
         }
         Ok(())
+    }
+
+    /// Whether the cluster has moved to a later timeline since the slot was recorded.
+    pub(crate) fn is_promoted(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| {
+            record.system_identifier == self.system_identifier && Some(record.timeline) < self.timeline
+        })
+    }
+
+    /// Whether `pg_upgrade` has replaced the cluster since the slot was recorded. It preserves transaction ids.
+    pub fn is_upgraded(&self) -> bool {
+        self.record
+            .as_ref()
+            .is_some_and(|record| record.system_identifier != self.system_identifier && record.predates_table)
+    }
+
+    /// The last position recorded as delivered. It cannot be beyond a switch point, because the row that records it
+    /// was written later and has survived the promotion.
+    pub(crate) fn stored_delivered_lsn(&self) -> Option<Lsn> {
+        let record = self.record.as_ref()?;
+        // While `watermark` is set, `delivered_lsn` may still describe an earlier slot.
+        record.watermark.or(record.delivered_lsn.max(Some(record.slot_lsn)))
     }
 
     fn unrecorded(&self, target: &RelayTarget, slot: &SlotFacts) -> FatalProblem {
@@ -103,7 +118,7 @@ impl Inspection {
 
     /// Whether the publication existed for all WAL that the slot will read. That is certain if its catalog
     /// row is older than the slot's `catalog_xmin`.
-    fn publication_is_older_than(&self, slot: &SlotFacts) -> bool {
+    pub(super) fn publication_is_older_than(&self, slot: &SlotFacts) -> bool {
         match (&self.publication, slot.catalog_xmin_age) {
             (Some(publication), Some(age)) => publication.xmin_age > age,
             _ => false,

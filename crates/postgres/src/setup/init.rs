@@ -97,7 +97,10 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        let result = self.inspect(target).await?.check(target);
+        let inspection = self.inspect(target).await?;
+        // A promoted slot is left to the relay, which may be able to prove that it has no gap.
+        let promoted = inspection.awaits_adoption(target);
+        let result = if promoted { Ok(()) } else { inspection.check(target) };
         let (made, recorded) = match result.as_ref().map_err(|problem| problem.reason) {
             Ok(()) => (false, false),
             Err(Reason::SlotUnrecorded) => (false, true),
@@ -122,7 +125,7 @@ impl Admin {
             self.query("record the slot", Operation::Relay, relay_row::WRITE, &names).await?;
         }
         on_progress(Progress::Object { object: record_of(target), created: recorded });
-        self.check(target, None).await.map(drop)
+        if promoted { Ok(()) } else { self.check(target, None).await.map(drop) }
     }
 
     async fn publication(&self, target: &RelayTarget) -> Result<Planned, Error> {

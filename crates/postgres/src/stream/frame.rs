@@ -20,17 +20,22 @@ impl OpenTransaction {
     }
 }
 
-/// Converts one event, and tracks the current transaction in `open`.
-pub(super) fn frame(event: ReplicationEvent, open: &mut Option<OpenTransaction>) -> Option<Frame> {
+/// Converts one event, and tracks the current transaction in `open` and its commit position in `last_commit`.
+pub(super) fn frame(
+    event: ReplicationEvent,
+    open: &mut Option<OpenTransaction>,
+    last_commit: &mut Option<Lsn>,
+) -> Option<Frame> {
     let lsn = |lsn: pgwire_replication::Lsn| Lsn(lsn.as_u64());
     Some(match event {
         ReplicationEvent::KeepAlive { wal_end, reply_requested, .. } => {
             Frame::Keepalive { wal_end: lsn(wal_end), reply_requested }
         }
-        ReplicationEvent::Begin { final_lsn, commit_time_micros, xid } => Frame::Begin {
-            commit_lsn: open.insert(OpenTransaction { commit_lsn: lsn(final_lsn), xid }).commit_lsn,
-            committed_us: commit_time_micros.saturating_add(POSTGRES_EPOCH_US),
-        },
+        ReplicationEvent::Begin { final_lsn, commit_time_micros, xid } => {
+            let commit_lsn = *last_commit.insert(lsn(final_lsn));
+            *open = Some(OpenTransaction { commit_lsn, xid });
+            Frame::Begin { commit_lsn, committed_us: commit_time_micros.saturating_add(POSTGRES_EPOCH_US) }
+        }
         ReplicationEvent::XLogData { data, .. } => Frame::Change(data),
         ReplicationEvent::Commit { lsn: commit_lsn, end_lsn, .. } => {
             *open = None;

@@ -2,6 +2,8 @@
 //!
 //! Streaming always starts at the slot's own position.
 
+mod consume;
+
 use std::borrow::Cow;
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use futures_util::FutureExt;
 use pgwire_replication::{PgWireError, ReplicationClient, ReplicationConfig};
 use postrider_relay::{Frame, Lsn, Watermark};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::config::ChannelBinding;
 
 use super::frame::{OpenTransaction, frame};
@@ -40,10 +42,15 @@ pub struct SlotStream {
     /// The error that ended the session, which [`Self::next`] classifies.
     ended: Option<PgWireError>,
     silence: StreamWatchdog,
+    /// The commit position of the last transaction that has begun to arrive.
+    last_commit: Option<Lsn>,
 }
 
 /// The longest delay between [`SlotStream::report`] and the status update that carries it.
 const REPORT_WITHIN: Duration = Duration::from_millis(10);
+
+/// How long a clean stop tries to reach the end of the WAL. It takes milliseconds unless the stream is stalled.
+const CONSUME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The capacity of pgwire-replication's channel. It is small because an event can be large.
 const BUFFER_EVENTS: usize = 64;
@@ -58,7 +65,8 @@ impl SlotStream {
         target: &RelayTarget,
         report_every: Duration,
     ) -> Result<SlotStream, Error> {
-        let server_limit = admin.inspect(target).await?.wal_sender_timeout;
+        let inspection = admin.inspect(target).await?;
+        let server_limit = inspection.wal_sender_timeout;
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
         let limit = admin.0.server.connect_timeout;
         let opened = timeout(limit, open(admin, target, report_every)).await;
@@ -67,7 +75,9 @@ impl SlotStream {
             Ok(Err(e)) => return Err(classify_error(admin, target, &e, None).await),
             Err(_) => return Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
         };
-        admin.execute("record the start", Operation::Relay, relay_row::OPENED, target.slot()).await?;
+        admin
+            .execute("record the start", Operation::Relay, &relay_row::opened(&inspection), target.slot())
+            .await?;
         Ok(SlotStream {
             client,
             proxy,
@@ -76,6 +86,7 @@ impl SlotStream {
             walsender_pid,
             open: None,
             ended: None,
+            last_commit: None,
             silence: StreamWatchdog::new(server_limit),
         })
     }
@@ -95,7 +106,7 @@ impl SlotStream {
             match self.client.recv().await {
                 Ok(Some(event)) => {
                     listening.on_message();
-                    if let Some(frame) = frame(event, &mut self.open) {
+                    if let Some(frame) = frame(event, &mut self.open, &mut self.last_commit) {
                         return Ok(frame);
                     }
                 }
@@ -124,7 +135,7 @@ impl SlotStream {
         while self.ended.is_none() {
             match self.client.recv().now_or_never()? {
                 Ok(Some(event)) => {
-                    if let Some(frame) = frame(event, &mut self.open) {
+                    if let Some(frame) = frame(event, &mut self.open, &mut self.last_commit) {
                         return Some(frame);
                     }
                 }
@@ -177,13 +188,21 @@ impl SlotStream {
         if let Some(watermark) = last {
             self.report(watermark);
         }
-        timeout(limit, self.shut_down(last)).await.ok().flatten()
+        let deadline = Instant::now() + limit;
+        let mut last = last.map(Watermark::lsn);
+        // Only version 17 and later can migrate a slot, and only one without pending events.
+        if self.admin.version() >= 17
+            && self.last_commit.is_none_or(|commit| Some(commit) < last)
+            && let Ok(Some(end)) = timeout(CONSUME_TIMEOUT.min(limit / 2), self.consume_remaining_wal()).await
+        {
+            self.client.update_applied_lsn(pgwire_replication::Lsn::from_u64(end.0));
+            last = Some(end);
+        }
+        timeout_at(deadline, self.shut_down(last)).await.ok().flatten()
     }
 
-    async fn shut_down(&mut self, last: Option<Watermark>) -> Option<Lsn> {
-        while last.is_some_and(|watermark| self.last_acknowledged() < watermark.lsn())
-            && self.client.is_running()
-        {
+    async fn shut_down(&mut self, last: Option<Lsn>) -> Option<Lsn> {
+        while last.is_some_and(|lsn| self.last_acknowledged() < lsn) && self.client.is_running() {
             while self.try_next().is_some() {}
             sleep(Duration::from_millis(10)).await;
         }
@@ -215,6 +234,10 @@ impl SlotStream {
             // Another relay has taken over, so there is nothing to record.
             Some(_) => return Ok(facts.confirmed_flush_lsn),
             None => {}
+        }
+        if inspection.record.as_ref().is_some_and(|record| record.watermark == facts.confirmed_flush_lsn) {
+            // The position is recorded already, and another write would leave WAL unconsumed.
+            return Ok(facts.confirmed_flush_lsn);
         }
         self.admin.record_checkpoint(&self.target, &inspection, true).await?;
         self.admin

@@ -149,6 +149,12 @@ impl TestEnv {
         for line in lines {
             match line {
                 "postrider init" => self.init().await?,
+                "postrider slot adopt --yes" => {
+                    let admin = self.admin().await?;
+                    let inspection = admin.inspect(&self.target).await?;
+                    let continuity = admin.judge_slot(&self.target, &inspection).await?;
+                    assert!(admin.adopt_slot(&self.target, &inspection, continuity).await?);
+                }
                 "postrider slot create" => {
                     self.admin().await?.slot_create(&self.target, INIT, &mut |_: Progress| {}).await?;
                 }

@@ -1,6 +1,8 @@
-//! `postrider slot`: lists, creates, drops and advances replication slots.
+//! `postrider slot`: lists, creates, adopts, drops and advances replication slots.
 //!
-//! Without `--yes`, `drop` and `advance` only report what would be lost.
+//! Without `--yes`, `adopt`, `drop` and `advance` only report what would be lost.
+
+mod adopt;
 
 use std::process::ExitCode;
 
@@ -23,6 +25,12 @@ pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result
         cli::Slot::List(output) => list(&Admin::connect(&server).await?, output.json).await,
         cli::Slot::Create { name: wanted, creation, output } => {
             create(config, &name(wanted), *creation, output.json).await
+        }
+        cli::Slot::Adopt { name: wanted, yes, output } => {
+            let mut config = config.clone();
+            config.postgres.slot = name(wanted);
+            let target = build::target(&config)?;
+            adopt::adopt(&Admin::connect(&server).await?, &target, *yes, output.json).await
         }
         cli::Slot::Drop { name: wanted, yes, output } => {
             drop_slot(&Admin::connect(&server).await?, &name(wanted), *yes, output.json).await

@@ -88,7 +88,7 @@ impl TokenFile {
                     tracing::warn!("http.token_file cannot be read, keeping the previous token: {error}");
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "http.token_file was not read, keeping the previous token")
+                    tracing::warn!(%error, "http.token_file was not read, keeping the previous token");
                 }
             }
         }

@@ -92,7 +92,7 @@ impl Canary {
     async fn measure(&self, logged_error: &mut Option<String>) -> Result<(), String> {
         let mut queue =
             CanaryQueue::open(&self.broker, &self.name).await.map_err(|outage| outage.to_string())?;
-        let admin = Admin::connect(&self.server).await.map_err(|error| error.to_string())?;
+        let mut admin = Admin::connect(&self.server).await.map_err(|error| error.to_string())?;
         let mut ticks = interval(self.every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut polls = interval(POLL_EVERY);
@@ -112,7 +112,11 @@ impl Canary {
                             }
                             _ = ticks.tick() => {
                                 if sent.is_none_or(|at| at.elapsed() >= LOST_AFTER) {
-                                    sent = Some(Instant::now());
+                                    if sent.is_some() {
+                            // The lost event may have been written to a former primary.
+                            admin = Admin::connect(&self.server).await.map_err(|error| error.to_string())?;
+                        }
+                        sent = Some(Instant::now());
                                     let id = format!("{}-{}", self.id_prefix, self.started.elapsed().as_micros());
                                     admin.emit_canary(&self.name, &id).await.map_err(|error| error.to_string())?;
                                 }

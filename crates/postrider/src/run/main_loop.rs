@@ -8,7 +8,7 @@ mod readiness;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use postrider_postgres::{Error, FatalProblem};
+use postrider_postgres::{Error, FatalProblem, TimelineHistory};
 use postrider_rabbitmq::{Event, Publisher, State};
 use postrider_relay::quarantine::{JobId, JobResult};
 use postrider_relay::{Effect, Frame, Now, Relay};
@@ -56,11 +56,22 @@ impl SessionState {
     }
 }
 
+/// The parts of generated message ids. They name the timeline on which an event was committed, so that a duplicate
+/// sent after a promotion keeps its id.
+#[derive(Default)]
+struct Origin {
+    system_identifier: String,
+    history: TimelineHistory,
+    /// The timeline of the transaction being read.
+    timeline: Option<u32>,
+}
+
 /// Owns the state machine and everything that performs I/O for it.
 pub(crate) struct MainLoop<S> {
     relay: Relay,
     source: S,
     session: SessionState,
+    origin: Origin,
     publisher: Publisher,
     broker: Option<State>,
     quarantine: QuarantineWorker,
@@ -95,6 +106,7 @@ impl<S: EventSource> MainLoop<S> {
             relay: Relay::new(build::relay(config)?),
             source,
             session: SessionState::Starting,
+            origin: Origin::default(),
             publisher: Publisher::start(publisher),
             broker: None,
             quarantine: QuarantineWorker::new(server.clone(), target.clone()),
@@ -164,7 +176,7 @@ impl<S: EventSource> MainLoop<S> {
                 Effect::LeavePostgres => self.disconnect("the server is shutting down"),
                 Effect::Delivered(delivered) => self.metrics.delivered(&delivered),
                 Effect::Outcomes(outcomes) => {
-                    self.health_state.events.broadcast(self.now().unix_us, &outcomes)
+                    self.health_state.events.broadcast(self.now().unix_us, &outcomes);
                 }
                 Effect::Notice(notice) => log_messages::log_notice(&notice),
             }
@@ -185,9 +197,14 @@ impl<S: EventSource> MainLoop<S> {
             SourceEvent::Frame(frame) => self.ingest(frame),
             SourceEvent::Connected(session) => {
                 self.session = SessionState::Open;
-                self.quarantine.reset(Some(session.fence));
-                self.pruner.on_session_start();
-                self.relay.set_server_identity(&session.system_identifier, session.timeline);
+                self.quarantine.on_session_start(&session);
+                self.quarantine_counts.on_session_start(&session.server);
+                self.pruner.on_session_start(&session.server);
+                self.origin = Origin {
+                    system_identifier: session.system_identifier,
+                    history: session.history,
+                    timeline: None,
+                };
                 self.relay.on_session_start(self.now());
             }
             SourceEvent::Checked(id, checked, inspection) => {
@@ -218,6 +235,12 @@ impl<S: EventSource> MainLoop<S> {
         let mut first = Some(first);
         for _ in 0..FRAMES_PER_ITERATION {
             let Some(frame) = first.take().or_else(|| self.source.try_next()) else { return };
+            if let Frame::Begin { commit_lsn, .. } = frame {
+                let timeline = self.origin.history.timeline_at(commit_lsn);
+                if self.origin.timeline.replace(timeline) != Some(timeline) {
+                    self.relay.set_server_identity(&self.origin.system_identifier, timeline);
+                }
+            }
             if let Err(error) = self.relay.on_frame(now, frame) {
                 return self.disconnect(&error.to_string());
             }
@@ -268,6 +291,7 @@ impl<S: EventSource> MainLoop<S> {
         let result = match result {
             Ok(result) => {
                 self.relay.report_outcomes(self.health_state.events.has_readers());
+                self.source.on_quarantine_job();
                 if self.quarantine_error.take().is_some() {
                     info!("the quarantine table answers again");
                 }

@@ -31,7 +31,8 @@ impl OutboxPruner {
         Self { server, target, retention, every, due, has_session: false, running: None }
     }
 
-    pub(crate) fn on_session_start(&mut self) {
+    pub(crate) fn on_session_start(&mut self, server: &Server) {
+        self.server = server.clone();
         self.has_session = true;
     }
 

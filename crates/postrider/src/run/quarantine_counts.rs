@@ -38,6 +38,10 @@ impl QuarantineCounts {
         self.events = Some(events);
     }
 
+    pub(crate) fn on_session_start(&mut self, server: &Server) {
+        self.server = server.clone();
+    }
+
     pub(crate) fn on_session_end(&mut self) {
         (self.events, self.counted, self.running) = (None, None, None);
     }

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use postrider_postgres::{Error, Quarantine, RelayTarget, Server};
 use postrider_relay::quarantine::{Job, JobId, JobResult};
 
-use super::source::Fence;
+use super::source::{Fence, Session};
 
 /// A running job. It returns the connection for reuse if it succeeds.
 type RunningJob = BoxFuture<'static, Result<(Quarantine, JobResult), Error>>;
@@ -27,6 +27,11 @@ pub(crate) struct QuarantineWorker {
 impl QuarantineWorker {
     pub(crate) fn new(server: Server, target: RelayTarget) -> Self {
         Self { server, target, fence: None, connection: None, running: None }
+    }
+
+    pub(crate) fn on_session_start(&mut self, session: &Session) {
+        self.server = session.server.clone();
+        self.reset(Some(session.fence));
     }
 
     /// Drops the connection and uses `fence` from now on. Returns the job that this cancelled, if any.

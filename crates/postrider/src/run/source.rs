@@ -8,7 +8,7 @@ pub(crate) mod replication;
 
 use std::time::Duration;
 
-use postrider_postgres::{Error, FatalProblem, Inspection};
+use postrider_postgres::{Error, FatalProblem, Inspection, Server, TimelineHistory};
 use postrider_relay::{CheckId, CheckOutcome, Frame, Lsn, Watermark};
 
 use crate::http::health::NotReady;
@@ -33,6 +33,9 @@ pub(crate) trait EventSource {
 
     /// Records that every event below `watermark` is delivered or quarantined.
     fn acknowledge(&mut self, watermark: Watermark);
+
+    /// Called when a quarantine job has committed, because later acknowledgements may depend on what it wrote.
+    fn on_quarantine_job(&mut self) {}
 
     /// Ends the session immediately and schedules a new connection.
     fn disconnect(&mut self, why: &str) -> NoSession;
@@ -64,7 +67,7 @@ pub(crate) trait EventSource {
 #[derive(Debug)]
 pub(crate) enum SourceEvent {
     /// A session has started.
-    Connected(Session),
+    Connected(Box<Session>),
     Frame(Frame),
     /// A check has finished. The server's state is included if the server responded.
     Checked(CheckId, CheckOutcome, Option<Box<Inspection>>),
@@ -83,9 +86,11 @@ pub(crate) enum SourceEvent {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) fence: Fence,
-    /// The cluster and timeline, from which message ids are derived for rows that have none.
+    /// Reaches the session's server and no other.
+    pub(crate) server: Server,
+    /// The cluster and its timelines, from which message ids are derived for rows that have none.
     pub(crate) system_identifier: String,
-    pub(crate) timeline: u32,
+    pub(crate) history: TimelineHistory,
 }
 
 /// The condition that each quarantine job checks, so that a relay that has been replaced cannot write.

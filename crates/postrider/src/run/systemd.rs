@@ -96,28 +96,28 @@ impl Messages {
 
     /// The datagram to send after a health update; empty if nothing needs sending.
     fn next(&mut self, health: &Health, now: Instant) -> String {
-        let mut states = Vec::new();
+        let mut changes = Vec::new();
         // Report the start even if a server is down. Otherwise systemd would kill a relay that is only waiting.
         if !self.started {
             self.started = true;
-            states.push(NotifyState::Ready);
+            changes.push(NotifyState::Ready);
         }
         if health.ready == Err(NotReady::Draining) && !self.stopping {
             self.stopping = true;
-            states.push(NotifyState::Stopping);
+            changes.push(NotifyState::Stopping);
         }
         let status = status(health);
         if status != self.status {
             self.status = status;
-            states.push(NotifyState::Status(&self.status));
+            changes.push(NotifyState::Status(&self.status));
         }
         if let Some(watchdog) = self.watchdog
             && self.fed.is_none_or(|fed| now.saturating_duration_since(fed) >= watchdog / 3)
         {
             self.fed = Some(now);
-            states.push(NotifyState::Watchdog);
+            changes.push(NotifyState::Watchdog);
         }
-        states.iter().map(|state| state.to_string() + "\n").collect()
+        changes.iter().map(|state| state.to_string() + "\n").collect()
     }
 }
 

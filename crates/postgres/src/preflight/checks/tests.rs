@@ -77,12 +77,15 @@ fn healthy() -> Inspection {
             existing_lsn: None,
             gap_from: None,
             gap_to: None,
+            delivered_lsn: None,
+            predates_table: false,
         }),
         schema: true,
         quarantine: Some(QuarantineFacts { granted: true, further: false }),
         role: "Relay".to_owned(),
         mark: None,
         provider: None,
+        standbys: crate::StandbyFacts::default(),
     }
 }
 
@@ -114,8 +117,7 @@ fn assert_problem(reason: Reason, cure: &[&str], change: impl FnOnce(&mut Inspec
 const RECOVER: &[&str] = &["postrider recover"];
 const OTHER_NAME: &[&str] =
     &["postrider --set postgres.slot=postrider_shop init", "set postgres.slot = \"postrider_shop\""];
-const ACCEPT: &str = "update postrider.relay set watermark = null, decoded_txns = 0, gap_from = \
-    coalesce(gap_from, confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot()) where slot = 'postrider'";
+const ADOPT: &str = "postrider slot adopt --yes";
 
 #[test]
 fn harmless_changes_pass() {
@@ -277,26 +279,21 @@ fn slot_problems_have_fixes() {
 
 #[test]
 fn a_replaced_slot_is_detected() {
-    assert_problem(Reason::SlotReplaced, &[ACCEPT], |inspection| {
+    assert_problem(Reason::SlotReplaced, &[ADOPT], |inspection| {
         slot(inspection).confirmed_flush_lsn = Some(Lsn(0x101));
     });
-    assert_problem(Reason::SlotReplaced, &[ACCEPT], |inspection| {
+    assert_problem(Reason::SlotReplaced, &[ADOPT], |inspection| {
         record(inspection).watermark = None;
         slot(inspection).decoded_txns = Some(4);
     });
-    assert_problem(
-        Reason::SlotElsewhere,
-        &["update postrider.relay set system_identifier = '8', timeline = 1, watermark = null, \
-           decoded_txns = 0 where slot = 'postrider'"],
-        |inspection| inspection.system_identifier = "8".to_owned(),
-    );
-    assert_problem(
-        Reason::SlotElsewhere,
-        &["update postrider.relay set timeline = 2, watermark = null, decoded_txns = 0, gap_from = \
-           coalesce(gap_from, confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot()) \
-           where slot = 'postrider'"],
-        |inspection| inspection.timeline = Some(2),
-    );
+    assert_problem(Reason::SlotElsewhere, &[ADOPT], |inspection| {
+        inspection.system_identifier = "8".to_owned()
+    });
+    assert_problem(Reason::SlotElsewhere, &[ADOPT], |inspection| {
+        inspection.timeline = Some(2);
+        slot(inspection).synced = Some(true);
+        slot(inspection).confirmed_flush_lsn = Some(Lsn(0x101));
+    });
     // An unrecorded slot can be adopted only if the publication is provably older.
     assert_problem(Reason::SlotUnrecorded, &["postrider init"], |inspection| {
         inspection.record = None;

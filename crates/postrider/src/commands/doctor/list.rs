@@ -149,10 +149,10 @@ findings! {
     "`postrider init`"
 32 SlotReplaced "slot_replaced" "error" [FindingCode::Stop(Reason::SlotReplaced)]
     "The slot was moved, or dropped and created again, since a relay last used it."
-    "`update postrider.relay`, then [`postrider recover`](recovery.md)"
+    "`postrider slot adopt --yes`, then [`postrider recover`](recovery.md)"
 33 SlotElsewhere "slot_elsewhere" "error" [FindingCode::Stop(Reason::SlotElsewhere)]
-    "The slot was recorded on another server, or before a standby was promoted or a backup restored."
-    "`update postrider.relay`, then [`postrider recover`](recovery.md)"
+    "The slot was recorded on another server, or before a promotion, an upgrade or a restore."
+    "`postrider slot adopt --yes`, then [`postrider recover`](recovery.md)"
 34 ExistingRows "existing_rows" "error" [FindingCode::Stop(Reason::ExistingRows)]
     "A backfill of existing rows was interrupted."
     "`postrider init --existing publish`"
@@ -199,6 +199,18 @@ findings! {
 48 NotOnStandbys "no_failover_slot" "warning" [FindingCode::NotOnStandbys]
     "The slot is not synchronised to the standbys (PostgreSQL 17 and later)."
     "`ALTER_REPLICATION_SLOT … (FAILOVER true)`"
+49 BlockedByStandby "blocked_by_standby" "error" [FindingCode::BlockedByStandby]
+    "A slot in `synchronized_standby_slots` is missing or inactive, so PostgreSQL sends the relay nothing."
+    "restore the standby, or remove its slot from the setting"
+50 RelayIsSynchronous "relay_is_synchronous" "warning" [FindingCode::RelayIsSynchronous]
+    "`synchronous_standby_names` matches the relay, so a commit can succeed although no real standby has it."
+    "list only the real standbys by name"
+51 TwoPrimaries "two_primaries" "warning" [FindingCode::TwoPrimaries]
+    "Two hosts in `postgres.url` accept writes. The relay reads only the one with the higher timeline."
+    "shut the other down, or rewind it and make it a standby"
+52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
+    "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
+    "set up slot synchronization, and drop a former primary's own slot"
 60 BrokerUnreachable "broker_unreachable" "error"
     "The broker is unreachable or closes the connection."
     "Start the broker, or correct the host in `rabbitmq.url`."

@@ -22,7 +22,7 @@ impl Filter {
                     .push(value.parse().map_err(|error: AggregateKeyError| error.to_string())?),
                 "type" => filter.types.push(value.into_owned()),
                 "verdict" if OutcomeKind::WORDS.contains(&&*value) => {
-                    filter.verdicts.push(value.into_owned())
+                    filter.verdicts.push(value.into_owned());
                 }
                 "verdict" => return Err(format!("verdict is one of {}", OutcomeKind::WORDS.join(", "))),
                 _ => return Err(format!("{name:?} is unknown; there are aggregate, type and verdict")),

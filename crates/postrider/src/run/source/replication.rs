@@ -5,12 +5,13 @@
 
 mod check;
 mod connect;
+mod stall;
 mod unsendable;
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
-use postrider_postgres::{Admin, AdvanceTo, Error, RelayTarget, Server, SlotStream};
+use futures_util::future::{BoxFuture, OptionFuture};
+use postrider_postgres::{Admin, AdvanceTo, DeliveredPosition, Error, RelayTarget, Server, SlotStream};
 use postrider_relay::{Backoff, CheckId, Frame, Lsn, Watermark};
 use tokio::time::{sleep_until, timeout};
 
@@ -18,24 +19,28 @@ use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::http::health::NotReady;
 use check::CheckResult;
-use connect::Connected;
+use connect::Outcome;
+use stall::StallDetector;
 use unsendable::Unsendable;
 
 /// A standby relay retries quickly at first, because the server frees the slot of a killed relay within
 /// milliseconds.
 const STANDBY_BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(20), max: Duration::from_millis(400), jitter: 0.0 };
-/// The maximum is about as long as a server restart takes.
+/// The maximum is low because it adds to the time from a promotion to the first delivery.
 const OUTAGE_BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5), jitter: 0.2 };
+    Backoff { first: Duration::from_millis(100), max: Duration::from_millis(500), jitter: 0.2 };
 /// How long to wait for the error of a walsender that is known to have exited.
 const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Streams the slot, and reconnects with backoff.
 pub(crate) struct Replication {
     server: Server,
+    /// The same settings, restricted to the host and timeline of the latest session.
+    session_server: Server,
     target: RelayTarget,
     report_every: Duration,
+    stalled_after: Duration,
     /// The slot is held for a backfill and is not read.
     hold_only: bool,
     state: State,
@@ -45,8 +50,16 @@ pub(crate) struct Replication {
     /// The session's latest check, which is repeated if the walsender's exit left it unanswered.
     last_check: Option<CheckId>,
     checks_failing_since: Option<Instant>,
-    /// The highest position acknowledged in this session, or the slot's position at its start.
-    acknowledged: Lsn,
+    /// Completes when another host has been promoted during the session.
+    superseded: Option<BoxFuture<'static, String>>,
+    stall: StallDetector,
+    /// The highest position acknowledged or observed. It outlives the session, to verify the slot after a promotion.
+    delivered: Option<DeliveredPosition>,
+    /// How many of the next checks must update [`DeliveredPosition::quarantine_lsn`].
+    checks_after_quarantine_job: u8,
+    /// When this relay first found a promoted slot that it cannot verify.
+    unproven_since: Option<Instant>,
+    synchronous_warning: Option<String>,
     /// Failed attempts since the last session, for the two backoffs.
     outage_attempts: u32,
     standby_attempts: u32,
@@ -57,7 +70,7 @@ pub(crate) struct Replication {
 enum State {
     /// Waiting for the time of the next connection attempt.
     Waiting(Instant),
-    Connecting(BoxFuture<'static, Result<Box<Connected>, Error>>),
+    Connecting(BoxFuture<'static, Result<Outcome, Error>>),
     Streaming(Box<SlotStream>),
     /// The walsender has exited, and the rest of the stream is being read to learn why.
     Ending(BoxFuture<'static, Result<Unsendable, Error>>),
@@ -70,7 +83,8 @@ enum State {
 /// What a [`State`] has been waiting for.
 enum Step {
     Connect,
-    Connected(Box<Connected>),
+    Attempted(Outcome),
+    Frame(Frame),
     Blocked(Unsendable),
     Event(SourceEvent),
 }
@@ -83,9 +97,9 @@ impl State {
                 sleep_until((*until).into()).await;
                 Ok(Step::Connect)
             }
-            Self::Connecting(attempt) => attempt.await.map(Step::Connected),
+            Self::Connecting(attempt) => attempt.await.map(Step::Attempted),
             Self::Streaming(stream) if accepting => match stream.next().await {
-                Ok(frame) => Ok(Step::Event(SourceEvent::Frame(frame))),
+                Ok(frame) => Ok(Step::Frame(frame)),
                 Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Step::Blocked),
             },
             Self::Ending(ending) => ending.await.map(Step::Blocked),
@@ -98,17 +112,25 @@ impl State {
 impl Replication {
     /// Creates the source. It connects when it is first polled.
     pub(crate) fn new(config: &Config) -> Result<Self, ConfigError> {
+        let server = build::server(config)?;
         Ok(Self {
-            server: build::server(config)?,
+            session_server: server.clone(),
+            server,
             target: build::subject(config)?,
             report_every: config.postgres.report_every,
+            stalled_after: config.http.stalled_after,
             hold_only: false,
             state: State::Waiting(Instant::now()),
             admin: None,
             running_check: None,
             last_check: None,
             checks_failing_since: None,
-            acknowledged: Lsn(0),
+            superseded: None,
+            stall: StallDetector::default(),
+            delivered: None,
+            checks_after_quarantine_job: 0,
+            unproven_since: None,
+            synchronous_warning: None,
             outage_attempts: 0,
             standby_attempts: 0,
             has_connected: false,
@@ -130,7 +152,7 @@ impl Replication {
     pub(super) fn fail(&mut self, error: Error) -> SourceEvent {
         match error {
             Error::Stop(problem) => {
-                (self.state, self.running_check) = (State::Failed, None);
+                self.end_session(State::Failed);
                 SourceEvent::Fatal(problem)
             }
             Error::Standby { pid } => SourceEvent::Disconnected(self.retry_later(NoSession::Standby { pid })),
@@ -144,14 +166,27 @@ impl Replication {
             NoSession::Outage(_) => (OUTAGE_BACKOFF, &mut self.outage_attempts),
         };
         *attempts = attempts.saturating_add(1);
-        self.state = State::Waiting(Instant::now() + backoff.wait(*attempts, &mut self.random));
-        self.running_check = None;
+        let wait = backoff.wait(*attempts, &mut self.random);
+        self.end_session(State::Waiting(Instant::now() + wait));
         cause
+    }
+
+    /// Drops all connections of the session.
+    fn end_session(&mut self, next: State) {
+        self.state = next;
+        (self.admin, self.running_check, self.superseded) = (None, None, None);
+    }
+
+    fn acknowledged(&self) -> Lsn {
+        self.delivered.as_ref().map_or(Lsn(0), |delivered| delivered.lsn)
     }
 }
 
 impl EventSource for Replication {
     async fn next(&mut self, accepting: bool) -> SourceEvent {
+        if !accepting {
+            self.stall.on_backpressure();
+        }
         loop {
             let check = async {
                 let (id, check) = self.running_check.as_mut()?;
@@ -165,9 +200,18 @@ impl EventSource for Replication {
                         return event;
                     }
                 }
+                Some(why) = OptionFuture::from(self.superseded.as_mut()) => return self.fail(Error::Outage(why)),
                 step = self.state.step(accepting, self.hold_only) => match step {
                     Ok(Step::Connect) => self.connect(None),
-                    Ok(Step::Connected(connected)) => return self.on_connected(*connected),
+                    Ok(Step::Attempted(outcome)) => {
+                        if let Some(event) = self.on_attempt(outcome) {
+                            return event;
+                        }
+                    }
+                    Ok(Step::Frame(frame)) => {
+                        self.stall.on_frame(&frame);
+                        return SourceEvent::Frame(frame);
+                    }
                     Ok(Step::Blocked(unsendable)) => return self.on_blocked(unsendable),
                     Ok(Step::Event(event)) => return event,
                     Err(error) => return self.fail(error),
@@ -178,7 +222,7 @@ impl EventSource for Replication {
 
     fn try_next(&mut self) -> Option<Frame> {
         let State::Streaming(stream) = &mut self.state else { return None };
-        stream.try_next()
+        stream.try_next().inspect(|frame| self.stall.on_frame(frame))
     }
 
     fn check(&mut self, id: CheckId) {
@@ -192,7 +236,14 @@ impl EventSource for Replication {
             State::Ending(_) => {}
             State::Waiting(_) | State::Connecting(_) | State::Failed => return,
         }
-        self.acknowledged = self.acknowledged.max(watermark.lsn());
+        if let Some(delivered) = &mut self.delivered {
+            delivered.lsn = delivered.lsn.max(watermark.lsn());
+        }
+    }
+
+    fn on_quarantine_job(&mut self) {
+        // The next check to finish may have started before the job committed, but the one after it cannot have.
+        self.checks_after_quarantine_job = 2;
     }
 
     fn disconnect(&mut self, why: &str) -> NoSession {
@@ -206,7 +257,10 @@ impl EventSource for Replication {
             State::Streaming(mut stream) => {
                 self.running_check = None;
                 State::Ending(Box::pin(async move {
-                    let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
+                    // The outer timeout ends a stream that is still alive, as on a former primary.
+                    let rest =
+                        timeout(FINAL_ERROR_TIMEOUT * 5, stream.drain_until_error(FINAL_ERROR_TIMEOUT)).await;
+                    let (frames, error) = rest.ok().flatten().ok_or(error)?;
                     Unsendable::from_error(error, frames, &stream)
                 }))
             }
@@ -220,8 +274,11 @@ impl EventSource for Replication {
     }
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
-        let State::Blocked(unsendable) = &self.state else { return None };
-        Some((NotReady::Postgres, unsendable.describe()))
+        match &self.state {
+            State::Blocked(unsendable) => Some((NotReady::Postgres, unsendable.describe())),
+            State::Ending(_) => Some((NotReady::Postgres, "the walsender has exited".to_owned())),
+            _ => Some((NotReady::Stalled, self.stall.describe(self.stalled_after)?)),
+        }
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
@@ -230,8 +287,9 @@ impl EventSource for Replication {
             State::Blocked(unsendable) if unsendable.ack_pending => {
                 // There is no walsender to acknowledge to, so advance the slot with SQL.
                 let to = AdvanceTo::Lsn(last?.lsn());
-                let advance =
-                    async { Admin::connect(&self.server).await?.slot_advance(self.target.slot(), to).await };
+                let advance = async {
+                    Admin::connect(&self.session_server).await?.slot_advance(self.target.slot(), to).await
+                };
                 timeout(limit, advance).await.ok()?.ok()
             }
             State::Blocked(_) => last.map(Watermark::lsn),

@@ -27,10 +27,11 @@ impl Replication {
         self.last_check = Some(id);
         let (walsender_pid, upkeep) = match &self.state {
             State::Streaming(stream) => (Some(stream.walsender_pid()), None),
-            State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged))),
+            State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged()))),
             State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed => return,
         };
-        let (server, target, mut admin) = (self.server.clone(), self.target.clone(), self.admin.take());
+        let (server, target, mut admin) =
+            (self.session_server.clone(), self.target.clone(), self.admin.take());
         let check = async move {
             let inspection = async {
                 let connection = match admin.take() {
@@ -52,18 +53,33 @@ impl Replication {
         self.running_check = Some((id, Box::pin(check)));
     }
 
+    fn observe(&mut self, inspection: &Inspection) {
+        self.stall.on_checked(inspection);
+        self.warn_if_synchronous(inspection);
+        if self.checks_after_quarantine_job > 0
+            && let Some(delivered) = &mut self.delivered
+        {
+            self.checks_after_quarantine_job -= 1;
+            delivered.quarantine_lsn = inspection.wal_lsn;
+        }
+    }
+
     pub(super) fn on_check_result(&mut self, id: CheckId, result: CheckResult) -> Option<SourceEvent> {
         self.running_check = None;
         self.admin = result.admin;
+        if let Ok(inspection) = &result.inspection {
+            self.observe(inspection);
+        }
+        let acknowledged = self.acknowledged();
         let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);
         Some(match (&mut self.state, result.inspection) {
             (State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed, _) => return None,
             (State::Blocked(unsendable), Ok(inspection)) => {
-                unsendable.on_checked(&inspection, self.acknowledged, result.allowed_skip);
+                unsendable.on_checked(&inspection, acknowledged, result.allowed_skip);
                 SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))
             }
-            (State::Blocked(_), Err(Error::Outage(_))) => unreachable,
-            // The problem is fatal, or another relay holds the lock and will deliver the remaining events.
+            (State::Blocked(_), Err(error @ Error::Outage(_))) if !error.is_session_over() => unreachable,
+            // The problem is fatal, the server was replaced, or another relay holds the lock.
             (State::Blocked(_), Err(error)) | (State::Streaming(_), Err(error @ Error::Stop(_))) => {
                 self.fail(error)
             }

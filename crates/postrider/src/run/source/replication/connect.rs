@@ -1,67 +1,189 @@
 //! Starts a replication session: checks the database, then takes the slot unless another relay has it.
 
-use postrider_postgres::{Admin, Error, Inspection, SlotStream};
+use std::time::{Duration, Instant};
+
+use postrider_postgres::{
+    Admin, Continuity, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream, StandbyFacts,
+    TimelineHistory,
+};
 use tracing::{info, warn};
 
+use super::stall::StallDetector;
 use super::{Replication, State};
 use crate::run::source::{Fence, Session, SourceEvent};
 
-/// The result of a successful connection attempt.
+/// How long a relay that cannot prove a promoted slot complete waits before it records a gap. The relay that was
+/// active may have the proof, and reconnects several times within this period.
+const PROOF_GRACE: Duration = Duration::from_secs(2);
+
+/// The inputs of one connection attempt.
+struct Attempt {
+    server: Server,
+    target: RelayTarget,
+    hold_only: bool,
+    has_connected: bool,
+    delivered: Option<DeliveredPosition>,
+    unproven_since: Option<Instant>,
+}
+
+/// What a connection attempt has found.
+pub(super) enum Outcome {
+    /// This relay may take the slot.
+    SlotFree(Admin, Box<Inspection>),
+    Connected(Box<Connected>),
+    /// Another relay is active through the server process `pid`.
+    Standby {
+        pid: i32,
+        inspection: Box<Inspection>,
+    },
+    /// The server was promoted, and this relay cannot prove that the slot skips nothing.
+    Unproven,
+}
+
 pub(super) struct Connected {
     admin: Admin,
     stream: SlotStream,
+    history: TimelineHistory,
     /// The server's state just before the stream started.
-    inspection: Inspection,
+    inspection: Box<Inspection>,
+}
+
+impl Attempt {
+    async fn run(self) -> Result<Outcome, Error> {
+        let target = &self.target;
+        let admin = Admin::connect(&self.server).await?;
+        if !self.follow_promotion(&admin).await? {
+            return Ok(Outcome::Unproven);
+        }
+        let inspection = Box::new(admin.check(target, None).await?);
+        if !self.hold_only {
+            inspection.check_backfill_done(target)?;
+        }
+        // A missing column is fatal only at startup. Later, the events that need it are quarantined.
+        if !self.has_connected {
+            inspection.check_columns(target)?;
+        }
+        let holder = match inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
+            Some(pid) => Some(pid),
+            None => admin.unsendable_lock(target.slot()).await?.map(|lock| lock.pid),
+        };
+        Ok(match holder {
+            Some(pid) => Outcome::Standby { pid, inspection },
+            None => Outcome::SlotFree(admin, inspection),
+        })
+    }
+
+    /// Adopts the slot if the server was promoted. Returns false if the attempt has to be repeated later.
+    async fn follow_promotion(&self, admin: &Admin) -> Result<bool, Error> {
+        let inspection = admin.inspect(&self.target).await?;
+        if !inspection.awaits_adoption(&self.target) {
+            return Ok(true);
+        }
+        let history = admin.timeline_history(&self.target).await?;
+        let continuity = inspection.continuity(self.delivered.as_ref(), &history);
+        let has_gap = continuity == Continuity::Gap;
+        if has_gap && self.unproven_since.is_none_or(|since| since.elapsed() < PROOF_GRACE) {
+            return Ok(false);
+        }
+        if !admin.adopt_slot(&self.target, &inspection, continuity).await? {
+            return Ok(false);
+        }
+        let timeline = inspection.timeline;
+        if has_gap {
+            warn!(timeline, "the server was promoted and its slot may skip events: recorded a gap");
+        } else {
+            info!(timeline, "the server was promoted and its slot skips no event");
+        }
+        Ok(true)
+    }
 }
 
 impl Replication {
     /// Starts a connection attempt. `lock_holder` is the connection that kept other relays away from the slot while
     /// it was blocked; its lock is released first.
     pub(super) fn connect(&mut self, lock_holder: Option<Admin>) {
-        let (server, target) = (self.server.clone(), self.target.clone());
-        let Self { report_every, hold_only, has_connected, .. } = *self;
-        self.running_check = None;
-        self.state = State::Connecting(Box::pin(async move {
+        let attempt = Attempt {
+            server: self.server.clone(),
+            target: self.target.clone(),
+            hold_only: self.hold_only,
+            has_connected: self.has_connected,
+            delivered: self.delivered.clone(),
+            unproven_since: self.unproven_since,
+        };
+        self.end_session(State::Connecting(Box::pin(async move {
             if let Some(lock_holder) = lock_holder {
                 // If this fails, the connection is gone and the lock with it.
                 lock_holder.unlock_slot().await.ok();
             }
-            let admin = Admin::connect(&server).await?;
-            let inspection = admin.check(&target, None).await?;
-            if !hold_only {
-                inspection.check_backfill_done(&target)?;
-                if !has_connected && let Err(gap) = inspection.check_no_gap(&target) {
-                    warn!("{}: `postrider recover` sends what is still in the outbox", gap.what);
-                }
+            attempt.run().await
+        })));
+    }
+
+    pub(super) fn on_attempt(&mut self, outcome: Outcome) -> Option<SourceEvent> {
+        let unproven_since = self.unproven_since.take();
+        Some(match outcome {
+            Outcome::SlotFree(admin, inspection) => {
+                self.start_stream(admin, inspection);
+                return None;
             }
-            // A missing column is fatal only at startup. Later, the events that need it are quarantined.
-            if !has_connected {
-                inspection.check_columns(&target)?;
+            Outcome::Connected(connected) => self.on_connected(*connected),
+            Outcome::Standby { pid, inspection } => {
+                // Follow the active relay's progress, in case it fails together with the server.
+                self.delivered = DeliveredPosition::of(&inspection);
+                self.fail(Error::Standby { pid: Some(pid) })
             }
-            if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
-                return Err(Error::Standby { pid: Some(pid) });
+            Outcome::Unproven => {
+                self.unproven_since = unproven_since.or_else(|| Some(Instant::now()));
+                let why = "the server was promoted; waiting briefly for another relay to verify the slot";
+                self.fail(Error::Outage(why.to_owned()))
             }
-            if let Some(lock) = admin.unsendable_lock(target.slot()).await? {
-                return Err(Error::Standby { pid: Some(lock.pid) });
-            }
+        })
+    }
+
+    fn start_stream(&mut self, admin: Admin, inspection: Box<Inspection>) {
+        // Warn first, because this setting can make the start of the session hang.
+        self.warn_if_synchronous(&inspection);
+        let (target, report_every) = (self.target.clone(), self.report_every);
+        self.state = State::Connecting(Box::pin(async move {
+            let history = admin.timeline_history(&target).await?;
             let stream = SlotStream::connect(&admin, &target, report_every).await?;
-            Ok(Box::new(Connected { admin, stream, inspection }))
+            Ok(Outcome::Connected(Box::new(Connected { admin, stream, history, inspection })))
         }));
     }
 
-    pub(super) fn on_connected(&mut self, Connected { admin, stream, inspection }: Connected) -> SourceEvent {
+    fn on_connected(&mut self, Connected { admin, stream, history, inspection }: Connected) -> SourceEvent {
         let walsender_pid = stream.walsender_pid();
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
+        if !self.hold_only
+            && let Err(gap) = inspection.check_no_gap(&self.target)
+        {
+            warn!("{}: `postrider recover` sends what is still in the outbox", gap.what);
+        }
         self.state = State::Streaming(Box::new(stream));
+        self.session_server = admin.pinned_server();
+        self.superseded = Some(Box::pin(admin.wait_until_superseded()));
         self.admin = Some(admin);
-        self.acknowledged = inspection.slot.and_then(|slot| slot.confirmed_flush_lsn).unwrap_or_default();
+        self.delivered = DeliveredPosition::of(&inspection);
+        self.stall = StallDetector::default();
         (self.last_check, self.checks_failing_since) = (None, None);
         (self.outage_attempts, self.standby_attempts) = (0, 0);
         self.has_connected = true;
-        SourceEvent::Connected(Session {
+        SourceEvent::Connected(Box::new(Session {
             fence: Fence::Walsender(walsender_pid),
+            server: self.session_server.clone(),
             system_identifier: inspection.system_identifier,
-            timeline: inspection.timeline.and_then(|timeline| timeline.try_into().ok()).unwrap_or_default(),
-        })
+            history,
+        }))
+    }
+
+    /// Logs once for each value of `synchronous_standby_names` that matches the relay.
+    pub(super) fn warn_if_synchronous(&mut self, inspection: &Inspection) {
+        let warning = inspection.standbys.relay_is_synchronous();
+        if warning != self.synchronous_warning
+            && let Some(what) = &warning
+        {
+            warn!("{what}: {}", StandbyFacts::SYNCHRONOUS_ADVICE);
+        }
+        self.synchronous_warning = warning;
     }
 }

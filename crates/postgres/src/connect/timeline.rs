@@ -1,0 +1,61 @@
+//! Identifies a primary by its cluster and timeline, and remembers the highest timeline of each cluster.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+
+/// A running primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Primary {
+    pub(crate) system_identifier: i64,
+    pub(crate) timeline: i32,
+    /// Distinguishes two servers on the same timeline from one server with two addresses.
+    started: String,
+}
+
+impl Primary {
+    /// Returns `None` for a standby, and for a server without logical decoding, where some cloud providers disable
+    /// the WAL functions.
+    pub(crate) async fn read(client: &Client) -> Result<Option<Self>, tokio_postgres::Error> {
+        let query = "
+            select (select system_identifier from pg_control_system()),
+              ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
+              pg_postmaster_start_time()::text
+            where not pg_is_in_recovery() and current_setting('wal_level') = 'logical'";
+        let rows = match client.query_typed(query, &[]).await {
+            // The inbox commands work without access to these functions.
+            Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => return Ok(None),
+            rows => rows?,
+        };
+        Ok(rows.first().map(|row| Self {
+            system_identifier: row.get(0),
+            timeline: row.get(1),
+            started: row.get(2),
+        }))
+    }
+
+    pub(crate) fn has_timeline_of(&self, other: &Self) -> bool {
+        (self.system_identifier, self.timeline) == (other.system_identifier, other.timeline)
+    }
+}
+
+/// Which timelines a connection may reach.
+#[derive(Clone, Default)]
+pub(crate) struct Timelines {
+    /// The highest timeline seen for each system identifier. Clones share it.
+    highest: Arc<Mutex<HashMap<i64, i32>>>,
+    /// If set, only this cluster and timeline are accepted.
+    pub(crate) pinned: Option<Primary>,
+}
+
+impl Timelines {
+    /// Records the timeline of `primary` and returns the highest one of its cluster.
+    pub(crate) fn record(&self, primary: &Primary) -> i32 {
+        let mut timelines = self.highest.lock().unwrap_or_else(PoisonError::into_inner);
+        let highest = timelines.entry(primary.system_identifier).or_default();
+        *highest = primary.timeline.max(*highest);
+        *highest
+    }
+}

@@ -1,0 +1,5 @@
+//! Continuing with a slot after a promotion, an upgrade or a restore.
+
+pub(crate) mod adopt;
+pub(crate) mod history;
+pub(crate) mod proof;
