@@ -22,10 +22,11 @@ impl ServerFacts {
                     "the table {table} has no replica identity, and {} requires one",
                     names.join(", ")
                 );
-                let why = "an UPDATE or DELETE of its rows fails; the relay needs only inserts";
-                let cure =
-                    names.iter().map(|name| format!("alter publication {name} set (publish = 'insert')"));
-                return Some(warning(FindingCode::NoReplicaIdentity, what, why, cure.collect()));
+                let why = "an UPDATE or DELETE of its rows fails; add a primary key, or use the whole row as \
+                    the identity (on each partition too), which writes more WAL";
+                // Narrowing the publications would also help, but their subscribers may need those changes.
+                let cure = vec![format!("alter table {table} replica identity full")];
+                return Some(warning(FindingCode::NoReplicaIdentity, what, why, cure));
             }
             (identity.full && identity.publications.is_empty()).then(|| {
                 let what = format!("the table {table} has REPLICA IDENTITY FULL, which no publication needs");

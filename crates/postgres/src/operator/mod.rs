@@ -4,6 +4,7 @@ pub(crate) mod canary;
 pub(crate) mod filter;
 pub(crate) mod inbox_rows;
 pub(crate) mod payload;
+mod publication;
 pub(crate) mod quarantine_view;
 pub(crate) mod replay;
 pub(crate) mod requests;

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod clock;
+mod definitions;
 mod finding;
 mod fix;
 mod list;
@@ -28,7 +29,8 @@ pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<Exit
         table::print_json(&findings)?;
     } else if args.fix {
         let database = build::server(config).map(|server| server.database().to_owned());
-        table::print(&fix::script(&findings, &database.unwrap_or_default()))?;
+        let publication = postgres::exclusive_publication(config).await;
+        table::print(&fix::script(&findings, &database.unwrap_or_default(), publication.as_deref()))?;
     } else {
         table::print(&report(&findings))?;
     }

@@ -138,6 +138,11 @@ impl<F> Template<F> {
 }
 
 impl Template {
+    /// Whether the template contains the placeholder `name`.
+    pub fn uses(&self, name: &str) -> bool {
+        self.fields().any(|field| &**field == name)
+    }
+
     /// Checks that every placeholder is in `known`, and returns an error for the first one that is not.
     pub fn check<'a>(&self, known: impl IntoIterator<Item = &'a str>) -> Result<(), TemplateError> {
         let known: Vec<&str> = known.into_iter().collect();

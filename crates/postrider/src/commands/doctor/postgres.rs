@@ -49,6 +49,12 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     findings
 }
 
+/// Returns the publication that `--fix` may alter. If it cannot be inspected, it is treated as shared.
+pub(super) async fn exclusive_publication(config: &Config) -> Option<String> {
+    let admin = Admin::connect(&build::server(config).ok()?).await.ok()?;
+    admin.exclusive_publication(&build::target(config).ok()?).await.ok()?
+}
+
 fn finding(result: postgres::Finding) -> Finding {
     let postgres::Finding { cause, severity, what, why, cure } = result;
     let level = match severity {

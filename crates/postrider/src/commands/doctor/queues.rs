@@ -10,17 +10,17 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::clock;
+use super::definitions::{self, quoted};
 use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::http::metrics::Side;
 use crate::http_client::management::Management;
 use loss::{Loss, Source};
 use policy::Policy;
-pub(super) use policy::quoted;
 
 /// The total time to wait for queue statistics, which RabbitMQ refreshes every five seconds.
 const STATISTICS_TIMEOUT: Duration = Duration::from_secs(8);
@@ -145,11 +145,9 @@ fn check_queue(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
     };
     let what = format!("the queue {name:?} is transient");
     let why = format!("{why}; recreating it with these commands also deletes its messages and bindings");
-    let admin = format!("rabbitmqadmin --vhost={}", quoted(vhost));
-    let name = quoted(name);
     let finding = Finding::new(Code::QueueTransient, Side::Broker, Level::Warning, what, why)
-        .fix(format!("{admin} delete queue name={name}"))
-        .fix(format!("{admin} declare queue name={name} durable=true"));
+        .fix(format!("rabbitmqctl delete_queue --vhost {} {}", quoted(vhost), quoted(name)))
+        .fix(definitions::import(&json!({"queues": [definitions::queue(vhost, name)]})));
     findings.push(finding);
     findings
 }
@@ -158,10 +156,8 @@ fn unbound(vhost: &str, exchange: &str, level: Level) -> Finding {
     let what = format!("no queue is bound to the exchange {exchange:?}");
     let why = "the broker returns events that reach no queue; replace QUEUE below with the name of an existing \
          queue";
-    let (vhost, source) = (quoted(vhost), quoted(exchange));
-    Finding::new(Code::Unbound, Side::Broker, level, what, why).fix(format!(
-        "rabbitmqadmin --vhost={vhost} declare binding source={source} destination=QUEUE routing_key='#'"
-    ))
+    let bind = definitions::import(&json!({"bindings": [definitions::binding(vhost, exchange, "QUEUE")]}));
+    Finding::new(Code::Unbound, Side::Broker, level, what, why).fix(bind)
 }
 
 fn without_statistics(vhost: &str, name: &str) -> Finding {

@@ -13,9 +13,10 @@ use postrider_relay::Unrouted;
 use tokio::time::timeout;
 
 use super::certificates;
+use super::definitions::{self, quoted};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use super::queues::{self, quoted};
+use super::queues;
 use crate::config::build;
 use crate::config::{Config, RabbitMq};
 use crate::http::metrics::Side;
@@ -158,12 +159,9 @@ fn exchange_finding(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &Rabbi
             let what = format!("failed to find exchange {exchange:?}: {reply}");
             let why = "the relay does not declare it, because rabbitmq.declare is false or it belongs to a \
                  [[route]]; its events cannot be delivered until it exists";
-            Some(finding(Code::ExchangeMissing, Level::Error, what, why).fix(format!(
-                "rabbitmqadmin --vhost={} declare exchange name={} type={} durable=true",
-                quoted(endpoint.vhost()),
-                quoted(exchange),
-                quoted(exchange_type)
-            )))
+            let definition = definitions::exchange(endpoint.vhost(), exchange, exchange_type);
+            let declare = definitions::import(&serde_json::json!({"exchanges": [definition]}));
+            Some(finding(Code::ExchangeMissing, Level::Error, what, why).fix(declare))
         }
         ExchangeFound::Different(reply) => {
             let what = format!("failed to declare exchange {exchange:?} as durable {exchange_type}: {reply}");

@@ -5,7 +5,8 @@
 use serde_json::{Value, json};
 
 use super::Queue;
-use super::policy::{Policy, quoted};
+use super::policy::Policy;
+use crate::commands::doctor::definitions::quoted;
 
 /// How a queue loses messages.
 #[derive(Debug, PartialEq)]

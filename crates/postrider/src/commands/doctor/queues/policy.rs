@@ -3,6 +3,8 @@
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::commands::doctor::definitions::quoted;
+
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub(super) struct Policy {
     pub(super) name: String,
@@ -51,19 +53,9 @@ fn escape_regex(text: &str) -> String {
     })
 }
 
-/// Quotes `text` as one argument for a POSIX shell.
-pub(in super::super) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "'\\''"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn shell_quoting_escapes_apostrophes() {
-        assert_eq!(quoted("it's"), "'it'\\''s'");
-    }
 
     #[test]
     fn queue_policy_pattern_is_escaped() {

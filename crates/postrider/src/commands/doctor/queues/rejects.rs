@@ -2,8 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
-use super::policy::{Policy, quoted};
+use super::policy::Policy;
 use super::{Finding, Level, Queue};
+use crate::commands::doctor::definitions;
 use crate::commands::doctor::list::Code;
 use crate::http::metrics::Side;
 
@@ -66,12 +67,11 @@ fn names(queues: &[&(Queue, Option<Policy>)]) -> String {
 
 /// Returns the commands that create a dead-letter queue and route rejected messages to it.
 fn fixes(queues: &[&(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<String> {
-    let declare = format!("rabbitmqadmin --vhost={} declare", quoted(vhost));
-    let mut fixes = vec![
-        format!("{declare} exchange name={DEAD_LETTERS} type=fanout durable=true"),
-        format!("{declare} queue name={DEAD_LETTERS} durable=true"),
-        format!("{declare} binding source={DEAD_LETTERS} destination={DEAD_LETTERS}"),
-    ];
+    let mut fixes = vec![definitions::import(&json!({
+        "exchanges": [definitions::exchange(vhost, DEAD_LETTERS, "fanout")],
+        "queues": [definitions::queue(vhost, DEAD_LETTERS)],
+        "bindings": [definitions::binding(vhost, DEAD_LETTERS, DEAD_LETTERS)],
+    }))];
     let policies = queues.iter().map(|(queue, policy)| {
         let policy = Policy::for_queue(DEAD_LETTERS, &queue.name, policy.as_ref());
         let mut definition: Map<String, Value> = policy.definition.clone();

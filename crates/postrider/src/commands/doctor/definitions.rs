@@ -1,0 +1,42 @@
+//! Builds the suggested commands that create exchanges, queues and bindings.
+//!
+//! They use `rabbitmqctl import_definitions`, which is the same in all supported versions and needs no plugin.
+//! `rabbitmqadmin` is avoided because its versions 1 and 2 have incompatible syntax.
+
+use serde_json::{Value, json};
+
+/// Returns the command that creates `definitions`. Objects that already exist are left unchanged.
+pub(super) fn import(definitions: &Value) -> String {
+    format!("printf %s {} | rabbitmqctl import_definitions", quoted(&definitions.to_string()))
+}
+
+pub(super) fn exchange(vhost: &str, name: &str, kind: &str) -> Value {
+    json!({"vhost": vhost, "name": name, "type": kind, "durable": true, "auto_delete": false, "arguments": {}})
+}
+
+pub(super) fn queue(vhost: &str, name: &str) -> Value {
+    json!({"vhost": vhost, "name": name, "durable": true, "auto_delete": false, "arguments": {}})
+}
+
+/// A binding that matches every routing key of a topic or fanout exchange.
+pub(super) fn binding(vhost: &str, exchange: &str, queue: &str) -> Value {
+    json!({
+        "vhost": vhost, "source": exchange, "destination": queue, "destination_type": "queue",
+        "routing_key": "#", "arguments": {},
+    })
+}
+
+/// Quotes `text` as one argument for a POSIX shell.
+pub(super) fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "'\\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shell_quoting_escapes_apostrophes() {
+        assert_eq!(quoted("it's"), "'it'\\''s'");
+    }
+}
