@@ -38,7 +38,7 @@ pub use lsn::{Lsn, LsnError, Position, PositionError};
 pub use mapping::change::{Change, Ignored, Mapper};
 pub use mapping::template::{Template, TemplateError};
 pub use mapping::{
-    ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Mapped, PAYLOAD,
+    ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Mapped, PAYLOAD, RowFilter,
     Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, UnmappableRow, known_names,
 };
 pub use message::Message;

@@ -14,6 +14,7 @@ mod extra_routes;
 mod logical;
 mod placeholders;
 mod replay;
+mod row_filter;
 mod settings;
 mod shape;
 pub(crate) mod template;
@@ -48,6 +49,7 @@ use shape::{Properties, PropertyTemplates};
 pub use envelope::Format;
 pub(crate) use extra_routes::RouteResult;
 pub use placeholders::{PAYLOAD, TYPE_NAME, known_names};
+pub use row_filter::RowFilter;
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
 

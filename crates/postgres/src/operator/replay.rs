@@ -4,7 +4,10 @@
 //! with other events, and needs no access to the outbox. The request is deleted in the same transaction, so
 //! the copy of the payload exists only in the WAL.
 
-use postrider_relay::{AggregateKey, Columns, Lsn, Role};
+use std::collections::HashSet;
+
+use postrider_relay::{AggregateKey, Columns, Lsn, Role, RowFilter};
+use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::backfill::outbox_table::{self, Outbox};
@@ -32,10 +35,24 @@ pub struct Replay {
 #[derive(Clone, Debug, Default)]
 pub struct ReplayPlan {
     outboxes: Vec<Outbox>,
-    tables: Vec<u32>,
-    relations: Vec<u32>,
-    ctids: Vec<String>,
-    xids: Vec<String>,
+    rows: Vec<RowLocation>,
+}
+
+/// Identifies one version of an outbox row.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct RowLocation {
+    table: u32,
+    /// The partition that stores the row, or the table itself.
+    relation: u32,
+    ctid: String,
+    xmin: String,
+}
+
+impl RowLocation {
+    /// Reads the first four columns of a query result.
+    fn read(row: &Row) -> RowLocation {
+        RowLocation { table: row.get(0), relation: row.get(1), ctid: row.get(2), xmin: row.get(3) }
+    }
 }
 
 /// Requests per transaction.
@@ -44,12 +61,12 @@ const BATCH: usize = 500;
 impl ReplayPlan {
     /// The number of selected events.
     pub fn len(&self) -> usize {
-        self.ctids.len()
+        self.rows.len()
     }
 
     /// Whether no event was selected.
     pub fn is_empty(&self) -> bool {
-        self.ctids.is_empty()
+        self.rows.is_empty()
     }
 }
 
@@ -129,14 +146,52 @@ impl Admin {
         let found = self.0.client.query_typed(&statement, &[]);
         let found = self.with_timeout("look for the events", Operation::Operate, SCAN_TIMEOUT, found).await;
         let found = found.map_err(|error| self.with_select_grants(error, &outboxes))?;
-        let mut plan = ReplayPlan { outboxes, ..ReplayPlan::default() };
-        for row in &found {
-            plan.tables.push(row.get(0));
-            plan.relations.push(row.get(1));
-            plan.ctids.push(row.get(2));
-            plan.xids.push(row.get(3));
+        Ok(ReplayPlan { outboxes, rows: found.iter().map(RowLocation::read).collect() })
+    }
+
+    /// Removes the rows that `filter` rejects from the plan, and returns their number.
+    pub async fn filter_replay(&self, plan: &mut ReplayPlan, filter: &RowFilter) -> Result<usize, Error> {
+        let what = "apply outbox.only";
+        let mut rejected = HashSet::new();
+        for mut outbox in plan.outboxes.iter().cloned() {
+            outbox.columns.retain(|column| filter.reads(&column.name));
+            let columns: Vec<_> =
+                outbox.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
+            let statement = format!(
+                "select e.outbox, e.relation, e.place::text, e.xid::text, {} {}",
+                outbox.bytes(self.0.encoding),
+                from_locations(&outbox)
+            );
+            self.create_helper_functions(what, &statement).await?;
+            for batch in plan.rows.chunks(BATCH) {
+                for row in self.query_locations(what, &statement, batch).await? {
+                    if !filter.matches(&columns, &row.get::<_, Vec<_>>(4)) {
+                        rejected.insert(RowLocation::read(&row));
+                    }
+                }
+            }
         }
-        Ok(plan)
+        plan.rows.retain(|row| !rejected.contains(row));
+        Ok(rejected.len())
+    }
+
+    /// Runs a statement that contains [`from_locations`] for the given rows.
+    async fn query_locations(
+        &self,
+        what: &str,
+        statement: &str,
+        rows: &[RowLocation],
+    ) -> Result<Vec<Row>, Error> {
+        let (tables, relations, ctids, xmins): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
+            rows.iter().map(|row| (row.table, row.relation, &row.ctid, &row.xmin)).collect();
+        let parameters: [(&(dyn ToSql + Sync), Type); 4] = [
+            (&tables, Type::OID_ARRAY),
+            (&relations, Type::OID_ARRAY),
+            (&ctids, Type::TEXT_ARRAY),
+            (&xmins, Type::TEXT_ARRAY),
+        ];
+        let query = self.0.client.query_typed(statement, &parameters);
+        self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await
     }
 
     /// Adds the SELECT grants for the outbox tables to a privilege error.
@@ -171,17 +226,9 @@ impl Admin {
         let client = &self.0.client;
         let what = "submit the replay requests";
         let mut submitted = 0;
-        for from in (0..plan.len()).step_by(BATCH) {
-            let batch = from..plan.len().min(from + BATCH);
-            let parameters: [(&(dyn ToSql + Sync), Type); 4] = [
-                (&&plan.tables[batch.clone()], Type::OID_ARRAY),
-                (&&plan.relations[batch.clone()], Type::OID_ARRAY),
-                (&&plan.ctids[batch.clone()], Type::TEXT_ARRAY),
-                (&&plan.xids[batch], Type::TEXT_ARRAY),
-            ];
+        for batch in plan.rows.chunks(BATCH) {
             self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, client.batch_execute("begin")).await?;
-            let inserted = client.query_typed(&statement, &parameters);
-            let inserted = self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, inserted).await?;
+            let inserted = self.query_locations(what, &statement, batch).await?;
             let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
             let delete = "delete from postrider.command where id = any($1)";
             let parameters: [(&(dyn ToSql + Sync), Type); 1] = [(&ids, Type::INT8_ARRAY)];
@@ -223,8 +270,18 @@ impl Admin {
     }
 }
 
-/// Builds the INSERT of the requests. Its parameters are arrays of table OIDs, partition OIDs, ctids and
-/// xmins.
+/// Builds the FROM and WHERE clauses that join locations (`e`) to the rows of one table (`o`).
+fn from_locations(outbox: &Outbox) -> String {
+    format!(
+        "from unnest($1, $2, $3::tid[], $4::xid[]) with ordinality e(outbox, relation, place, xid, at)
+         join {} o on o.ctid = e.place and o.tableoid = e.relation and o.xmin = e.xid
+         where e.outbox = {}",
+        outbox.from(),
+        outbox.oid
+    )
+}
+
+/// Builds the INSERT of the requests, for [`Admin::query_locations`].
 fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>) -> String {
     let exchange = exchange.map_or_else(|| "null".to_owned(), literal);
     let table = |outbox: &Outbox| {
@@ -237,17 +294,14 @@ fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>) -> 
                  select jsonb_agg(jsonb_build_array(c.name, c.type, c.cell) order by c.at)
                  from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)))
                as argument
-             from unnest($1, $2, $3::tid[], $4::xid[]) with ordinality e(outbox, relation, place, xid, at)
-             join {} o on o.ctid = e.place and o.tableoid = e.relation and o.xmin = e.xid
-             where e.outbox = {}",
+             {}",
             literal(target.slot()),
             literal(schema),
             literal(table),
             names.join(", "),
             types.join(", "),
             outbox.cells(),
-            outbox.from(),
-            outbox.oid
+            from_locations(outbox)
         )
     };
     let tables: Vec<String> = outboxes.iter().map(table).collect();

@@ -15,6 +15,9 @@ pub(crate) struct Replay {
     /// Publish to this exchange instead of the configured one
     #[arg(long, value_name = "NAME", value_parser = non_empty())]
     pub(crate) exchange: Option<String>,
+    /// Also publish rows that do not match `outbox.only`, for example because a status column has changed
+    #[arg(long)]
+    pub(crate) include_filtered: bool,
     /// Count the matching events without publishing them
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::{Admin, RelayTarget};
-use postrider_relay::Lsn;
+use postrider_relay::{Lsn, RowFilter};
 use serde::Serialize;
 
 use crate::cli::Replay;
@@ -21,6 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 struct ResultJson {
     /// The number of matching events.
     events: usize,
+    /// The number of rows skipped because they do not match `outbox.only`.
+    filtered: usize,
     /// The number of requests submitted: 0 with `--dry-run`, and less than `events` if rows were deleted
     /// meanwhile.
     asked: u64,
@@ -38,9 +40,19 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     let filter = replay.filter()?;
     let target = build::target(config)?;
     let admin = Admin::connect(&build::server(config)?).await?;
-    let found = admin.plan_replay(&target, &config.outbox.columns(), &filter).await?;
+    let mut found = admin.plan_replay(&target, &config.outbox.columns(), &filter).await?;
+    let filtered = match RowFilter::new(build::mapping(config)) {
+        Some(only) if !replay.include_filtered => admin.filter_replay(&mut found, &only).await?,
+        _ => 0,
+    };
     let json = replay.output.json;
-    let mut output = ResultJson { events: found.len(), asked: 0, end_lsn: None, settled: None, parked: None };
+    if filtered > 0 && !json {
+        print(&format!(
+            "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
+        ))?;
+    }
+    let mut output =
+        ResultJson { events: found.len(), filtered, asked: 0, end_lsn: None, settled: None, parked: None };
     if found.is_empty() || replay.dry_run {
         if json {
             return table::print_json(&output);

@@ -1,0 +1,36 @@
+//! Applies `outbox.only` to rows that were read with SQL, using the same rules as for streamed rows.
+
+use super::{Mapping, Settings};
+use crate::outbox::column_type::ColumnType;
+use crate::outbox::json_path::columns_of;
+use crate::outbox::relation::{Layout, RelationName};
+use crate::pgoutput::decode::Value;
+
+/// The `outbox.only` filter of a mapping.
+#[derive(Debug)]
+pub struct RowFilter(Mapping);
+
+impl RowFilter {
+    /// Returns `None` if the settings accept every row.
+    pub fn new(settings: Settings) -> Option<RowFilter> {
+        (!settings.only.is_empty()).then(|| RowFilter(Mapping::new(settings)))
+    }
+
+    /// Whether the filter needs the value of this column.
+    pub fn reads(&self, column: &str) -> bool {
+        let Settings { only, extras, .. } = &self.0.settings;
+        let mut sources = only.iter().map(|(index, _)| &*extras[*index].column);
+        sources.any(|source| source == column || columns_of(source).any(|name| name == column))
+    }
+
+    /// Whether a row is an event. `columns` are names with type OIDs, and `values` their text output.
+    pub fn matches(&self, columns: &[(&str, u32)], values: &[Option<&[u8]>]) -> bool {
+        let kind = |oid| ColumnType::built_in(oid).unwrap_or(ColumnType::Text);
+        let columns: Vec<_> = columns.iter().map(|(name, oid)| (name.as_bytes(), kind(*oid))).collect();
+        let values: Vec<_> = values.iter().map(|value| value.map_or(Value::Null, Value::Text)).collect();
+        let settings = &self.0.settings;
+        // Filters do not depend on the table's name.
+        let layout = Layout::new(RelationName::new("", ""), &columns, &settings.columns, &settings.extras);
+        self.0.matches_filters(&layout, &values)
+    }
+}
