@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use postrider_relay::HeaderValue;
+use postrider_relay::quarantine::StoredMessage;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -62,8 +63,8 @@ pub(super) fn read(json: &str) -> Result<(Table, Texts), String> {
 
 fn value(name: &str, raw: &str) -> Result<HeaderValue, &'static str> {
     // Edits follow the rules for outbox rows, because a forged `postrider_position` would break the matching
-    // of returned messages. Only the replay marker is allowed.
-    if name.starts_with("postrider_") && name != REPLAY {
+    // of returned messages. Only the relay's own entries are allowed.
+    if name.starts_with("postrider_") && name != REPLAY && !StoredMessage::is_reserved_entry(name) {
         return Err("has a reserved name");
     }
     if matches!(name, "CC" | "BCC") {

@@ -74,6 +74,11 @@ pub(crate) fn owned<'a>(
 }
 
 impl StoredMessage {
+    /// Whether this entry of [`Self::headers`] is data about the message instead of a header to publish.
+    pub fn is_reserved_entry(name: &str) -> bool {
+        name == OUTBOX_ID
+    }
+
     /// The id of the outbox row, which differs from `message_id` if that comes from a template.
     pub fn outbox_id(&self) -> Option<&str> {
         let reserved = self.headers.iter().find_map(|header| match header {
@@ -107,7 +112,7 @@ impl StoredMessage {
             if name.len() > SHORT_STRING_BYTES_MAX {
                 return Err((Reason::BadHeader, format!("a header's name has {} bytes", name.len())));
             }
-            if &**name != OUTBOX_ID {
+            if !Self::is_reserved_entry(name) {
                 headers.push(name, value.borrowed());
             }
         }
