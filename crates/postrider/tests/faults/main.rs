@@ -1,8 +1,10 @@
-//! Ring `fault`: each row breaks something under a relay at work, and one oracle judges what came of it.
+//! Fault injection tests of a running relay, on private servers.
 //!
-//! The scenario is the same for all ([`scene`]): a shop writes, the relay carries, the harm is done, the shop writes
-//! on; then everything that is committed has to be in the queue, once or with copies that the slot's position
-//! allows, in order, with the bytes of the database, and the slot has to have followed.
+//! Each test starts a write workload, injects a fault and lets the workload continue. The oracle then checks
+//! that every committed event arrived unchanged and in order, and that the slot reached the end of the WAL.
+//!
+//! Duplicates fail a test unless it has published a *mark*: a message that records the slot's position at the
+//! time of a fault. Events above that position may arrive again after the mark.
 
 mod postgres;
 mod quarantine;

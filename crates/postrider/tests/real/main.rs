@@ -1,7 +1,10 @@
-//! Ring `real`: the binary against real servers, most of them shared, judged from outside.
+//! Black-box tests of the `postrider` binary against real servers, which most tests share.
 //!
-//! Every `run` logs in as the role of `sql/roles.sql`, never as a superuser, and whatever a relay has logged when
-//! its test ends is searched for payloads and passwords.
+//! The relay logs in as the role from `sql/roles.sql`, so a missing privilege fails a test. Its log is
+//! searched for payloads and passwords when the test ends.
+//!
+//! Tests in a module named `extended` run only in the second tier. Tests in a module named `versioned` run in
+//! both tiers, on different server versions.
 
 mod cli;
 mod connections;

@@ -1,4 +1,4 @@
-//! Nothing is outstanding, so the slot follows the server's log (P7), whoever writes it.
+//! With no outstanding events, the slot keeps up with WAL from other tables and databases.
 
 use std::time::Instant;
 
@@ -10,13 +10,13 @@ use crate::support::{Options, run_scenario};
 
 const BYTES: u64 = 300_000_000;
 
-/// Writes rows of a megabyte that no publication covers; returns how much log that was.
+/// Fills an unpublished table and returns the number of WAL bytes written.
 async fn fill(sql: &Sql) -> Result<u64> {
     let end = async || -> Result<u64> {
         let lsn: PgLsn = sql.query_one("select pg_current_wal_flush_lsn()", &[]).await?.get(0);
         Ok(lsn.into())
     };
-    let began = end().await?;
+    let started = end().await?;
     sql.batch_execute(
         "create table filler (text text);
          alter table filler alter column text set storage external;
@@ -24,28 +24,28 @@ async fn fill(sql: &Sql) -> Result<u64> {
     )
     .await
     .context("fill a table")?;
-    Ok(end().await? - began)
+    Ok(end().await? - started)
 }
 
 #[tokio::test]
-async fn an_idle_slot_follows_what_others_write() -> Result<()> {
-    run_scenario("P7", Options::default(), async |scenario| {
+async fn idle_slot_does_not_retain_unrelated_wal() -> Result<()> {
+    run_scenario("idle slot", Options::default(), async |scenario| {
         scenario.start_relay().await?;
         scenario.wait_acknowledged().await?;
-        let other = scenario.rig.scope.named("other");
+        let other = scenario.env.scope.named("other");
         scenario.servers.postgres.create_database(&other).await?;
         for (what, sql) in [
-            ("another table", scenario.rig.sql().await?),
+            ("another table", scenario.env.sql().await?),
             ("another database", scenario.servers.postgres.connect(&other).await?),
         ] {
             let written = fill(&sql).await?;
-            ensure!(written >= BYTES, "write {BYTES} bytes of log: only {written}");
-            let began = Instant::now();
+            ensure!(written >= BYTES, "expected {BYTES} bytes of WAL, wrote {written}");
+            let started = Instant::now();
             scenario.wait_acknowledged().await?;
-            println!("{what}: {written} bytes of log, followed after {:.1?}", began.elapsed());
+            println!("{what}: {written} bytes of log, followed after {:.1?}", started.elapsed());
         }
-        // A row behind might crash the server, and would have to wait until all of it is recovered.
-        scenario.rig.sql().await?.batch_execute("checkpoint").await?;
+        // A later test may crash this server. The checkpoint keeps its recovery short.
+        scenario.env.sql().await?.batch_execute("checkpoint").await?;
         scenario.start_writer();
         scenario.verify().await.map(drop)
     })

@@ -1,4 +1,4 @@
-//! Postgres breaks, or the way to it.
+//! PostgreSQL crashes, and connections to it are cut or stall.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use tokio::time::sleep;
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario, survives};
 
-/// What follows a crash of the server: the slot may be further back than it was, and before the relay is let in, that
-/// is marked.
+/// Restarts a crashed server. A crash can move the slot back, so its position is marked before the relay
+/// reconnects.
 async fn recover(scenario: &mut Scenario) -> Result<()> {
     scenario.servers.postgres.start_again().await?;
-    scenario.mark_free().await?;
+    scenario.mark_when_inactive().await?;
     scenario.postgres_link().accept().await?;
     scenario.relay().wait_ready(LIMIT).await
 }
 
 #[tokio::test]
-async fn postgres_restarts_at_once() -> Result<()> {
+async fn survives_immediate_shutdown() -> Result<()> {
     survives("Postgres restarts (immediate)", Options::postgres_link(), async |scenario| {
         scenario.servers.postgres.stop(Stop::Immediate).await?;
         scenario.postgres_link().refuse().await?;
@@ -29,17 +29,7 @@ async fn postgres_restarts_at_once() -> Result<()> {
 }
 
 #[tokio::test]
-async fn postgres_is_killed() -> Result<()> {
-    survives("Postgres killed", Options::postgres_link(), async |scenario| {
-        scenario.servers.postgres.sigkill().await?;
-        scenario.postgres_link().refuse().await?;
-        recover(scenario).await
-    })
-    .await
-}
-
-#[tokio::test]
-async fn the_walsender_is_terminated() -> Result<()> {
+async fn survives_walsender_termination() -> Result<()> {
     survives("walsender terminated", Options::default(), async |scenario| {
         for _ in 0..3 {
             eventually("a walsender to be terminated", LIMIT, async || {
@@ -54,9 +44,9 @@ async fn the_walsender_is_terminated() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_server_without_a_free_connection_is_waited_for() -> Result<()> {
+async fn waits_while_the_connection_limit_is_reached() -> Result<()> {
     survives("no connection free", Options::default(), async |scenario| {
-        let sql = scenario.rig.sql().await?;
+        let sql = scenario.env.sql().await?;
         sql.batch_execute("alter role postrider_relay connection limit 0").await?;
         sql.batch_execute(
             "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'postrider_relay'",
@@ -71,7 +61,7 @@ async fn a_server_without_a_free_connection_is_waited_for() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_connection_to_postgres_is_cut_inside_a_frame() -> Result<()> {
+async fn survives_a_cut_inside_a_frame() -> Result<()> {
     type Wanted = fn(&Frame) -> bool;
     let cuts: [Wanted; 3] =
         [|frame| frame.is_wal(b'I'), |frame| frame.is_wal(b'C'), |frame| frame.is_wal(b'B')];
@@ -87,10 +77,10 @@ async fn the_connection_to_postgres_is_cut_inside_a_frame() -> Result<()> {
 }
 
 #[tokio::test]
-async fn all_connections_to_postgres_are_cut() -> Result<()> {
+async fn survives_a_cut_of_all_connections() -> Result<()> {
     survives("Postgres' link cut", Options::postgres_link(), async |scenario| {
         for _ in 0..3 {
-            // The stream, and what stands beside it.
+            // The replication connection and the admin connection.
             Scenario::cut(scenario.postgres_link(), 2).await?;
             scenario.wait_published(100).await?;
         }
@@ -100,26 +90,26 @@ async fn all_connections_to_postgres_are_cut() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_short_silence_of_postgres_costs_nothing() -> Result<()> {
+async fn short_stall_causes_no_duplicates() -> Result<()> {
     run_scenario("Postgres' link silent for a while", Options::postgres_link(), async |scenario| {
         scenario.start_under_load().await?;
         scenario.postgres_link().stall();
         sleep(Duration::from_secs(3)).await;
         scenario.postgres_link().resume();
-        // Without a mark no copy is forgiven.
+        // No fault was marked, so the oracle rejects any duplicate.
         scenario.verify().await.map(drop)
     })
     .await
 }
 
-/// A server that gives up a silent relay after four seconds, and tells so to a relay that wants to know.
-fn impatient() -> Options {
+/// Sets `wal_sender_timeout` to four seconds. The relay derives its own timeout from that setting.
+fn short_sender_timeout() -> Options {
     Options { session: vec!["wal_sender_timeout=4s"], ..Options::postgres_link() }
 }
 
 #[tokio::test]
-async fn a_long_silence_of_postgres_ends_the_session() -> Result<()> {
-    survives("Postgres' link silent for long", impatient(), async |scenario| {
+async fn long_stall_causes_a_reconnect() -> Result<()> {
+    survives("Postgres' link silent for long", short_sender_timeout(), async |scenario| {
         scenario.postgres_link().stall();
         scenario.relay().wait_reason("postgres", LIMIT).await?;
         scenario.postgres_link().resume();
@@ -129,8 +119,8 @@ async fn a_long_silence_of_postgres_ends_the_session() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_host_of_postgres_that_is_lost_and_comes_back_is_found_again() -> Result<()> {
-    survives("Postgres' link silent, then refused", impatient(), async |scenario| {
+async fn reconnects_after_the_host_was_unreachable() -> Result<()> {
+    survives("Postgres' link silent, then refused", short_sender_timeout(), async |scenario| {
         scenario.postgres_link().stall();
         scenario.relay().wait_reason("postgres", LIMIT).await?;
         scenario.postgres_link().refuse().await?;
@@ -144,24 +134,38 @@ async fn a_host_of_postgres_that_is_lost_and_comes_back_is_found_again() -> Resu
 }
 
 #[tokio::test]
-async fn a_relay_that_is_full_keeps_its_session() -> Result<()> {
-    let options = impatient().set("limits.in_flight_events", "50");
+async fn saturated_relay_keeps_its_replication_session() -> Result<()> {
+    let options = short_sender_timeout().set("limits.in_flight_events", "50");
     run_scenario("broker away for longer than wal_sender_timeout", options, async |scenario| {
         scenario.start_under_load().await?;
-        // What is out when the broker goes may be there already and come again.
-        scenario.rig.mark().await?;
+        // Events in flight when the broker stops may be delivered twice.
+        scenario.env.mark().await?;
         scenario.servers.rabbitmq.stop().await?;
         scenario.wait_outstanding(50).await?;
-        let walsender = scenario.rig.slot().await?.active_pid;
-        // Three times the server's patience, with frames that nobody takes.
+        let walsender = scenario.env.slot().await?.active_pid;
+        // Wait for three times `wal_sender_timeout` while the relay reads nothing.
         sleep(Duration::from_secs(12)).await;
         scenario.relay().wait_reason("broker", LIMIT).await?;
         ensure!(
-            walsender.is_some() && scenario.rig.slot().await?.active_pid == walsender,
-            "keep the session"
+            walsender.is_some() && scenario.env.slot().await?.active_pid == walsender,
+            "the replication session was restarted"
         );
         scenario.servers.rabbitmq.start_again().await?;
         scenario.verify().await.map(drop)
     })
     .await
+}
+
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn survives_sigkill_of_postgres() -> Result<()> {
+        survives("Postgres killed", Options::postgres_link(), async |scenario| {
+            scenario.servers.postgres.sigkill().await?;
+            scenario.postgres_link().refuse().await?;
+            recover(scenario).await
+        })
+        .await
+    }
 }

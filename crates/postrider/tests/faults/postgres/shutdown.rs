@@ -1,4 +1,4 @@
-//! A fast shutdown of Postgres waits for walsenders, so the relay must let go in whatever state it is.
+//! A fast shutdown of PostgreSQL waits for walsenders, so the relay must disconnect in every state.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use testenv::writer::Backlog;
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario};
 
-/// A few seconds; a relay that holds the server up does so until it is killed.
+/// A shutdown normally takes a few seconds. A relay that blocks it does so indefinitely.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
-/// Stops the server; before the relay is let in again, the position is marked that the server has kept.
+/// Restarts the server, and marks the slot's persisted position before the relay reconnects.
 async fn stop_and_start(scenario: &mut Scenario) -> Result<()> {
     stop(scenario).await?;
     start(scenario).await
@@ -24,16 +24,16 @@ async fn stop(scenario: &mut Scenario) -> Result<()> {
 
 async fn start(scenario: &mut Scenario) -> Result<()> {
     scenario.servers.postgres.start_again().await?;
-    scenario.mark_free().await?;
+    scenario.mark_when_inactive().await?;
     scenario.postgres_link().accept().await?;
     scenario.relay().wait_ready(LIMIT).await
 }
 
 #[tokio::test]
-async fn an_idle_relay_does_not_hold_up_a_shutdown() -> Result<()> {
+async fn idle_relay_does_not_block_shutdown() -> Result<()> {
     run_scenario("stop, idle", Options::postgres_link(), async |scenario| {
         scenario.start_under_load().await?;
-        let mut writer = scenario.writer.take().expect("it has begun");
+        let mut writer = scenario.writer.take().expect("the writer is running");
         writer.stop().await?;
         scenario.wait_acknowledged().await?;
         stop_and_start(scenario).await?;
@@ -44,7 +44,7 @@ async fn an_idle_relay_does_not_hold_up_a_shutdown() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_relay_under_load_does_not_hold_up_a_shutdown() -> Result<()> {
+async fn relay_under_load_does_not_block_shutdown() -> Result<()> {
     run_scenario("stop, under load", Options::postgres_link(), async |scenario| {
         scenario.start_under_load().await?;
         stop_and_start(scenario).await?;
@@ -54,7 +54,7 @@ async fn a_relay_under_load_does_not_hold_up_a_shutdown() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_relay_without_a_broker_does_not_hold_up_a_shutdown() -> Result<()> {
+async fn relay_without_a_broker_does_not_block_shutdown() -> Result<()> {
     run_scenario("stop, broker down", Options::postgres_link(), async |scenario| {
         scenario.start_under_load().await?;
         scenario.servers.rabbitmq.stop().await?;
@@ -67,19 +67,23 @@ async fn a_relay_without_a_broker_does_not_hold_up_a_shutdown() -> Result<()> {
     .await
 }
 
-#[tokio::test]
-async fn a_saturated_relay_does_not_hold_up_a_shutdown() -> Result<()> {
-    let options = Options::postgres_link().set("limits.in_flight_events", "50");
-    run_scenario("stop, saturated", options, async |scenario| {
-        scenario.start_under_load().await?;
-        scenario.servers.rabbitmq.stop().await?;
-        // More than the sockets between hold.
-        scenario.rig.write_backlog(&Backlog { transactions: 10_000, ..Backlog::default() }).await?;
-        println!("outstanding: {}", scenario.wait_outstanding(50).await?);
-        stop(scenario).await?;
-        scenario.servers.rabbitmq.start_again().await?;
-        start(scenario).await?;
-        scenario.verify().await.map(drop)
-    })
-    .await
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn saturated_relay_does_not_block_shutdown() -> Result<()> {
+        let options = Options::postgres_link().set("limits.in_flight_events", "50");
+        run_scenario("stop, saturated", options, async |scenario| {
+            scenario.start_under_load().await?;
+            scenario.servers.rabbitmq.stop().await?;
+            // Write more than the socket buffers can hold.
+            scenario.env.write_backlog(&Backlog { transactions: 10_000, ..Backlog::default() }).await?;
+            println!("outstanding: {}", scenario.wait_outstanding(50).await?);
+            stop(scenario).await?;
+            scenario.servers.rabbitmq.start_again().await?;
+            start(scenario).await?;
+            scenario.verify().await.map(drop)
+        })
+        .await
+    }
 }

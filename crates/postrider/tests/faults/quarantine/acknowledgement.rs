@@ -1,13 +1,14 @@
-//! One event cannot be delivered: it is outstanding until its row in quarantine is committed, and nobody else waits for it.
+//! The slot passes an undeliverable event only after its quarantine row is committed. Other aggregates do not
+//! wait.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::oracle::{Commit, Slot};
 
 use crate::support::{LIMIT, Options, Scenario, TestEvent, run_scenario, survives};
 
-/// The commit of an event, and the one before it.
-async fn around(scenario: &Scenario, message_id: &str) -> Result<[Commit; 2]> {
-    let truth = scenario.rig.truth().await?;
+/// Returns the previous commit and the event's own commit.
+async fn surrounding_commits(scenario: &Scenario, message_id: &str) -> Result<[Commit; 2]> {
+    let truth = scenario.env.truth().await?;
     let commits = scenario.commits().await?;
     let event = truth.event(message_id).context("find the event in the ledger")?;
     let commit = commits.of(event).context("find the event's commit")?;
@@ -15,47 +16,47 @@ async fn around(scenario: &Scenario, message_id: &str) -> Result<[Commit; 2]> {
     Ok([before, commit])
 }
 
-/// Watches the slot for as long as the event has no row: it gets to the commit before, and no further.
-async fn stands_before(
+/// Checks that the slot stays just before the event until it is quarantined or `until` returns true.
+async fn expect_slot_before(
     scenario: &Scenario,
     message_id: &str,
     until: impl AsyncFn() -> Result<bool>,
 ) -> Result<()> {
-    let [before, commit] = around(scenario, message_id).await?;
-    let sql = scenario.rig.sql().await?;
+    let [before, commit] = surrounding_commits(scenario, message_id).await?;
+    let sql = scenario.env.sql().await?;
     let reached = |slot: &Slot| slot.confirmed_flush_lsn >= before.end_lsn;
-    Slot::wait(&sql, scenario.rig.name(), "at the commit before", LIMIT, reached).await?;
-    let mut looks = 0;
+    Slot::wait(&sql, scenario.env.name(), "at the commit before", LIMIT, reached).await?;
+    let mut samples = 0;
     while !until().await? {
-        let stands = scenario.rig.slot().await?.confirmed_flush_lsn;
-        // The slot first: a row that comes in between excuses nothing.
+        let position = scenario.env.slot().await?.confirmed_flush_lsn;
+        // The slot is read first, so a missing row here was also missing at that position.
         if scenario.quarantine().await?.of(message_id).is_some() {
             break;
         }
         ensure!(
-            before.end_lsn <= stands && stands < commit.commit_lsn,
-            "find the slot at or behind {} and before {}: it stands at {stands}",
+            before.end_lsn <= position && position < commit.commit_lsn,
+            "expected the slot between {} and {}, found {position}",
             before.end_lsn,
             commit.commit_lsn
         );
-        looks += 1;
+        samples += 1;
     }
-    println!("the slot stood before {} at {looks} looks", commit.commit_lsn);
-    ensure!(looks > 3, "see the slot stand still: only {looks} looks");
+    println!("the slot stayed before {} in {samples} samples", commit.commit_lsn);
+    ensure!(samples > 3, "only {samples} samples were taken");
     Ok(())
 }
 
-/// The event has its row, and the slot goes on.
-async fn goes_on(scenario: &Scenario, message_id: &str) -> Result<()> {
-    let [_, commit] = around(scenario, message_id).await?;
-    let sql = scenario.rig.sql().await?;
+/// Waits until the slot has passed the event's commit.
+async fn wait_slot_past(scenario: &Scenario, message_id: &str) -> Result<()> {
+    let [_, commit] = surrounding_commits(scenario, message_id).await?;
+    let sql = scenario.env.sql().await?;
     let passed = |slot: &Slot| slot.confirmed_flush_lsn >= commit.end_lsn;
-    Slot::wait(&sql, scenario.rig.name(), "past the commit", LIMIT, passed).await.map(drop)
+    Slot::wait(&sql, scenario.env.name(), "past the commit", LIMIT, passed).await.map(drop)
 }
 
 #[tokio::test]
-async fn an_unroutable_event_is_tried_and_then_put_aside() -> Result<()> {
-    // It counts what passes within the seconds of its attempts.
+async fn unroutable_event_is_retried_and_then_quarantined() -> Result<()> {
+    // Run alone, because the test counts deliveries during the few seconds of retries.
     let options = Options { keys: "order.#", alone: true, ..Options::default() };
     run_scenario("unroutable", options, async |scenario| {
         scenario.watch_commits().await?;
@@ -63,84 +64,88 @@ async fn an_unroutable_event_is_tried_and_then_put_aside() -> Result<()> {
         let first = scenario
             .write_event(&TestEvent { routing_key: Some("nowhere"), ..TestEvent::new("a", 1) })
             .await?;
-        // The next of its aggregate would be routed, and waits.
+        // The aggregate's next event is routable but has to wait.
         let next = TestEvent { routing_key: Some("order.x"), ..TestEvent::new("a", 2) };
         let second = scenario.write_event(&next).await?;
-        let depth = scenario.rig.queue.depth().await?;
-        stands_before(scenario, &first, async || Ok(false)).await?;
-        let flowed = scenario.rig.queue.depth().await? - depth;
-        ensure!(flowed >= 1000, "see 1,000 others pass while it is tried: {flowed}");
+        let depth = scenario.env.queue.depth().await?;
+        expect_slot_before(scenario, &first, async || Ok(false)).await?;
+        let flowed = scenario.env.queue.depth().await? - depth;
+        ensure!(flowed >= 1000, "only {flowed} other events were delivered during the retries");
 
         let found = scenario.wait_parked(&second).await?;
         scenario.expect_parked(&[(&first, "unrouted"), (&second, "follower")]).await?;
         let row = found.of(&first).context("find its row")?;
-        ensure!(row.attempts == 12, "find all attempts made: {row:?}");
+        ensure!(row.attempts == 12, "expected all attempts made: {row:?}");
         let line = "event quarantined: returned with 312: no queue is bound for its route";
-        let told = scenario.relay().wait_log(line, LIMIT).await?;
-        ensure!(told.contains(&format!("position={} ", row.position)), "find {} in {told:?}", row.position);
-        goes_on(scenario, &first).await?;
+        let logged = scenario.relay().wait_log(line, LIMIT).await?;
+        ensure!(
+            logged.contains(&format!("position={} ", row.position)),
+            "expected {} in {logged:?}",
+            row.position
+        );
+        wait_slot_past(scenario, &first).await?;
         scenario.relay().wait_ready(LIMIT).await?;
 
-        // One that comes later is parked behind them.
+        // A later event of the aggregate is parked too.
         let third = scenario.write_event(&TestEvent { seq: 3, ..next }).await?;
         scenario.wait_parked(&third).await?;
-        goes_on(scenario, &third).await?;
-        scenario.rig.queue.bind(scenario.rig.name(), "nowhere").await?;
+        wait_slot_past(scenario, &third).await?;
+        scenario.env.queue.bind(scenario.env.name(), "nowhere").await?;
         scenario.retry_all().await?;
-        // And with nothing left in quarantine the aggregate is as any other.
+        // With its quarantine rows delivered, the aggregate is published directly again.
         scenario.write_event(&TestEvent { seq: 4, ..next }).await?;
-        // Without a mark no copy is forgiven.
+        // No fault was marked, so the oracle rejects any duplicate.
         scenario.verify().await?;
-        ensure!(scenario.quarantine().await?.rows().len() == 3, "find three rows, all delivered");
+        ensure!(scenario.quarantine().await?.rows().len() == 3, "expected three rows, all delivered");
         Ok(())
     })
     .await
 }
 
 #[tokio::test]
-async fn an_event_is_owed_until_its_row_is_committed() -> Result<()> {
+async fn event_is_outstanding_until_its_quarantine_row_is_committed() -> Result<()> {
     let options = Options { keys: "order.#", ..Options::default() }.set("retry.attempts", "2");
     run_scenario("quarantine out of reach", options, async |scenario| {
         scenario.watch_commits().await?;
         scenario.start_under_load().await?;
-        // Whoever wants to write there waits.
-        let lock = scenario.rig.sql().await?;
+        // The lock blocks inserts and allows reads.
+        let lock = scenario.env.sql().await?;
         lock.batch_execute("begin; lock table postrider.quarantine in share mode").await?;
         let first = scenario
             .write_event(&TestEvent { routing_key: Some("nowhere"), ..TestEvent::new("a", 1) })
             .await?;
         scenario.relay().wait_log("event quarantined", LIMIT).await?;
-        let depth = scenario.rig.queue.depth().await?;
-        let enough = async || Ok(scenario.rig.queue.depth().await? >= depth + 1000);
-        stands_before(scenario, &first, enough).await?;
-        ensure!(scenario.quarantine().await?.rows().is_empty(), "find no row while the table is locked");
+        let depth = scenario.env.queue.depth().await?;
+        let enough = async || Ok(scenario.env.queue.depth().await? >= depth + 1000);
+        expect_slot_before(scenario, &first, enough).await?;
+        ensure!(scenario.quarantine().await?.rows().is_empty(), "expected no row while the table is locked");
         lock.batch_execute("commit").await?;
         scenario.wait_parked(&first).await?;
-        goes_on(scenario, &first).await?;
-        // Without a mark no copy is forgiven.
+        wait_slot_past(scenario, &first).await?;
+        // No fault was marked, so the oracle rejects any duplicate.
         scenario.verify_with_quarantined(&[&first]).await.map(drop)
     })
     .await
 }
 
 #[tokio::test]
-async fn an_event_that_closes_its_channel_is_put_aside_at_once() -> Result<()> {
+async fn event_that_closes_its_channel_is_quarantined_immediately() -> Result<()> {
     survives("missing exchange", Options::default(), async |scenario| {
         scenario.watch_commits().await?;
         let before = scenario.connections().await?;
-        ensure!(before.len() == 1, "find the relay's connection: {before:?}");
-        let missing = scenario.rig.scope.named("missing");
+        ensure!(before.len() == 1, "expected the relay's connection: {before:?}");
+        let missing = scenario.env.scope.named("missing");
         let first =
             scenario.write_event(&TestEvent { exchange: Some(&missing), ..TestEvent::new("a", 1) }).await?;
         let second = scenario.write_event(&TestEvent::new("a", 2)).await?;
         let found = scenario.wait_parked(&second).await?;
         scenario.expect_parked(&[(&first, "channel_closed"), (&second, "follower")]).await?;
         let row = found.of(&first).context("find its row")?;
-        ensure!(row.attempts == 1, "find it put aside at once: {row:?}");
-        goes_on(scenario, &second).await?;
+        ensure!(row.attempts == 1, "expected a single attempt: {row:?}");
+        wait_slot_past(scenario, &second).await?;
         scenario.wait_published(500).await?;
-        ensure!(scenario.connections().await? == before, "keep the connection");
-        scenario.rig.queue.bind(&missing, "#").await?;
+        ensure!(scenario.connections().await? == before, "the relay reconnected to the broker");
+        scenario.env.queue.bind(&missing, "#").await?;
         scenario.retry_all().await
     })
     .await

@@ -1,4 +1,4 @@
-//! What comes back from the quarantine while relay and broker die: in order, and nothing lost.
+//! A quarantine retry keeps the order and loses nothing when the relay and the broker crash.
 
 use std::collections::HashSet;
 
@@ -10,7 +10,7 @@ use testenv::{Sql, eventually};
 
 use crate::support::{LIMIT, Options, Scenario, TestEvent, run_scenario};
 
-/// Events of the aggregate that are parked when the retry begins, and when it is over.
+/// The number of the aggregate's events when the retry starts. [`ALL`] is the number at the end.
 const PARKED: i64 = 400;
 const ALL: i64 = 600;
 
@@ -32,11 +32,11 @@ async fn write_next(sql: &Sql, from: i64, to: i64) -> Result<()> {
     sql.batch_execute(&block).await.context("write the aggregate's next events")
 }
 
-/// Waits until so many rows of the table have come back.
-async fn wait_returned(scenario: &Scenario, count: usize) -> Result<()> {
+/// Waits until `count` quarantine rows, or all of them, are delivered.
+async fn wait_retried(scenario: &Scenario, count: usize) -> Result<()> {
     let enough =
         |found: &Quarantine| found.in_state(State::Delivered).count() >= count || found.undelivered() == 0;
-    scenario.wait_quarantine(&format!("{count} events to come back"), enough).await.map(drop)
+    scenario.wait_quarantine(&format!("{count} rows to be delivered"), enough).await.map(drop)
 }
 
 /// The ids of the rows that are marked as delivered.
@@ -45,73 +45,73 @@ async fn delivered(scenario: &Scenario) -> Result<HashSet<String>> {
     Ok(found.in_state(State::Delivered).filter_map(|row| row.message_id.clone()).collect())
 }
 
-/// What arrived behind the mark of a death, and is among the ids of that death.
-fn again<'a>(ids: &[HashSet<String>], deliveries: &'a [Delivery]) -> Vec<&'a str> {
-    let mut deaths = 0;
+/// Finds messages that arrived after crash `n` although `ids[n]` lists them as already delivered.
+fn resent<'a>(ids: &[HashSet<String>], deliveries: &'a [Delivery]) -> Vec<&'a str> {
+    let mut crashes = 0;
     let mut found = Vec::new();
     for delivery in deliveries {
-        deaths += usize::from(delivery.mark().is_some());
+        crashes += usize::from(delivery.mark().is_some());
         let id = delivery.message_id();
-        found.extend(ids[..deaths].iter().any(|ids| ids.contains(id)).then_some(id));
+        found.extend(ids[..crashes].iter().any(|ids| ids.contains(id)).then_some(id));
     }
     found
 }
 
 #[tokio::test]
-async fn relay_and_broker_die_while_an_aggregate_comes_back() -> Result<()> {
+async fn retry_survives_relay_and_broker_crashes() -> Result<()> {
     let load = Load { orders: 100, transactions_per_second: Some(40.0), ..Load::default() };
-    // Slow enough to be met on the way.
+    // The rate limit makes the retry last through all crashes.
     let options = Options { load, ..Options::default() }.set("limits.events_per_second", "400");
     run_scenario("retry under fire", options, async |scenario| {
         scenario.start_under_load().await?;
-        let late = scenario.rig.scope.named("late");
+        let late = scenario.env.scope.named("late");
         scenario.write_event(&TestEvent { exchange: Some(&late), ..TestEvent::new("a", 1) }).await?;
-        let sql = scenario.rig.sql().await?;
+        let sql = scenario.env.sql().await?;
         write_next(&sql, 2, PARKED).await?;
         let all = usize::try_from(PARKED)?;
         scenario.wait_quarantine("the aggregate to be parked", |found| found.rows().len() >= all).await?;
-        scenario.rig.queue.bind(&late, "#").await?;
+        scenario.env.queue.bind(&late, "#").await?;
         scenario.servers.rabbitmq.remember_queues().await?;
         scenario.retry().await?;
 
         let mut random = fastrand::Rng::with_seed(4);
-        let mut returned = 0;
-        // By death: the rows that were marked as delivered before, and never go again.
+        let mut retried = 0;
+        // For each crash, the rows that were already marked as delivered and must not be sent again.
         let mut marked = Vec::new();
         for (number, broker) in [false, true, false, true, false].into_iter().enumerate() {
-            returned += random.usize(30..80);
-            wait_returned(scenario, returned).await?;
+            retried += random.usize(30..80);
+            wait_retried(scenario, retried).await?;
             let from = PARKED + 1 + 40 * i64::try_from(number)?;
             write_next(&sql, from, from + 39).await?;
             let undelivered = scenario.quarantine().await?.undelivered();
-            ensure!(undelivered > 0, "meet the aggregate on its way");
+            ensure!(undelivered > 0, "the retry finished before the crash");
             marked.push(delivered(scenario).await?);
             println!(
                 "{} dies with {undelivered} rows to come",
                 if broker { "the broker" } else { "the relay" }
             );
             if broker {
-                scenario.rig.mark().await?;
+                scenario.env.mark().await?;
                 scenario.servers.rabbitmq.sigkill().await?;
                 scenario.relay().wait_reason("broker", LIMIT).await?;
                 scenario.servers.rabbitmq.start_again().await?;
                 scenario.relay().wait_ready(LIMIT).await?;
             } else {
                 scenario.relay().kill().await?;
-                scenario.mark_free().await?;
+                scenario.mark_when_inactive().await?;
                 scenario.start_relay().await?;
             }
         }
-        eventually("all to come back", LIMIT, async || {
+        eventually("all rows to be delivered", LIMIT, async || {
             Ok((scenario.quarantine().await?.undelivered() == 0).then_some(()))
         })
         .await?;
         let rows = scenario.quarantine().await?.rows().len();
         println!("{rows} of {ALL} events of the aggregate went through the quarantine");
         let deliveries = scenario.verify().await?;
-        let again = again(&marked, &deliveries);
-        ensure!(again.is_empty(), "send no row again that was marked before a death: {again:?}");
-        ensure!(scenario.quarantine().await?.undelivered() == 0, "find nothing parked again");
+        let resent = resent(&marked, &deliveries);
+        ensure!(resent.is_empty(), "delivered rows were sent again: {resent:?}");
+        ensure!(scenario.quarantine().await?.undelivered() == 0, "expected nothing parked again");
         Ok(())
     })
     .await

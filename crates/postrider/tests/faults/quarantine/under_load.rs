@@ -1,16 +1,16 @@
-//! Poison of every kind among ten thousand good events: it alone goes to the quarantine, with what comes behind it.
+//! Among 10,000 valid events, only the undeliverable ones and their followers are quarantined.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::writer::Backlog;
 
 use crate::support::{EXIT_LIMIT, LIMIT, Options, Scenario, TestEvent, run_scenario};
 
-/// Good events come in so many parts, with one poisonous event of each kind behind each.
+/// The number of batches of valid events. Each is followed by one undeliverable event of every kind.
 const PARTS: i64 = 5;
 
-/// One of each kind, each with a good event behind it; returns the ids and why each is put aside, in their order.
+/// Writes one undeliverable event of each kind with a follower. Returns the ids and expected reasons.
 async fn write_poison(scenario: &Scenario, part: i64) -> Result<Vec<(String, &'static str)>> {
-    let missing = scenario.rig.scope.named("missing");
+    let missing = scenario.env.scope.named("missing");
     let long = format!("{{ \"long\": \"{}\" }}", "x".repeat(140_000));
     let good = TestEvent::new("", 1);
     let kinds = [
@@ -32,23 +32,23 @@ async fn write_poison(scenario: &Scenario, part: i64) -> Result<Vec<(String, &'s
 }
 
 #[tokio::test]
-async fn poison_among_good_events_is_put_aside_and_nothing_else() -> Result<()> {
+async fn only_undeliverable_events_and_followers_are_quarantined() -> Result<()> {
     let options = Options { keys: "order.#", ..Options::default() }
         .set("rabbitmq.message_bytes_max", "100000")
         .set("retry.attempts", "3");
     run_scenario("poison", options, async |scenario| {
-        let sql = scenario.rig.sql().await?;
+        let sql = scenario.env.sql().await?;
         let allow = "alter table postrider.outbox alter event_type drop not null";
         sql.batch_execute(allow).await.context("let an event have no type")?;
-        scenario.rig.queue.bind(scenario.rig.name(), "single.#").await?;
+        scenario.env.queue.bind(scenario.env.name(), "single.#").await?;
         scenario.start_relay().await?;
         let connection = scenario.connections().await?;
         let mut poison = Vec::new();
         for part in 0..PARTS {
-            // The last in transactions of many events.
+            // The last batch uses large transactions.
             let [transactions, events] = if part == PARTS - 1 { [20, 100] } else { [500, 4] };
             let good = Backlog { transactions, events, orders: 200, ..Backlog::default() };
-            scenario.rig.write_backlog(&good).await?;
+            scenario.env.write_backlog(&good).await?;
             poison.extend(write_poison(scenario, part).await?);
         }
         let enough = poison.len();
@@ -57,17 +57,19 @@ async fn poison_among_good_events_is_put_aside_and_nothing_else() -> Result<()> 
             .await?;
         for (id, reason) in &poison {
             let row = found.of(id).with_context(|| format!("find the row of {reason} {id}"))?;
-            ensure!(row.reason == *reason, "find it put aside as {reason}: {row:?}");
+            ensure!(row.reason == *reason, "expected the reason {reason}: {row:?}");
         }
         let ids: Vec<_> = poison.iter().map(|(id, _)| id.as_str()).collect();
-        // Neither loss nor copy is forgiven, and the slot gets to the end of the log.
         let (verdict, _) = scenario.run_oracle(&ids, LIMIT).await?;
         verdict.expect_clean()?;
         ensure!(
             verdict.delivered == 10_000 && verdict.duplicates == 0,
-            "find the good ones once:\n{verdict}"
+            "expected each valid event once:\n{verdict}"
         );
-        ensure!(connection.len() == 1 && scenario.connections().await? == connection, "keep the connection");
+        ensure!(
+            connection.len() == 1 && scenario.connections().await? == connection,
+            "the relay reconnected to the broker"
+        );
         scenario.relay().wait_ready(LIMIT).await?;
         scenario.stop_relay(EXIT_LIMIT).await
     })

@@ -1,6 +1,4 @@
-//! A broker that takes little: a queue of twenty places, and a route that is there only now and then.
-//!
-//! Whatever is refused or returned goes again, and five aggregates keep their order through all of it.
+//! Aggregates keep their order while a full queue nacks events or a missing binding returns them.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +12,7 @@ use crate::support::{LIMIT, Options, Scenario, run_scenario};
 
 /// For how long the consumer is slow.
 const SLOW: Duration = Duration::from_secs(8);
-/// Nothing is poison here, however often it is refused.
+/// High enough that no event is ever quarantined.
 const ATTEMPTS: &str = "100000";
 
 fn small_queue(kind: QueueKind) -> Options {
@@ -30,115 +28,116 @@ fn orders() -> Backlog {
 
 /// A consumer that takes one message at a time, with a new connection for each.
 async fn consume_slowly(scenario: &mut Scenario, time: Duration) -> Result<()> {
-    let began = Instant::now();
-    while began.elapsed() < time {
-        scenario.taken.extend(scenario.rig.queue.take().await?);
+    let started = Instant::now();
+    while started.elapsed() < time {
+        scenario.taken.extend(scenario.env.queue.take().await?);
     }
     Ok(())
 }
 
-/// The relay and the events, a slow consumer, whatever `harm` does meanwhile, and then a quick consumer.
-async fn squeeze(
-    row: &str,
+/// Publishes a backlog while `inject_fault` runs, then drains the queue and returns the oracle's verdict.
+async fn run_with_backlog(
+    name: &str,
     options: Options,
     inject_fault: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
 ) -> Result<Verdict> {
     let mut found = Verdict::default();
-    run_scenario(row, options, async |scenario| {
+    run_scenario(name, options, async |scenario| {
         scenario.start_relay().await?;
-        scenario.rig.write_backlog(&orders()).await?;
+        scenario.env.write_backlog(&orders()).await?;
         inject_fault(scenario).await?;
         let metrics = scenario.relay().metrics().await?;
         let retried = |reason| metrics.sum("postrider_events_retried_total", &[("reason", reason)]);
         println!(
-            "{row}: {} taken slowly, {} refused, {} returned",
+            "{name}: {} taken slowly, {} refused, {} returned",
             scenario.taken.len(),
             retried("nacked")?,
             retried("unrouted")?
         );
-        scenario.consumer = Some(Consumer::start(&scenario.rig.queue).await?);
+        scenario.consumer = Some(Consumer::start(&scenario.env.queue).await?);
         found = scenario.run_oracle(&[], LIMIT).await?.0;
         scenario.stop_relay(LIMIT).await
     })
     .await?;
-    println!("{row}: {} out of order", found.out_of_order.len());
+    println!("{name}: {} out of order", found.out_of_order.len());
     Ok(found)
 }
 
 async fn ensure_refused(scenario: &Scenario) -> Result<()> {
     let metrics = scenario.relays.last().context("find a relay")?.metrics().await?;
     let refused = metrics.sum("postrider_events_retried_total", &[("reason", "nacked")])?;
-    ensure!(refused > 0.0, "see events refused");
+    ensure!(refused > 0.0, "expected events refused");
     Ok(())
 }
 
 #[tokio::test]
 async fn a_small_queue_with_a_slow_consumer_keeps_the_order() -> Result<()> {
-    let verdict = squeeze("small queue", small_queue(QueueKind::Classic), async |scenario| {
+    let verdict = run_with_backlog("small queue", small_queue(QueueKind::Classic), async |scenario| {
         consume_slowly(scenario, SLOW).await?;
         ensure_refused(scenario).await
     });
     let verdict = verdict.await?;
     verdict.expect_clean()?;
-    ensure!(verdict.duplicates == 0, "find no copy: nothing had failed");
+    ensure!(verdict.duplicates == 0, "unexpected duplicates");
     Ok(())
 }
 
 #[tokio::test]
-async fn with_more_events_of_a_key_out_a_small_queue_costs_the_order_and_nothing_else() -> Result<()> {
+async fn several_events_per_key_lose_order_but_no_events() -> Result<()> {
     let options = small_queue(QueueKind::Classic).set("rabbitmq.events_per_key", "100");
-    let mut verdict = squeeze("small queue, 100 events of a key", options, async |scenario| {
+    let mut verdict = run_with_backlog("small queue, 100 events of a key", options, async |scenario| {
         consume_slowly(scenario, SLOW).await?;
         ensure_refused(scenario).await
     })
     .await?;
-    ensure!(!verdict.out_of_order.is_empty(), "see what the setting gives up");
+    ensure!(!verdict.out_of_order.is_empty(), "expected events out of order");
     verdict.out_of_order.clear();
     verdict.expect_clean()?;
-    ensure!(verdict.duplicates == 0, "find no copy: nothing had failed");
+    ensure!(verdict.duplicates == 0, "unexpected duplicates");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_queue_that_is_bound_now_and_then_keeps_the_order() -> Result<()> {
+async fn intermittent_binding_keeps_the_order() -> Result<()> {
     let options = Options { queue: QueueKind::Classic, ..Options::default() }
         .set("retry.attempts", ATTEMPTS)
-        // It lasts for as long as the binding comes and goes.
+        // The rate limit makes the backlog last through all binding changes.
         .set("limits.events_per_second", "400");
-    let verdict = squeeze("bound now and then", options, async |scenario| {
+    let verdict = run_with_backlog("bound now and then", options, async |scenario| {
         let mut random = fastrand::Rng::with_seed(20);
-        let name = scenario.rig.name().to_owned();
+        let name = scenario.env.name().to_owned();
         for _ in 0..10 {
-            scenario.rig.queue.unbind(&name, "#").await?;
+            scenario.env.queue.unbind(&name, "#").await?;
             sleep(Duration::from_millis(random.u64(50..500))).await;
-            scenario.rig.queue.bind(&name, "#").await?;
+            scenario.env.queue.bind(&name, "#").await?;
             sleep(Duration::from_millis(random.u64(50..500))).await;
         }
         let returned = scenario.relay().metrics().await?;
         let returned = returned.sum("postrider_events_retried_total", &[("reason", "unrouted")])?;
-        ensure!(returned > 0.0, "see events returned");
+        ensure!(returned > 0.0, "expected events returned");
         Ok(())
     });
     let verdict = verdict.await?;
     verdict.expect_clean()?;
-    ensure!(verdict.duplicates == 0, "find no copy: nothing had failed");
+    ensure!(verdict.duplicates == 0, "unexpected duplicates");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_small_queue_whose_broker_is_killed_keeps_the_order() -> Result<()> {
-    let verdict = squeeze("small queue, broker killed", small_queue(QueueKind::Quorum), async |scenario| {
-        consume_slowly(scenario, SLOW / 4).await?;
-        scenario.servers.rabbitmq.remember_queues().await?;
-        // The queue is full: it takes no mark.
-        let persisted = scenario.rig.slot().await?.confirmed_flush_lsn;
-        scenario.faults.push(Fault { arrived: scenario.taken.len(), persisted });
-        scenario.servers.rabbitmq.sigkill().await?;
-        scenario.relay().wait_reason("broker", LIMIT).await?;
-        scenario.servers.rabbitmq.start_again().await?;
-        scenario.relay().wait_ready(LIMIT).await?;
-        consume_slowly(scenario, SLOW / 2).await?;
-        ensure_refused(scenario).await
-    });
+async fn broker_crash_with_a_full_queue_keeps_the_order() -> Result<()> {
+    let verdict =
+        run_with_backlog("small queue, broker killed", small_queue(QueueKind::Quorum), async |scenario| {
+            consume_slowly(scenario, SLOW / 4).await?;
+            scenario.servers.rabbitmq.remember_queues().await?;
+            // A full queue would reject a mark, so record the fault directly.
+            let persisted = scenario.env.slot().await?.confirmed_flush_lsn;
+            scenario.faults.push(Fault { arrived: scenario.taken.len(), persisted });
+            scenario.servers.rabbitmq.sigkill().await?;
+            scenario.relay().wait_reason("broker", LIMIT).await?;
+            scenario.servers.rabbitmq.start_again().await?;
+            scenario.relay().wait_ready(LIMIT).await?;
+            consume_slowly(scenario, SLOW / 2).await?;
+            ensure_refused(scenario).await
+        });
     verdict.await?.expect_clean()
 }

@@ -1,4 +1,4 @@
-//! A relay that is killed soon after each start: the slot moves nevertheless, and little is sent again.
+//! A relay that is killed soon after each start still advances the slot and resends few events.
 
 use std::time::Duration;
 
@@ -10,35 +10,34 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario, size};
 
-/// From the start of a process to its death.
-const LIVES_MS: [u64; 10] = [300, 1_150, 420, 760, 330, 980, 510, 870, 360, 640];
-/// Of a relay that dies all the time.
-const SHORT_LIFE: Duration = Duration::from_millis(300);
+/// How long each relay runs before it is killed.
+const UPTIMES_MS: [u64; 10] = [300, 1_150, 420, 760, 330, 980, 510, 870, 360, 640];
+const SHORT_UPTIME: Duration = Duration::from_millis(300);
 
-/// Four writers, about 700 events a second.
+/// Four writers produce about 700 events per second.
 fn options() -> Options {
     let load = Load { orders: 200, writers: 4, transactions_per_second: Some(280.0), ..Load::default() };
     Options { load, alone: true, ..Options::default() }
 }
 
 #[tokio::test]
-async fn ten_short_lives_repeat_little() -> Result<()> {
-    run_scenario("ten short lives", options(), async |scenario| {
-        let consumer = Consumer::start(&scenario.rig.queue).await?;
+async fn crash_loop_causes_few_duplicates() -> Result<()> {
+    run_scenario("crash loop", options(), async |scenario| {
+        let consumer = Consumer::start(&scenario.env.queue).await?;
         scenario.start_writer();
-        for life in LIVES_MS {
-            scenario.live(Duration::from_millis(life), &consumer).await?;
-            scenario.mark_free().await?;
+        for uptime in UPTIMES_MS {
+            scenario.run_and_kill(Duration::from_millis(uptime), &consumer).await?;
+            scenario.mark_when_inactive().await?;
         }
         scenario.start_relay().await?;
         scenario.consumer = Some(consumer);
         let (verdict, _) = scenario.run_oracle(&[], LIMIT).await?;
         verdict.expect_clean()?;
-        // With the position reported once a second there were 24,000 copies of 5,400 events. A share, since a slow
-        // machine makes both numbers larger.
+        // The bound is relative because a slow machine increases both numbers. Acknowledging only once per
+        // second would cause about four duplicates per event.
         ensure!(
             verdict.duplicates < verdict.committed,
-            "repeat little: {} of {} events",
+            "{} duplicates of {} events",
             verdict.duplicates,
             verdict.committed
         );
@@ -48,21 +47,21 @@ async fn ten_short_lives_repeat_little() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_slot_moves_in_each_short_life() -> Result<()> {
-    run_scenario("each life moves the slot", options(), async |scenario| {
-        let consumer = Consumer::start(&scenario.rig.queue).await?;
+async fn slot_advances_between_crashes() -> Result<()> {
+    run_scenario("progress between crashes", options(), async |scenario| {
+        let consumer = Consumer::start(&scenario.env.queue).await?;
         scenario.start_writer();
-        let (mut lives, mut moved) = (0, 0);
-        let mut stood = scenario.rig.slot().await?.confirmed_flush_lsn;
+        let (mut runs, mut moved) = (0, 0);
+        let mut previous = scenario.env.slot().await?.confirmed_flush_lsn;
         for _ in 0..size(20, 300) {
-            scenario.live(SHORT_LIFE, &consumer).await?;
-            let stands = scenario.mark_free().await?.confirmed_flush_lsn;
-            lives += 1;
-            moved += u32::from(stands > stood);
-            stood = stands;
+            scenario.run_and_kill(SHORT_UPTIME, &consumer).await?;
+            let position = scenario.mark_when_inactive().await?.confirmed_flush_lsn;
+            runs += 1;
+            moved += u32::from(position > previous);
+            previous = position;
         }
-        println!("the slot moved in {moved} of {lives} lives");
-        ensure!(moved * 10 >= lives * 9, "move the slot in nine of ten lives: {moved} of {lives}");
+        println!("the slot advanced in {moved} of {runs} runs");
+        ensure!(moved * 10 >= runs * 9, "the slot advanced in only {moved} of {runs} runs");
         scenario.start_relay().await?;
         scenario.consumer = Some(consumer);
         scenario.verify().await.map(drop)
@@ -71,17 +70,15 @@ async fn the_slot_moves_in_each_short_life() -> Result<()> {
 }
 
 impl Scenario {
-    /// A relay that dies after so long, wherever it is. On a machine that hardly has the time to start a process, the
-    /// life lasts until it has done something, and twice as long again: where a start takes long, so does a report.
-    async fn live(&mut self, life: Duration, consumer: &Consumer) -> Result<()> {
+    /// Starts a relay and kills it after `uptime`. To allow for a slow machine, the relay runs for at least
+    /// three times as long as its first delivery took.
+    async fn run_and_kill(&mut self, uptime: Duration, consumer: &Consumer) -> Result<()> {
         let seen = consumer.count();
         self.relays.push(self.program.run()?);
-        let began = Instant::now();
-        eventually("the first delivery of a life", LIMIT, async || {
-            Ok((consumer.count() > seen).then_some(()))
-        })
-        .await?;
-        sleep_until(began + life.max(3 * began.elapsed())).await;
+        let started = Instant::now();
+        eventually("the relay's first delivery", LIMIT, async || Ok((consumer.count() > seen).then_some(())))
+            .await?;
+        sleep_until(started + uptime.max(3 * started.elapsed())).await;
         self.relay().kill().await.context("kill it")
     }
 }

@@ -1,8 +1,7 @@
-//! Memory is bounded by the limits and the largest row (P5), whatever the size of a transaction or the length of an
-//! outage; and Postgres is answered all the time.
+//! Memory is bounded by the configured limits and the largest row, regardless of transaction size and outage
+//! length.
 //!
-//! The rows are smaller than they could be; `POSTRIDER_FAULTS=full` makes them as large as the promise is meant,
-//! which takes half an hour.
+//! `POSTRIDER_FAULTS=full` runs these tests at full size, which takes half an hour.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario, size, survives};
 
-/// With the default limits.
+/// The allowed peak RSS with the default limits.
 const PEAK_BYTES: u64 = 192 << 20;
 const LARGEST_ROW: u32 = 50_000_000;
 
@@ -21,15 +20,15 @@ fn limit() -> Duration {
     LIMIT * size(1, 10)
 }
 
-/// A server that gives up whoever is silent for three seconds.
-fn impatient() -> Options {
+/// Makes the server end the session if the relay sends no status update for three seconds.
+fn short_sender_timeout() -> Options {
     Options { session: vec!["wal_sender_timeout=3s"], ..Options::default() }
 }
 
-/// So many events arrive once, over one session, and the relay stays below `peak`.
-async fn stays_below(
+/// Checks that all events arrive once over a single replication session, with an RSS of at most `peak` bytes.
+async fn expect_bounded_memory(
     scenario: &mut Scenario,
-    row: &str,
+    name: &str,
     events: u32,
     walsender: Option<i32>,
     peak: u64,
@@ -41,111 +40,128 @@ async fn stays_below(
     .await?;
     let (verdict, _) = scenario.run_oracle(&[], limit()).await?;
     let used = scenario.relay().usage()?.peak_rss_bytes;
-    println!("{row}: {} events, peak RSS {} MiB of {} MiB", verdict.committed, used >> 20, peak >> 20);
-    // Without a mark no copy is forgiven.
+    println!("{name}: {} events, peak RSS {} MiB of {} MiB", verdict.committed, used >> 20, peak >> 20);
+    // No fault was marked, so the oracle rejects any duplicate.
     verdict.expect_clean()?;
-    ensure!(used <= peak, "stay below {peak} bytes: {used}");
-    let now = scenario.rig.slot().await?.active_pid;
-    ensure!(walsender.is_some() && walsender == now, "keep the session of {walsender:?}: it is {now:?}");
+    ensure!(used <= peak, "peak RSS of {used} bytes exceeds {peak}");
+    let now = scenario.env.slot().await?.active_pid;
+    ensure!(walsender.is_some() && walsender == now, "the walsender changed from {walsender:?} to {now:?}");
     let log = scenario.servers.postgres.log();
     let timeout = log
         .lines()
-        .find(|line| line.contains(scenario.rig.name()) && line.contains("due to replication timeout"));
-    ensure!(timeout.is_none(), "find no timeout in the log: {timeout:?}");
+        .find(|line| line.contains(scenario.env.name()) && line.contains("due to replication timeout"));
+    ensure!(timeout.is_none(), "expected no timeout in the log: {timeout:?}");
     scenario.stop_relay(LIMIT).await
 }
 
 #[tokio::test]
-async fn a_large_transaction_and_a_slow_broker_take_little_memory() -> Result<()> {
-    // In the short form so slow that the relay is full for several times the server's patience.
+async fn large_transaction_uses_bounded_memory() -> Result<()> {
+    // The rate limit keeps the buffer full for several times `wal_sender_timeout`.
     let [events, rate] = [size(36_000, 200_000), size(2_000, 1_000)];
-    let mut options = impatient();
+    let mut options = short_sender_timeout();
     options.configuration.push(("limits.events_per_second", if rate == 1_000 { "1000" } else { "2000" }));
     run_scenario("large transaction", options, async |scenario| {
         scenario.start_relay().await?;
-        let walsender = scenario.rig.slot().await?.active_pid;
-        scenario.rig.write_backlog(&Backlog { transactions: 1, events, ..Backlog::default() }).await?;
-        stays_below(scenario, "large transaction", events, walsender, PEAK_BYTES).await
+        let walsender = scenario.env.slot().await?.active_pid;
+        scenario.env.write_backlog(&Backlog { transactions: 1, events, ..Backlog::default() }).await?;
+        expect_bounded_memory(scenario, "large transaction", events, walsender, PEAK_BYTES).await
     })
     .await
 }
 
-#[tokio::test]
-async fn large_rows_take_little_memory() -> Result<()> {
-    run_scenario("large rows", impatient(), async |scenario| {
-        scenario.start_relay().await?;
-        let walsender = scenario.rig.slot().await?.active_pid;
-        let events = size(200, 2_000);
-        let rows =
-            Backlog { transactions: 1, events, orders: 100, payload_bytes: 1_000_000, ..Backlog::default() };
-        scenario.rig.write_backlog(&rows).await?;
-        stays_below(scenario, "large rows", events, walsender, PEAK_BYTES).await
-    })
-    .await
-}
+mod extended {
+    use super::*;
 
-#[tokio::test]
-async fn a_huge_row_takes_four_times_its_size() -> Result<()> {
-    let options = impatient().set("rabbitmq.message_bytes_max", "67108864");
-    run_scenario("huge row", options, async |scenario| {
-        scenario.start_relay().await?;
-        let walsender = scenario.rig.slot().await?.active_pid;
-        let row = Backlog { transactions: 1, events: 1, payload_bytes: LARGEST_ROW, ..Backlog::default() };
-        scenario.rig.write_backlog(&row).await?;
-        let peak = PEAK_BYTES + 4 * u64::from(LARGEST_ROW);
-        stays_below(scenario, "huge row", 1, walsender, peak).await
-    })
-    .await
-}
-
-#[tokio::test]
-async fn a_huge_row_that_no_broker_takes_goes_to_quarantine_in_little_memory() -> Result<()> {
-    run_scenario("huge poisonous row", impatient(), async |scenario| {
-        scenario.start_relay().await?;
-        let row = Backlog { transactions: 1, events: 1, payload_bytes: LARGEST_ROW, ..Backlog::default() };
-        scenario.rig.write_backlog(&row).await?;
-        let found =
-            scenario.wait_quarantine("the row in quarantine", |found| found.undelivered() == 1).await?;
-        ensure!(found.rows()[0].reason == "message_too_large", "find why: {found:?}");
-        let used = scenario.relay().usage()?.peak_rss_bytes;
-        println!("huge poisonous row: peak RSS {} MiB", used >> 20);
-        ensure!(used <= PEAK_BYTES + 4 * u64::from(LARGEST_ROW), "stay below the limit: {used}");
-        let id = found.rows()[0].message_id.clone().unwrap_or_default();
-        scenario.verify_with_quarantined(&[&id]).await.map(drop)
-    })
-    .await
-}
-
-#[tokio::test]
-async fn an_outage_under_load_takes_little_memory() -> Result<()> {
-    survives("outage under load", impatient(), async |scenario| {
-        scenario.servers.rabbitmq.stop().await?;
-        let walsender = scenario.rig.slot().await?.active_pid;
-        // The shop sells on beside it.
-        let outage = Duration::from_secs(size(6, 600).into());
-        let begun = Instant::now();
-        while begun.elapsed() < outage {
-            let load = Backlog { transactions: 10_000, orders: 5_000, ..Backlog::default() };
-            scenario.rig.write_backlog(&load).await?;
-            sleep(outage / 50).await;
-        }
-        scenario.relay().wait_reason("broker", LIMIT).await?;
-        let status = scenario.relay().status().await?;
-        println!("at the end of the outage: {}", status["outstanding"]);
-        let now = scenario.rig.slot().await?.active_pid;
-        ensure!(walsender.is_some() && walsender == now, "keep the session of {walsender:?}: it is {now:?}");
-        scenario.servers.rabbitmq.start_again().await?;
-        scenario.relay().wait_ready(LIMIT).await?;
-        let mut writer = scenario.writer.take().expect("it has begun");
-        writer.stop().await?;
-        eventually("the relay to catch up", limit(), async || {
-            Ok((scenario.relay().status().await?["outstanding"]["events"] == 0).then_some(()))
+    #[tokio::test]
+    async fn large_rows_use_bounded_memory() -> Result<()> {
+        run_scenario("large rows", short_sender_timeout(), async |scenario| {
+            scenario.start_relay().await?;
+            let walsender = scenario.env.slot().await?.active_pid;
+            let events = size(200, 2_000);
+            let rows = Backlog {
+                transactions: 1,
+                events,
+                orders: 100,
+                payload_bytes: 1_000_000,
+                ..Backlog::default()
+            };
+            scenario.env.write_backlog(&rows).await?;
+            expect_bounded_memory(scenario, "large rows", events, walsender, PEAK_BYTES).await
         })
-        .await?;
-        let used = scenario.relay().usage()?.peak_rss_bytes;
-        println!("outage under load: peak RSS {} MiB", used >> 20);
-        ensure!(used <= PEAK_BYTES, "stay below {PEAK_BYTES} bytes: {used}");
-        Ok(())
-    })
-    .await
+        .await
+    }
+
+    #[tokio::test]
+    async fn huge_row_uses_at_most_four_times_its_size() -> Result<()> {
+        let options = short_sender_timeout().set("rabbitmq.message_bytes_max", "67108864");
+        run_scenario("huge row", options, async |scenario| {
+            scenario.start_relay().await?;
+            let walsender = scenario.env.slot().await?.active_pid;
+            let row =
+                Backlog { transactions: 1, events: 1, payload_bytes: LARGEST_ROW, ..Backlog::default() };
+            scenario.env.write_backlog(&row).await?;
+            let peak = PEAK_BYTES + 4 * u64::from(LARGEST_ROW);
+            expect_bounded_memory(scenario, "huge row", 1, walsender, peak).await
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn oversized_row_is_quarantined_in_bounded_memory() -> Result<()> {
+        run_scenario("huge poisonous row", short_sender_timeout(), async |scenario| {
+            scenario.start_relay().await?;
+            let row =
+                Backlog { transactions: 1, events: 1, payload_bytes: LARGEST_ROW, ..Backlog::default() };
+            scenario.env.write_backlog(&row).await?;
+            let found =
+                scenario.wait_quarantine("the row in quarantine", |found| found.undelivered() == 1).await?;
+            ensure!(found.rows()[0].reason == "message_too_large", "unexpected reason: {found:?}");
+            let used = scenario.relay().usage()?.peak_rss_bytes;
+            println!("huge poisonous row: peak RSS {} MiB", used >> 20);
+            ensure!(
+                used <= PEAK_BYTES + 4 * u64::from(LARGEST_ROW),
+                "peak RSS of {used} bytes exceeds the limit"
+            );
+            let id = found.rows()[0].message_id.clone().unwrap_or_default();
+            scenario.verify_with_quarantined(&[&id]).await.map(drop)
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn broker_outage_under_load_uses_bounded_memory() -> Result<()> {
+        survives("outage under load", short_sender_timeout(), async |scenario| {
+            scenario.servers.rabbitmq.stop().await?;
+            let walsender = scenario.env.slot().await?.active_pid;
+            // Write a backlog in addition to the steady workload.
+            let outage = Duration::from_secs(size(6, 600).into());
+            let started = Instant::now();
+            while started.elapsed() < outage {
+                let load = Backlog { transactions: 10_000, orders: 5_000, ..Backlog::default() };
+                scenario.env.write_backlog(&load).await?;
+                sleep(outage / 50).await;
+            }
+            scenario.relay().wait_reason("broker", LIMIT).await?;
+            let status = scenario.relay().status().await?;
+            println!("at the end of the outage: {}", status["outstanding"]);
+            let now = scenario.env.slot().await?.active_pid;
+            ensure!(
+                walsender.is_some() && walsender == now,
+                "the walsender changed from {walsender:?} to {now:?}"
+            );
+            scenario.servers.rabbitmq.start_again().await?;
+            scenario.relay().wait_ready(LIMIT).await?;
+            let mut writer = scenario.writer.take().expect("the writer is running");
+            writer.stop().await?;
+            eventually("the relay to catch up", limit(), async || {
+                Ok((scenario.relay().status().await?["outstanding"]["events"] == 0).then_some(()))
+            })
+            .await?;
+            let used = scenario.relay().usage()?.peak_rss_bytes;
+            println!("outage under load: peak RSS {} MiB", used >> 20);
+            ensure!(used <= PEAK_BYTES, "peak RSS of {used} bytes exceeds {PEAK_BYTES}");
+            Ok(())
+        })
+        .await
+    }
 }

@@ -1,4 +1,4 @@
-//! The relay dies by SIGKILL, again and again.
+//! The relay is killed repeatedly while it has unconfirmed events.
 
 use anyhow::{Result, ensure};
 use testenv::consumer::{Consumer, Delivery, Position};
@@ -10,29 +10,29 @@ const KILLS: usize = 10;
 
 #[tokio::test]
 async fn ten_sigkills_under_load() -> Result<()> {
-    // Few orders, drawn by lot: some have longer queues than others, and wait while younger events pass.
+    // With few, randomly chosen aggregates, queue lengths differ and newer events overtake older ones.
     let load = Load { orders: 40, ..Load::default() };
     let gentle = Load { transactions_per_second: Some(200.0), seed: 2, ..load.clone() };
     let options = Options { load: gentle, ..Options::default() }
         .set("limits.in_flight_events", "2000")
-        // No life is long, and the slot has to move in it.
+        // The slot has to advance during each short run.
         .set("postgres.report_every_ms", "100");
     run_scenario("ten kills", options, async |scenario| {
         scenario.watch_commits().await?;
-        // Enough for all lives; the shop adds to it.
-        writer::write(&scenario.rig.scope.admin_url(), &load, 6_000).await?;
-        let consumer = Consumer::start(&scenario.rig.queue).await?;
+        // Start with a backlog that lasts through all kills.
+        writer::write(&scenario.env.scope.admin_url(), &load, 6_000).await?;
+        let consumer = Consumer::start(&scenario.env.queue).await?;
         scenario.start_writer();
         for number in 0..KILLS {
             scenario.start_relay().await?;
-            // Each life carries on from where the one before ended, and each is of another length.
+            // Vary the amount of progress between kills.
             consumer.wait_distinct(consumer.distinct() + 200 + 50 * number, LIMIT).await?;
             let outstanding = scenario.wait_outstanding(100).await?;
             scenario.relay().kill().await?;
-            let slot = scenario.mark_free().await?;
+            let slot = scenario.mark_when_inactive().await?;
             let marks = |deliveries: &[Delivery]| deliveries.iter().filter_map(Delivery::mark).count();
             consumer
-                .wait_until("the mark behind what the dead relay sent", LIMIT, |deliveries| {
+                .wait_until("the mark that follows the kill", LIMIT, |deliveries| {
                     marks(deliveries) == number + 1
                 })
                 .await?;
@@ -47,23 +47,23 @@ async fn ten_sigkills_under_load() -> Result<()> {
         let deliveries = scenario.verify().await?;
         for (number, count) in unconfirmed(&deliveries).into_iter().enumerate() {
             println!("kill {number}: {count} events were read and certainly not confirmed");
-            ensure!(count > 0, "find events that were unconfirmed at kill {number}");
+            ensure!(count > 0, "expected events that were unconfirmed at kill {number}");
         }
         Ok(())
     })
     .await
 }
 
-/// For each life that ended with a mark: how many events the relay had read, because it had delivered one from behind
-/// them, and that were not in the queue when it died.
+/// For each kill, counts the events that the relay had read but not delivered. An event was certainly read if
+/// one with a later position was delivered.
 fn unconfirmed(deliveries: &[Delivery]) -> Vec<usize> {
     let mut counts = Vec::new();
     let mut arrived = std::collections::HashSet::new();
     let mut rest = deliveries;
     while let Some(end) = rest.iter().position(|delivery| delivery.mark().is_some()) {
-        let (life, later) = (&rest[..end], &rest[end + 1..]);
-        arrived.extend(life.iter().map(Delivery::message_id));
-        let furthest = life.iter().filter_map(Delivery::position).max();
+        let (run, later) = (&rest[..end], &rest[end + 1..]);
+        arrived.extend(run.iter().map(Delivery::message_id));
+        let furthest = run.iter().filter_map(Delivery::position).max();
         let read = |position: Position| furthest.is_some_and(|furthest| position < furthest);
         let mut missing: Vec<_> = later
             .iter()

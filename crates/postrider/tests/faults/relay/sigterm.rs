@@ -1,4 +1,4 @@
-//! The relay receives SIGTERM.
+//! Graceful shutdown on SIGTERM.
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::Signal;
@@ -8,31 +8,31 @@ use testenv::writer::Backlog;
 use crate::support::{EXIT_LIMIT, LIMIT, Options, run_scenario, survives};
 
 #[tokio::test]
-async fn a_relay_that_is_told_to_end_leaves_nothing_to_repeat() -> Result<()> {
+async fn graceful_shutdown_causes_no_duplicates() -> Result<()> {
     run_scenario("drain", Options::default(), async |scenario| {
         scenario.start_under_load().await?;
         for _ in 0..3 {
             scenario.wait_published(200).await?;
             scenario.stop_relay(EXIT_LIMIT).await?;
-            let slot = scenario.rig.slot().await?;
-            ensure!(slot.active_pid.is_none(), "leave the slot");
+            let slot = scenario.env.slot().await?;
+            ensure!(slot.active_pid.is_none(), "the slot is still active");
             let log = scenario.relay().log();
-            let said = log
+            let logged = log
                 .iter()
                 .find(|line| line.contains("Postgres has stored the slot's position"))
-                .context("read where the slot stands")?;
-            let stands = format!("position={}", slot.confirmed_flush_lsn);
-            ensure!(said.contains(&stands), "find {stands} in {said:?}");
+                .context("find the final position in the log")?;
+            let position = format!("position={}", slot.confirmed_flush_lsn);
+            ensure!(logged.contains(&position), "expected {position} in {logged:?}");
             scenario.start_relay().await?;
         }
-        // Without a mark no copy is forgiven.
+        // No fault was marked, so the oracle rejects any duplicate.
         scenario.verify().await.map(drop)
     })
     .await
 }
 
 #[tokio::test]
-async fn a_relay_without_a_broker_ends_when_it_is_told() -> Result<()> {
+async fn relay_exits_while_the_broker_is_down() -> Result<()> {
     survives("drain while the broker is away", Options::default(), async |scenario| {
         scenario.servers.rabbitmq.stop().await?;
         scenario.relay().wait_reason("broker", LIMIT).await?;
@@ -40,17 +40,17 @@ async fn a_relay_without_a_broker_ends_when_it_is_told() -> Result<()> {
         scenario.stop_relay(EXIT_LIMIT).await?;
         ensure!(
             scenario.relay().log_text().contains("SIGTERM received: draining"),
-            "read that it drains: {outstanding} were outstanding"
+            "the drain of {outstanding} events was not logged"
         );
         scenario.servers.rabbitmq.start_again().await?;
-        scenario.mark_free().await?;
+        scenario.mark_when_inactive().await?;
         scenario.start_relay().await
     })
     .await
 }
 
 #[tokio::test]
-async fn a_second_signal_ends_the_relay_at_once() -> Result<()> {
+async fn second_signal_exits_immediately() -> Result<()> {
     survives("two signals", Options::default(), async |scenario| {
         scenario.servers.rabbitmq.block().await?;
         scenario.relay().wait_reason("blocked", LIMIT).await?;
@@ -59,23 +59,23 @@ async fn a_second_signal_ends_the_relay_at_once() -> Result<()> {
         scenario.relay().wait_log("SIGTERM received: draining", LIMIT).await?;
         scenario.relay().signal(Signal::SIGINT)?;
         let exit = scenario.relay().wait_exit(LIMIT).await?;
-        ensure!(exit.code() == Some(130), "end at once: {exit}");
+        ensure!(exit.code() == Some(130), "expected exit code 130: {exit}");
         scenario.servers.rabbitmq.unblock().await?;
-        scenario.mark_free().await?;
+        scenario.mark_when_inactive().await?;
         scenario.start_relay().await
     })
     .await
 }
 
 #[tokio::test]
-async fn a_relay_without_postgres_ends_when_it_is_told() -> Result<()> {
+async fn relay_exits_while_postgres_is_down() -> Result<()> {
     survives("drain while Postgres is away", Options::postgres_link(), async |scenario| {
         scenario.servers.postgres.stop(Stop::Immediate).await?;
         scenario.postgres_link().refuse().await?;
         scenario.relay().wait_reason("postgres", LIMIT).await?;
         scenario.stop_relay(EXIT_LIMIT).await?;
         scenario.servers.postgres.start_again().await?;
-        scenario.mark_free().await?;
+        scenario.mark_when_inactive().await?;
         scenario.postgres_link().accept().await?;
         scenario.start_relay().await
     })
@@ -83,18 +83,18 @@ async fn a_relay_without_postgres_ends_when_it_is_told() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_transaction_too_large_for_the_drain_does_not_hold_up_the_end() -> Result<()> {
+async fn drain_timeout_interrupts_a_large_transaction() -> Result<()> {
     let options =
         Options::default().set("limits.events_per_second", "1000").set("limits.drain_timeout_ms", "3000");
     run_scenario("drain inside a large transaction", options, async |scenario| {
         scenario.start_relay().await?;
         let large = Backlog { transactions: 1, events: 10_000, ..Backlog::default() };
-        scenario.rig.write_backlog(&large).await?;
+        scenario.env.write_backlog(&large).await?;
         scenario.wait_published(500).await?;
         scenario.stop_relay(EXIT_LIMIT).await?;
         let log = scenario.relay().log_text();
-        ensure!(log.contains("may be delivered again"), "read how many may repeat");
-        scenario.mark_free().await?;
+        ensure!(log.contains("may be delivered again"), "possible duplicates were not logged");
+        scenario.mark_when_inactive().await?;
         scenario.program = scenario.program.clone().set("limits.events_per_second", "0");
         scenario.start_relay().await?;
         scenario.start_writer();

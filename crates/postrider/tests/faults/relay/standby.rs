@@ -8,19 +8,19 @@ use testenv::eventually;
 
 use crate::support::{LIMIT, Options, Scenario, TestEvent, run_scenario, survives};
 
-/// Starts a second relay beside the one that has the slot.
-async fn stand_by(scenario: &mut Scenario) -> Result<()> {
+/// Starts a second relay and waits until it is on standby.
+async fn start_standby(scenario: &mut Scenario) -> Result<()> {
     scenario.relays.push(scenario.program.run()?);
     scenario.relay().wait_reason("standby", LIMIT).await?;
     let page = scenario.relay().get("/readyz?standby=ok").await?;
-    ensure!(page.status == 200, "ask a standby whether it is one: {page:?}");
+    ensure!(page.status == 200, "expected 200 from a standby: {page:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn a_standby_takes_over() -> Result<()> {
     survives("standby", Options::default(), async |scenario| {
-        stand_by(scenario).await?;
+        start_standby(scenario).await?;
         let [active, standby] = &mut scenario.relays[..] else { unreachable!("there are two") };
         active.kill().await?;
         let killed = Instant::now();
@@ -32,29 +32,29 @@ async fn a_standby_takes_over() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_relay_that_froze_makes_way_when_it_thaws() -> Result<()> {
+async fn frozen_relay_becomes_standby_when_it_resumes() -> Result<()> {
     let options = Options { session: vec!["wal_sender_timeout=4s"], ..Options::default() };
     survives("frozen relay", options, async |scenario| {
-        stand_by(scenario).await?;
+        start_standby(scenario).await?;
         let [frozen, standby] = &mut scenario.relays[..] else { unreachable!("there are two") };
         frozen.signal(Signal::SIGSTOP)?;
         standby.wait_ready(LIMIT).await?;
-        // For a moment both publish, each in order.
+        // Both relays publish for a moment, and each keeps the order.
         frozen.signal(Signal::SIGCONT)?;
         frozen.wait_reason("standby", LIMIT).await
     })
     .await
 }
 
-/// Its transaction holds the lock that the next relay waits for.
+/// The frozen relay's open transaction holds a lock that its successor needs.
 #[tokio::test]
-async fn a_relay_that_froze_while_it_was_storing_is_not_waited_for() -> Result<()> {
+async fn relay_frozen_in_a_quarantine_transaction_does_not_block_failover() -> Result<()> {
     let options = Options { session: vec!["wal_sender_timeout=4s"], keys: "order.#", ..Options::default() };
     let options = options.set("retry.attempts", "1");
     run_scenario("frozen while storing", options, async |scenario| {
         scenario.start_under_load().await?;
-        stand_by(scenario).await?;
-        let (lock, sql) = (scenario.rig.sql().await?, scenario.rig.sql().await?);
+        start_standby(scenario).await?;
+        let (lock, sql) = (scenario.env.sql().await?, scenario.env.sql().await?);
         lock.batch_execute("begin; lock table postrider.quarantine in share mode").await?;
         let event = scenario
             .write_event(&TestEvent { routing_key: Some("nowhere"), ..TestEvent::new("a", 1) })
@@ -69,14 +69,15 @@ async fn a_relay_that_froze_while_it_was_storing_is_not_waited_for() -> Result<(
         };
         let storing = session("an insert that waits", "wait_event_type = 'Lock'").await?;
         scenario.relays[0].signal(Signal::SIGSTOP)?;
-        scenario.rig.mark().await?;
+        scenario.env.mark().await?;
         lock.batch_execute("commit").await?;
         let frozen = session("its transaction to stand still", "state = 'idle in transaction'").await?;
-        ensure!(frozen == storing, "find the same session: {frozen}, and not {storing}");
+        ensure!(frozen == storing, "expected the same session: {frozen}, and not {storing}");
         scenario.relay().wait_ready(LIMIT).await?;
         // The server has ended the session of a relay that is still frozen.
-        let there = sql.query_one("select count(*) from pg_stat_activity where pid = $1", &[&frozen]).await?;
-        ensure!(there.get::<_, i64>(0) == 0, "the frozen session is still there");
+        let sessions =
+            sql.query_one("select count(*) from pg_stat_activity where pid = $1", &[&frozen]).await?;
+        ensure!(sessions.get::<_, i64>(0) == 0, "the frozen session is still there");
         scenario.wait_parked(&event).await?;
         scenario.relays[0].signal(Signal::SIGCONT)?;
         scenario.relays[0].wait_reason("standby", LIMIT).await?;

@@ -1,34 +1,30 @@
-//! What a row needs to be different from the usual.
-
-use std::path::PathBuf;
+//! Options for a fault scenario.
 
 use testenv::RabbitMqOptions;
 use testenv::consumer::{QueueKind, Value};
 use testenv::writer::Load;
 
-/// The stage of one row.
+/// The servers, queue, relay configuration and workload of one test.
 pub(crate) struct Options {
-    /// The programs of another Postgres than the usual.
-    pub(crate) postgres: Option<PathBuf>,
-    /// Another broker than the usual.
+    /// Starts a dedicated broker with these options.
     pub(crate) broker: Option<RabbitMqOptions>,
-    /// The kind of the queue that is judged.
+    /// The type of the queue that the oracle reads.
     pub(crate) queue: QueueKind,
-    /// Its further arguments.
+    /// Additional arguments for that queue.
     pub(crate) arguments: Vec<(&'static str, Value)>,
-    /// The routing keys it is bound for.
+    /// The queue's binding key.
     pub(crate) keys: &'static str,
-    /// Whether the relay reaches Postgres over a link.
+    /// Connects the relay to PostgreSQL through a proxy that can inject faults.
     pub(crate) postgres_link: bool,
-    /// Whether the relay reaches the broker over a link.
+    /// Connects the relay to RabbitMQ through a proxy that can inject faults.
     pub(crate) broker_link: bool,
-    /// The relay's configuration beside what every row has.
+    /// Additional configuration keys for the relay.
     pub(crate) configuration: Vec<(&'static str, &'static str)>,
     /// Settings of the relay's Postgres sessions, as in `wal_sender_timeout=4s`.
     pub(crate) session: Vec<&'static str>,
-    /// What the shop writes.
+    /// The background write workload.
     pub(crate) load: Load,
-    /// Whether no other row runs beside it, because it counts what happens within milliseconds.
+    /// Keeps other tests from running concurrently, for tests that are sensitive to timing.
     pub(crate) alone: bool,
 }
 
@@ -36,7 +32,6 @@ impl Default for Options {
     fn default() -> Self {
         let load = Load { orders: 100, transactions_per_second: Some(120.0), ..Load::default() };
         Self {
-            postgres: None,
             broker: None,
             queue: QueueKind::Quorum,
             arguments: Vec::new(),
@@ -52,24 +47,24 @@ impl Default for Options {
 }
 
 impl Options {
-    /// With a link to Postgres.
+    /// The defaults with a proxy in front of PostgreSQL.
     pub(crate) fn postgres_link() -> Self {
         Self { postgres_link: true, ..Self::default() }
     }
 
-    /// With a link to the broker.
+    /// The defaults with a proxy in front of RabbitMQ.
     pub(crate) fn broker_link() -> Self {
         Self { broker_link: true, ..Self::default() }
     }
 
-    /// With a key of the relay's configuration.
+    /// Sets a configuration key of the relay.
     pub(crate) fn set(mut self, key: &'static str, value: &'static str) -> Self {
         self.configuration.push((key, value));
         self
     }
 }
 
-/// How much of something this ring does, or with `POSTRIDER_FAULTS=full`.
+/// Returns `full` if `POSTRIDER_FAULTS=full` is set, and `short` otherwise.
 pub(crate) fn size(short: u32, full: u32) -> u32 {
     if std::env::var("POSTRIDER_FAULTS").is_ok_and(|size| size == "full") { full } else { short }
 }

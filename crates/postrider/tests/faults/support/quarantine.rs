@@ -1,4 +1,4 @@
-//! What a row asks about the quarantine, and asks of it: by SQL, as any operator may.
+//! Reads the quarantine and submits retry requests through SQL.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::eventually;
@@ -6,7 +6,7 @@ use testenv::oracle::{Quarantine, State};
 
 use super::scenario::{LIMIT, Scenario};
 
-/// A request for everything that is parked; the rows of scope `event` stand for themselves.
+/// Requests a retry of all parked rows, by aggregate for scope `key` and by position otherwise.
 const RETRY: &str = "
     with parked as (
         select * from postrider.quarantine where slot = $1 and state = 'parked'
@@ -20,22 +20,22 @@ const RETRY: &str = "
                         from parked where scope = 'event' or aggregate_key is null))";
 
 impl Scenario {
-    /// The quarantine as it is now.
+    /// Reads the quarantine rows of this test's slot.
     pub(crate) async fn quarantine(&self) -> Result<Quarantine> {
-        Quarantine::read(&*self.rig.sql().await?, self.rig.name()).await
+        Quarantine::read(&*self.env.sql().await?, self.env.name()).await
     }
 
-    /// Waits until the quarantine is as wanted.
+    /// Waits until the quarantine satisfies `condition`.
     pub(crate) async fn wait_quarantine(
         &self,
         what: &str,
-        enough: impl Fn(&Quarantine) -> bool,
+        condition: impl Fn(&Quarantine) -> bool,
     ) -> Result<Quarantine> {
-        let sql = self.rig.sql().await?;
+        let sql = self.env.sql().await?;
         let mut last = Quarantine::default();
         let waited = eventually(what, LIMIT, async || {
-            last = Quarantine::read(&sql, self.rig.name()).await?;
-            Ok(enough(&last).then(|| last.clone()))
+            last = Quarantine::read(&sql, self.env.name()).await?;
+            Ok(condition(&last).then(|| last.clone()))
         });
         let waited = waited.await;
         waited.with_context(|| {
@@ -50,35 +50,35 @@ impl Scenario {
         self.wait_quarantine(&format!("{message_id} to be parked"), parked).await
     }
 
-    /// Asks for everything that is parked to be sent again.
+    /// Requests a retry of all parked events.
     pub(crate) async fn retry(&self) -> Result<()> {
-        let sql = self.rig.sql().await?;
-        sql.execute(RETRY, &[&self.rig.name()]).await.context("ask for a retry").map(drop)
+        let sql = self.env.sql().await?;
+        sql.execute(RETRY, &[&self.env.name()]).await.context("ask for a retry").map(drop)
     }
 
-    /// Asks, and asks again for what has failed, until nothing is undelivered.
+    /// Repeats the retry request until every row is delivered.
     pub(crate) async fn retry_all(&self) -> Result<()> {
-        let mut asked = 0;
+        let mut requests = 0;
         let empty = eventually("the quarantine to be empty", LIMIT, async || {
             let found = self.quarantine().await?;
             if found.in_state(State::Parked).next().is_some()
                 && found.in_state(State::Released).next().is_none()
             {
-                asked += 1;
+                requests += 1;
                 self.retry().await?;
             }
             Ok((found.undelivered() == 0).then_some(()))
         });
-        empty.await.with_context(|| format!("asked {asked} times"))
+        empty.await.with_context(|| format!("asked {requests} times"))
     }
 
-    /// Holds the rows of these events, in this order and nothing else, against what has to be there.
+    /// Checks that exactly these `(message id, reason)` pairs are parked, in this order.
     pub(crate) async fn expect_parked(&self, expected: &[(&str, &str)]) -> Result<()> {
         let found = self.quarantine().await?;
         let rows = found.in_state(State::Parked);
         let rows: Vec<_> = rows.map(|row| (row.message_id.as_deref().unwrap_or("?"), &*row.reason)).collect();
-        ensure!(rows == expected, "find {expected:?} parked: {rows:?}");
-        ensure!(found.undelivered() == rows.len(), "find nothing released: {found:?}");
+        ensure!(rows == expected, "expected {expected:?} parked: {rows:?}");
+        ensure!(found.undelivered() == rows.len(), "expected nothing released: {found:?}");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The one scenario: a stage, a shop under load, a relay, and the judgement at the end.
+//! Sets up a relay with a write workload, runs a test against it and verifies the deliveries.
 
 use std::time::{Duration, Instant};
 
@@ -7,35 +7,35 @@ use testenv::consumer::{Consumer, Delivery, Queue};
 use testenv::oracle::{Fault, Slot, Verdict, judge};
 use testenv::relay::{Program, Relay};
 use testenv::writer::{Load, Writer};
-use testenv::{Link, Postgres, PostgresOptions, Protocol, RabbitMq, Rig, eventually};
+use testenv::{Link, Protocol, RabbitMq, TestEnv, eventually};
 use tokio_postgres::types::PgLsn;
 
 use super::options::Options;
-use super::servers::{Servers, postgres};
+use super::servers::Servers;
 
 pub(crate) use testenv::LIMIT;
 
-/// A relay that is told to end has `limits.drain_timeout_ms`, ten seconds; the rest is for a busy machine.
+/// The default `limits.drain_timeout_ms` of ten seconds, plus a margin for a busy machine.
 pub(crate) const EXIT_LIMIT: Duration = Duration::from_secs(30);
 
-/// The last lines of each log that a failure shows: of the relays', and of the servers'.
+/// How many log lines a failure shows per relay and per server.
 const LOG_LINES: [usize; 2] = [100, 15];
 
-/// What a row plays with.
+/// The servers, relays and workload of one fault test.
 pub(crate) struct Scenario {
     pub(crate) servers: Servers,
-    /// The usual servers, where the row has others.
-    resting: Replaced,
-    pub(crate) rig: Rig,
-    /// The relay's program, by way of the links.
+    /// The pool's broker, set aside while the test uses a dedicated one.
+    pooled_broker: Option<RabbitMq>,
+    pub(crate) env: TestEnv,
+    /// The relay's configuration, which connects through the proxies if there are any.
     pub(crate) program: Program,
-    /// All that ever ran, the latest last.
+    /// Every relay that the test has started, oldest first.
     pub(crate) relays: Vec<Relay>,
     pub(crate) writer: Option<Writer>,
-    /// A consumer that runs from early on; without one the queue is read at the end, which is exact also where the
-    /// broker fails.
+    /// A consumer that the test started early. By default the queue is read at the end, so that a broker
+    /// failure cannot cause redeliveries.
     pub(crate) consumer: Option<Consumer>,
-    /// What the row itself has taken from the queue, in order, before the consumer.
+    /// Messages that the test took from the queue before the consumer started.
     pub(crate) taken: Vec<Delivery>,
     /// Faults that have no mark in the queue.
     pub(crate) faults: Vec<Fault>,
@@ -44,81 +44,64 @@ pub(crate) struct Scenario {
     load: Load,
 }
 
-/// What rests while a row has its own.
-#[derive(Default)]
-struct Replaced {
-    postgres: Option<Postgres>,
-    broker: Option<RabbitMq>,
-}
-
-impl Replaced {
-    async fn replace(servers: &mut Servers, options: &Options) -> Result<Self> {
-        let mut resting = Self::default();
-        if options.postgres.is_some() {
-            let options = PostgresOptions { bin: options.postgres.clone(), ..postgres() };
-            resting.postgres =
-                Some(std::mem::replace(&mut servers.postgres, Postgres::start(options).await?));
-        }
-        if let Some(options) = &options.broker {
-            let broker = RabbitMq::start(options.clone()).await?;
-            resting.broker = Some(std::mem::replace(&mut servers.rabbitmq, broker));
-        }
-        Ok(resting)
-    }
-}
-
-/// Sets the stage and acts. A failure comes with the relays' logs, and the servers it was found on are not used again.
+/// Runs `test` in a new scenario. After a failure, the error includes the logs and the servers are not
+/// reused.
 pub(crate) async fn run_scenario(
-    row: &str,
+    name: &str,
     options: Options,
-    act: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
+    test: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
 ) -> Result<()> {
     let servers = Servers::take(options.alone).await?;
-    let began = Instant::now();
-    let mut scenario = Scenario::set(row, &options, servers).await?;
-    let acted = async {
-        act(&mut scenario).await?;
+    let started = Instant::now();
+    let mut scenario = Scenario::new(name, &options, servers).await?;
+    let result = async {
+        test(&mut scenario).await?;
         scenario.clear().await
     };
-    if let Err(error) = acted.await {
-        bail!("{row}: {error:#}\n{}", scenario.logs());
+    if let Err(error) = result.await {
+        bail!("{name}: {error:#}\n{}", scenario.logs());
     }
-    scenario.leave().give_back();
-    println!("{row}: {:.1?} in all", began.elapsed());
+    scenario.into_servers().give_back();
+    println!("{name}: {:.1?} in all", started.elapsed());
     Ok(())
 }
 
-/// The usual row: harm under load, after which only what the slot had not passed may arrive twice.
+/// Injects a fault under load and verifies the deliveries. Only events that the slot had not passed before
+/// the fault may be duplicated.
 pub(crate) async fn survives(
-    row: &str,
+    name: &str,
     options: Options,
     inject_fault: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
 ) -> Result<()> {
-    run_scenario(row, options, async |scenario| {
+    run_scenario(name, options, async |scenario| {
         scenario.start_under_load().await?;
-        scenario.rig.mark().await?;
-        let began = Instant::now();
+        scenario.env.mark().await?;
+        let started = Instant::now();
         inject_fault(scenario).await?;
-        println!("{row}: the harm took {:.1?}", began.elapsed());
+        println!("{name}: the fault lasted {:.1?}", started.elapsed());
         scenario.verify().await.map(drop)
     })
     .await
 }
 
 impl Scenario {
-    async fn set(row: &str, options: &Options, mut servers: Servers) -> Result<Self> {
-        let resting = Replaced::replace(&mut servers, options).await?;
-        let scope = servers.scope(row).await?;
+    async fn new(name: &str, options: &Options, mut servers: Servers) -> Result<Self> {
+        let mut pooled_broker = None;
+        if let Some(options) = &options.broker {
+            let broker = RabbitMq::start(options.clone()).await?;
+            pooled_broker = Some(std::mem::replace(&mut servers.rabbitmq, broker));
+        }
+        let scope = servers.scope(name).await?;
         let queue =
             Queue::declare(&scope.amqp_url(), scope.name(), options.queue, &options.arguments).await?;
         queue.bind(scope.name(), options.keys).await?;
-        let rig = Rig::without_objects(scope, env!("CARGO_BIN_EXE_postrider"), queue);
-        rig.admin.expect(&["init"]).await?;
-        rig.grant().await?;
-        testenv::writer::create_shop(&*rig.sql().await?).await?;
+        let env = TestEnv::without_objects(scope, env!("CARGO_BIN_EXE_postrider"), queue);
+        env.admin.expect(&["init"]).await?;
+        env.grant().await?;
+        testenv::writer::create_shop(&*env.sql().await?).await?;
 
-        let mut postgres_url = rig.relay_url();
-        let mut broker_url = rig.scope.amqp_url();
+        let mut postgres_url = env.relay_url();
+        let mut broker_url = env.scope.amqp_url();
         let mut postgres_link = None;
         if options.postgres_link {
             let link = postgres_link.insert(Link::start(servers.postgres.port(), Protocol::Postgres)?);
@@ -134,22 +117,22 @@ impl Scenario {
             let options = options.join("%20").replace('=', "%3D");
             postgres_url = format!("{postgres_url}?options={options}");
         }
-        let mut program = rig
+        let mut program = env
             .program
             .clone()
             .set("postgres.url", postgres_url)
             .set("rabbitmq.url", broker_url)
-            // An outage of a test is short.
+            // Outages in tests are short, so reconnect quickly.
             .set("retry.max_ms", "1000")
-            // A broker that shares its cores with others is slow, and not deaf: a row that means it says so.
+            // A busy machine must not trigger the confirm timeout. Tests of that timeout set their own.
             .set("rabbitmq.confirm_timeout_ms", "180000");
         for (key, value) in &options.configuration {
             program = program.set(key, *value);
         }
         Ok(Self {
             servers,
-            resting,
-            rig,
+            pooled_broker,
+            env,
             program,
             relays: Vec::new(),
             writer: None,
@@ -162,7 +145,7 @@ impl Scenario {
         })
     }
 
-    /// The relay runs and is ready, the shop writes, and events flow.
+    /// Starts a relay and the workload, and waits until events are being published.
     pub(crate) async fn start_under_load(&mut self) -> Result<()> {
         self.start_relay().await?;
         self.start_writer();
@@ -175,28 +158,28 @@ impl Scenario {
         self.relay().wait_ready(LIMIT).await
     }
 
-    /// Opens the shop.
+    /// Starts the background workload.
     pub(crate) fn start_writer(&mut self) {
-        self.writer = Some(self.rig.write(&self.load));
+        self.writer = Some(self.env.write(&self.load));
     }
 
     /// The latest relay.
     pub(crate) fn relay(&mut self) -> &mut Relay {
-        self.relays.last_mut().expect("a row starts a relay before it does anything to it")
+        self.relays.last_mut().expect("the test has started a relay")
     }
 
-    /// The way from the relay to Postgres.
+    /// The proxy between the relay and PostgreSQL.
     pub(crate) fn postgres_link(&self) -> &Link {
-        self.postgres_link.as_ref().expect("the row's setting has this link")
+        self.postgres_link.as_ref().expect("Options::postgres_link is set")
     }
 
-    /// The way from the relay to the broker.
+    /// The proxy between the relay and RabbitMQ.
     pub(crate) fn broker_link(&self) -> &Link {
-        self.broker_link.as_ref().expect("the row's setting has this link")
+        self.broker_link.as_ref().expect("Options::broker_link is set")
     }
 
-    /// Cuts a link once so many connections stand on it: a relay that was cut off before may still be on its way back,
-    /// while what it had read is confirmed.
+    /// Waits until a proxy has `connections` connections and cuts them. The relay may still be reconnecting
+    /// after an earlier cut.
     pub(crate) async fn cut(link: &Link, connections: usize) -> Result<()> {
         eventually(format!("{connections} connections to be there"), LIMIT, async || {
             Ok((link.connections().await? >= connections).then_some(()))
@@ -207,7 +190,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// Waits until the latest relay has seen so many more events confirmed than now.
+    /// Waits until the broker has confirmed `more` additional events to the latest relay.
     pub(crate) async fn wait_published(&mut self, more: u32) -> Result<()> {
         let relay = self.relay();
         let goal = relay.metric("postrider_events_published_total").await? + f64::from(more);
@@ -218,7 +201,7 @@ impl Scenario {
         .await
     }
 
-    /// Waits until the latest relay has at least so many outstanding events, by its own account; returns how many.
+    /// Waits until the latest relay reports at least `least` outstanding events, and returns the count.
     pub(crate) async fn wait_outstanding(&mut self, least: u64) -> Result<u64> {
         let relay = self.relay();
         eventually(format!("{least} events to be outstanding"), LIMIT, async || {
@@ -229,80 +212,80 @@ impl Scenario {
         .await
     }
 
-    /// The end of every row: the shop still sells, then it closes; the slot gets to the end of the log, and what is in
-    /// the queue is judged.
-    ///
-    /// Returns what has arrived, in order.
+    /// Ends a test: stops the workload, checks the deliveries with the oracle and stops the relay. Returns
+    /// the messages in order of arrival.
     pub(crate) async fn verify(&mut self) -> Result<Vec<Delivery>> {
         self.verify_with_quarantined(&[]).await
     }
 
-    /// The same, with exactly these events undelivered in quarantine.
-    pub(crate) async fn verify_with_quarantined(&mut self, kept: &[&str]) -> Result<Vec<Delivery>> {
-        let (verdict, deliveries) = self.judge(kept, LIMIT).await?;
+    /// Like [`Self::verify`], but expects exactly these events to remain in the quarantine.
+    pub(crate) async fn verify_with_quarantined(&mut self, quarantined: &[&str]) -> Result<Vec<Delivery>> {
+        let (verdict, deliveries) = self.run_oracle(quarantined, LIMIT).await?;
         verdict.expect_clean()?;
         self.stop_relay(LIMIT).await?;
         Ok(deliveries)
     }
 
-    /// What [`Self::settle_beside`] does but for the last word on the verdict, and the relay runs on.
+    /// Stops the workload after 100 more events, waits for the slot to catch up and returns the oracle's
+    /// verdict. The relay keeps running.
     pub(crate) async fn run_oracle(
         &mut self,
-        kept: &[&str],
+        quarantined: &[&str],
         limit: Duration,
     ) -> Result<(Verdict, Vec<Delivery>)> {
         if let Some(mut writer) = self.writer.take() {
             writer.wait_events(100, LIMIT).await?;
             writer.stop().await?;
         }
-        let followed = self.wait_acknowledged().await;
+        let acknowledged = self.wait_acknowledged().await;
         let consumer = match self.consumer.take() {
             Some(consumer) => consumer,
-            None => Consumer::start(&self.rig.queue).await?,
+            None => Consumer::start(&self.env.queue).await?,
         };
         let quarantine = self.quarantine().await?;
-        let truth = self.rig.truth().await?.with(&quarantine);
+        let truth = self.env.truth().await?.with(&quarantine);
         let mut deliveries = std::mem::take(&mut self.taken);
-        let to_come = truth.clone().without(&deliveries);
-        deliveries.extend(consumer.finish(&to_come, limit).await?);
+        let remaining = truth.clone().without(&deliveries);
+        deliveries.extend(consumer.finish(&remaining, limit).await?);
         let verdict = judge(&truth, &deliveries, &self.faults);
-        // Before the slot: the oracle says more.
-        followed.with_context(|| verdict.to_string())?;
-        println!("{} events, {} copies", verdict.committed, verdict.duplicates);
+        // Report a lagging slot only now, because the verdict helps to explain it.
+        acknowledged.with_context(|| verdict.to_string())?;
+        println!("{} events, {} duplicates", verdict.committed, verdict.duplicates);
         let undelivered = quarantine.undelivered();
-        let expected = kept.iter().all(|id| quarantine.of(id).is_some()) && verdict.quarantined == kept.len();
+        let expected = quarantined.iter().all(|id| quarantine.of(id).is_some())
+            && verdict.quarantined == quarantined.len();
         ensure!(
-            expected && undelivered == kept.len(),
-            "find {} events in quarantine: {undelivered}\n{verdict}",
-            kept.len()
+            expected && undelivered == quarantined.len(),
+            "expected {} events in quarantine: {undelivered}\n{verdict}",
+            quarantined.len()
         );
         Ok((verdict, deliveries))
     }
 
-    /// Ends the latest relay as an operator would.
+    /// Sends SIGTERM to the latest relay and expects a clean exit.
     pub(crate) async fn stop_relay(&mut self, limit: Duration) -> Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         let exit = self.relay().terminate(limit).await?;
         ensure!(exit.success(), "end the relay: {exit}");
-        println!("SIGTERM to exit: {:.1?}", began.elapsed());
+        println!("SIGTERM to exit: {:.1?}", started.elapsed());
         Ok(())
     }
 
-    /// Waits until the slot has reached the end of the log as it is now.
+    /// Waits until the slot has reached the current end of the WAL.
     pub(crate) async fn wait_acknowledged(&mut self) -> Result<()> {
-        let sql = self.rig.sql().await?;
+        let sql = self.env.sql().await?;
         let end: PgLsn = sql.query_one("select pg_current_wal_flush_lsn()", &[]).await?.get(0);
         let reached = |slot: &Slot| slot.confirmed_flush_lsn >= end;
-        let waited = Slot::wait(&sql, self.rig.name(), &format!("at {end}"), LIMIT, reached).await;
-        let stands = self.rig.slot().await?;
-        waited.map(drop).with_context(|| format!("it stands at {}", stands.confirmed_flush_lsn))
+        let waited = Slot::wait(&sql, self.env.name(), &format!("at {end}"), LIMIT, reached).await;
+        let position = self.env.slot().await?.confirmed_flush_lsn;
+        waited.map(drop).with_context(|| format!("the slot is at {position}"))
     }
 
-    /// Removes what would cost the rows behind.
+    /// Drops the slots and the queue so that they do not slow down later tests on the same servers.
     async fn clear(&mut self) -> Result<()> {
         self.relays.clear();
         self.writer = None;
-        let sql = self.rig.sql().await?;
+        let sql = self.env.sql().await?;
         eventually("the slots to be dropped", LIMIT, async || {
             let drop_free = "select pg_drop_replication_slot(slot_name) from pg_replication_slots
                               where database = current_database() and not active";
@@ -312,16 +295,13 @@ impl Scenario {
             Ok((left == 0).then_some(()))
         })
         .await?;
-        self.rig.queue.delete().await
+        self.env.queue.delete().await
     }
 
-    fn leave(self) -> Servers {
-        let Self { mut servers, resting: Replaced { postgres, broker }, .. } = self;
-        if let Some(usual) = postgres {
-            servers.postgres = usual;
-        }
-        if let Some(usual) = broker {
-            servers.rabbitmq = usual;
+    fn into_servers(self) -> Servers {
+        let Self { mut servers, pooled_broker, .. } = self;
+        if let Some(broker) = pooled_broker {
+            servers.rabbitmq = broker;
         }
         servers
     }
@@ -330,15 +310,15 @@ impl Scenario {
         let [of_relays, of_servers] = LOG_LINES;
         let relays = self.relays.iter().enumerate();
         let relays =
-            relays.map(|(number, relay)| end_of(&format!("relay {number}"), &relay.log_text(), of_relays));
-        let postgres = end_of("Postgres", &self.servers.postgres.log(), of_servers);
-        let rabbitmq = end_of("RabbitMQ", &self.servers.rabbitmq.log(), of_servers);
+            relays.map(|(number, relay)| log_tail(&format!("relay {number}"), &relay.log_text(), of_relays));
+        let postgres = log_tail("Postgres", &self.servers.postgres.log(), of_servers);
+        let rabbitmq = log_tail("RabbitMQ", &self.servers.rabbitmq.log(), of_servers);
         relays.chain([postgres, rabbitmq]).collect()
     }
 }
 
-fn end_of(whose: &str, log: &str, count: usize) -> String {
+fn log_tail(source: &str, log: &str, count: usize) -> String {
     let lines: Vec<_> = log.lines().collect();
     let shown = &lines[lines.len().saturating_sub(count)..];
-    format!("--- log of {whose}\n{}\n", shown.join("\n"))
+    format!("--- log of {source}\n{}\n", shown.join("\n"))
 }

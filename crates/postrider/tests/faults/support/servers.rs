@@ -1,4 +1,5 @@
-//! The private pairs that all rows share, each pair one row at a time: booting a broker takes longer than most rows.
+//! A pool of private PostgreSQL and RabbitMQ servers. Tests reuse them because starting a broker takes longer
+//! than most tests.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, PoisonError};
@@ -8,63 +9,64 @@ use anyhow::Result;
 use testenv::{Pair, PostgresOptions, RabbitMqOptions, Turn, eventually};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Other rows and other programs have their turns, each for some seconds.
+/// How long a test may wait for servers. The limit on running servers is shared with other test binaries.
 const TURN_LIMIT: Duration = Duration::from_secs(30 * 60);
 
-/// Here between two rows, as many as there are turns at most; the servers end with this process.
+/// Servers that no test is using. They stop when this process exits.
 static IDLE: Mutex<Vec<Pair>> = Mutex::new(Vec::new());
 
-/// Held by each row while it runs: by one that runs alone as a writer.
+/// Every running test holds a read lock. A test that must run alone holds the write lock.
 static RUNNING: RwLock<()> = RwLock::const_new(());
 
-/// A pair, until it is given back. A row that fails does not give it back: who knows what it has left behind.
+/// Servers borrowed from the pool. A failed test does not return them, because their state is unknown.
 pub(crate) struct Servers {
     pair: Pair,
     _running: Running,
 }
 
-/// What is dropped when a row ends.
+/// A guard of [`RUNNING`].
 enum Running {
-    Beside { _guard: RwLockReadGuard<'static, ()> },
-    Alone { _guard: RwLockWriteGuard<'static, ()> },
+    Shared { _guard: RwLockReadGuard<'static, ()> },
+    Exclusive { _guard: RwLockWriteGuard<'static, ()> },
 }
 
-/// What a row may begin with.
-enum Found {
+/// Either idle servers or the permission to start new ones.
+enum Available {
     Pair(Box<Pair>),
     Turn(Turn),
 }
 
 impl Servers {
-    /// Waits for a pair that rests, or for a turn, and then starts a pair; before that, if asked, until no other row runs.
+    /// Borrows idle servers or starts new ones. With `alone`, first waits for all other tests to finish.
     pub(crate) async fn take(alone: bool) -> Result<Self> {
         let running = if alone {
-            Running::Alone { _guard: RUNNING.write().await }
+            Running::Exclusive { _guard: RUNNING.write().await }
         } else {
-            Running::Beside { _guard: RUNNING.read().await }
+            Running::Shared { _guard: RUNNING.read().await }
         };
         let found = eventually("a pair of servers", TURN_LIMIT, async || {
-            let resting = IDLE.lock().unwrap_or_else(PoisonError::into_inner).pop();
-            match resting {
-                Some(pair) => Ok(Some(Found::Pair(Box::new(pair)))),
-                None => Ok(Turn::free()?.map(Found::Turn)),
+            let idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            match idle {
+                Some(pair) => Ok(Some(Available::Pair(Box::new(pair)))),
+                None => Ok(Turn::free()?.map(Available::Turn)),
             }
         });
         let pair = match found.await? {
-            Found::Pair(pair) => *pair,
-            Found::Turn(turn) => Pair::in_turn(turn, postgres(), RabbitMqOptions::default()).await?,
+            Available::Pair(pair) => *pair,
+            Available::Turn(turn) => Pair::in_turn(turn, postgres(), RabbitMqOptions::default()).await?,
         };
         Ok(Self { pair, _running: running })
     }
 
-    /// Leaves the servers, both running and unhurt, to the next row.
+    /// Returns the servers to the pool. Both must be running and healthy.
     pub(crate) fn give_back(self) {
         IDLE.lock().unwrap_or_else(PoisonError::into_inner).push(self.pair);
     }
 }
 
-/// Processes are killed here, never the machine: without this, recovery would first sync the databases of all rows.
-pub(crate) fn postgres() -> PostgresOptions {
+/// Disables fsync, which is safe because tests kill only processes. Crash recovery would otherwise sync the
+/// databases of all earlier tests.
+fn postgres() -> PostgresOptions {
     PostgresOptions { fsync: false, ..PostgresOptions::default() }
 }
 

@@ -1,4 +1,4 @@
-//! `postrider init`: what is missing is created, what is there is left, and nothing is left half done.
+//! `postrider init` creates missing objects, keeps existing ones, and cleans up when it times out.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -25,13 +25,13 @@ const OBJECTS: [&str; 13] = [
     "record of the slot NAME in postrider.relay",
 ];
 
-/// The lines of `init`, each object with this word.
-fn lines(env: &TestEnv, word: impl Fn(&str) -> &'static str) -> String {
-    let line = |object: &&str| format!("{}: {}\n", object.replace("NAME", env.name()), word(object));
+/// The expected output of `init`, given the status of each object.
+fn expected_output(env: &TestEnv, status: impl Fn(&str) -> &'static str) -> String {
+    let line = |object: &&str| format!("{}: {}\n", object.replace("NAME", env.name()), status(object));
     OBJECTS.iter().map(line).collect::<String>() + "next: postrider run\n"
 }
 
-/// A server of the test's own: creating a slot waits for every open transaction of a server.
+/// Starts a private server, because slot creation waits for every open transaction on the server.
 async fn own_server(test: &str) -> Result<(Postgres, TestEnv)> {
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
     let shared = Scope::shared(test).await?;
@@ -41,51 +41,51 @@ async fn own_server(test: &str) -> Result<(Postgres, TestEnv)> {
 }
 
 #[tokio::test]
-async fn init_creates_what_is_missing_and_changes_nothing() -> Result<()> {
+async fn init_creates_only_missing_objects() -> Result<()> {
     let env = TestEnv::uninitialized(Scope::shared("init twice").await?).await?;
-    let (printed, _) = expect(&env.rig.admin, "init", 0).await?;
-    assert_eq!(printed, lines(&env, |_| "created"));
+    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    assert_eq!(printed, expected_output(&env, |_| "created"));
     let identity = "select oid::text || (select created_at::text from postrider.relay) from pg_publication";
     let before = env.text(identity).await?;
-    let (printed, _) = expect(&env.rig.admin, "init", 0).await?;
-    assert_eq!(printed, lines(&env, |_| "present"));
+    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    assert_eq!(printed, expected_output(&env, |_| "present"));
     assert_eq!(env.text(identity).await?, before);
 
     env.execute("drop table postrider.command cascade").await?;
-    let (printed, _) = expect(&env.rig.admin, "init", 0).await?;
-    let word = |object: &str| if object.contains("command") { "created" } else { "present" };
-    assert_eq!(printed, lines(&env, word));
-    env.rig.grant().await?;
+    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    let status = |object: &str| if object.contains("command") { "created" } else { "present" };
+    assert_eq!(printed, expected_output(&env, status));
+    env.grant().await?;
     env.expect_delivery().await
 }
 
 #[tokio::test]
-async fn init_creates_an_inbox_where_a_consumer_works() -> Result<()> {
+async fn init_creates_a_working_inbox() -> Result<()> {
     let env = TestEnv::uninitialized(Scope::shared("init inbox").await?).await?;
-    let (plan, _) = expect(&env.rig.admin, "init --inbox --dry-run", 0).await?;
+    let (plan, _) = expect(&env.admin, "init --inbox --dry-run", 0).await?;
     ensure!(
         plan.contains("-- function postrider.inbox_claim: missing, would be created by\ncreate or"),
         "{plan}"
     );
     ensure!(env.text("select count(*)::text from pg_namespace where nspname = 'postrider'").await? == "0");
-    let (printed, _) = expect(&env.rig.admin, "init --inbox", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --inbox", 0).await?;
     ensure!(printed.starts_with("schema postrider: created\ntable postrider.inbox: created\n"), "{printed}");
     ensure!(printed.ends_with("next: grant postrider_consumer to the role that your consumer logs in as\n"));
     ensure!(env.text("select postrider.inbox_claim('worker', 'E-42')").await? == "process");
-    let (printed, _) = expect(&env.rig.admin, "init --inbox", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --inbox", 0).await?;
     ensure!(!printed.contains("created"), "{printed}");
-    let (_, said) = expect(&env.rig.admin, "init --inbox --wait 5", 2).await?;
-    ensure!(said.contains("--inbox"), "{said}");
+    let (_, stderr) = expect(&env.admin, "init --inbox --wait 5", 2).await?;
+    ensure!(stderr.contains("--inbox"), "{stderr}");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_dry_run_prints_the_sql_that_does_the_same() -> Result<()> {
+async fn dry_run_prints_equivalent_sql() -> Result<()> {
     let (server, env) = own_server("init dry run").await?;
-    let (printed, _) = expect(&env.rig.admin, "init --dry-run", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --dry-run", 0).await?;
     ensure!(env.text("select count(*)::text from pg_namespace where nspname = 'postrider'").await? == "0");
     let mut psql = tokio::process::Command::new(server.bin().join("psql"))
-        .args(["--no-psqlrc", "--set", "ON_ERROR_STOP=1", "--quiet", "--dbname", &env.rig.scope.admin_url()])
+        .args(["--no-psqlrc", "--set", "ON_ERROR_STOP=1", "--quiet", "--dbname", &env.scope.admin_url()])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -95,27 +95,31 @@ async fn a_dry_run_prints_the_sql_that_does_the_same() -> Result<()> {
     input.write_all(printed.as_bytes()).await?;
     drop(input);
     let done = tokio::time::timeout(LIMIT, psql.wait_with_output()).await.context("wait for psql")??;
-    let said = String::from_utf8_lossy(&done.stderr).into_owned();
-    ensure!(done.status.success(), "psql: {said}; it was fed:\n{printed}");
-    let (printed, _) = expect(&env.rig.admin, "init", 0).await?;
-    assert_eq!(printed, lines(&env, |_| "present"));
-    env.rig.grant().await?;
+    let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
+    ensure!(done.status.success(), "psql: {stderr}; it was fed:\n{printed}");
+    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    assert_eq!(printed, expected_output(&env, |_| "present"));
+    env.grant().await?;
     env.expect_delivery().await
 }
 
 #[tokio::test]
-async fn init_names_who_holds_it_up_and_gives_up_cleanly() -> Result<()> {
+async fn init_reports_blocking_transactions_and_times_out_cleanly() -> Result<()> {
     let (_server, env) = own_server("init waits").await?;
-    let writer = Sql::connect(&format!("{}?application_name=month_end", env.rig.scope.admin_url())).await?;
+    let writer = Sql::connect(&format!("{}?application_name=month_end", env.scope.admin_url())).await?;
     writer.batch_execute("create table mine (a integer); begin; insert into mine values (1)").await?;
     let pid: i32 = writer.query_one("select pg_backend_pid()", &[]).await?.get(0);
 
-    let (printed, said) = expect(&env.rig.admin, "init --wait 2", 1).await?;
-    assert!(said.contains("waiting for 1 s until these end: pid "), "{said}");
+    let (printed, stderr) = expect(&env.admin, "init --wait 2", 1).await?;
+    assert!(stderr.contains("waiting for 1 s until these end: pid "), "{stderr}");
     let named = format!("pid {pid} (role postgres, month_end, open for ");
-    assert!(said.matches(&named).count() >= 2, "{said}");
-    assert!(said.contains("was not created") && said.contains("nothing is left of the attempt"), "{said}");
-    let fixes: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("  cure: ")).collect();
+    assert!(stderr.matches(&named).count() >= 2, "{stderr}");
+    assert!(
+        stderr.contains("was not created") && stderr.contains("nothing is left of the attempt"),
+        "{stderr}"
+    );
+    let fixes: Vec<&str> =
+        stderr.expected_output().filter_map(|line| line.strip_prefix("  cure: ")).collect();
     assert_eq!(fixes, [&format!("select pg_terminate_backend({pid})"), "postrider slot create"]);
     assert!(printed.ends_with(&format!("publication {}: created\n", env.name())), "{printed}");
     let left = "select (select count(*) from pg_replication_slots) + (select count(*) from postrider.relay)
@@ -126,8 +130,8 @@ async fn init_names_who_holds_it_up_and_gives_up_cleanly() -> Result<()> {
     })
     .await?;
 
-    // The same again, and this time the transaction ends.
-    let program = env.rig.admin.clone();
+    // On the second attempt, the blocking transaction commits while `init` waits.
+    let program = env.admin.clone();
     let waiting = tokio::join!(expect(&program, "init", 0), async {
         eventually("init to wait", LIMIT, async || {
             let waits = "select count(*)::text from pg_stat_activity
@@ -138,10 +142,10 @@ async fn init_names_who_holds_it_up_and_gives_up_cleanly() -> Result<()> {
         observe_for(Duration::from_millis(1100)).await;
         writer.batch_execute("commit").await.context("commit")
     });
-    let ((printed, said), ()) = (waiting.0?, waiting.1?);
-    assert!(said.contains(&named), "{said}");
+    let ((printed, stderr), ()) = (waiting.0?, waiting.1?);
+    assert!(stderr.contains(&named), "{stderr}");
     let late = |object: &str| if object.contains("slot") { "created" } else { "present" };
-    assert_eq!(printed, lines(&env, late));
-    env.rig.grant().await?;
+    assert_eq!(printed, expected_output(&env, late));
+    env.grant().await?;
     env.expect_delivery().await
 }

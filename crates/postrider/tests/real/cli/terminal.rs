@@ -1,4 +1,4 @@
-//! Commands on a terminal: a pseudo-terminal, and what somebody before it would see.
+//! Output of `status --watch` and of progress bars, on a pseudo-terminal and in a pipe.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -21,22 +21,22 @@ use crate::support::{LIMIT, MARKER, TestEnv};
 const ROWS: u16 = 24;
 const COLUMNS: u16 = 100;
 
-/// A terminal with one command on it, which ends with it.
+/// A command running on a pseudo-terminal. Dropping it kills the command.
 struct Terminal {
     child: Child,
     keys: File,
-    /// The command's side, kept open so that what it has written last can be read.
-    line: OwnedFd,
+    /// The command's end of the terminal, kept open so that its last output can still be read.
+    slave: OwnedFd,
     screen: Arc<Mutex<Parser>>,
 }
 
 impl Terminal {
-    /// Starts a command on a terminal on which something stands already.
-    fn start(program: &Program, words: &str) -> Result<Self> {
+    /// Starts a command on a terminal that already shows some shell output.
+    fn start(program: &Program, args: &str) -> Result<Self> {
         let size = Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 };
         let pair = openpty(&size, None).context("open a terminal")?;
-        let called = program.command(&words.split_whitespace().collect::<Vec<_>>());
-        // The keys of a terminal are signals only to whom it controls.
+        let called = program.command(&args.split_whitespace().collect::<Vec<_>>());
+        // Ctrl-C and Ctrl-Z send signals only to processes for which this is the controlling terminal.
         let mut command = Command::new("setsid");
         command.arg("--ctty").arg(called.get_program()).args(called.get_args());
         for (name, value) in called.get_envs() {
@@ -56,25 +56,25 @@ impl Terminal {
         let seen = Arc::clone(&screen);
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
-            // It ends with the last who has the command's side open.
+            // The read fails once the command's end of the terminal is closed.
             while let Ok(count @ 1..) = reader.read(&mut bytes) {
-                seen.lock().expect("no reader panics").process(&bytes[..count]);
+                seen.lock().expect("the mutex is not poisoned").process(&bytes[..count]);
             }
         });
         let child = command.spawn().context("start the command on a terminal")?;
-        Ok(Self { child, keys, line: pair.slave, screen })
+        Ok(Self { child, keys, slave: pair.slave, screen })
     }
 
-    fn see<T>(&self, look: impl Fn(&vt100::Screen) -> T) -> T {
-        look(self.screen.lock().expect("no reader panics").screen())
+    fn inspect<T>(&self, read: impl Fn(&vt100::Screen) -> T) -> T {
+        read(self.screen.lock().expect("the mutex is not poisoned").screen())
     }
 
     fn text(&self) -> String {
-        self.see(vt100::Screen::contents)
+        self.inspect(vt100::Screen::contents)
     }
 
-    async fn wait(&self, what: &str, right: impl Fn(&vt100::Screen) -> bool) -> Result<()> {
-        let waited = eventually(what, LIMIT, async || Ok(self.see(&right).then_some(()))).await;
+    async fn wait(&self, what: &str, condition: impl Fn(&vt100::Screen) -> bool) -> Result<()> {
+        let waited = eventually(what, LIMIT, async || Ok(self.inspect(&condition).then_some(()))).await;
         waited.with_context(|| format!("the screen:\n{}", self.text()))
     }
 
@@ -82,19 +82,19 @@ impl Terminal {
         self.keys.write_all(&[key]).context("press a key")
     }
 
-    async fn end(&mut self) -> Result<ExitStatus> {
+    async fn wait_exit(&mut self) -> Result<ExitStatus> {
         let child = &mut self.child;
         eventually("the command to end", LIMIT, async || Ok(child.try_wait()?)).await
     }
 
     fn settings(&self) -> Result<Termios> {
-        tcgetattr(&self.line).context("read the terminal's settings")
+        tcgetattr(&self.slave).context("read the terminal's settings")
     }
 }
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // It has ended already, unless the test failed.
+        // The command has already exited, unless the test failed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -104,22 +104,22 @@ const CTRL_C: u8 = 3;
 const CTRL_Z: u8 = 26;
 
 #[tokio::test]
-async fn a_watched_status_is_one_screen_and_leaves_the_terminal_as_it_was() -> Result<()> {
+async fn status_watch_redraws_in_place_and_restores_the_terminal() -> Result<()> {
     let env = TestEnv::new("watched status").await?;
     let mut relay = env.start_relay().await?;
-    let program = env.rig.admin.clone().set("http.listen", relay.http_address().await?);
+    let program = env.admin.clone().set("http.listen", relay.http_address().await?);
     let mut terminal = Terminal::start(&program, "status --watch 1")?;
     let settings = terminal.settings()?;
     let shows = |text: &'static str| {
         move |screen: &vt100::Screen| screen.alternate_screen() && screen.contents().contains(text)
     };
     terminal.wait("the relay to be ready", shows("relay      ready")).await?;
-    ensure!(terminal.see(vt100::Screen::hide_cursor), "a cursor jumps about");
-    let green = terminal.see(|screen| {
+    ensure!(terminal.inspect(vt100::Screen::hide_cursor), "the cursor is visible");
+    let green = terminal.inspect(|screen| {
         let line = screen.rows(0, COLUMNS).position(|line| line.starts_with("relay ")).unwrap_or_default();
         screen.cell(u16::try_from(line).unwrap_or_default(), 11).map(vt100::Cell::fgcolor)
     });
-    assert_eq!(green, Some(vt100::Color::Idx(2)), "well is green");
+    assert_eq!(green, Some(vt100::Color::Idx(2)), "a ready relay is shown in green");
 
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
@@ -131,27 +131,27 @@ async fn a_watched_status_is_one_screen_and_leaves_the_terminal_as_it_was() -> R
     terminal.wait("the terminal to be free", |screen| !screen.alternate_screen()).await?;
     assert_eq!(terminal.text().trim_end(), "$ ls\nnotes.txt\n$");
     kill(Pid::from_raw(terminal.child.id().cast_signed()), Signal::SIGCONT)?;
-    terminal.wait("it to go on", shows("published  1 events")).await?;
+    terminal.wait("it to go on", shows("the command to resume")).await?;
 
     terminal.press(CTRL_C)?;
-    assert_eq!(terminal.end().await?.code(), Some(0));
+    assert_eq!(terminal.wait_exit().await?.code(), Some(0));
     terminal.wait("the terminal to be free", |screen| !screen.alternate_screen()).await?;
     assert_eq!(terminal.text().trim_end(), "$ ls\nnotes.txt\n$");
-    ensure!(!terminal.see(vt100::Screen::hide_cursor), "the cursor is hidden");
+    ensure!(!terminal.inspect(vt100::Screen::hide_cursor), "the cursor is hidden");
     ensure!(terminal.settings()? == settings, "the terminal has other settings");
     relay.expect_drain().await
 }
 
 #[tokio::test]
-async fn a_status_that_is_watched_elsewhere_is_printed_each_time() -> Result<()> {
+async fn status_watch_appends_to_a_pipe() -> Result<()> {
     let env = TestEnv::new("status elsewhere").await?;
-    for (words, begin, color) in [
+    for (args, prefix, color) in [
         ("status --watch 1", "slot       ", false),
         ("status --watch 1 --json", "{\"slot\":{", false),
         ("status --watch 1 --color always", "\u{1b}[1mslot", true),
     ] {
-        let mut watch = env.rig.admin.start(&words.split(' ').collect::<Vec<_>>())?;
-        let twice = |lines: &[String]| lines.iter().filter(|line| line.contains(begin)).count() >= 2;
+        let mut watch = env.admin.start(&args.split(' ').collect::<Vec<_>>())?;
+        let twice = |lines: &[String]| lines.iter().filter(|line| line.contains(prefix)).count() >= 2;
         eventually("two pages", LIMIT, async || Ok(twice(&watch.log()).then_some(()))).await?;
         watch.signal(Signal::SIGINT)?;
         assert_eq!(watch.wait_exit(LIMIT).await?.code(), Some(0), "{}", watch.log_text());
@@ -160,11 +160,11 @@ async fn a_status_that_is_watched_elsewhere_is_printed_each_time() -> Result<()>
     Ok(())
 }
 
-/// A database with rows that no slot has.
-async fn filled(test: &str) -> Result<TestEnv> {
+/// Creates an outbox with 3,000 rows and no slot.
+async fn with_existing_rows(test: &str) -> Result<TestEnv> {
     let mut env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
-    // So that there is something to see, whatever the machine.
-    env.rig.admin = env.rig.admin.clone().set("limits.events_per_second", "400");
+    // The rate limit keeps the progress bar visible on a fast machine.
+    env.admin = env.admin.clone().set("limits.events_per_second", "400");
     env.execute(include_str!("../../../../../sql/schema.sql")).await?;
     let write = format!(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -175,16 +175,16 @@ async fn filled(test: &str) -> Result<TestEnv> {
 }
 
 #[tokio::test]
-async fn a_long_command_has_a_bar_on_a_terminal() -> Result<()> {
-    let env = filled("bar").await?;
-    let mut terminal = Terminal::start(&env.rig.admin, "init --existing publish")?;
+async fn progress_is_a_bar_on_a_terminal() -> Result<()> {
+    let env = with_existing_rows("bar").await?;
+    let mut terminal = Terminal::start(&env.admin, "init --existing publish")?;
     let bar = |screen: &vt100::Screen| {
         let text = screen.contents();
         let bars = text.lines().filter(|line| line.contains(" of 3,000 existing rows sent, ")).count();
         bars == 1 && text.contains("/s, ") && text.contains(" left")
     };
     terminal.wait("a bar", bar).await?;
-    assert_eq!(terminal.end().await?.code(), Some(0), "{}", terminal.text());
+    assert_eq!(terminal.wait_exit().await?.code(), Some(0), "{}", terminal.text());
     terminal.wait("the last line", |screen| screen.contents().contains("next: postrider run")).await?;
     let text = terminal.text();
     ensure!(!text.contains(" left") && text.contains("existing rows: 3000 sent"), "the bar is gone:\n{text}");
@@ -193,12 +193,13 @@ async fn a_long_command_has_a_bar_on_a_terminal() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_long_command_has_plain_lines_elsewhere() -> Result<()> {
-    let env = filled("lines").await?;
-    let output = env.rig.admin.output(&["init", "--existing", "publish"]).await?;
+async fn progress_is_plain_lines_in_a_pipe() -> Result<()> {
+    let env = with_existing_rows("lines").await?;
+    let output = env.admin.output(&["init", "--existing", "publish"]).await?;
     assert_eq!(output.code, Some(0), "{output}");
-    let told = output.stderr.lines().filter(|line| line.contains(" of 3,000 existing rows sent, ")).count();
-    ensure!((1..10).contains(&told), "a line now and then: {output}");
+    let progress_lines =
+        output.stderr.lines().filter(|line| line.contains(" of 3,000 existing rows sent, ")).count();
+    ensure!((1..10).contains(&progress_lines), "expected a few progress lines: {output}");
     ensure!(!output.stderr.contains('\u{1b}') && !output.stdout.contains(" left"), "{output}");
     Ok(())
 }

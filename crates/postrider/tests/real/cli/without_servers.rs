@@ -1,4 +1,4 @@
-//! The binary on its own: words, exit codes, and that no secret is ever shown. No servers.
+//! Usage errors, exit codes and password masking. These tests need no servers.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -8,27 +8,24 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// A port where nobody answers.
-const NOBODY: &str = "127.0.0.1:1";
+const CLOSED_PORT: &str = "127.0.0.1:1";
 
-fn postrider(variables: &[(&str, &str)], words: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_postrider"));
-    command.env_clear().envs(variables.iter().copied()).args(words.split_whitespace());
-    command.output().expect("start the binary")
+fn postrider(variables: &[(&str, &str)], args: &str) -> Output {
+    crate::support::postrider(variables, &args.split_whitespace().collect::<Vec<_>>())
 }
 
-fn check(variables: &[(&str, &str)], words: &str, code: i32, says: &[&str]) {
-    let output = postrider(variables, words);
+fn check(variables: &[(&str, &str)], args: &str, code: i32, phrases: &[&str]) {
+    let output = postrider(variables, args);
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{words}: {text}");
-    for part in says {
-        assert!(text.contains(part), "{words} does not say {part:?}: {text}");
+    assert_eq!(output.status.code(), Some(code), "{args}: {text}");
+    for part in phrases {
+        assert!(text.contains(part), "{args} does not say {part:?}: {text}");
     }
-    assert!(!text.contains("hunter2"), "{words} shows a secret: {text}");
+    assert!(!text.contains("hunter2"), "{args} shows a secret: {text}");
 }
 
 #[test]
-fn wrong_words_end_with_2() {
+fn usage_errors_exit_with_2() {
     check(&[], "", 2, &["Usage: postrider"]);
     check(&[], "rum", 2, &["run"]);
     check(&[], "slot advance --to here", 2, &["read \"here\" as an LSN"]);
@@ -42,7 +39,7 @@ fn wrong_words_end_with_2() {
 }
 
 #[test]
-fn which_events_of_the_quarantine_has_to_be_said() {
+fn quarantine_commands_validate_their_filters() {
     for verb in ["retry", "discard", "discard --yes"] {
         let names = ["--id", "--aggregate", "--reason", "--older-than", "--position", "--all"];
         check(&[], &format!("quarantine {verb}"), 2, &names);
@@ -56,12 +53,12 @@ fn which_events_of_the_quarantine_has_to_be_said() {
 }
 
 #[test]
-fn which_parked_messages_has_to_be_said() {
+fn parked_commands_validate_their_arguments() {
     for verb in ["retry", "discard", "discard --yes"] {
         check(&[], &format!("parked {verb} --queue q"), 2, &["--id", "--all"]);
     }
     check(&[], "parked list", 2, &["--queue"]);
-    // An empty name, such as that of an unset variable, is not every name.
+    // An empty name, for example from an unset shell variable, must not match everything.
     check(&[], "parked list --queue=", 2, &["--queue <NAME>"]);
     check(&[], "parked retry --queue q --all --consumer=", 2, &["--consumer <NAME>"]);
     check(&[], "parked discard --queue q --id= --yes", 2, &["--id <MESSAGE_ID>"]);
@@ -70,14 +67,19 @@ fn which_parked_messages_has_to_be_said() {
     check(&[], "parked retry --queue q --all --by-exchange --to-queue r", 2, &["cannot be used with"]);
     check(&[], "parked list --queue q", 2, &["POSTRIDER_RABBITMQ_URL"]);
     check(&[], "parked retry --queue q --all --consumer w", 2, &["POSTRIDER_POSTGRES_URL"]);
-    let nobody = format!("amqp://app:hunter2@{NOBODY}");
-    for words in ["list", "show", "retry --all", "discard --all", "discard --all --yes"] {
-        check(&[("POSTRIDER_RABBITMQ_URL", &nobody)], &format!("parked {words} --queue q"), 1, &[NOBODY]);
+    let unreachable = format!("amqp://app:hunter2@{CLOSED_PORT}");
+    for args in ["list", "show", "retry --all", "discard --all", "discard --all --yes"] {
+        check(
+            &[("POSTRIDER_RABBITMQ_URL", &unreachable)],
+            &format!("parked {args} --queue q"),
+            1,
+            &[CLOSED_PORT],
+        );
     }
 }
 
 #[test]
-fn a_wrong_configuration_ends_with_2_and_names_the_cure() {
+fn invalid_configuration_exits_with_2_and_suggests_a_fix() {
     let postgres = ("POSTRIDER_POSTGRES_URL", "postgres://app:hunter2@127.0.0.1:1/shop");
     let rabbitmq = ("POSTRIDER_RABBITMQ_URL", "amqp://app:hunter2@127.0.0.1:1");
     check(
@@ -114,7 +116,7 @@ fn a_wrong_configuration_ends_with_2_and_names_the_cure() {
 }
 
 #[test]
-fn a_port_in_use_ends_with_2() {
+fn port_in_use_exits_with_2() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("bind");
     let listen = taken.local_addr().expect("bound").to_string();
     let variables = [
@@ -126,7 +128,7 @@ fn a_port_in_use_ends_with_2() {
 }
 
 #[test]
-fn the_example_is_a_configuration_file() {
+fn example_configuration_matches_the_defaults() {
     let example = postrider(&[], "config --example").stdout;
     let path = std::env::temp_dir().join(format!("postrider-example-{}.toml", std::process::id()));
     std::fs::write(&path, &example).expect("write the example");
@@ -138,7 +140,7 @@ fn the_example_is_a_configuration_file() {
         text.lines().map(|line| line.split("  #").next().unwrap_or_default().to_owned()).collect()
     };
     assert_eq!(values(&from_file.stdout), values(&postrider(&[], "config").stdout));
-    assert!(String::from_utf8_lossy(&from_file.stdout).contains(file), "who set a value is named");
+    assert!(String::from_utf8_lossy(&from_file.stdout).contains(file), "the source of each value is shown");
 }
 
 #[test]
@@ -157,9 +159,9 @@ fn the_effective_configuration_is_masked() {
 }
 
 #[test]
-fn a_server_that_does_not_answer_is_a_failure() {
-    let url = format!("postgres://app:hunter2@{NOBODY}/shop");
-    for words in [
+fn unreachable_server_exits_with_1() {
+    let url = format!("postgres://app:hunter2@{CLOSED_PORT}/shop");
+    for args in [
         "slot list",
         "slot drop",
         "slot advance --to end",
@@ -171,12 +173,17 @@ fn a_server_that_does_not_answer_is_a_failure() {
         "quarantine retry --all",
         "quarantine discard --all",
     ] {
-        check(&[("POSTRIDER_POSTGRES_URL", &url)], words, 1, &[NOBODY]);
+        check(
+            &[("POSTRIDER_POSTGRES_URL", &url), ("POSTRIDER_HTTP_LISTEN", CLOSED_PORT)],
+            args,
+            1,
+            &[CLOSED_PORT],
+        );
     }
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_failure() {
+fn closed_stdout_is_not_an_error() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_postrider"));
     command.env_clear().args(["config", "--example"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("start the binary");
@@ -186,35 +193,34 @@ fn a_reader_that_has_seen_enough_is_no_failure() {
 }
 
 #[test]
-fn nobody_who_reads_stderr_is_no_failure_either() {
-    let nobody = format!("amqp://app:hunter2@{NOBODY}");
-    for (variables, words, code) in [
-        // A complaint, a complaint of what is configured, a note before a complaint, and lines of the log.
+fn closed_stderr_does_not_change_the_exit_code() {
+    let unreachable = format!("amqp://app:hunter2@{CLOSED_PORT}");
+    for (variables, args, code) in [
+        // These write a runtime error, a configuration error, a note followed by an error, and a log line.
         (&[("POSTRIDER_POSTGRES_URL", "postgres://app@127.0.0.1:1/shop")][..], "slot list", 1),
         (&[], "slot list", 2),
-        (&[("POSTRIDER_RABBITMQ_URL", &*nobody)], "parked retry --queue q --all", 1),
+        (&[("POSTRIDER_RABBITMQ_URL", &*unreachable)], "parked retry --queue q --all", 1),
         (&[("POSTRIDER_PORT", "tcp://10.0.0.1:9465")], "config", 0),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postrider"));
-        command.env_clear().envs(variables.iter().copied()).args(words.split_whitespace());
-        let mut child = command.stdout(Stdio::null()).stderr(deaf()).spawn().expect("start the binary");
-        assert_eq!(child.wait().expect("wait for the binary").code(), Some(code), "{words}");
+        command.env_clear().envs(variables.iter().copied()).args(args.split_whitespace());
+        let mut child =
+            command.stdout(Stdio::null()).stderr(broken_pipe()).spawn().expect("start the binary");
+        assert_eq!(child.wait().expect("wait for the binary").code(), Some(code), "{args}");
     }
 }
 
-/// A pipe whose reader is gone before anything is written.
-fn deaf() -> Stdio {
+fn broken_pipe() -> Stdio {
     let (reader, writer) = std::io::pipe().expect("make a pipe");
     drop(reader);
     writer.into()
 }
 
-/// Kills what a failed test leaves.
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // It has ended already, unless the test failed.
+        // The process has already exited, unless the test failed.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -229,27 +235,28 @@ fn fetch(address: &str, path: &str) -> String {
 }
 
 #[test]
-fn a_relay_without_servers_is_alive_and_not_ready_and_ends_when_it_is_told() {
+fn relay_without_servers_is_live_but_not_ready_and_exits_on_sigterm() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_postrider"));
     command.env_clear().arg("run").stdout(Stdio::null()).stderr(Stdio::piped());
-    command.env("POSTRIDER_POSTGRES_URL", format!("postgres://app:hunter2@{NOBODY}/shop?sslmode=disable"));
-    command.env("POSTRIDER_RABBITMQ_URL", format!("amqp://app:hunter2@{NOBODY}"));
+    command
+        .env("POSTRIDER_POSTGRES_URL", format!("postgres://app:hunter2@{CLOSED_PORT}/shop?sslmode=disable"));
+    command.env("POSTRIDER_RABBITMQ_URL", format!("amqp://app:hunter2@{CLOSED_PORT}"));
     command.env("POSTRIDER_HTTP_LISTEN", "127.0.0.1:0").env("POSTRIDER_LOG_FORMAT", "json");
-    let mut relay = Killed(command.spawn().expect("start the binary"));
+    let mut relay = KillOnDrop(command.spawn().expect("start the binary"));
     let mut log = BufReader::new(relay.0.stderr.take().expect("piped")).lines().map(|line| {
         let line = line.expect("read the log");
         assert!(!line.contains("hunter2"), "{line}");
-        serde_json::from_str::<Value>(&line).expect("one JSON object a line")
+        serde_json::from_str::<Value>(&line).expect("one JSON object per line")
     });
     let address = log.find_map(|line| {
         let message = line["message"].as_str().expect("a message").to_owned();
         message.strip_prefix("listening on http://").map(str::to_owned)
     });
-    let address = address.expect("the log says where the pages are");
+    let address = address.expect("the log contains the HTTP address");
     assert!(fetch(&address, "/livez").starts_with("HTTP/1.0 200 "));
     check(&[("POSTRIDER_HTTP_LISTEN", &address)], "status --live", 0, &[]);
     check(
-        &[("POSTRIDER_HTTP_LISTEN", NOBODY)],
+        &[("POSTRIDER_HTTP_LISTEN", CLOSED_PORT)],
         "status --live",
         1,
         &["no relay answers on http://127.0.0.1:1"],

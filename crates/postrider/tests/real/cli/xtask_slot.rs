@@ -8,11 +8,11 @@ use testenv::relay::{Output, Program};
 
 use crate::support::{BINARY, TestEnv, command, expect};
 
-/// The checkout.
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// Stands in for cargo: sees to which program it is sent, and runs ours instead of building it once more.
-fn cargo() -> String {
+/// A script that replaces cargo. It checks its arguments and runs the binary under test instead of rebuilding
+/// it.
+fn fake_cargo() -> String {
     let expected = "run --quiet --all-features --bin postrider --manifest-path";
     format!(
         "#!/bin/sh\n[ \"$1 $2 $3 $4 $5 $6\" = '{expected}' ] && [ \"$8\" = -- ] || exit 99\nshift 8\nexec {BINARY} \"$@\"\n"
@@ -20,19 +20,19 @@ fn cargo() -> String {
 }
 
 #[tokio::test]
-async fn xtask_prints_what_the_binary_prints() -> Result<()> {
+async fn xtask_slot_matches_postrider_slot() -> Result<()> {
     let env = TestEnv::new("slot xtask").await?;
-    let (binary, name) = (&env.rig.admin, env.name());
+    let (binary, name) = (&env.admin, env.name());
     let path = std::env::temp_dir().join(name);
-    std::fs::write(&path, cargo()).context("write the script")?;
+    std::fs::write(&path, fake_cargo()).context("write the script")?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).context("make it a program")?;
     let xtask = Program::new(xtask().await?)
         .env("CARGO", &path)
-        .set("postgres.url", env.rig.scope.admin_url())
+        .set("postgres.url", env.scope.admin_url())
         .set("postgres.slot", name)
         .set("postgres.publication", name);
-    // Each after a command of the binary's that lets both find the same.
-    for (before, words, code) in [
+    // The first command of each row gives both programs the same starting state.
+    for (before, args, code) in [
         ("slot create", "slot list", 0),
         ("slot create", "slot list --json", 0),
         ("slot create", "slot create --json", 0),
@@ -43,30 +43,30 @@ async fn xtask_prints_what_the_binary_prints() -> Result<()> {
         ("slot create", "slot create", 0),
         ("slot create", "slot drip", 2),
     ] {
-        let mut said = Vec::new();
+        let mut outputs = Vec::new();
         for program in [binary, &xtask] {
             expect(binary, before, 0).await?;
-            let output = command(program, words).await?;
-            ensure!(output.code == Some(code), "{words}: {output}");
-            said.push(comparable(&output, name));
+            let output = command(program, args).await?;
+            ensure!(output.code == Some(code), "{args}: {output}");
+            outputs.push(comparable(&output, name));
         }
-        assert_eq!(said[0], said[1], "{words}");
+        assert_eq!(outputs[0], outputs[1], "{args}");
     }
     expect(binary, "slot drop --yes", 0).await?;
     assert!(command(&xtask, "slot create").await?.stdout.starts_with(&format!("slot {name}: created\n")));
     std::fs::remove_file(&path).context("remove the script")
 }
 
-/// The words of the lines about our slot, without amounts: other tests' slots come and go, and the log grows.
+/// The output about this test's slot, without sizes and LSNs, which concurrent tests change.
 fn comparable(output: &Output, name: &str) -> Vec<String> {
     let list = output.stdout.lines().filter(|line| line.contains(name));
     let lines = list.chain(output.stderr.lines());
     let amount = |word: &&str| word.starts_with(|c: char| c.is_ascii_digit()) || word.ends_with('B');
-    let words = lines.flat_map(str::split_whitespace).filter(|word| !amount(word)).map(str::to_owned);
-    words.collect()
+    let args = lines.flat_map(str::split_whitespace).filter(|word| !amount(word)).map(str::to_owned);
+    args.collect()
 }
 
-/// The program beside ours; built where it is not there, as happens outside `cargo xtask test`.
+/// The path of the xtask binary. It is built on demand when the test runs outside `cargo xtask test`.
 async fn xtask() -> Result<PathBuf> {
     let folder = Path::new(BINARY).parent().context("the binary lies in a folder")?;
     let xtask = folder.join("xtask");

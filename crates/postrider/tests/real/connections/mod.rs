@@ -2,5 +2,6 @@
 
 mod logins;
 mod outages;
+mod pooler;
 mod session_settings;
 mod tls;

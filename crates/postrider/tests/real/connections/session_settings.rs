@@ -1,15 +1,15 @@
-//! What an administrator sets for the sessions of a role or of a database, or a person in the URL: none of it reaches
-//! ours.
+//! Session defaults set on the role, on the database or in the URL do not affect Postrider.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::Delivery;
 
 use crate::messages::custom_tables::{TYPES, typed};
-use crate::support::{TestEnv, Version, expect};
+use crate::support::{TestEnv, expect};
 
 const PASSWORD: &str = "relay-secret";
 
-/// Each setting with a value that would do harm. PostgreSQL has one `default_table_access_method` only.
+/// Settings with values that would break the relay. `default_table_access_method` is omitted because
+/// PostgreSQL ships only one access method.
 const SETTINGS: [(&str, &str); 27] = [
     ("DateStyle", "German"),
     ("IntervalStyle", "sql_standard"),
@@ -41,64 +41,66 @@ const SETTINGS: [(&str, &str); 27] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Of {
+enum Level {
     Role,
     Database,
     Url,
 }
 
-/// The roles of the relay and of a person at the command line, and where they are told their settings.
+/// A relay role, an administrator role, and the level at which their session defaults are set.
 struct Sessions {
     env: TestEnv,
-    of: Of,
+    level: Level,
     roles: [String; 2],
 }
 
 impl Sessions {
-    async fn new(version: Version, of: Of) -> Result<Self> {
+    async fn new(level: Level) -> Result<Self> {
         let (table, extra) = typed();
-        let mut env = TestEnv::uninitialized(version.scope("sessions").await?).await?;
-        let roles = ["relay", "person"].map(|role| env.rig.scope.named(role));
+        let mut env = TestEnv::uninitialized(testenv::Scope::shared("sessions").await?).await?;
+        let roles = ["relay", "person"].map(|role| env.scope.named(role));
         for (key, value) in [
             ("outbox.table", "public.typed"),
             ("outbox.aggregate_type", "kind"),
             ("outbox.aggregate_id", "number"),
             ("outbox.extra", &extra),
         ] {
-            env.rig.admin = env.rig.admin.clone().set(key, value);
-            env.rig.program = env.rig.program.clone().set(key, value);
+            env.set(key, value);
         }
         env.execute(&table).await?;
         env.execute(&format!("create role {} superuser login password '{PASSWORD}'", roles[1])).await?;
-        Ok(Self { env, of, roles })
+        Ok(Self { env, level, roles })
     }
 
-    /// From now on new sessions have these settings and no others.
+    /// Replaces the defaults for new sessions.
     async fn apply(&mut self, settings: &[(&str, &str)]) -> Result<()> {
         let database = format!("database {}", self.env.name());
-        let whom: Vec<String> = match self.of {
-            Of::Role => self.roles.iter().map(|role| format!("role {role}")).collect(),
-            Of::Database => vec![database],
-            Of::Url => Vec::new(),
+        let target: Vec<String> = match self.level {
+            Level::Role => self.roles.iter().map(|role| format!("role {role}")).collect(),
+            Level::Database => vec![database],
+            Level::Url => Vec::new(),
         };
-        for whom in whom {
-            // The relay's is created later.
-            if !whom.ends_with("relay") || self.relay_exists().await? {
-                self.env.execute(&format!("alter {whom} reset all")).await?;
+        for target in target {
+            // The relay's role does not exist until after `init`.
+            if !target.ends_with("relay") || self.relay_exists().await? {
+                self.env.execute(&format!("alter {target} reset all")).await?;
                 for (name, value) in settings {
-                    self.env.execute(&format!("alter {whom} set {name} = '{value}'")).await?;
+                    self.env.execute(&format!("alter {target} set {name} = '{value}'")).await?;
                 }
             }
         }
-        // Only a superuser may set the other one.
-        let own = settings.iter().filter(|(name, _)| *name != "lc_messages");
-        let options: Vec<String> = own.map(|(name, value)| format!("-c%20{name}%3D{value}")).collect();
-        let query =
-            if self.of == Of::Url { format!("?options={}", options.join("%20")) } else { String::new() };
-        let url = |role: &str| self.env.rig.scope.postgres_url(role, PASSWORD) + &query;
-        let [relay, person] = [url(&self.roles[0]), url(&self.roles[1])];
-        self.env.rig.program = self.env.rig.program.clone().set("postgres.url", relay);
-        self.env.rig.admin = self.env.rig.admin.clone().set("postgres.url", person);
+        // Only a superuser may set `lc_messages`.
+        let allowed = settings.iter().filter(|(name, _)| *name != "lc_messages");
+        let options: Vec<String> = allowed.map(|(name, value)| format!("-c%20{name}%3D{value}")).collect();
+        let query = if self.level == Level::Url {
+            format!("?options={}", options.join("%20"))
+        } else {
+            String::new()
+        };
+        let url = |role: &str| self.env.scope.postgres_url(role, PASSWORD) + &query;
+        let [relay, admin] = [url(&self.roles[0]), url(&self.roles[1])];
+        self.env.program = self.env.program.clone().set("postgres.url", relay);
+        self.env.admin = self.env.admin.clone().set("postgres.url", admin);
         Ok(())
     }
 
@@ -107,7 +109,7 @@ impl Sessions {
         Ok(self.env.text(&query).await? == "1")
     }
 
-    /// A relay delivers a row of every type, written by a session that nobody has set anything for.
+    /// Inserts a row with every column type from an unmodified session, and returns its message.
     async fn deliver(&self, id: u32) -> Result<Delivery> {
         let mut relay = self.env.start_relay().await?;
         let values: Vec<_> = TYPES.iter().map(|(kind, value)| format!("{value}::{kind}")).collect();
@@ -121,71 +123,102 @@ impl Sessions {
         Ok(delivery)
     }
 
-    /// An event goes into quarantine, and comes back when a person asks for it.
     async fn quarantine_and_retry(&self) -> Result<()> {
         let mut relay = self.env.start_relay().await?;
         self.env
             .execute("insert into typed (id, kind, number, payload) values (9, 'so so', 43, '1')")
             .await?;
         self.env.wait_states(&[("43", "parked")]).await?;
-        let mended = "update postrider.quarantine set event_type = 'placed', routing_key = 'mended'
+        let repair = "update postrider.quarantine set event_type = 'placed', routing_key = 'edited'
             where aggregate_id = '43'";
-        self.env.execute(mended).await?;
-        expect(&self.env.rig.admin, "quarantine retry --all", 0).await?;
+        self.env.execute(repair).await?;
+        expect(&self.env.admin, "quarantine retry --all", 0).await?;
         assert_eq!(self.env.next_message().await?.message_id(), "9");
         relay.expect_drain().await
     }
 }
 
-async fn carried(version: Version, of: Of, settings: &[(&str, &str)]) -> Result<()> {
-    let mut sessions = Sessions::new(version, of).await?;
+async fn check_settings(level: Level, settings: &[(&str, &str)]) -> Result<()> {
+    let mut sessions = Sessions::new(level).await?;
     sessions.apply(settings).await?;
-    expect(&sessions.env.rig.admin, "init", 0).await?;
-    // Roles are granted by an administrator's own session.
+    expect(&sessions.env.admin, "init", 0).await?;
+    // Remove the defaults to grant privileges and to deliver the baseline message.
     sessions.apply(&[]).await?;
-    sessions.env.rig.grant().await?;
+    sessions.env.grant().await?;
     let relay = &sessions.roles[0];
     let create =
         format!("create role {relay} login replication password '{PASSWORD}' in role postrider_relay");
     sessions.env.execute(&create).await?;
-    let usual = sessions.deliver(1).await?;
+    let baseline = sessions.deliver(1).await?;
 
     sessions.apply(settings).await?;
     let delivery = sessions.deliver(2).await?;
     for (number, kind) in TYPES.iter().enumerate() {
         let name = format!("h{number}");
-        ensure!(delivery.headers.get(&name) == usual.headers.get(&name), "{kind:?}: {delivery:?}");
+        ensure!(delivery.headers.get(&name) == baseline.headers.get(&name), "{kind:?}: {delivery:?}");
     }
     sessions.quarantine_and_retry().await?;
-    for words in ["doctor", "status", "slot list", "quarantine list --all-states", "init"] {
-        let (printed, _) = expect(&sessions.env.rig.admin, words, 0).await?;
-        ensure!(!printed.is_empty(), "{words} says something");
+    for args in ["doctor", "status", "slot list", "quarantine list --all-states", "init"] {
+        let (printed, _) = expect(&sessions.env.admin, args, 0).await?;
+        ensure!(!printed.is_empty(), "{args} printed nothing");
     }
     Ok(())
 }
 
-/// All in one go; if that fails, one after the other, so that the failure names the setting.
-async fn expect_carried(version: Version, of: Of, more: &[(&str, &str)]) -> Result<()> {
+/// Tests all settings together. After a failure, tests each one separately to identify the cause.
+async fn expect_no_effect(level: Level, more: &[(&str, &str)]) -> Result<()> {
     let settings = [&SETTINGS, more].concat();
-    let Err(together) = carried(version, of, &settings).await else { return Ok(()) };
+    let Err(together) = check_settings(level, &settings).await else { return Ok(()) };
     println!("together: {together:?}");
     for one in settings {
-        carried(version, of, &[one]).await.with_context(|| format!("{} = {} ({of:?})", one.0, one.1))?;
+        check_settings(level, &[one]).await.with_context(|| format!("{} = {} ({level:?})", one.0, one.1))?;
     }
-    Err(together.context("each setting is carried alone, but not all together"))
+    Err(together.context("the settings fail only in combination"))
 }
 
 #[tokio::test]
-async fn what_a_role_sets_for_its_sessions_does_not_reach_ours() -> Result<()> {
-    expect_carried(Version::Installed, Of::Role, &[]).await
+async fn role_settings_have_no_effect() -> Result<()> {
+    expect_no_effect(Level::Role, &[]).await
 }
 
 #[tokio::test]
-async fn what_a_database_sets_for_its_sessions_does_not_reach_ours() -> Result<()> {
-    expect_carried(Version::V18, Of::Database, &[("transaction_timeout", "1s")]).await
+async fn url_options_have_no_effect() -> Result<()> {
+    expect_no_effect(Level::Url, &[]).await
 }
 
-#[tokio::test]
-async fn what_the_url_sets_for_a_session_does_not_reach_ours() -> Result<()> {
-    expect_carried(Version::Installed, Of::Url, &[]).await
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn database_settings_have_no_effect() -> Result<()> {
+        // PostgreSQL 17 added `transaction_timeout`.
+        let version = TestEnv::new("version").await?.postgres_version().await?;
+        let more: &[_] = if version >= 17 { &[("transaction_timeout", "1s")] } else { &[] };
+        expect_no_effect(Level::Database, more).await
+    }
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn read_only_login_trigger_has_no_effect() -> Result<()> {
+        let server = testenv::Postgres::start(testenv::PostgresOptions::version(18)?).await?;
+        let env = TestEnv::on_server(&server, "login trigger").await?;
+        let trigger = "create function read_only() returns event_trigger language plpgsql as
+              $$ begin perform set_config('default_transaction_read_only', 'on', false); end $$;
+            create event trigger read_only on login execute function read_only();
+            alter event trigger read_only enable always";
+        env.execute(trigger).await?;
+        let sql = env.scope.connect().await?;
+        let refused =
+            sql.batch_execute("create table refused (id int)").await.expect_err("sessions are read only");
+        ensure!(refused.code().map(tokio_postgres::error::SqlState::code) == Some("25006"), "{refused}");
+        let mut relay = env.start_relay().await?;
+        let id = env.write_event().await?;
+        env.wait_message(&id).await?;
+        env.execute("select postrider.emit('order', '1', 'placed', '1', headers => '{\"CC\": 1}')").await?;
+        env.wait_states(&[("1", "parked")]).await?;
+        relay.expect_drain().await
+    }
 }

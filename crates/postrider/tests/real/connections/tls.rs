@@ -1,4 +1,4 @@
-//! Both sides encrypted, by certificates of private authorities.
+//! TLS connections with certificates from private certificate authorities.
 
 use std::path::Path;
 
@@ -12,13 +12,13 @@ fn authority(certificates: Option<&Certificates>) -> Result<&str> {
     certificates.context("the server has certificates")?.authority().to_str().context("UTF-8")
 }
 
-/// The relay as it is configured, but with this host and these words behind its URL.
-fn with_url(env: &TestEnv, host: &str, words: &str) -> Program {
-    let url = env.rig.relay_url().replace("@127.0.0.1:", &format!("@{host}:"));
-    env.rig.program.clone().set("postgres.url", format!("{url}?{words}"))
+/// The relay's configuration with a different host and query string in `postgres.url`.
+fn with_url(env: &TestEnv, host: &str, query: &str) -> Program {
+    let url = env.relay_url().replace("@127.0.0.1:", &format!("@{host}:"));
+    env.program.clone().set("postgres.url", format!("{url}?{query}"))
 }
 
-/// It delivers, and all its sessions are encrypted or none is.
+/// Checks that the relay delivers an event, and that either all of its sessions use TLS or none does.
 async fn expect_delivery(env: &TestEnv, program: &Program, encrypted: bool) -> Result<()> {
     let mut relay = RelayProcess::start(program)?;
     relay.wait_ready(LIMIT).await?;
@@ -35,28 +35,28 @@ async fn expect_delivery(env: &TestEnv, program: &Program, encrypted: bool) -> R
     relay.expect_drain().await
 }
 
-/// It is not let in, says why, and goes on trying.
-async fn expect_refusal(program: &Program, reason: &str, says: &str) -> Result<()> {
+/// Checks that the relay fails to connect, logs why and keeps retrying.
+async fn expect_refusal(program: &Program, reason: &str, phrase: &str) -> Result<()> {
     let mut relay = RelayProcess::start(program)?;
     let line = relay.wait_log("reconnecting", LIMIT).await?;
-    assert!(line.contains(says), "expect {says:?} in {line}");
+    assert!(line.contains(phrase), "expected {phrase:?} in {line}");
     relay.wait_reason(reason, LIMIT).await?;
     relay.expect_drain().await
 }
 
 #[tokio::test]
-async fn the_database_is_believed_by_its_certificate() -> Result<()> {
+async fn postgres_sslmode_controls_encryption_and_verification() -> Result<()> {
     let options = PostgresOptions { fsync: false, tls: Tls::Offered, ..PostgresOptions::default() };
     let server = Postgres::start(options.clone()).await?;
     let ours = authority(server.certificates())?;
-    let stranger = Postgres::start(options).await?;
-    let theirs = authority(stranger.certificates())?;
+    let other_server = Postgres::start(options).await?;
+    let theirs = authority(other_server.certificates())?;
     let env = TestEnv::on_server(&server, "tls postgres").await?;
 
     let full = format!("sslmode=verify-full&sslrootcert={ours}");
     expect_delivery(&env, &with_url(&env, "localhost", &full), true).await?;
     expect_delivery(&env, &with_url(&env, "127.0.0.1", &full), true).await?;
-    // Another name at the same address.
+    // A host name that the certificate does not cover.
     let wrong = format!("{full}&hostaddr=127.0.0.1");
     expect_refusal(&with_url(&env, "db.example", &wrong), "postgres", "not valid for name").await?;
     let chain = format!("sslmode=verify-ca&sslrootcert={ours}&hostaddr=127.0.0.1");
@@ -74,27 +74,31 @@ async fn the_database_is_believed_by_its_certificate() -> Result<()> {
     std::fs::write(&hba, format!("hostnossl all postrider_relay all reject\n{lines}")).context("write it")?;
     server.reload()?;
     let plain = with_url(&env, "localhost", "sslmode=disable");
-    let stop = testenv::eventually("the reload", LIMIT, async || {
+    let reloaded = testenv::eventually("the reload", LIMIT, async || {
         Ok(env
             .text("select (count(*) > 0)::text from pg_hba_file_rules where type = 'hostnossl'")
             .await?
             .eq("true")
             .then_some(()))
     });
-    stop.await?;
-    let stop = expect_fatal_error(&plain, &["SQLSTATE 28000", "pg_hba.conf"]).await?;
-    std::fs::write(&hba, lines).context("let everybody in again")?;
-    assert_eq!(stop.fixes, ["select pg_reload_conf()"]);
-    env.apply_fixes(&stop).await?;
+    reloaded.await?;
+    let error = expect_fatal_error(&plain, &["SQLSTATE 28000", "pg_hba.conf"]).await?;
+    std::fs::write(&hba, lines).context("restore pg_hba.conf")?;
+    assert_eq!(error.fixes, ["select pg_reload_conf()"]);
+    env.apply_fixes(&error).await?;
     expect_delivery(&env, &plain, false).await?;
     expect_delivery(&env, &with_url(&env, "localhost", "sslmode=allow"), false).await
 }
 
-/// The rest of them is `cargo xtask logins`.
-#[tokio::test]
-async fn one_login_of_each_kind_ends_as_it_should() -> Result<()> {
-    let rows = testenv::logins::run(Path::new(BINARY), false, |row| println!("{row:?}")).await?;
-    let failed: Vec<_> = rows.iter().filter(|row| row.found.is_err()).collect();
-    anyhow::ensure!(failed.is_empty() && rows.len() > 10, "log in as expected: {failed:#?}");
-    Ok(())
+mod extended {
+    use super::*;
+
+    /// Runs a sample of the login matrix. `cargo xtask logins` runs all of it.
+    #[tokio::test]
+    async fn each_authentication_method_behaves_as_expected() -> Result<()> {
+        let rows = testenv::logins::run(Path::new(BINARY), false, |row| println!("{row:?}")).await?;
+        let failed: Vec<_> = rows.iter().filter(|row| row.found.is_err()).collect();
+        anyhow::ensure!(failed.is_empty() && rows.len() > 10, "log in as expected: {failed:#?}");
+        Ok(())
+    }
 }

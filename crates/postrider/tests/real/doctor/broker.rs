@@ -1,4 +1,4 @@
-//! What is wrong at the broker: with a node of its own, which has a management API.
+//! `doctor` findings about RabbitMQ, on a private node with the management plugin.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::authority::Life;
@@ -8,7 +8,7 @@ use testenv::{Addresses, RabbitMq, RabbitMqOptions, Scope};
 use super::fixture::{Case, Doctor, PASSWORD, Renewal, fixes};
 use crate::support::TestEnv;
 
-/// Each leaves the broker sound for the next.
+/// The cases run in order, and each leaves the broker in a working state.
 const CASES: [Case; 20] = [
     Case::with_manual_fix("PR-060", &["set rabbitmq.url = amqp://127.0.0.1:1"], &["restore"]),
     Case::with_manual_fix("PR-061", &["set rabbitmq.url = amqps://127.0.0.1:{port}"], &["restore"]),
@@ -17,7 +17,7 @@ const CASES: [Case; 20] = [
         &["rabbitmqadmin declare user name=user password=wr0ng-secret tags=", "set rabbitmq.url = {url}"],
         &[],
     ),
-    // The user is there by now, and may use nothing.
+    // The user now exists, but has no permissions.
     Case::with_printed_fix("PR-063", &["set rabbitmq.url = {url}new"], &[]),
     Case::with_printed_fix(
         "PR-066",
@@ -104,39 +104,8 @@ const CASES: [Case; 20] = [
     ),
 ];
 
-#[tokio::test]
-async fn what_is_wrong_at_the_broker_is_found_and_mended() -> Result<()> {
-    let options = RabbitMqOptions { plugins: vec!["rabbitmq_management"], tls: true, ..Default::default() };
-    let broker = RabbitMq::start(options).await?;
-    // Quorum queues tell their policies at each tick.
-    broker.ctl().eval("application:set_env(rabbit, quorum_tick_interval, 500).").await?;
-    let shared = Scope::shared("doctor broker").await?;
-    let addresses =
-        Addresses { rabbitmq_port: broker.port(), ctl: broker.ctl().clone(), ..shared.addresses().clone() };
-    let scope = Scope::create(addresses, "doctor broker").await?;
-    let queue = Queue::bound(&scope.amqp_url(), scope.name(), QueueKind::Quorum, scope.name()).await?;
-    let env = TestEnv::with_queue(scope, queue).await?;
-    env.rig.admin.expect(&["init"]).await?;
-    env.rig.grant().await?;
-    let mut doctor = Doctor::new(env);
-    doctor.with_management(&broker.management_url().context("it has the plugin")?);
-    doctor.define("{port}", broker.port().to_string());
-    doctor.define("{guest}", broker.guest_url());
-    doctor.define("{url}", broker.url("user", PASSWORD, ""));
-    doctor.define("=QUEUE", format!("={}", doctor.env.name()));
-    doctor.define(" PASSWORD", format!(" {PASSWORD}"));
-    for case in &CASES {
-        doctor.check_case(case).await?;
-    }
-    certificates_and_clocks(&mut doctor, &broker).await?;
-    let left = doctor.findings().await?;
-    let of_broker = left.iter().filter(|finding| finding["side"] == "broker").count();
-    ensure!(of_broker == 0, "{left:#?}");
-    // Looking has left no message behind.
-    doctor.env.expect_empty_queue().await
-}
-
-/// A certificate that ends soon is replaced; the one until 4096 is found by a clock that is wrong.
+/// Checks the warnings about expiring certificates, then about clock skew by moving the clock to the year
+/// 4095.
 async fn certificates_and_clocks(doctor: &mut Doctor, broker: &RabbitMq) -> Result<()> {
     let files = broker.certificates().context("it has certificates")?;
     let [authority, certificate, key] =
@@ -149,7 +118,7 @@ async fn certificates_and_clocks(doctor: &mut Doctor, broker: &RabbitMq) -> Resu
     let renewal = Renewal::new(files)?;
     renewal.install(Life::Short)?;
     broker.ctl().eval("ssl:clear_pem_cache().").await?;
-    // The relay shows the same one.
+    // The relay uses the same file as its client certificate.
     doctor.find("PR-008").await?;
     let finding = doctor.find("PR-007").await?;
     renewal.install(Life::Long)?;
@@ -163,7 +132,47 @@ async fn certificates_and_clocks(doctor: &mut Doctor, broker: &RabbitMq) -> Resu
         [("PR-007", "broker"), ("PR-008", "broker"), ("PR-009", "broker"), ("PR-009", "postgres")]
     {
         let is_found = found.iter().any(|finding| finding["number"] == number && finding["side"] == side);
-        ensure!(is_found, "find {number} of {side}: {found:#?}");
+        ensure!(is_found, "expected {number} of {side}: {found:#?}");
     }
     doctor.step("restore").await
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn broker_problems_are_found_and_fixed() -> Result<()> {
+        let options =
+            RabbitMqOptions { plugins: vec!["rabbitmq_management"], tls: true, ..Default::default() };
+        let broker = RabbitMq::start(options).await?;
+        // Quorum queues report their policies once per tick.
+        broker.ctl().eval("application:set_env(rabbit, quorum_tick_interval, 500).").await?;
+        let shared = Scope::shared("doctor broker").await?;
+        let addresses = Addresses {
+            rabbitmq_port: broker.port(),
+            ctl: broker.ctl().clone(),
+            ..shared.addresses().clone()
+        };
+        let scope = Scope::create(addresses, "doctor broker").await?;
+        let queue = Queue::bound(&scope.amqp_url(), scope.name(), QueueKind::Quorum, scope.name()).await?;
+        let env = TestEnv::with_queue(scope, queue).await?;
+        env.admin.expect(&["init"]).await?;
+        env.grant().await?;
+        let mut doctor = Doctor::new(env);
+        doctor.with_management(&broker.management_url().context("it has the plugin")?);
+        doctor.define("{port}", broker.port().to_string());
+        doctor.define("{guest}", broker.guest_url());
+        doctor.define("{url}", broker.url("user", PASSWORD, ""));
+        doctor.define("=QUEUE", format!("={}", doctor.env.name()));
+        doctor.define(" PASSWORD", format!(" {PASSWORD}"));
+        for case in &CASES {
+            doctor.check_case(case).await?;
+        }
+        certificates_and_clocks(&mut doctor, &broker).await?;
+        let left = doctor.findings().await?;
+        let of_broker = left.iter().filter(|finding| finding["side"] == "broker").count();
+        ensure!(of_broker == 0, "{left:#?}");
+        // `doctor` must not leave test messages in the queue.
+        doctor.env.expect_empty_queue().await
+    }
 }

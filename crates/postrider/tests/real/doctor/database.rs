@@ -1,8 +1,7 @@
-//! What is wrong with a database, a role in it, or the way there; on the servers that tests share.
+//! `doctor` findings about the connection, roles and objects of one database on the shared server.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use testenv::Pooler;
 
 use super::fixture::{Case, Doctor, PASSWORD};
 use crate::support::TestEnv;
@@ -11,11 +10,10 @@ const fn case(number: &'static str, setup: &'static [&'static str], after: &'sta
     Case::with_printed_fix(number, setup, after)
 }
 
-/// Each leaves the database sound for the next.
-const CASES: [Case; 35] = [
+/// The cases run in order, and each leaves the database in a working state.
+const CASES: [Case; 34] = [
     Case::with_manual_fix("PR-001", &["configure nothing"], &["restore"]),
     Case::with_manual_fix("PR-002", &["set postgres.url = postgres://u@127.0.0.1:1/d"], &["restore"]),
-    Case::with_manual_fix("PR-003", &["set postgres.url = {pooler}"], &["restore"]),
     case("PR-004", &["set postgres.url = {url}", "alter role {role} password 'wr0ng-secret'"], &[]),
     case("PR-005", &["alter role {role} nologin"], &[]),
     case("PR-005", &["alter role {role} connection limit 4"], &[]),
@@ -65,7 +63,7 @@ const CASES: [Case; 35] = [
     case(
         "PR-030",
         &["select pg_drop_replication_slot('{n}')", "select pg_create_physical_replication_slot('{n}')"],
-        // This name is the test's: it takes it back.
+        // The fix switched to another slot name. Go back to the original one.
         &[
             "select pg_drop_replication_slot('postrider_{n}')",
             "select pg_drop_replication_slot('{n}')",
@@ -95,27 +93,22 @@ const CASES: [Case; 35] = [
     case("PR-012", &["revoke update on postrider.quarantine from postrider_relay"], &[]),
     case("PR-012", &["alter table postrider.quarantine enable row level security"], &[]),
     case("PR-013", &["revoke delete on postrider.command from postrider_relay"], &[]),
-    // Whether anybody listens there is another finding.
+    // An unreachable management API is a separate finding.
     Case::with_manual_fix("PR-072", &[], &["set rabbitmq.management_url = http://127.0.0.1:1"]),
     case("PR-046", &["restore", "set postgres.url = {url}"], &[]),
 ];
 
 #[tokio::test]
-async fn what_is_wrong_with_a_database_is_found_and_mended() -> Result<()> {
+async fn database_problems_are_found_and_fixed() -> Result<()> {
     let env = TestEnv::new("doctor database").await?;
-    let port = env.rig.scope.addresses().postgres_port;
-    let (name, role) = (env.name().to_owned(), env.rig.scope.named("role"));
+    let port = env.scope.addresses().postgres_port;
+    let (name, role) = (env.name().to_owned(), env.scope.named("role"));
     env.execute(&format!(
         "create role {role} login replication password '{PASSWORD}' in role postrider_relay"
     ))
     .await?;
-    let pooler = Pooler::start(port, "postrider_relay", PASSWORD, "extra_float_digits, options").await?;
-    let url = env.rig.scope.postgres_url(&role, PASSWORD);
+    let url = env.scope.postgres_url(&role, PASSWORD);
     let mut doctor = Doctor::new(env);
-    doctor.define(
-        "{pooler}",
-        doctor.env.rig.relay_url().replace(&format!(":{port}/"), &format!(":{}/", pooler.port())),
-    );
     doctor.define("{other}", url.replace(&format!(":{port}/"), &format!(":{port}/new_")));
     doctor.define(
         "{publish}",
@@ -126,7 +119,7 @@ async fn what_is_wrong_with_a_database_is_found_and_mended() -> Result<()> {
     for case in &CASES {
         doctor.check_case(case).await?;
     }
-    // What is left is the server's, which tests share: it runs without fsync.
+    // PR-043 remains because the shared server runs without fsync.
     let left = doctor.findings().await?;
     let others = |finding: &&Value| finding["level"] != "note" && finding["number"] != "PR-043";
     ensure!(left.iter().filter(others).count() == 0, "{left:#?}");

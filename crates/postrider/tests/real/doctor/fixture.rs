@@ -1,4 +1,4 @@
-//! A relay's surroundings that are spoiled and mended step by step, as a person does it.
+//! Runs scripted steps that cause a problem, and applies the fixes that `doctor` prints.
 
 use std::process::Command;
 
@@ -12,19 +12,19 @@ use crate::support::{BINARY, LIMIT, TestEnv, command, expect};
 
 pub(crate) const PASSWORD: &str = "relay-secret";
 
-/// One finding.
+/// How to cause and resolve one finding.
 pub(crate) struct Case {
     pub(crate) number: &'static str,
-    /// What brings it about, see [`Doctor::step`].
+    /// Steps that cause the finding. See [`Doctor::step`] for the syntax.
     pub(crate) setup: &'static [&'static str],
-    /// What a person does where nothing is printed, or something that only shows more.
+    /// Steps to run after the printed fixes, when those are missing or only diagnostic.
     pub(crate) manual_fix: &'static [&'static str],
-    /// Once the finding is gone: what the next case wants to be as it was.
+    /// Steps that restore the state which the next case expects.
     pub(crate) after: &'static [&'static str],
 }
 
 impl Case {
-    /// What is printed mends it.
+    /// A finding that its printed fix resolves.
     pub(crate) const fn with_printed_fix(
         number: &'static str,
         setup: &'static [&'static str],
@@ -33,7 +33,7 @@ impl Case {
         Self { number, setup, manual_fix: &[], after }
     }
 
-    /// Nothing is printed that mends it.
+    /// A finding that needs additional steps.
     pub(crate) const fn with_manual_fix(
         number: &'static str,
         setup: &'static [&'static str],
@@ -45,55 +45,55 @@ impl Case {
 
 pub(crate) struct Doctor {
     pub(crate) env: TestEnv,
-    /// What `doctor` runs with, and what it ran with at first.
+    /// The current configuration. The `restore` step resets it to `baseline`.
     pub(crate) program: Program,
-    usual: Program,
+    baseline: Program,
     ctl: Ctl,
-    /// Of the broker's management API.
     management_port: Option<String>,
-    /// What is written for something else, such as `{n}`.
-    words: Vec<(String, String)>,
+    /// Placeholders in steps, such as `{n}` for the test's name, and their values.
+    placeholders: Vec<(String, String)>,
 }
 
 impl Doctor {
     pub(crate) fn new(env: TestEnv) -> Self {
-        let (program, ctl) = (env.rig.program.clone(), env.rig.scope.ctl().clone());
-        let words = vec![
+        let (program, ctl) = (env.program.clone(), env.scope.ctl().clone());
+        let placeholders = vec![
             ("{n}".to_owned(), env.name().to_owned()),
             ("<the password that is configured>".to_owned(), PASSWORD.to_owned()),
         ];
-        Self { usual: program.clone(), program, ctl, management_port: None, words, env }
+        Self { baseline: program.clone(), program, ctl, management_port: None, placeholders, env }
     }
 
-    /// This word in a step stands for that from now on.
-    pub(crate) fn define(&mut self, word: &str, meaning: impl Into<String>) {
-        self.words.push((word.to_owned(), meaning.into()));
+    /// Defines a placeholder for later steps.
+    pub(crate) fn define(&mut self, placeholder: &str, value: impl Into<String>) {
+        self.placeholders.push((placeholder.to_owned(), value.into()));
     }
 
-    /// Sets a key for good.
+    /// Sets a configuration key that `restore` keeps.
     pub(crate) fn configure(&mut self, key: &str, value: &str) {
-        self.usual = self.usual.clone().set(key, value);
-        self.program = self.usual.clone();
+        self.baseline = self.baseline.clone().set(key, value);
+        self.program = self.baseline.clone();
     }
 
-    /// A broker of its own, with a management API.
+    /// Points `doctor` and `rabbitmqadmin` at a management API.
     pub(crate) fn with_management(&mut self, url: &str) {
         self.management_port = url.rsplit(':').next().map(str::to_owned);
         self.configure("rabbitmq.management_url", url);
-        self.env.rig.admin = self.env.rig.admin.clone().set("rabbitmq.management_url", url);
+        self.env.admin = self.env.admin.clone().set("rabbitmq.management_url", url);
     }
 
-    /// All findings, but for what is as it should be.
+    /// Runs `doctor` and returns the findings whose level is not `ok`.
     pub(crate) async fn findings(&self) -> Result<Vec<Value>> {
         let printed = command(&self.program, "doctor --json").await?;
         let all: Vec<Value> =
             serde_json::from_str(&printed.stdout).with_context(|| format!("read {printed}"))?;
         let errors = all.iter().any(|finding| finding["level"] == "error");
-        ensure!(printed.code == Some(i32::from(errors)), "expect exit code 1 for errors only: {printed}");
+        ensure!(printed.code == Some(i32::from(errors)), "expected exit code 1 for errors only: {printed}");
         Ok(all.into_iter().filter(|finding| finding["level"] != "ok").collect())
     }
 
-    /// The finding of this number, soon: the management API tells some with the next statistics, every five seconds.
+    /// Waits for a finding. Some appear only when the management API refreshes its statistics, every five
+    /// seconds.
     pub(crate) async fn find(&self, number: &str) -> Result<Value> {
         let mut last = Vec::new();
         let found = testenv::eventually(format!("doctor to find {number}"), LIMIT, async || {
@@ -103,7 +103,7 @@ impl Doctor {
         found.await.with_context(|| format!("{last:#?}"))
     }
 
-    /// Soon none of these is found.
+    /// Waits until `doctor` reports none of these findings.
     pub(crate) async fn wait_resolved(&self, numbers: &[&str]) -> Result<()> {
         let mut last = Vec::new();
         let gone = testenv::eventually(format!("doctor to find no {numbers:?}"), LIMIT, async || {
@@ -114,17 +114,17 @@ impl Doctor {
         gone.await.with_context(|| format!("{last:#?}"))
     }
 
-    /// Brings it about, finds it, does what is printed, and it is gone.
+    /// Causes the finding, applies its fixes and checks that it disappears.
     pub(crate) async fn check_case(&mut self, case: &Case) -> Result<()> {
         for step in case.setup {
             self.step(step).await?;
         }
         let finding = self.find(case.number).await?;
         let fixes = fixes(&finding);
-        ensure!(!(fixes.is_empty() && case.manual_fix.is_empty()), "find a cure: {finding}");
+        ensure!(!(fixes.is_empty() && case.manual_fix.is_empty()), "expected a fix: {finding}");
         let manual_fix = case.manual_fix.iter().map(|step| (*step).to_owned());
         for step in fixes.into_iter().chain(manual_fix) {
-            self.step(&step).await.with_context(|| format!("the cure of {finding}"))?;
+            self.step(&step).await.with_context(|| format!("the fix for {finding}"))?;
         }
         self.wait_resolved(&[case.number]).await?;
         println!("{}: {}", case.number, finding["what"].as_str().unwrap_or_default());
@@ -134,36 +134,45 @@ impl Doctor {
         Ok(())
     }
 
-    /// One step: a command of a shell, a setting of ours (`set KEY = VALUE`), the day that this machine's clock shows to
-    /// `doctor` (`time 4095-12-20`), `restore`, which forgets both, `configure nothing`, `roles.sql`, else SQL as an administrator.
+    /// Runs one step, which is one of:
+    ///
+    /// - a `postrider`, `psql` or RabbitMQ command line
+    /// - `set KEY = VALUE`, which changes the configuration
+    /// - `time 4095-12-20`, which changes the date that `doctor` sees
+    /// - `configure nothing`, which clears the configuration
+    /// - `restore`, which undoes the previous three
+    /// - `roles.sql`, which runs that file
+    /// - any other text, which is run as SQL by the superuser
     pub(crate) async fn step(&mut self, step: &str) -> Result<()> {
-        let step =
-            self.words.iter().fold(step.to_owned(), |step, (word, meaning)| step.replace(word, meaning));
+        let step = self
+            .placeholders
+            .iter()
+            .fold(step.to_owned(), |step, (placeholder, value)| step.replace(placeholder, value));
         let (first, rest) = step.split_once(' ').unwrap_or((&step, ""));
-        let taken = match first {
+        let result = match first {
             "restore" => {
-                self.program = self.usual.clone();
+                self.program = self.baseline.clone();
                 Ok(())
             }
             "configure" => {
                 self.program = Program::new(BINARY);
                 Ok(())
             }
-            "roles.sql" => self.env.rig.grant().await,
+            "roles.sql" => self.env.grant().await,
             "set" => self.set(rest),
             "postrider" if rest == "run" => self.env.expect_delivery().await,
-            "postrider" => expect(&self.env.rig.admin, rest, 0).await.map(drop),
+            "postrider" => expect(&self.env.admin, rest, 0).await.map(drop),
             "rabbitmqctl" | "rabbitmq-diagnostics" => {
-                let words = words(rest);
-                let words: Vec<_> = words.iter().map(String::as_str).collect();
-                self.ctl.run_program(first, &words).await.map(drop)
+                let args = split_arguments(rest);
+                let args: Vec<_> = args.iter().map(String::as_str).collect();
+                self.ctl.run_program(first, &args).await.map(drop)
             }
             "rabbitmqadmin" => {
                 let port = self.management_port.as_deref().context("reach the management API")?;
                 shell(&format!("rabbitmqadmin --port={port} {rest}"), &[])
             }
             "psql" => {
-                let port = self.env.rig.scope.addresses().postgres_port.to_string();
+                let port = self.env.scope.addresses().postgres_port.to_string();
                 let login =
                     [("PGHOST", "127.0.0.1"), ("PGUSER", "postgres"), ("PGPASSWORD", "superuser-secret")];
                 shell(&step, &[&login[..], &[("PGPORT", &port)]].concat())
@@ -171,7 +180,7 @@ impl Doctor {
             "time" => self.set_clock(rest),
             _ => self.env.execute(&step).await,
         };
-        taken.with_context(|| format!("take the step {step:?}"))
+        result.with_context(|| format!("run the step {step:?}"))
     }
 
     fn set_clock(&mut self, day: &str) -> Result<()> {
@@ -188,7 +197,7 @@ impl Doctor {
     }
 }
 
-/// A server's certificate, by another authority, which puts itself into the server's files.
+/// Replaces a server's certificate files with ones issued by a new authority.
 pub(crate) struct Renewal<'a> {
     files: &'a Certificates,
     authority: Authority,
@@ -208,7 +217,7 @@ impl<'a> Renewal<'a> {
     }
 }
 
-/// What a finding prints to be done.
+/// The commands that a finding suggests.
 pub(crate) fn fixes(finding: &Value) -> Vec<String> {
     let fixes = finding["cure"].as_array().into_iter().flatten();
     fixes.filter_map(|fix| fix.as_str().map(str::to_owned)).collect()
@@ -222,15 +231,15 @@ fn shell(line: &str, environment: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-/// The words of a line of the shell; quotes are single ones.
-fn words(line: &str) -> Vec<String> {
-    let (mut words, mut quoted) = (vec![String::new()], false);
-    for letter in line.chars() {
-        match letter {
+/// Splits a command line at spaces outside single quotes.
+fn split_arguments(line: &str) -> Vec<String> {
+    let (mut args, mut quoted) = (vec![String::new()], false);
+    for character in line.chars() {
+        match character {
             '\'' => quoted = !quoted,
-            ' ' if !quoted => words.push(String::new()),
-            other => words.last_mut().expect("one at least").push(other),
+            ' ' if !quoted => args.push(String::new()),
+            other => args.last_mut().expect("one at least").push(other),
         }
     }
-    words
+    args
 }

@@ -1,4 +1,4 @@
-//! What `doctor` finds: each thing is brought about on real servers, what it prints is carried out, and it is gone.
+//! Each `doctor` finding is caused on real servers and must disappear when its fix is applied.
 
 mod broker;
 mod database;
@@ -10,9 +10,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Where findings are provoked, besides a cluster's.
-const PROVOKED: [&str; 6] = [
-    include_str!("../replication/encodings.rs"),
+/// The test files that cause findings.
+const TEST_SOURCES: &[&str] = &[
+    include_str!("../connections/pooler.rs"),
+    include_str!("../replication/unsendable_rows.rs"),
     include_str!("broker.rs"),
     include_str!("database.rs"),
     include_str!("privileges.rs"),
@@ -20,18 +21,18 @@ const PROVOKED: [&str; 6] = [
     include_str!("../../faults/rabbitmq/quorum_loss.rs"),
 ];
 
-/// The numbers in a text, which may stand in quotation marks of any kind.
+/// The finding codes that appear in double quotes or backticks.
 fn numbers(text: &str) -> BTreeSet<&str> {
     text.split(['"', '`']).filter(|word| word.len() == 6 && word.starts_with("PR-")).collect()
 }
 
 #[test]
-fn every_finding_of_the_manual_is_provoked() -> Result<()> {
+fn every_documented_finding_is_tested() -> Result<()> {
     let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
     let manual = std::fs::read_to_string(manual).context("read the manual")?;
-    let provoked = PROVOKED.into_iter().flat_map(numbers).collect();
+    let tested = TEST_SOURCES.iter().copied().flat_map(numbers).collect();
     let listed = numbers(&manual);
-    let without: Vec<_> = listed.symmetric_difference(&provoked).collect();
-    ensure!(without.is_empty() && listed.len() > 60, "provoke each finding, and no others: {without:?}");
+    let mismatched: Vec<_> = listed.symmetric_difference(&tested).collect();
+    ensure!(mismatched.is_empty() && listed.len() > 60, "untested or undocumented findings: {mismatched:?}");
     Ok(())
 }

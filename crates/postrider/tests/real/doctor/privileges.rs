@@ -1,12 +1,12 @@
-//! The role of `roles.sql` has each right that it needs, and `doctor` names each that is taken away.
+//! `doctor` reports each privilege from `roles.sql` that the relay's role has lost.
 
 use anyhow::{Result, ensure};
 
 use super::fixture::{Doctor, fixes};
 use crate::support::TestEnv;
 
-/// What is taken away, the finding, and the one statement that is printed.
-const RIGHTS: [[&str; 3]; 14] = [
+/// The revoked privilege, the expected finding and the expected fix.
+const PRIVILEGES: [[&str; 3]; 14] = [
     ["connect on database {n} from public", "PR-010", "grant connect on database {n} to postrider_relay"],
     [
         "usage on schema postrider from postrider_relay",
@@ -76,18 +76,18 @@ const RIGHTS: [[&str; 3]; 14] = [
 ];
 
 #[tokio::test]
-async fn each_right_that_is_taken_away_is_named() -> Result<()> {
+async fn each_revoked_privilege_is_reported() -> Result<()> {
     let mut doctor = Doctor::new(TestEnv::new("doctor grants").await?);
     let name = doctor.env.name().to_owned();
-    for [right, number, fix] in RIGHTS {
-        doctor.step(&format!("revoke {right}")).await?;
+    for [privilege, number, fix] in PRIVILEGES {
+        doctor.step(&format!("revoke {privilege}")).await?;
         let found = doctor.findings().await?;
-        let about: Vec<_> = found.iter().filter(|finding| finding["number"] == number).collect();
-        ensure!(about.len() == 1, "{right}: {found:#?}");
-        let printed = fixes(about[0]);
-        ensure!(printed == [fix.replace("{n}", &name)], "{right}: {printed:?}");
+        let matching: Vec<_> = found.iter().filter(|finding| finding["number"] == number).collect();
+        ensure!(matching.len() == 1, "{privilege}: {found:#?}");
+        let printed = fixes(matching[0]);
+        ensure!(printed == [fix.replace("{n}", &name)], "{privilege}: {printed:?}");
         doctor.step(&printed[0]).await?;
-        println!("revoke {right}: {number}, {}", printed[0]);
+        println!("revoke {privilege}: {number}, {}", printed[0]);
     }
     doctor.wait_resolved(&["PR-010", "PR-012", "PR-013"]).await?;
     doctor.env.expect_delivery().await

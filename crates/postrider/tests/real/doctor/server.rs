@@ -1,4 +1,4 @@
-//! What is wrong with a database server: with one of its own, of the newest version, which is restarted on the way.
+//! `doctor` findings about server settings and WAL retention, on a private PostgreSQL 18 server.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -10,16 +10,17 @@ use testenv::{Postgres, PostgresOptions, Stop, Tls, install};
 use super::fixture::{Case, Doctor, Renewal, fixes};
 use crate::support::{TestEnv, expect};
 
-/// Found together, and mended by one script, but for the last, which takes a replication connection.
+/// Findings that one `doctor --fix` script resolves, except for the last, which needs a replication
+/// connection.
 const TOGETHER: [&str; 7] = ["PR-039", "PR-040", "PR-041", "PR-043", "PR-046", "PR-047", "PR-048"];
 
-/// One after the other; each begins with a new slot where it counts what that keeps.
+/// The cases run in order. Those that depend on the amount of retained WAL start with a new slot.
 const CASES: [Case; 5] = [
     Case::with_printed_fix("PR-038", &["alter system reset max_slot_wal_keep_size", "{reload}"], &[]),
     Case {
         number: "PR-036",
         setup: &["{drop}", "{create}", "{keep} = '64MB'", "{reload}", "{wal}", "{wal}", "{wal}"],
-        // The server lets go of WAL at the checkpoint after the one that the relay has read.
+        // The server releases WAL one checkpoint after the last one that the relay has read.
         manual_fix: &["checkpoint", "postrider run", "checkpoint"],
         after: &["{keep} = '50GB'", "{reload}"],
     },
@@ -57,45 +58,8 @@ async fn server() -> Result<Postgres> {
     .await
 }
 
-#[tokio::test]
-async fn what_is_wrong_with_a_server_is_found_and_mended() -> Result<()> {
-    let mut server = server().await?;
-    let mut doctor = Doctor::new(TestEnv::on_server(&server, "doctor server").await?);
-    doctor.define("{keep}", "alter system set max_slot_wal_keep_size");
-    doctor.define("{wal}", "select pg_logical_emit_message(false, '', ''), pg_switch_wal()");
-    doctor.define("{reload}", "select pg_reload_conf()");
-    doctor.define("{drop}", "postrider slot drop --yes");
-    doctor.define("{create}", "postrider slot create");
-    // As it is installed.
-    let (printed, _) = expect(&doctor.program, "doctor", 0).await?;
-    ensure!(printed.ends_with("a relay can run safely\n"), "{printed}");
-
-    // For longer than a minute, from here on.
-    let forgotten = doctor.env.rig.sql().await?;
-    all_at_once(&mut doctor).await?;
-    forgotten.batch_execute("begin; create table open (id int)").await?;
-    doctor.step("begin; create table prepared (id int); prepare transaction 'forgotten'").await?;
-
-    certificate(&mut doctor, &server).await?;
-    for number in ["PR-044", "PR-045"] {
-        let finding = doctor.find(number).await?;
-        let (script, _) = expect(&doctor.program, "doctor --fix", 0).await?;
-        for fix in fixes(&finding) {
-            ensure!(script.contains(&format!("-- decide, then run: {fix};\n")), "{script}");
-            doctor.step(&fix).await?;
-        }
-        doctor.wait_resolved(&[number]).await?;
-    }
-    for case in &CASES {
-        doctor.check_case(case).await?;
-    }
-    doctor.env.expect_delivery().await?;
-    restarts(&mut doctor, &mut server).await?;
-    doctor.env.expect_delivery().await
-}
-
-/// The script that `--fix` prints, run by psql as it is.
-async fn all_at_once(doctor: &mut Doctor) -> Result<()> {
+/// Causes several findings and pipes the output of `doctor --fix` into psql.
+async fn check_fix_script(doctor: &mut Doctor) -> Result<()> {
     for step in [
         "alter system set fsync = off",
         "alter system set wal_sender_timeout = 0",
@@ -115,7 +79,7 @@ async fn all_at_once(doctor: &mut Doctor) -> Result<()> {
     ] {
         doctor.step(step).await?;
     }
-    // The last to be noticed.
+    // This finding takes longest to appear.
     doctor.find("PR-043").await?;
     let (found, mut commands) = (doctor.findings().await?, Vec::new());
     for number in TOGETHER {
@@ -126,7 +90,7 @@ async fn all_at_once(doctor: &mut Doctor) -> Result<()> {
     }
     let (script, _) = expect(&doctor.program, "doctor --fix", 0).await?;
     let mut psql = Command::new("psql")
-        .args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", &doctor.env.rig.scope.admin_url()])
+        .args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", &doctor.env.scope.admin_url()])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()
@@ -148,8 +112,8 @@ async fn all_at_once(doctor: &mut Doctor) -> Result<()> {
     Ok(())
 }
 
-async fn certificate(doctor: &mut Doctor, server: &Postgres) -> Result<()> {
-    let url = doctor.env.rig.relay_url();
+async fn check_certificate_expiry(doctor: &mut Doctor, server: &Postgres) -> Result<()> {
+    let url = doctor.env.relay_url();
     doctor.step(&format!("set postgres.url = {url}?sslmode=require")).await?;
     doctor.wait_resolved(&["PR-007"]).await?;
     let renewal = Renewal::new(server.certificates().context("it has certificates")?)?;
@@ -165,9 +129,10 @@ async fn certificate(doctor: &mut Doctor, server: &Postgres) -> Result<()> {
     doctor.step("restore").await
 }
 
-/// What takes effect at a start only: on a server of one's own, and in the words of one of Amazon's.
-async fn restarts(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
-    narrowed(doctor, server).await?;
+/// Checks settings that need a restart, first on a self-hosted server and then on one that looks like Amazon
+/// RDS.
+async fn check_restart_settings(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
+    restrict_replication(doctor, server).await?;
     let finding = doctor.find("PR-014").await?;
     let [set, init] = &fixes(&finding)[..] else { bail!("find two steps: {finding}") };
     doctor.step(set).await?;
@@ -186,11 +151,11 @@ async fn restarts(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
     relay.expect_drain().await?;
 
     server.configure(&[("rds.logical_replication", "off")])?;
-    narrowed(doctor, server).await?;
+    restrict_replication(doctor, server).await?;
     let finding = doctor.find("PR-014").await?;
     let fix = "set rds.logical_replication = 1 in the DB parameter group";
     ensure!(fixes(&finding) == [fix, "postrider init"], "{finding}");
-    // Which does this.
+    // Simulate the effect of that RDS parameter.
     doctor.step("alter system set wal_level = 'logical'").await?;
     restart(doctor, server).await?;
     doctor.step("postrider slot create").await?;
@@ -200,8 +165,8 @@ async fn restarts(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
     relay.expect_drain().await
 }
 
-/// No slot, no decoding, and room for one walsender.
-async fn narrowed(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
+/// Drops the slot and restarts the server without logical decoding and with a single walsender.
+async fn restrict_replication(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
     for step in [
         "postrider slot drop --yes",
         "alter system set wal_level = 'replica'",
@@ -214,6 +179,47 @@ async fn narrowed(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
 
 async fn restart(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
     server.restart(Stop::Fast).await?;
-    doctor.env.sql = doctor.env.rig.sql().await?;
+    doctor.env.sql = doctor.env.scope.connect().await?;
     Ok(())
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn server_problems_are_found_and_fixed() -> Result<()> {
+        let mut server = server().await?;
+        let mut doctor = Doctor::new(TestEnv::on_server(&server, "doctor server").await?);
+        doctor.define("{keep}", "alter system set max_slot_wal_keep_size");
+        doctor.define("{wal}", "select pg_logical_emit_message(false, '', ''), pg_switch_wal()");
+        doctor.define("{reload}", "select pg_reload_conf()");
+        doctor.define("{drop}", "postrider slot drop --yes");
+        doctor.define("{create}", "postrider slot create");
+        // A freshly initialised server has no errors.
+        let (printed, _) = expect(&doctor.program, "doctor", 0).await?;
+        ensure!(printed.ends_with("a relay can run safely\n"), "{printed}");
+
+        // Transactions are reported after they have been open for a minute, so open them early.
+        let forgotten = doctor.env.scope.connect().await?;
+        check_fix_script(&mut doctor).await?;
+        forgotten.batch_execute("begin; create table open (id int)").await?;
+        doctor.step("begin; create table prepared (id int); prepare transaction 'forgotten'").await?;
+
+        check_certificate_expiry(&mut doctor, &server).await?;
+        for number in ["PR-044", "PR-045"] {
+            let finding = doctor.find(number).await?;
+            let (script, _) = expect(&doctor.program, "doctor --fix", 0).await?;
+            for fix in fixes(&finding) {
+                ensure!(script.contains(&format!("-- decide, then run: {fix};\n")), "{script}");
+                doctor.step(&fix).await?;
+            }
+            doctor.wait_resolved(&[number]).await?;
+        }
+        for case in &CASES {
+            doctor.check_case(case).await?;
+        }
+        doctor.env.expect_delivery().await?;
+        check_restart_settings(&mut doctor, &mut server).await?;
+        doctor.env.expect_delivery().await
+    }
 }

@@ -1,4 +1,4 @@
-//! `postrider inbox`: what failed is seen, handled afresh, and what protects from nothing any more is deleted.
+//! `postrider inbox list`, `show`, `retry`, `discard` and `prune`.
 
 use anyhow::{Result, ensure};
 use testenv::Scope;
@@ -7,14 +7,14 @@ use testenv::relay::{Output, Program};
 use crate::support::BINARY;
 
 async fn call(program: &Program, line: &str, code: i32) -> Result<Output> {
-    let words: Vec<&str> = line.split(' ').collect();
-    let output = program.output(&words).await?;
+    let args: Vec<&str> = line.split(' ').collect();
+    let output = program.output(&args).await?;
     ensure!(output.code == Some(code), "{line}: {output:?}");
     Ok(output)
 }
 
 #[tokio::test]
-async fn what_failed_is_deleted_by_its_id_or_by_its_age() -> Result<()> {
+async fn failed_rows_are_deleted_by_id_or_age() -> Result<()> {
     let scope = Scope::shared("inbox discard").await?;
     let program = Program::new(BINARY).set("postgres.url", scope.admin_url());
     call(&program, "init --inbox", 0).await?;
@@ -31,12 +31,12 @@ async fn what_failed_is_deleted_by_its_id_or_by_its_age() -> Result<()> {
         let rows = sql.query("select message_id || source from postrider.inbox order by 1", &[]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     };
-    let unsure = call(&program, "inbox discard --consumer worker --id E-1", 2).await?;
+    let unconfirmed = call(&program, "inbox discard --consumer worker --id E-1", 2).await?;
     for part in ["failed, 1 attempts, last error: no paper", "nothing was deleted, do it with --yes"] {
-        ensure!(unsure.stderr.contains(part), "{unsure}");
+        ensure!(unconfirmed.stderr.contains(part), "{unconfirmed}");
     }
-    let unsure = call(&program, "inbox discard --consumer mailer --id E-3", 2).await?;
-    ensure!(unsure.stderr.contains("its effect outside may have taken place"), "{unsure}");
+    let unconfirmed = call(&program, "inbox discard --consumer mailer --id E-3", 2).await?;
+    ensure!(unconfirmed.stderr.contains("its effect outside may have taken place"), "{unconfirmed}");
     for (line, why) in [
         ("inbox discard --consumer worker --id E-2 --yes", "protects from duplicates"),
         ("inbox discard --consumer mailer --id E-4 --yes", "a worker has until 2"),
@@ -59,8 +59,11 @@ async fn what_failed_is_deleted_by_its_id_or_by_its_age() -> Result<()> {
     let prune = "inbox prune --failed --older-than 30d";
     let would = call(&program, &format!("{prune} --dry-run"), 0).await?.stdout;
     ensure!(would == "would delete 3000 failed rows\n", "{would}");
-    let unsure = call(&program, prune, 2).await?;
-    ensure!(unsure.stderr.contains("--dry-run") && unsure.stderr.contains("--yes"), "{unsure}");
+    let unconfirmed = call(&program, prune, 2).await?;
+    ensure!(
+        unconfirmed.stderr.contains("--dry-run") && unconfirmed.stderr.contains("--yes"),
+        "{unconfirmed}"
+    );
     let pruned = call(&program, &format!("{prune} --consumer worker --yes"), 0).await?.stdout;
     ensure!(pruned == "deleted 1500 failed rows\n", "{pruned}");
     let pruned = call(&program, &format!("{prune} --yes"), 0).await?.stdout;
@@ -70,7 +73,7 @@ async fn what_failed_is_deleted_by_its_id_or_by_its_age() -> Result<()> {
 }
 
 #[tokio::test]
-async fn operators_see_what_failed_and_let_it_be_handled_afresh() -> Result<()> {
+async fn inbox_rows_can_be_listed_retried_and_pruned() -> Result<()> {
     let scope = Scope::shared("inbox operators").await?;
     let program = Program::new(BINARY).set("postgres.url", scope.admin_url());
     let none = call(&program, "inbox list", 1).await?;
@@ -138,8 +141,8 @@ async fn operators_see_what_failed_and_let_it_be_handled_afresh() -> Result<()> 
     ensure!(early.stderr.contains("protect consumer") && early.stderr.contains("22 days"), "{early:?}");
     let none = call(&program, "inbox prune --older-than 30d --dry-run", 0).await?.stdout;
     ensure!(none == "would delete 0 completed rows\n", "{none}");
-    let unsure = call(&program, "inbox prune --older-than 30d", 2).await?;
-    ensure!(unsure.stderr.contains("--yes"), "{unsure:?}");
+    let unconfirmed = call(&program, "inbox prune --older-than 30d", 2).await?;
+    ensure!(unconfirmed.stderr.contains("--yes"), "{unconfirmed:?}");
     let pruned = call(&program, "inbox prune --older-than 30d --yes", 0).await?.stdout;
     ensure!(pruned == "deleted 0 completed rows\n", "{pruned}");
     sql.batch_execute(

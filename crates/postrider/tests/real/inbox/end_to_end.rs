@@ -1,4 +1,5 @@
-//! The whole way: outbox, relay, broker, inbox. What one database says was sold, the other has booked, once.
+//! Sales travel from one database through the relay, the broker and the inbox into a second database. Each
+//! must be booked once, even when processes are killed.
 
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Settings, Tally, Urls};
@@ -14,7 +15,7 @@ use crate::support::BINARY;
 use testenv::LIMIT;
 const SALES: i64 = 1500;
 
-/// Books what was sold.
+/// Records a sale in the consumer's database.
 struct Book;
 
 impl Handle for Book {
@@ -27,7 +28,7 @@ impl Handle for Book {
     }
 }
 
-/// A consumer with its connections to the broker on a link of its own, so that it can be killed.
+/// A consumer that reaches the broker through a proxy, so that the test can simulate its crash.
 struct Booking {
     link: Link,
     stop: oneshot::Sender<()>,
@@ -47,7 +48,7 @@ impl Booking {
         Ok(Self { link, stop, tasks, tally })
     }
 
-    /// As SIGKILL does: the connections are reset, the transactions stay open until the server hears of it.
+    /// Simulates SIGKILL by resetting the connections without finishing open transactions.
     async fn kill(self) -> Result<()> {
         self.link.refuse().await?;
         self.link.cut().await?;
@@ -56,29 +57,19 @@ impl Booking {
 }
 
 async fn sum(sql: &Sql, query: &str) -> Result<(i64, i64)> {
-    let row = sql.query_one(query, &[]).await.with_context(|| format!("ask {query}"))?;
+    let row = sql.query_one(query, &[]).await.with_context(|| format!("run {query}"))?;
     Ok((row.get(0), row.get(1)))
 }
 
 const BOOKED: &str = "select count(*), coalesce(sum(amount), 0)::bigint from booked";
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_databases_agree_after_kills_of_the_relay_the_consumer_and_the_broker() -> Result<()> {
-    let postgres = PostgresOptions { fsync: false, ..PostgresOptions::default() };
-    let mut pair = Pair::private(postgres, RabbitMqOptions::default()).await?;
-    let agreed = sell_and_book(&mut pair).await;
-    agreed.with_context(|| {
-        let [postgres, rabbitmq] = [pair.postgres.log(), pair.rabbitmq.log()].map(|log| last_lines(&log));
-        format!("the log of Postgres ends:\n{postgres}\nthe log of RabbitMQ ends:\n{rabbitmq}\nand it failed")
-    })
-}
 
 fn last_lines(log: &str) -> String {
     let lines: Vec<_> = log.lines().collect();
     lines[lines.len().saturating_sub(200)..].join("\n")
 }
 
-/// No seed decides anything here: what a run that failed has to tell stands in the logs.
+/// Runs the workload. It depends on timing and not on a seed, so the caller attaches server logs to a
+/// failure.
 async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     let rig = Rig::new(pair.scope("shop").await?, BINARY).await?;
     let books = pair.scope("books").await?;
@@ -92,7 +83,7 @@ async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     let mut relay = rig.program.run()?;
     let mut booking = Booking::start(&rig.scope, &books, &rig.queue)?;
     for sale in 1..=SALES {
-        // Every ninth customer changes his mind: nothing of it is ever booked.
+        // Every ninth sale is rolled back and must never be booked.
         let end = if sale % 9 == 0 { "rollback" } else { "commit" };
         let sell = format!(
             "begin; insert into sold values ({sale});
@@ -138,4 +129,21 @@ async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     let left = (rig.queue.depth().await?, parked.depth().await?);
     ensure!(left == (0, 0) && booking.tally.counts().parked == 0, "{left:?}: {:?}", booking.tally.counts());
     Ok(())
+}
+
+mod faults {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn databases_agree_after_relay_consumer_and_broker_crashes() -> Result<()> {
+        let postgres = PostgresOptions { fsync: false, ..PostgresOptions::default() };
+        let mut pair = Pair::private(postgres, RabbitMqOptions::default()).await?;
+        let agreed = sell_and_book(&mut pair).await;
+        agreed.with_context(|| {
+            let [postgres, rabbitmq] = [pair.postgres.log(), pair.rabbitmq.log()].map(|log| last_lines(&log));
+            format!(
+                "the log of Postgres ends:\n{postgres}\nthe log of RabbitMQ ends:\n{rabbitmq}\nand it failed"
+            )
+        })
+    }
 }

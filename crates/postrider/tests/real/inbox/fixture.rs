@@ -1,4 +1,4 @@
-//! A consumer that cannot do its work yet, what it has parked, and the operator's program.
+//! A consumer that parks every message until the test lets its handler succeed.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -20,17 +20,17 @@ use crate::support::BINARY;
 
 pub(crate) use testenv::LIMIT;
 
-/// Cannot do its work until it is mended; keeps what it sees.
+/// Fails until `fixed` is set, and records every event it receives.
 #[derive(Clone, Default)]
-pub(crate) struct Work {
-    pub(crate) mended: Arc<AtomicBool>,
+pub(crate) struct Handler {
+    pub(crate) fixed: Arc<AtomicBool>,
     pub(crate) seen: Arc<Mutex<Vec<Event>>>,
 }
 
-impl Handle for Work {
+impl Handle for Handler {
     async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
-        self.seen.lock().expect("no holder panics").push(event.clone());
-        if !self.mended.load(SeqCst) {
+        self.seen.lock().expect("the mutex is not poisoned").push(event.clone());
+        if !self.fixed.load(SeqCst) {
             return Err(HandleError::transient("no paper"));
         }
         transaction.execute("insert into handled values ($1)", &[&event.message_id]).await?;
@@ -38,13 +38,13 @@ impl Handle for Work {
     }
 }
 
-/// A queue, its parking queue, a consumer with an inbox, and the operator's program.
+/// A running consumer with its queue, parking queue and inbox, and the binary configured for them.
 pub(crate) struct ParkingConsumer {
     pub(crate) scope: Scope,
     pub(crate) sql: Sql,
     pub(crate) queue: Queue,
     pub(crate) parking: Queue,
-    pub(crate) work: Work,
+    pub(crate) handler: Handler,
     pub(crate) tally: Arc<Tally>,
     stop: oneshot::Sender<()>,
     tasks: JoinSet<()>,
@@ -67,16 +67,16 @@ impl ParkingConsumer {
             ..Settings::new(queue.name())
         };
         let urls = Urls { broker: url.clone(), database: scope.admin_url() };
-        let work = Work::default();
-        let consumer = Consumer::new(settings, Inbox::new("worker"), urls, work.clone());
+        let handler = Handler::default();
+        let consumer = Consumer::new(settings, Inbox::new("worker"), urls, handler.clone());
         let (tally, mut tasks) = (consumer.tally(), JoinSet::new());
         let (stop, stopped) = oneshot::channel();
         tasks.spawn(consumer.run(async move { drop(stopped.await) }));
         let program = Program::new(BINARY).set("postgres.url", scope.admin_url()).set("rabbitmq.url", url);
-        Ok(Self { scope, sql, queue, parking, work, tally, stop, tasks, program })
+        Ok(Self { scope, sql, queue, parking, handler, tally, stop, tasks, program })
     }
 
-    /// Sends messages of these ids and waits until they are parked.
+    /// Publishes messages with these ids and waits until they are parked.
     pub(crate) async fn park(&self, ids: &[&str]) -> Result<()> {
         let before = self.tally.counts().parked;
         publish(self.queue.url(), "", self.queue.name(), ids.iter().map(|id| parcel(id)).collect()).await?;
@@ -86,28 +86,28 @@ impl ParkingConsumer {
         .await
     }
 
-    pub(crate) async fn wait(&self, what: &str, there: impl Fn() -> bool) -> Result<()> {
-        eventually(what, LIMIT, async || Ok(there().then_some(()))).await
+    pub(crate) async fn wait(&self, what: &str, condition: impl Fn() -> bool) -> Result<()> {
+        eventually(what, LIMIT, async || Ok(condition().then_some(()))).await
     }
 
-    /// Says `postrider parked <verb> --queue <the parking queue> <words>`.
+    /// Runs `postrider parked <line>` on the parking queue and checks the exit code.
     pub(crate) async fn call(&self, line: &str, code: i32) -> Result<Output> {
-        let (verb, words) = line.split_once(' ').unwrap_or((line, ""));
+        let (verb, args) = line.split_once(' ').unwrap_or((line, ""));
         let mut all = vec!["parked", verb, "--queue", self.parking.name()];
-        all.extend(words.split_whitespace());
+        all.extend(args.split_whitespace());
         let output = self.program.output(&all).await?;
         ensure!(output.code == Some(code), "{line}: {output}");
         Ok(output)
     }
 
-    /// The ids in the parking queue, as the program lists them.
+    /// The message ids that `parked list` prints.
     pub(crate) async fn listed(&self) -> Result<Vec<String>> {
         let listed: Vec<Json> =
             serde_json::from_str(&self.call("list --json --limit 1000", 0).await?.stdout)?;
         Ok(listed.iter().map(|row| row["message_id"].as_str().unwrap_or("-").to_owned()).collect())
     }
 
-    /// The ids that were handled, in order.
+    /// The ids of the successfully handled messages, sorted.
     pub(crate) async fn handled(&self) -> Result<Vec<String>> {
         let rows = self.sql.query("select id from handled order by id", &[]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
@@ -124,8 +124,8 @@ impl ParkingConsumer {
         Ok(())
     }
 
-    /// Stops the consumer; nothing may be left in its queue.
-    pub(crate) async fn end(self) -> Result<()> {
+    /// Stops the consumer and checks that its queue is empty.
+    pub(crate) async fn shut_down(self) -> Result<()> {
         eventually("the queue to be empty", LIMIT, async || {
             Ok((self.queue.depth().await? == 0).then_some(()))
         })

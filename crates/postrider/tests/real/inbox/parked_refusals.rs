@@ -1,4 +1,5 @@
-//! What cannot go back stays parked, with the reason said; the others go.
+//! When `postrider parked` cannot safely retry or discard a message, it leaves the message parked, reports
+//! why and continues with the others.
 
 use std::process::Command;
 use std::sync::atomic::Ordering::SeqCst;
@@ -13,14 +14,14 @@ use testenv::{Sql, languages};
 use super::fixture::{ParkingConsumer, parcel};
 use crate::support::BINARY;
 
-/// A message that another program has parked: no inbox knows it.
+/// A message parked by another program, for which the inbox has no row.
 fn parked(consumer: &ParkingConsumer, id: &str) -> Parcel {
     let queue = Value::Text(consumer.queue.name().to_owned());
     Parcel { headers: vec![("inbox_parked_queue".to_owned(), queue)], ..parcel(id) }
 }
 
 #[tokio::test]
-async fn what_cannot_go_back_stays_parked() -> Result<()> {
+async fn unroutable_retry_stays_parked() -> Result<()> {
     let consumer = ParkingConsumer::new("parked stays", QueueKind::Quorum).await?;
     let lost = Parcel {
         headers: vec![
@@ -40,8 +41,8 @@ async fn what_cannot_go_back_stays_parked() -> Result<()> {
     let unknown = consumer.call("retry --id E-0", 1).await?;
     ensure!(unknown.stderr.contains("say --to-queue"), "{unknown}");
 
-    // The broker closes the channel over the first one; the second one goes back.
-    consumer.work.mended.store(true, SeqCst);
+    // The first message makes the broker close the channel. The second must still be sent.
+    consumer.handler.fixed.store(true, SeqCst);
     let closed = consumer.call("retry --all --by-exchange --consumer worker", 1).await?;
     let why = format!("exchange {:?} with routing key \"k\": 404", consumer.scope.named("nowhere"));
     ensure!(
@@ -51,15 +52,15 @@ async fn what_cannot_go_back_stays_parked() -> Result<()> {
     consumer.wait_handled(&["E-1"]).await?;
     ensure!(consumer.listed().await? == ["E-0"]);
 
-    let unsure = consumer.call("discard --all", 2).await?;
-    ensure!(unsure.stderr.contains("loses 1 parked messages (5 B)"), "{unsure}");
+    let unconfirmed = consumer.call("discard --all", 2).await?;
+    ensure!(unconfirmed.stderr.contains("loses 1 parked messages (5 B)"), "{unconfirmed}");
     let other = consumer.call("discard --id E-1 --yes", 1).await?;
     ensure!(other.stderr.contains("find such a message"), "{other}");
     ensure!(consumer.listed().await? == ["E-0"]);
     let gone = consumer.call("discard --id E-0 --yes", 0).await?.stdout;
     ensure!(gone == "discarded E-0\n" && consumer.listed().await?.is_empty(), "{gone}");
 
-    // An id that no inbox can hold concerns its own message only.
+    // An id that PostgreSQL cannot store does not affect other messages.
     let parcels = ["E\0", "E-2"].map(|id| parked(&consumer, id));
     publish(consumer.parking.url(), "", consumer.parking.name(), parcels.to_vec()).await?;
     let nul = consumer.call("retry --all", 1).await?;
@@ -68,11 +69,11 @@ async fn what_cannot_go_back_stays_parked() -> Result<()> {
     consumer.wait_handled(&["E-1", "E-2"]).await?;
     let missing = consumer.program.output(&["parked", "list", "--queue", "no_such_queue"]).await?;
     ensure!(missing.code == Some(1) && missing.stderr.contains("404"), "{missing}");
-    consumer.end().await
+    consumer.shut_down().await
 }
 
-/// One that an inbox has parked, without what an inbox tells it by.
-fn nameless(consumer: &ParkingConsumer) -> Parcel {
+/// A message that a consumer parked because it has no id.
+fn without_id(consumer: &ParkingConsumer) -> Parcel {
     let mut parcel = parked(consumer, "");
     parcel.properties.message_id = None;
     parcel.headers.push(("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned())));
@@ -80,10 +81,10 @@ fn nameless(consumer: &ParkingConsumer) -> Parcel {
 }
 
 #[tokio::test]
-async fn what_has_no_id_stays_parked() -> Result<()> {
+async fn message_without_id_stays_parked() -> Result<()> {
     let mut consumer = ParkingConsumer::new("parked nameless", QueueKind::Classic).await?;
-    consumer.work.mended.store(true, SeqCst);
-    let parcels = vec![nameless(&consumer), parked(&consumer, ""), parked(&consumer, "E-1")];
+    consumer.handler.fixed.store(true, SeqCst);
+    let parcels = vec![without_id(&consumer), parked(&consumer, ""), parked(&consumer, "E-1")];
     publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
     let some = consumer.call("retry --all --consumer worker", 1).await?;
     ensure!(some.stderr.matches("stays parked: it has no id").count() == 2, "{some}");
@@ -91,18 +92,18 @@ async fn what_has_no_id_stays_parked() -> Result<()> {
     consumer.wait_handled(&["E-1"]).await?;
     ensure!(consumer.listed().await? == ["-", ""]);
 
-    // Without an inbox to ask, the mark says that one has parked it.
+    // Without a database, the `inbox_parked_reason` header shows that the consumer needs an id.
     consumer.program = Program::new(BINARY).set("rabbitmq.url", consumer.scope.amqp_url());
     consumer.call("discard --all --unmarked --yes", 0).await?;
-    publish(consumer.parking.url(), "", consumer.parking.name(), vec![nameless(&consumer)]).await?;
+    publish(consumer.parking.url(), "", consumer.parking.name(), vec![without_id(&consumer)]).await?;
     let none = consumer.call("retry --all", 1).await?;
     ensure!(none.stderr.contains("- stays parked: it has no id") && none.stdout.is_empty(), "{none}");
     ensure!(consumer.listed().await? == ["-"]);
-    consumer.end().await
+    consumer.shut_down().await
 }
 
 #[tokio::test]
-async fn a_database_without_an_inbox_may_be_the_wrong_one() -> Result<()> {
+async fn retry_refuses_a_database_without_an_inbox() -> Result<()> {
     let mut consumer = ParkingConsumer::new("parked elsewhere", QueueKind::Classic).await?;
     consumer.park(&["E-1"]).await?;
     let shop = consumer.scope.named("shop");
@@ -113,26 +114,26 @@ async fn a_database_without_an_inbox_may_be_the_wrong_one() -> Result<()> {
         ensure!(refused.stderr.contains(part), "{refused}");
     }
     ensure!(consumer.listed().await? == ["E-1"]);
-    consumer.end().await
+    consumer.shut_down().await
 }
 
 #[tokio::test]
-async fn for_a_consumer_without_rows_only_what_others_have_stays_parked() -> Result<()> {
+async fn mistyped_consumer_name_leaves_known_messages_parked() -> Result<()> {
     let consumer = ParkingConsumer::new("parked stranger", QueueKind::Classic).await?;
     consumer.park(&["E-1"]).await?;
     publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
-    consumer.work.mended.store(true, SeqCst);
+    consumer.handler.fixed.store(true, SeqCst);
     let mistyped = consumer.call("retry --all --consumer wroker", 1).await?;
     let why = "E-1 stays parked: the inbox has no row of consumer wroker, but of this message rows of worker";
     ensure!(mistyped.stderr.contains(why), "{mistyped}");
     ensure!(mistyped.stdout.starts_with("sent E-2 to queue"), "{mistyped}");
     consumer.wait_handled(&["E-2"]).await?;
     ensure!(consumer.listed().await? == ["E-1"]);
-    consumer.end().await
+    consumer.shut_down().await
 }
 
 #[tokio::test]
-async fn an_id_that_the_database_cannot_take_concerns_its_own_message_only() -> Result<()> {
+async fn unencodable_id_does_not_affect_other_messages() -> Result<()> {
     let mut consumer = ParkingConsumer::new("parked latin", QueueKind::Classic).await?;
     let latin = consumer.scope.named("latin");
     let create =
@@ -144,23 +145,23 @@ async fn an_id_that_the_database_cannot_take_concerns_its_own_message_only() -> 
 
     let parcels = ["E-1", "E-\u{65e5}", "E-3"].map(|id| parked(&consumer, id));
     publish(consumer.parking.url(), "", consumer.parking.name(), parcels.to_vec()).await?;
-    consumer.work.mended.store(true, SeqCst);
-    for words in ["retry --all", "retry --all --consumer worker"] {
-        let some = consumer.call(words, 1).await?;
+    consumer.handler.fixed.store(true, SeqCst);
+    for args in ["retry --all", "retry --all --consumer worker"] {
+        let some = consumer.call(args, 1).await?;
         ensure!(some.stderr.contains("E-\u{65e5} stays parked: failed to look into the inbox"), "{some}");
         ensure!(some.stderr.contains("22P05") && some.stderr.contains("cannot take its id"), "{some}");
         consumer.wait_handled(&["E-1", "E-3"]).await?;
         ensure!(consumer.listed().await? == ["E-\u{65e5}"]);
     }
-    consumer.end().await
+    consumer.shut_down().await
 }
 
 #[tokio::test]
-async fn the_command_that_is_named_works_in_a_shell() -> Result<()> {
+async fn suggested_command_is_quoted_for_the_shell() -> Result<()> {
     let consumer = ParkingConsumer::new("parked shell", QueueKind::Classic).await?;
     let ids = ["-E", "E'\t1\\", "it's \u{9b}é\u{202e}"];
     consumer.park(&ids).await?;
-    consumer.work.mended.store(true, SeqCst);
+    consumer.handler.fixed.store(true, SeqCst);
     let refused = consumer.call("retry --all", 1).await?;
     let fixes: Vec<&str> = refused.stderr.split('`').skip(1).step_by(2).collect();
     ensure!(fixes.len() == ids.len() && refused.stderr.contains("--id=-E`"), "{refused}");
@@ -176,20 +177,20 @@ async fn the_command_that_is_named_works_in_a_shell() -> Result<()> {
     }
     consumer.call("retry --all", 0).await?;
     consumer.wait_handled(&ids).await?;
-    consumer.end().await
+    consumer.shut_down().await
 }
 
 #[tokio::test]
-async fn a_mistyped_queue_loses_nothing() -> Result<()> {
+async fn discard_keeps_messages_without_a_parking_header() -> Result<()> {
     let consumer = ParkingConsumer::new("parked mistyped", QueueKind::Quorum).await?;
     let mark = ("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned()));
     let marked = Parcel { headers: vec![mark], ..parcel("E-2") };
     let parcels = vec![parcel("E-1"), marked, parcel("E-3")];
     publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
-    let unsure = consumer.call("discard --all", 2).await?;
+    let unconfirmed = consumer.call("discard --all", 2).await?;
     for part in ["loses 1 parked messages (5 B)", "does not touch 2 messages (10 B)", "--unmarked and --yes"]
     {
-        ensure!(unsure.stderr.contains(part), "{unsure}");
+        ensure!(unconfirmed.stderr.contains(part), "{unconfirmed}");
     }
     let some = consumer.call("discard --all --yes", 1).await?;
     ensure!(some.stdout == "discarded E-2\n", "{some}");
@@ -200,16 +201,19 @@ async fn a_mistyped_queue_loses_nothing() -> Result<()> {
     let named: Json = serde_json::from_str(&named)?;
     ensure!(named[0]["message_id"] == "E-1" && named[0]["became"] == "left", "{named}");
     ensure!(consumer.listed().await? == ["E-1", "E-3"]);
-    // Other programs park, too.
-    let unsure = consumer.call("discard --all --unmarked", 2).await?;
-    ensure!(unsure.stderr.contains("discarding loses 2 messages (10 B) that have no header"), "{unsure}");
+    // `--unmarked` also discards messages that other programs have parked.
+    let unconfirmed = consumer.call("discard --all --unmarked", 2).await?;
+    ensure!(
+        unconfirmed.stderr.contains("discarding loses 2 messages (10 B) that have no header"),
+        "{unconfirmed}"
+    );
     ensure!(consumer.listed().await? == ["E-1", "E-3"]);
     consumer.call("discard --all --unmarked --yes", 0).await?;
     ensure!(consumer.listed().await?.is_empty());
-    consumer.end().await
+    consumer.shut_down().await
 }
 
-/// Parks by a client that lets its user write any bytes.
+/// Publishes with pika, which allows arbitrary bytes in message properties.
 const PARK: &str = "
 import sys, pika
 with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
@@ -220,26 +224,30 @@ with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
     channel.basic_publish('', sys.argv[2], b'body', properties, mandatory=True)
 ";
 
-#[tokio::test]
-async fn what_is_not_utf_8_is_listed_and_stays_parked() -> Result<()> {
-    let consumer = ParkingConsumer::new("parked bytes", QueueKind::Classic).await?;
-    consumer.work.mended.store(true, SeqCst);
-    let mut park = Command::new(languages::python()?);
-    park.args(["-c", PARK, consumer.parking.url(), consumer.parking.name(), consumer.queue.name()]);
-    let done = park.output().context("start Python")?;
-    ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
-    ensure!(consumer.listed().await? == ["E-?", "E-2"]);
-    let shown: Json = serde_json::from_str(&consumer.call("show --id E-? --json", 0).await?.stdout)?;
-    ensure!(shown[0]["headers"]["postrider_not_utf8"] == "message_id 452dff, type e9", "{shown}");
-    let some = consumer.call("retry --all", 1).await?;
-    ensure!(some.stdout.starts_with("sent E-2 to queue"), "{some}");
-    for part in ["E-? stays parked", "message_id 452dff", "by another client, or discard it"] {
-        ensure!(some.stderr.contains(part), "{some}");
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn non_utf8_message_is_listed_and_stays_parked() -> Result<()> {
+        let consumer = ParkingConsumer::new("parked bytes", QueueKind::Classic).await?;
+        consumer.handler.fixed.store(true, SeqCst);
+        let mut park = Command::new(languages::python()?);
+        park.args(["-c", PARK, consumer.parking.url(), consumer.parking.name(), consumer.queue.name()]);
+        let done = park.output().context("start Python")?;
+        ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
+        ensure!(consumer.listed().await? == ["E-?", "E-2"]);
+        let shown: Json = serde_json::from_str(&consumer.call("show --id E-? --json", 0).await?.stdout)?;
+        ensure!(shown[0]["headers"]["postrider_not_utf8"] == "message_id 452dff, type e9", "{shown}");
+        let some = consumer.call("retry --all", 1).await?;
+        ensure!(some.stdout.starts_with("sent E-2 to queue"), "{some}");
+        for part in ["E-? stays parked", "message_id 452dff", "by another client, or discard it"] {
+            ensure!(some.stderr.contains(part), "{some}");
+        }
+        consumer.wait_handled(&["E-2"]).await?;
+        ensure!(consumer.listed().await? == ["E-?"]);
+        consumer.call("discard --id E-? --yes", 0).await?;
+        ensure!(consumer.listed().await?.is_empty());
+        consumer.shut_down().await
     }
-    consumer.wait_handled(&["E-2"]).await?;
-    ensure!(consumer.listed().await? == ["E-?"]);
-    consumer.call("discard --id E-? --yes", 0).await?;
-    ensure!(consumer.listed().await?.is_empty());
-    consumer.end().await
 }

@@ -1,4 +1,4 @@
-//! `postrider parked`: what a consumer has parked is looked at without harm, and goes back with its own id.
+//! `postrider parked` lists messages without changing the queue, and retries them with their original ids.
 
 use std::process::Stdio;
 use std::sync::atomic::Ordering::SeqCst;
@@ -16,7 +16,7 @@ use super::fixture::{LIMIT, ParkingConsumer, parcel};
 use crate::support::BINARY;
 
 #[tokio::test]
-async fn a_parked_message_goes_back_as_it_was_and_is_handled_once() -> Result<()> {
+async fn retried_message_is_unchanged_and_handled_once() -> Result<()> {
     for kind in [QueueKind::Classic, QueueKind::Quorum] {
         let consumer = ParkingConsumer::new("parked back", kind).await?;
         consumer.park(&["E-1"]).await?;
@@ -31,15 +31,15 @@ async fn a_parked_message_goes_back_as_it_was_and_is_handled_once() -> Result<()
         ensure!(rows[1][5] == consumer.queue.name() && rows[1][8] == "no paper", "{listed}");
         let shown = consumer.call("show --id E-2 --payload --json", 0).await?.stdout;
         let shown: Json = serde_json::from_str(&shown)?;
-        let own = serde_json::json!({"aggregate_seq": 7, "traceparent": "00-é", "urgent": true});
-        ensure!(shown[0]["headers"] == own && shown[0]["payload"] == "452d3200ff", "{shown}");
+        let headers = serde_json::json!({"aggregate_seq": 7, "traceparent": "00-é", "urgent": true});
+        ensure!(shown[0]["headers"] == headers && shown[0]["payload"] == "452d3200ff", "{shown}");
         ensure!(shown[0]["routing_key"] == consumer.queue.name() && shown[0]["exchange"] == "", "{shown}");
         ensure!(shown[0]["consumer"] == "worker", "{shown}");
         let page = consumer.call("show --id E-2", 0).await?.stdout;
         ensure!(page.contains("first failure 2") && !page.contains("452d32"), "{page}");
 
-        // Its inbox counts on: another failure would park it at once.
-        consumer.work.mended.store(true, SeqCst);
+        // The inbox still holds the failure count, so one more failure would park the message again.
+        consumer.handler.fixed.store(true, SeqCst);
         let refused = consumer.call("retry --id E-2", 1).await?;
         let fix = "`postrider inbox retry --consumer=worker --id=E-2`";
         ensure!(refused.stderr.contains("E-2 stays parked") && refused.stderr.contains(fix), "{refused}");
@@ -58,53 +58,31 @@ async fn a_parked_message_goes_back_as_it_was_and_is_handled_once() -> Result<()
         let none = consumer.call("retry --all --consumer worker", 1).await?;
         ensure!(none.stderr.contains("find such a message"), "{none}");
         {
-            let seen = consumer.work.seen.lock().expect("no holder panics");
+            let seen = consumer.handler.seen.lock().expect("the mutex is not poisoned");
             for id in ["E-1", "E-2", "E-3"] {
-                let of_it: Vec<&Event> = seen.iter().filter(|event| event.message_id == id).collect();
-                ensure!(of_it.len() == 3 && of_it[0].body == of_it[2].body, "{of_it:?}");
-                ensure!(of_it[0].properties == of_it[2].properties, "{of_it:?}");
+                let attempts: Vec<&Event> = seen.iter().filter(|event| event.message_id == id).collect();
+                ensure!(attempts.len() == 3 && attempts[0].body == attempts[2].body, "{attempts:?}");
+                ensure!(attempts[0].properties == attempts[2].properties, "{attempts:?}");
             }
         }
-        consumer.end().await?;
+        consumer.shut_down().await?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn many_looks_change_no_order_and_are_counted_by_a_quorum_queue() -> Result<()> {
-    let consumer = ParkingConsumer::new("parked looks", QueueKind::Quorum).await?;
-    let ids: Vec<String> = (0..40).map(|number| format!("E-{number}")).collect();
-    let parcels = ids.iter().map(|id| parcel(id)).collect();
-    publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
-    for _ in 0..10 {
-        let some = consumer.call("list --limit 15", 0).await?;
-        ensure!(some.stdout.lines().count() == 16, "{some}");
-        ensure!(some.stderr.contains("the first 15 of 40 messages"), "{some}");
-        ensure!(!some.stderr.contains("x-delivery-limit"), "{some}");
-    }
-    let warned = consumer.call("list --limit 15", 0).await?;
-    ensure!(warned.stderr.contains("handed a message out 10 times"), "{warned}");
-    ensure!(consumer.listed().await? == ids);
-    // Of what is taken from the middle, the others keep their places.
-    consumer.call("discard --id E-7 --id E-20 --unmarked --yes", 0).await?;
-    let left: Vec<String> = ids.into_iter().filter(|id| id != "E-7" && id != "E-20").collect();
-    ensure!(consumer.listed().await? == left);
-    consumer.end().await
-}
-
-#[tokio::test]
-async fn killed_between_confirm_and_acknowledgement_it_is_still_parked_and_handled_once() -> Result<()> {
+async fn retry_killed_after_the_confirm_causes_only_a_duplicate() -> Result<()> {
     let consumer = ParkingConsumer::new("parked killed", QueueKind::Quorum).await?;
     consumer.park(&["E-1"]).await?;
-    consumer.work.mended.store(true, SeqCst);
+    consumer.handler.fixed.store(true, SeqCst);
 
     let link = Link::start(consumer.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
     let victim: Arc<OnceLock<Pid>> = Arc::default();
-    let theirs = Arc::clone(&victim);
-    // It is sent when the confirm is in.
+    let proxy_victim = Arc::clone(&victim);
+    // Kill the command when it sends `basic.ack`, which follows the publisher confirm.
     let cut = link.cut_inside_frame(Direction::ToServer, move |frame| {
         let ack = frame.is_method(60, 80);
-        if ack && let Some(pid) = theirs.get() {
+        if ack && let Some(pid) = proxy_victim.get() {
             kill(*pid, Signal::SIGKILL).expect("the program runs");
         }
         ack
@@ -114,7 +92,7 @@ async fn killed_between_confirm_and_acknowledgement_it_is_still_parked_and_handl
     command.env("POSTRIDER_RABBITMQ_URL", link.through(&consumer.scope.amqp_url()));
     command.args(["parked", "retry", "--queue", consumer.parking.name(), "--all", "--consumer", "worker"]);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn()?;
-    let pid = child.id().context("it runs")?;
+    let pid = child.id().context("the process is running")?;
     victim.set(Pid::from_raw(pid.cast_signed())).expect("it is set once");
     cut.fired(LIMIT).await?;
     let status = child.wait().await?;
@@ -126,5 +104,31 @@ async fn killed_between_confirm_and_acknowledgement_it_is_still_parked_and_handl
     ensure!(sent.stdout.starts_with("sent E-1 "), "{sent}");
     consumer.wait("the second copy to be a duplicate", || consumer.tally.counts().duplicates == 1).await?;
     ensure!(consumer.parking.left().await? == 0 && consumer.handled().await? == ["E-1"]);
-    consumer.end().await
+    consumer.shut_down().await
+}
+
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn listing_keeps_the_order_and_warns_about_the_delivery_limit() -> Result<()> {
+        let consumer = ParkingConsumer::new("parked looks", QueueKind::Quorum).await?;
+        let ids: Vec<String> = (0..40).map(|number| format!("E-{number}")).collect();
+        let parcels = ids.iter().map(|id| parcel(id)).collect();
+        publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
+        for _ in 0..10 {
+            let some = consumer.call("list --limit 15", 0).await?;
+            ensure!(some.stdout.lines().count() == 16, "{some}");
+            ensure!(some.stderr.contains("the first 15 of 40 messages"), "{some}");
+            ensure!(!some.stderr.contains("x-delivery-limit"), "{some}");
+        }
+        let warned = consumer.call("list --limit 15", 0).await?;
+        ensure!(warned.stderr.contains("handed a message out 10 times"), "{warned}");
+        ensure!(consumer.listed().await? == ids);
+        // Discarding from the middle of the queue keeps the order of the remaining messages.
+        consumer.call("discard --id E-7 --id E-20 --unmarked --yes", 0).await?;
+        let left: Vec<String> = ids.into_iter().filter(|id| id != "E-7" && id != "E-20").collect();
+        ensure!(consumer.listed().await? == left);
+        consumer.shut_down().await
+    }
 }

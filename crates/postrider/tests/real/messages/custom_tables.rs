@@ -1,4 +1,4 @@
-//! Outboxes as people have them: other layouts, any type of column, envelopes, routes, and no table at all.
+//! Mapping of custom table layouts, column types, envelopes, per-table routes and logical messages.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::value::RawValue;
@@ -7,9 +7,9 @@ use testenv::consumer::Value;
 
 use crate::support::{LIMIT, TestEnv, expect};
 
-/// The basic outbox table of Debezium's documentation, with the one setting that a user of it changes.
+/// Uses the basic outbox table from Debezium's documentation.
 #[tokio::test]
-async fn an_outbox_of_debezium_is_carried_by_its_preset() -> Result<()> {
+async fn debezium_preset_maps_the_standard_table() -> Result<()> {
     let table =
         "create table public.outbox (id uuid not null primary key, aggregatetype varchar(255) not null,
         aggregateid varchar(255) not null, type varchar(255) not null, payload jsonb)";
@@ -34,9 +34,9 @@ async fn an_outbox_of_debezium_is_carried_by_its_preset() -> Result<()> {
     relay.expect_drain().await
 }
 
-/// What that router needs of a table, and the body that its JSON converter makes.
+/// Uses the minimal table for Debezium's event router, and the body format of its JSON converter.
 #[tokio::test]
-async fn an_outbox_without_types_is_carried_by_the_preset_and_its_payload_as_a_json_string() -> Result<()> {
+async fn debezium_preset_works_without_a_type_column_and_with_json_string_bodies() -> Result<()> {
     let table = "create table public.outbox (id uuid primary key, aggregatetype text, aggregateid text, payload jsonb)";
     let settings = [("outbox.preset", "debezium"), ("message.format", "json-string")];
     let env = TestEnv::with_tables("preset debezium bare", table, &settings).await?;
@@ -48,7 +48,8 @@ async fn an_outbox_without_types_is_carried_by_the_preset_and_its_payload_as_a_j
     relay.expect_drain().await
 }
 
-/// Each type, a value as SQL writes it, and its header: an integer, a boolean, else what psql prints.
+/// Column types and SQL literals. Integers and booleans keep their type in a header, and the rest become
+/// text.
 pub(crate) const TYPES: [(&str, &str); 35] = [
     ("smallint", "'-32768'"),
     ("integer", "'2147483647'"),
@@ -103,7 +104,7 @@ pub(crate) fn typed() -> (String, String) {
 }
 
 #[tokio::test]
-async fn a_column_of_any_type_is_a_header_as_postgres_prints_it() -> Result<()> {
+async fn columns_of_any_type_become_headers() -> Result<()> {
     let (table, extra) = typed();
     let settings = [
         ("outbox.table", "public.typed"),
@@ -112,8 +113,8 @@ async fn a_column_of_any_type_is_a_header_as_postgres_prints_it() -> Result<()> 
         ("outbox.extra", &extra),
         ("rabbitmq.routing_key", "{kind|default:x}.{aggregate_id}"),
     ];
-    // A role's own column is no placeholder; its role is.
-    let wrong = stage_error(&settings).await?;
+    // A mapped column is referred to by its role (`aggregate_type`) and not by its name (`kind`).
+    let wrong = configuration_error(&settings).await?;
     assert!(wrong.contains("{kind} is unknown"), "{wrong}");
     let settings = [&settings[..4], &[("rabbitmq.routing_key", "{aggregate_type}.{aggregate_id}")]].concat();
     let env = TestEnv::with_tables("shape types", &table, &settings).await?;
@@ -144,7 +145,7 @@ async fn a_column_of_any_type_is_a_header_as_postgres_prints_it() -> Result<()> 
         assert_eq!(delivery.headers.get(&format!("h{number}")), Some(&expected), "{kind} {value}");
     }
 
-    // NULL is no header, of whatever type.
+    // A NULL of any type produces no header.
     env.execute("insert into typed (id, kind, number, event_type) values (2, 'so so', 42, 'none')").await?;
     let delivery = env.next_message().await?;
     let of_columns = |name: &&String| name.starts_with('h') && name[1..].parse::<u8>().is_ok();
@@ -152,10 +153,10 @@ async fn a_column_of_any_type_is_a_header_as_postgres_prints_it() -> Result<()> 
     relay.expect_drain().await
 }
 
-/// What a configuration that cannot be used says.
-async fn stage_error(settings: &[(&str, &str)]) -> Result<String> {
+/// Returns the error message for an invalid configuration.
+async fn configuration_error(settings: &[(&str, &str)]) -> Result<String> {
     let env = TestEnv::uninitialized(Scope::shared("shape error").await?).await?;
-    let mut program = env.rig.admin.clone();
+    let mut program = env.admin.clone();
     for (key, value) in settings {
         program = program.set(key, value);
     }
@@ -164,7 +165,7 @@ async fn stage_error(settings: &[(&str, &str)]) -> Result<String> {
 }
 
 #[tokio::test]
-async fn several_tables_have_routes_of_their_own() -> Result<()> {
+async fn each_table_can_have_its_own_route() -> Result<()> {
     let tables = ["public.a_outbox", "public.b_outbox"];
     let create = tables.map(|table| {
         format!(
@@ -202,7 +203,7 @@ async fn several_tables_have_routes_of_their_own() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_logical_message_is_an_event_if_it_is_asked_for() -> Result<()> {
+async fn logical_message_with_the_configured_prefix_is_an_event() -> Result<()> {
     let env =
         TestEnv::with_tables("shape messages", "select 1", &[("outbox.message_prefix", "outbox")]).await?;
     let mut relay = env.start_relay().await?;
@@ -238,7 +239,7 @@ async fn a_logical_message_is_an_event_if_it_is_asked_for() -> Result<()> {
         ids.push(delivery.message_id().to_owned());
     }
     assert_ne!(ids[0], ids[1]);
-    // What is no event is kept with the reason, and the slot moves on.
+    // A malformed message is quarantined and does not block later ones.
     env.execute(&emit(true, "outbox", "no json")).await?;
     env.execute(&emit(true, "outbox", &event(6))).await?;
     let delivery = env.next_message().await?;
@@ -249,7 +250,7 @@ async fn a_logical_message_is_an_event_if_it_is_asked_for() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_envelope_carries_the_payload_as_it_was_written() -> Result<()> {
+async fn envelopes_preserve_the_payload_bytes() -> Result<()> {
     let payload = r#"{"n":1.10, "e": 1E400,"a":1, "a":2}"#;
     let written = format!(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, correlation_id, traceparent)
@@ -283,42 +284,42 @@ async fn an_envelope_carries_the_payload_as_it_was_written() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_preset_that_needs_guids_refuses_numbers_and_either_way_out_works() -> Result<()> {
+async fn guid_preset_rejects_numeric_ids_and_both_suggested_fixes_work() -> Result<()> {
     let table =
         "create table public.outbox (id bigint primary key, event_id uuid not null default gen_random_uuid(),
         aggregate_type text, aggregate_id text, event_type text, payload jsonb)";
     let settings = [("message.preset", "masstransit"), ("outbox.table", "public.outbox")];
     let mut env = TestEnv::with_tables("preset guids", table, &settings).await?;
-    let refused = env.rig.program.clone();
+    let refused = env.program.clone();
     for command in ["run", "doctor"] {
         let (stdout, stderr) = expect(&refused, command, 1).await?;
-        let said = format!("{stdout}{stderr}");
+        let output = format!("{stdout}{stderr}");
         for part in
             ["\"id\" of the table public.outbox holds numbers", "message.id = \"{id|uuid}\"", "outbox.id"]
         {
-            ensure!(said.contains(part), "find {part} in what {command} says: {said}");
+            ensure!(output.contains(part), "expected {part} in what {command} says: {output}");
         }
     }
     for (way, (key, value)) in
         [("message.id", "{id|uuid}"), ("outbox.id", "event_id")].into_iter().enumerate()
     {
-        env.rig.program = refused.clone().set(key, value);
+        env.program = refused.clone().set(key, value);
         let mut relay = env.start_relay().await?;
         let insert = "insert into public.outbox (id, aggregate_type, aggregate_id, event_type, payload)";
         env.execute(&format!("{insert} values ({way}, 'order', '1', 'placed', '{{}}')")).await?;
         let delivery = env.next_message().await?;
         let id = delivery.message_id();
-        ensure!(id.len() == 36 && id != "0", "find a GUID: {id}");
+        ensure!(id.len() == 36 && id != "0", "expected a GUID: {id}");
         relay.expect_drain().await?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_table_without_a_needed_column_stops_at_start_and_not_later() -> Result<()> {
+async fn missing_column_is_fatal_only_at_startup() -> Result<()> {
     let env = TestEnv::new("shape columns").await?;
     env.execute("alter table postrider.outbox rename column event_type to kind").await?;
-    let (_, stderr) = expect(&env.rig.program, "run", 1).await?;
+    let (_, stderr) = expect(&env.program, "run", 1).await?;
     assert!(stderr.contains("has no column \"event_type\""), "{}", stderr);
     assert!(stderr.contains("outbox.defaults"), "{}", stderr);
     env.execute("alter table postrider.outbox rename column kind to event_type").await?;

@@ -1,4 +1,4 @@
-//! `postrider.emit`, and the lines of the manual that call it from other languages.
+//! The SQL function `postrider.emit`, and the documentation's examples of calling it.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use tokio_postgres::types::Type;
 
 use crate::support::{Section, TestEnv, languages};
 
-/// What the table has and the function has not, or the other way round, or with another type or default.
+/// Lists differences in name, type or default between the outbox columns and the function's arguments.
 const DIFFERENCES: &str = "
     with of_table as (
         select a.attname::text, format_type(a.atttypid, null), pg_get_expr(d.adbin, d.adrelid)
@@ -27,7 +27,7 @@ const DIFFERENCES: &str = "
         (table of_table except table of_function) union all (table of_function except table of_table)) difference";
 
 #[tokio::test]
-async fn the_arguments_are_the_columns_and_all_of_them_arrive() -> Result<()> {
+async fn every_outbox_column_is_an_argument_and_reaches_the_message() -> Result<()> {
     let env = TestEnv::new("emit arguments").await?;
     assert_eq!(env.text(DIFFERENCES).await?, "");
     let mut relay = env.start_relay().await?;
@@ -52,7 +52,7 @@ async fn the_arguments_are_the_columns_and_all_of_them_arrive() -> Result<()> {
     assert_eq!(delivery.headers.get("event_version"), Some(&Value::Int(2)));
     assert_eq!(delivery.headers.get("aggregate_seq"), Some(&Value::Long(7)));
 
-    // Without names: the table's defaults. What is rolled back is no event.
+    // Omitted arguments get the table's defaults, and a rolled-back call publishes nothing.
     env.execute("begin; select postrider.emit('order', '42', 'gone', null); rollback").await?;
     let id = env.text("select postrider.emit('order', '42', 'placed', null)::text").await?;
     let delivery = env.next_message().await?;
@@ -63,17 +63,17 @@ async fn the_arguments_are_the_columns_and_all_of_them_arrive() -> Result<()> {
 }
 
 #[tokio::test]
-async fn who_calls_it_needs_the_right_to_insert_and_no_search_path() -> Result<()> {
+async fn emit_requires_insert_privilege_and_ignores_search_path() -> Result<()> {
     let env = TestEnv::new("emit rights").await?;
-    let [inserter, stranger] = ["inserter", "stranger"].map(|role| env.rig.scope.named(role));
+    let [inserter, unprivileged] = ["inserter", "stranger"].map(|role| env.scope.named(role));
     let count = "select count(*)::text from postrider.outbox";
-    // Objects of the same names, which come first in the path.
+    // These objects would shadow the real ones if the function used the caller's search path.
     let trap = format!(
         "create schema trap; create table trap.outbox (like postrider.outbox);
          create function trap.gen_random_uuid() returns uuid language sql as 'select null::uuid';
          create function trap.now() returns timestamptz language sql as 'select null::timestamptz';
-         create role {inserter}; create role {stranger};
-         grant usage on schema trap, postrider to {inserter}, {stranger}; grant all on trap.outbox to public;
+         create role {inserter}; create role {unprivileged};
+         grant usage on schema trap, postrider to {inserter}, {unprivileged}; grant all on trap.outbox to public;
          grant insert on postrider.outbox to {inserter};
          set search_path = trap, pg_catalog"
     );
@@ -83,68 +83,17 @@ async fn who_calls_it_needs_the_right_to_insert_and_no_search_path() -> Result<(
         env.execute(&format!("set role {role}; {emit}; reset role")).await?;
     }
     assert_eq!(env.text(count).await?, "2");
-    env.execute(&format!("set role {stranger}")).await?;
-    let refused = env.sql.batch_execute(emit).await.expect_err("a role without the right");
+    env.execute(&format!("set role {unprivileged}")).await?;
+    let refused = env.sql.batch_execute(emit).await.expect_err("the role lacks the INSERT privilege");
     assert_eq!(refused.code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE), "{refused}");
     env.execute(&format!(
-        "reset role; drop owned by {inserter}, {stranger}; drop role {inserter}, {stranger}"
+        "reset role; drop owned by {inserter}, {unprivileged}; drop role {inserter}, {unprivileged}"
     ))
     .await
 }
 
-/// A payload that tells when somebody has read and written it again.
+/// The whitespace and trailing zero reveal whether the payload was parsed and rewritten.
 const ORDER: &str = r#"{"total":  1.10}"#;
-
-#[tokio::test]
-async fn the_lines_of_the_manual_write_events() -> Result<()> {
-    let env = TestEnv::new("emit languages").await?;
-    let url = env.rig.scope.admin_url();
-    let mut relay = env.start_relay().await?;
-    let manual = Section::of_manual("Writing events")?;
-
-    for lines in manual.code_blocks("rust")? {
-        let code = lines.lines().skip(1).flat_map(str::split_whitespace).collect::<String>();
-        let here = include_str!("emit.rs").split_whitespace().collect::<String>();
-        ensure!(here.contains(&code), "find in this file: {lines}");
-    }
-    let mut client = Sql::connect(&url).await?;
-    by_tokio_postgres(&mut client, "tokio-postgres", ORDER).await?;
-    by_sqlx(&PgPool::connect(&url).await?, "sqlx", ORDER).await?;
-
-    let python = format!(
-        "import json, psycopg\nconnection = psycopg.connect('{url}')\norder_id, order = 'python', {ORDER}\n{}\n\
-         connection.commit()",
-        manual.code_block("python")?
-    );
-    languages::output(languages::python(&python).await?).await?;
-    let node = format!(
-        "import pg from 'pg'; const client = new pg.Client('{url}'); await client.connect();\n\
-         const orderId = 'node', order = {ORDER};\n{}\nawait client.end();",
-        manual.code_block("js")?
-    );
-    languages::output(languages::node(&node).await?).await?;
-
-    // Of these the statement, with the types that JDBC and Npgsql give to strings.
-    for (language, text) in [("java", Type::VARCHAR), ("csharp", Type::TEXT)] {
-        let mut strings = manual.code_block(language)?.split('"');
-        let statement = strings.find(|text| text.starts_with("select ")).context("find a statement")?;
-        let statement = statement.replacen('?', "$1", 1).replacen('?', "$2", 1);
-        let statement = client.prepare_typed(&statement, &[text.clone(), text]).await?;
-        client.execute(&statement, &[&language, &ORDER]).await?;
-    }
-
-    let expected: serde_json::Value = serde_json::from_str(ORDER)?;
-    let mut found = BTreeSet::new();
-    for _ in 0..6 {
-        let delivery = env.next_message().await?;
-        assert_eq!(serde_json::from_slice::<serde_json::Value>(&delivery.body)?, expected, "{delivery:?}");
-        assert_eq!(&*delivery.routing_key, "order.placed");
-        found.insert(delivery.text("aggregate_id").unwrap_or_default().to_owned());
-    }
-    let all = ["csharp", "java", "node", "python", "sqlx", "tokio-postgres"];
-    assert!(found.iter().eq(all), "{found:?}");
-    relay.expect_drain().await
-}
 
 async fn by_tokio_postgres(client: &mut Sql, id: &str, order: &str) -> Result<()> {
     let transaction = client.transaction().await?;
@@ -160,4 +109,63 @@ async fn by_sqlx(pool: &PgPool, id: &str, order: &str) -> Result<()> {
     emit.bind(id).bind(order).execute(&mut *transaction).await?;
     transaction.commit().await?;
     Ok(())
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn documented_examples_write_events() -> Result<()> {
+        let env = TestEnv::new("emit languages").await?;
+        let url = env.scope.admin_url();
+        let mut relay = env.start_relay().await?;
+        let manual = Section::of_manual("Writing events")?;
+
+        for lines in manual.code_blocks("rust")? {
+            let code = lines.lines().skip(1).flat_map(str::split_whitespace).collect::<String>();
+            let here = include_str!("emit.rs").split_whitespace().collect::<String>();
+            ensure!(here.contains(&code), "expected in this file: {lines}");
+        }
+        let mut client = Sql::connect(&url).await?;
+        by_tokio_postgres(&mut client, "tokio-postgres", ORDER).await?;
+        by_sqlx(&PgPool::connect(&url).await?, "sqlx", ORDER).await?;
+
+        let python = format!(
+            "import json, psycopg\nconnection = psycopg.connect('{url}')\norder_id, order = 'python', {ORDER}\n{}\n\
+             connection.commit()",
+            manual.code_block("python")?
+        );
+        languages::output(languages::python(&python).await?).await?;
+        let node = format!(
+            "import pg from 'pg'; const client = new pg.Client('{url}'); await client.connect();\n\
+             const orderId = 'node', order = {ORDER};\n{}\nawait client.end();",
+            manual.code_block("js")?
+        );
+        languages::output(languages::node(&node).await?).await?;
+
+        // For Java and C#, run only the SQL, with the parameter types that JDBC and Npgsql use for strings.
+        for (language, text) in [("java", Type::VARCHAR), ("csharp", Type::TEXT)] {
+            let mut strings = manual.code_block(language)?.split('"');
+            let statement = strings.find(|text| text.starts_with("select ")).context("find a statement")?;
+            let statement = statement.replacen('?', "$1", 1).replacen('?', "$2", 1);
+            let statement = client.prepare_typed(&statement, &[text.clone(), text]).await?;
+            client.execute(&statement, &[&language, &ORDER]).await?;
+        }
+
+        let expected: serde_json::Value = serde_json::from_str(ORDER)?;
+        let mut found = BTreeSet::new();
+        for _ in 0..6 {
+            let delivery = env.next_message().await?;
+            assert_eq!(
+                serde_json::from_slice::<serde_json::Value>(&delivery.body)?,
+                expected,
+                "{delivery:?}"
+            );
+            assert_eq!(&*delivery.routing_key, "order.placed");
+            found.insert(delivery.text("aggregate_id").unwrap_or_default().to_owned());
+        }
+        let all = ["csharp", "java", "node", "python", "sqlx", "tokio-postgres"];
+        assert!(found.iter().eq(all), "{found:?}");
+        relay.expect_drain().await
+    }
 }

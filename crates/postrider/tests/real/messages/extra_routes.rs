@@ -1,4 +1,4 @@
-//! `[[route]]`: an event as two frameworks read it, whole through the quarantine as well.
+//! `[[route]]` publishes one event as several messages, which are quarantined and retried together.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::{Delivery, Queue, QueueKind};
@@ -8,15 +8,15 @@ use crate::support::{LIMIT, Section, TestEnv, command, expect};
 const MASSTRANSIT: &str = "application/vnd.masstransit+json";
 
 #[tokio::test]
-async fn an_event_reaches_both_frameworks_or_waits_with_both_messages() -> Result<()> {
+async fn event_is_delivered_or_quarantined_with_all_its_messages() -> Result<()> {
     let mut env = TestEnv::new("further").await?;
     let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
     let section = Section::of_manual("Several messages for an event")?;
     std::fs::write(&file, section.code_block("toml")?).context("write the configuration")?;
-    for program in [&mut env.rig.admin, &mut env.rig.program] {
+    for program in [&mut env.base.admin, &mut env.base.program] {
         *program = program.clone().env("POSTRIDER_CONFIG", &file).set("retry.attempts", "1");
     }
-    let (url, name) = (env.rig.scope.amqp_url(), env.rig.scope.named("masstransit"));
+    let (url, name) = (env.scope.amqp_url(), env.scope.named("masstransit"));
     let other = Queue::bound(&url, &name, QueueKind::Classic, "Shop.Events:OrderPlaced").await?;
 
     let mut relay = env.start_relay().await?;
@@ -31,17 +31,17 @@ async fn an_event_reaches_both_frameworks_or_waits_with_both_messages() -> Resul
     let elsewhere = env.text(insert).await?;
     env.wait_message(&elsewhere).await?;
 
-    env.rig.queue.unbind(env.name(), "#").await?;
+    env.queue.unbind(env.name(), "#").await?;
     let id = env.write_event().await?;
     relay.wait_metric("postrider_quarantine_events", &[], 1.0).await?;
-    let shown = command(&env.rig.admin, "quarantine show").await?.stdout;
-    ensure!(shown.contains(MASSTRANSIT), "find what follows in {shown}");
+    let shown = command(&env.admin, "quarantine show").await?.stdout;
+    ensure!(shown.contains(MASSTRANSIT), "expected the second message in {shown}");
     ensure!(other.take().await?.is_none(), "the second message waits for the first");
-    env.rig.queue.bind(env.name(), "#").await?;
-    expect(&env.rig.admin, "quarantine retry --all", 0).await?;
+    env.queue.bind(env.name(), "#").await?;
+    expect(&env.admin, "quarantine retry --all", 0).await?;
     env.wait_message(&id).await?;
     let envelope = other.wait_take(LIMIT).await?;
-    ensure!(String::from_utf8_lossy(&envelope.body).contains(&id), "find the event in {envelope:?}");
+    ensure!(String::from_utf8_lossy(&envelope.body).contains(&id), "expected the event in {envelope:?}");
     assert_eq!(content_type(&envelope), MASSTRANSIT);
     relay.expect_drain().await?;
     other.delete().await?;

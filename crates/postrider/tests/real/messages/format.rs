@@ -1,4 +1,4 @@
-//! The message as the contract has it: every property, and every header with its AMQP type.
+//! The default message format: every property, and every header with its AMQP type.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use testenv::consumer::{Delivery, Properties, Value};
 
 use crate::support::{LIMIT, TestEnv};
 
-/// Of the quorum queue, not of the message.
+/// A header that the quorum queue adds.
 const DELIVERY_COUNT: &str = "x-delivery-count";
 
 const ID: &str = "0190c5d4-77a1-7e10-8b1c-3f1a2b3c4d5e";
@@ -16,8 +16,8 @@ fn text(text: &str) -> Value {
     Value::Text(text.to_owned())
 }
 
-/// All headers. The position differs from run to run, so that its form is checked, and a quorum queue adds one.
-fn headers(mut delivery: Delivery, expected: &[(&str, Value)]) -> Result<()> {
+/// Compares all headers. The position differs between runs, so only its format is checked.
+fn expect_headers(mut delivery: Delivery, expected: &[(&str, Value)]) -> Result<()> {
     delivery.headers.remove(DELIVERY_COUNT);
     let read = delivery.position().context("read the position")?;
     let position = delivery.text("postrider_position").context("find the position")?;
@@ -30,7 +30,7 @@ fn headers(mut delivery: Delivery, expected: &[(&str, Value)]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_row_of_defaults_becomes_a_message_of_defaults() -> Result<()> {
+async fn minimal_row_gets_the_default_properties() -> Result<()> {
     let env = TestEnv::new("golden defaults").await?;
     let mut relay = env.start_relay().await?;
     let row = env
@@ -58,7 +58,7 @@ async fn a_row_of_defaults_becomes_a_message_of_defaults() -> Result<()> {
     };
     assert_eq!(delivery.properties, properties);
     assert_eq!(delivery.position().context("a position")?.index, 0);
-    headers(
+    expect_headers(
         delivery,
         &[
             ("aggregate_type", text("order")),
@@ -72,10 +72,10 @@ async fn a_row_of_defaults_becomes_a_message_of_defaults() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_row_with_everything_becomes_a_message_with_everything() -> Result<()> {
+async fn every_column_reaches_the_message() -> Result<()> {
     let env = TestEnv::new("golden everything").await?;
-    let elsewhere = env.rig.scope.named("elsewhere");
-    env.rig.queue.bind(&elsewhere, "the.row's #key").await?;
+    let elsewhere = env.scope.named("elsewhere");
+    env.queue.bind(&elsewhere, "the.row's #key").await?;
     let mut relay = env.start_relay().await?;
     env
         .sql
@@ -110,7 +110,7 @@ async fn a_row_with_everything_becomes_a_message_with_everything() -> Result<()>
     };
     assert_eq!(delivery.properties, properties);
     let large = format!("1{}", "0".repeat(300));
-    headers(
+    expect_headers(
         delivery,
         &[
             ("aggregate_type", text("órder")),
@@ -136,7 +136,7 @@ async fn a_row_with_everything_becomes_a_message_with_everything() -> Result<()>
 }
 
 #[tokio::test]
-async fn headers_whose_name_is_ours_are_left_out_and_said_once() -> Result<()> {
+async fn reserved_headers_are_dropped_and_logged_once() -> Result<()> {
     let env = TestEnv::new("golden reserved").await?;
     let mut relay = env.start_relay().await?;
     for aggregate in ["1", "2"] {
@@ -165,7 +165,7 @@ async fn headers_whose_name_is_ours_are_left_out_and_said_once() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_moment_is_sent_as_far_as_it_can_be_carried() -> Result<()> {
+async fn timestamps_outside_the_representable_range_are_omitted() -> Result<()> {
     let env = TestEnv::new("golden moments").await?;
     let mut relay = env.start_relay().await?;
     for (moment, timestamp, header) in [

@@ -1,4 +1,4 @@
-//! Outbox tables of other frameworks, with rows as their producers write them, carried by `outbox.preset`.
+//! `outbox.preset` maps the outbox tables of other frameworks, with rows in the format their producers write.
 
 use std::fmt::Write as _;
 
@@ -13,17 +13,17 @@ use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, expect};
 struct Case {
     preset: &'static str,
     settings: &'static [(&'static str, &'static str)],
-    /// Where its consumers' queues are bound.
+    /// The exchange that the framework's consumers bind to.
     exchange: &'static str,
     table: &'static str,
     rows: &'static str,
-    /// What arrives, as [`print`] has it.
+    /// The expected message, formatted by [`print`].
     messages: &'static str,
-    /// Rows that are to be sent later.
+    /// The number of rows that are scheduled for later delivery.
     scheduled: i64,
 }
 
-/// By the frameworks' own scripts, without what says nothing of an event.
+/// The tables follow each framework's DDL, without the columns that do not affect the message.
 const CASES: [Case; 9] = [
     Case {
         preset: "axon",
@@ -104,7 +104,7 @@ cap-senttime: 11/29/2026 20:11:38
 {"total": 1.50}"#,
         scheduled: 1,
     },
-    // As its Quarkus extension keeps it, which deletes each row in the transaction that inserts it.
+    // The table of Debezium's Quarkus extension, which deletes each row in the inserting transaction.
     Case {
         preset: "debezium",
         settings: &[
@@ -222,16 +222,16 @@ name: shop.OrderPlaced
 ];
 
 #[tokio::test]
-async fn a_frameworks_table_is_carried_by_its_preset() -> Result<()> {
-    let carried = CASES.iter().map(async |case| {
-        let carried = carry(case).await.with_context(|| format!("carry the table of {}", case.preset))?;
-        ensure!(carried == case.messages, "{} has sent other messages:\n{carried}", case.preset);
+async fn presets_map_framework_tables() -> Result<()> {
+    let delivered = CASES.iter().map(async |case| {
+        let delivered = deliver(case).await.with_context(|| format!("relay the table of {}", case.preset))?;
+        ensure!(delivered == case.messages, "{} has sent other messages:\n{delivered}", case.preset);
         Ok(())
     });
-    try_join_all(carried).await.map(drop)
+    try_join_all(delivered).await.map(drop)
 }
 
-async fn carry(case: &Case) -> Result<String> {
+async fn deliver(case: &Case) -> Result<String> {
     let mut scope = Scope::shared(case.preset).await?;
     scope.take_vhost().await?;
     let queue = Queue::bound(&scope.amqp_url(), "all", QueueKind::Classic, case.exchange).await?;
@@ -252,14 +252,14 @@ async fn carry(case: &Case) -> Result<String> {
     let messages = print(&queue.wait_take(LIMIT).await?);
     relay.expect_drain().await?;
     if case.preset == "cap" {
-        // Its ids are in a document, and are found there again, beside one that is none.
+        // `replay` must find an id inside CAP's JSON column, although another row holds invalid JSON.
         let found = program.expect(&["replay", "--id", "1234567890123456789", "--dry-run"]).await?;
         ensure!(found.starts_with("1 event "), "{found}");
     }
-    ensure!(queue.depth().await? == 0, "find one message of {}", case.preset);
+    ensure!(queue.depth().await? == 0, "expected one message of {}", case.preset);
     let later = "select count(*) from postrider.quarantine where reason = 'scheduled'";
     let later: i64 = sql.query_one(later, &[]).await.context("count what is to be sent later")?.get(0);
-    ensure!(later == case.scheduled, "find {} rows that are to be sent later: {later}", case.scheduled);
+    ensure!(later == case.scheduled, "expected {} rows that are to be sent later: {later}", case.scheduled);
     Ok(messages)
 }
 
@@ -272,25 +272,25 @@ fn print(delivery: &Delivery) -> String {
         ("correlation", &properties.correlation_id),
     ] {
         if let Some(value) = value {
-            write!(text, " {name} {value}").expect("text takes text");
+            write!(text, " {name} {value}").expect("writing to a String cannot fail");
         }
     }
     for (name, value) in &delivery.headers {
         match value {
             _ if name == "postrider_position" => {}
-            Value::Text(value) => write!(text, "\n{name}: {value}").expect("text takes text"),
-            value => write!(text, "\n{name}: {value:?}").expect("text takes text"),
+            Value::Text(value) => write!(text, "\n{name}: {value}").expect("writing to a String cannot fail"),
+            value => write!(text, "\n{name}: {value:?}").expect("writing to a String cannot fail"),
         }
     }
     text + "\n" + &String::from_utf8_lossy(&delivery.body)
 }
 
-/// One that is to be sent later holds up nobody, and whoever retries the others does not send it early.
+/// Retrying other events of the same aggregate must not send a scheduled event early.
 #[tokio::test]
-async fn what_is_to_be_sent_later_waits_alone() -> Result<()> {
+async fn scheduled_event_does_not_block_its_aggregate() -> Result<()> {
     let env = TestEnv::new("due").await?;
     env.execute("alter table postrider.outbox add column due text").await?;
-    let program = env.rig.program.clone().set("outbox.due", "due").set("retry.attempts", "1");
+    let program = env.program.clone().set("outbox.due", "due").set("retry.attempts", "1");
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
     let write = async |due: &str| {
@@ -305,26 +305,25 @@ async fn what_is_to_be_sent_later_waits_alone() -> Result<()> {
         let id = write(due).await?;
         env.wait_message(&id).await.with_context(|| format!("due at {due}"))?;
     }
-    // An event that cannot be sent, with what is behind it.
-    env.rig.queue.unbind(env.name(), "#").await?;
+    // Quarantine an unroutable event and two followers, one of them scheduled.
+    env.queue.unbind(env.name(), "#").await?;
     let behind = [write("null").await?, write("'2999-01-01'").await?, write("null").await?];
     relay.wait_metric("postrider_quarantine_events", &[], 4.0).await?;
-    env.rig.queue.bind(env.name(), "#").await?;
-    expect(&env.rig.admin, &format!("quarantine retry --id {}", behind[2]), 0).await?;
+    env.queue.bind(env.name(), "#").await?;
+    expect(&env.admin, &format!("quarantine retry --id {}", behind[2]), 0).await?;
     env.wait_message(&behind[0]).await?;
     env.wait_message(&behind[2]).await?;
     relay.wait_metric("postrider_quarantine_events", &[], 2.0).await?;
-    expect(&env.rig.admin, &format!("quarantine retry --id {later}"), 0).await?;
+    expect(&env.admin, &format!("quarantine retry --id {later}"), 0).await?;
     env.wait_message(&later).await?;
     relay.expect_drain().await
 }
 
-/// The filter's column goes while the relay runs: what comes then is kept and not passed over.
 #[tokio::test]
-async fn a_column_that_goes_loses_nothing() -> Result<()> {
+async fn events_are_quarantined_while_the_filter_column_is_missing() -> Result<()> {
     let env = TestEnv::new("only").await?;
     env.execute("alter table postrider.outbox add column live boolean default true").await?;
-    let program = env.rig.program.clone().set("outbox.only", "live=true");
+    let program = env.program.clone().set("outbox.only", "live=true");
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
     let id = env.write_event().await?;
@@ -334,7 +333,7 @@ async fn a_column_that_goes_loses_nothing() -> Result<()> {
     relay.wait_metric("postrider_quarantine_events", &[], 1.0).await?;
     relay.wait_log("has these columns no more", LIMIT).await?;
     env.execute("alter table postrider.outbox rename alive to live").await?;
-    expect(&env.rig.admin, "quarantine retry --all", 0).await?;
+    expect(&env.admin, "quarantine retry --all", 0).await?;
     env.wait_message(&id).await?;
     relay.expect_drain().await
 }

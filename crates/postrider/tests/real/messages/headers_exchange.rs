@@ -1,4 +1,4 @@
-//! An exchange of the type `headers`: a queue gets what its binding names, whatever the routing key.
+//! Routing through an exchange of type `headers`.
 
 use anyhow::{Context as _, Result};
 use testenv::consumer::{Queue, QueueKind, Value};
@@ -6,11 +6,11 @@ use testenv::consumer::{Queue, QueueKind, Value};
 use crate::support::TestEnv;
 
 #[tokio::test]
-async fn a_queue_that_is_bound_by_headers_gets_exactly_its_events() -> Result<()> {
+async fn queues_receive_only_events_with_matching_headers() -> Result<()> {
     let settings = [("rabbitmq.exchange_type", "headers"), ("outbox.extra", "event_type:header:event_type")];
     let mut env = TestEnv::with_tables("exchange headers", "select 1", &settings).await?;
-    let exchange = env.rig.scope.named("headers");
-    env.rig.program = env.rig.program.clone().set("rabbitmq.exchange", &exchange);
+    let exchange = env.scope.named("headers");
+    env.program = env.program.clone().set("rabbitmq.exchange", &exchange);
     let text = |text: &str| Value::Text(text.to_owned());
     let mut queues = Vec::new();
     for (kind, headers) in [
@@ -18,8 +18,8 @@ async fn a_queue_that_is_bound_by_headers_gets_exactly_its_events() -> Result<()
         ("eu", vec![("region", text("eu"))]),
         ("rest", vec![]),
     ] {
-        let name = env.rig.scope.named(kind);
-        let queue = Queue::declare(env.rig.queue.url(), &name, QueueKind::Classic, &[]).await?;
+        let name = env.scope.named(kind);
+        let queue = Queue::declare(env.queue.url(), &name, QueueKind::Classic, &[]).await?;
         queue.bind_headers(&exchange, &headers).await?;
         queues.push(queue);
     }
@@ -42,11 +42,11 @@ async fn a_queue_that_is_bound_by_headers_gets_exactly_its_events() -> Result<()
     ]) {
         let mut found = Vec::new();
         while let Some(delivery) = queue.take().await? {
-            let words = ["aggregate_type", "event_type", "region"].map(|name| delivery.text(name));
-            let words: Option<Vec<_>> = words.into_iter().collect();
-            found.push(words.context("find the headers")?.join(" "));
+            let values = ["aggregate_type", "event_type", "region"].map(|name| delivery.text(name));
+            let values: Option<Vec<_>> = values.into_iter().collect();
+            found.push(values.context("find the headers")?.join(" "));
         }
-        // Lanes may overtake each other.
+        // Events of different aggregates may arrive in any order.
         found.sort();
         assert_eq!(found, expected, "{}", queue.name());
     }

@@ -1,4 +1,4 @@
-//! The body: the payload's bytes exactly as Postgres prints the column, whatever its type.
+//! The message body for each type of payload column.
 
 use anyhow::Result;
 use testenv::Scope;
@@ -19,7 +19,7 @@ async fn a_null_payload_is_an_empty_body_with_a_header() -> Result<()> {
     assert_eq!(delivery.body, b"");
     assert_eq!(delivery.headers.get("payload_null"), Some(&Value::Bool(true)));
     assert_eq!(delivery.properties.content_type.as_deref(), Some("application/json"));
-    // JSON's null is a payload.
+    // A JSON null is an ordinary payload, unlike an SQL NULL.
     env.execute(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
              values ('order', '1', 'null', 'null')",
@@ -32,13 +32,12 @@ async fn a_null_payload_is_an_empty_body_with_a_header() -> Result<()> {
 }
 
 #[tokio::test]
-async fn other_outboxes_carry_jsonb_text_and_bytea() -> Result<()> {
+async fn jsonb_text_and_bytea_payloads_are_sent_unchanged() -> Result<()> {
     let mut env = TestEnv::uninitialized(Scope::shared("payload types").await?).await?;
     let tables = ["public.json_b", "public.text", "\"Über\".\"by.tea\""];
     let list = tables.join(",");
-    env.rig.admin = env.rig.admin.clone().set("outbox.table", &list);
-    env.rig.program = env.rig.program.clone().set("outbox.table", &list);
-    // Tables of the user's own: `init` creates everything else.
+    env.set("outbox.table", &list);
+    // Create the outbox tables first. `init` creates the remaining objects.
     env.execute("create schema \"Über\"").await?;
     for (table, payload) in tables.iter().zip(["jsonb", "text", "bytea"]) {
         env.execute(&format!(
@@ -47,8 +46,8 @@ async fn other_outboxes_carry_jsonb_text_and_bytea() -> Result<()> {
         ))
         .await?;
     }
-    expect(&env.rig.admin, "init", 0).await?;
-    env.rig.grant().await?;
+    expect(&env.admin, "init", 0).await?;
+    env.grant().await?;
     let mut relay = env.start_relay().await?;
 
     let all: Vec<String> = (0..=255_u8).map(|byte| format!("{byte:02x}")).collect();
@@ -88,7 +87,7 @@ async fn other_outboxes_carry_jsonb_text_and_bytea() -> Result<()> {
                 app_id: Some("postrider".to_owned()),
                 ..Properties::default()
             },
-            "a column that is not there is not sent"
+            "absent columns produce no properties"
         );
     }
     relay.expect_drain().await

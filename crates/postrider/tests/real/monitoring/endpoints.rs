@@ -1,11 +1,11 @@
-//! The pages for machines and the log.
+//! The HTTP endpoints and the log formats.
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
-/// Section 7 of the contract, and what is held.
+/// Every metric that the relay exports, sorted.
 const METRICS: [&str; 22] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
@@ -31,7 +31,7 @@ const METRICS: [&str; 22] = [
     "postrider_unreported_events",
 ];
 
-/// The metrics of a page, by their TYPE lines, sorted; every series has the slot's label.
+/// Returns the sorted metric names on a page, and checks that every series has the `slot` label.
 fn metrics(page: &str, slot: &str) -> Vec<String> {
     let label = format!("slot={slot:?}");
     for line in page.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
@@ -44,16 +44,15 @@ fn metrics(page: &str, slot: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_page_answers_from_the_start_to_the_end() -> Result<()> {
+async fn endpoints_respond_before_and_after_connecting() -> Result<()> {
     let env = TestEnv::new("pages").await?;
-    // Nobody answers there: everything is still to come.
-    let away = env
-        .rig
+    // All series must exist before the relay has connected to either server.
+    let unreachable = env
         .program
         .clone()
         .set("postgres.url", "postgres://a@127.0.0.1:1/b")
         .set("rabbitmq.url", "amqp://127.0.0.1:1");
-    let mut relay = RelayProcess::start(&away)?;
+    let mut relay = RelayProcess::start(&unreachable)?;
     let page = relay.get("/metrics").await?;
     assert_eq!(metrics(&page.body, env.name()), METRICS);
     assert_eq!(relay.get("/livez").await?.status, 200);
@@ -65,7 +64,7 @@ async fn every_page_answers_from_the_start_to_the_end() -> Result<()> {
     env.wait_message(&id).await?;
     relay.wait_metric("postrider_events_published_total", &[], 1.0).await?;
     let page = relay.get("/metrics").await?;
-    assert_eq!(metrics(&page.body, env.name()), METRICS, "no series comes or goes");
+    assert_eq!(metrics(&page.body, env.name()), METRICS, "the set of metrics is constant");
     assert!(page.head.to_lowercase().contains("content-type: text/plain; version=0.0.4"), "{}", page.head);
     let figures = relay.metrics().await?;
     for (name, labels, value) in [
@@ -83,7 +82,7 @@ async fn every_page_answers_from_the_start_to_the_end() -> Result<()> {
     let ready = relay.get("/readyz").await?;
     assert_eq!((ready.status, ready.body.trim()), (200, r#"{"ready":true}"#));
     assert!(ready.head.to_lowercase().contains("content-type: application/json"), "{}", ready.head);
-    // The report follows within its interval, and the slot after it.
+    // The position is reported within `postgres.report_every_ms`.
     relay.wait_metric("postrider_unreported_events", &[], 0.0).await?;
     let status = relay.status().await?;
     for key in [
@@ -100,7 +99,7 @@ async fn every_page_answers_from_the_start_to_the_end() -> Result<()> {
         "slot_bytes",
         "events",
     ] {
-        assert!(status.get(key).is_some(), "find {key} in {status}");
+        assert!(status.get(key).is_some(), "expected {key} in {status}");
     }
     assert_eq!((&status["slot"], &status["broker"]), (&env.name().into(), &"ready".into()));
     assert_eq!((&status["outstanding"]["events"], &status["events"]["published"]), (&0.into(), &1.into()));
@@ -108,16 +107,15 @@ async fn every_page_answers_from_the_start_to_the_end() -> Result<()> {
     relay.expect_drain().await
 }
 
-/// Every line is one JSON object; returns them.
-fn objects(log: &[String]) -> Result<Vec<Value>> {
+fn parse_json_lines(log: &[String]) -> Result<Vec<Value>> {
     let read = |line: &String| serde_json::from_str(line).with_context(|| format!("read the line {line}"));
     log.iter().map(read).collect()
 }
 
 #[tokio::test]
-async fn a_json_log_is_one_object_a_line() -> Result<()> {
+async fn json_log_has_one_object_per_line() -> Result<()> {
     let env = TestEnv::new("json log").await?;
-    let program = env.rig.program.clone().set("log.format", "json");
+    let program = env.program.clone().set("log.format", "json");
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
     env.execute(
@@ -127,7 +125,7 @@ async fn a_json_log_is_one_object_a_line() -> Result<()> {
     .await?;
     env.wait_states(&[("1", "parked")]).await?;
     relay.expect_drain().await?;
-    let lines = objects(&relay.log())?;
+    let lines = parse_json_lines(&relay.log())?;
     let event = lines.iter().find(|line| line["reason"] == "bad_header").context("the quarantined event")?;
     assert_eq!(event["level"], "WARN");
     assert!(event["position"].as_str().is_some_and(|position| position.ends_with("/0")), "{event}");
@@ -140,29 +138,29 @@ async fn a_json_log_is_one_object_a_line() -> Result<()> {
     env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
     let mut relay = RelayProcess::start(&program)?;
     relay.expect_exit(1).await?;
-    let lines = objects(&relay.log())?;
-    let stop = lines.iter().find(|line| line["level"] == "ERROR").context("the stop")?;
+    let lines = parse_json_lines(&relay.log())?;
+    let error = lines.iter().find(|line| line["level"] == "ERROR").context("find the fatal error")?;
     assert!(
-        stop["message"].as_str().is_some_and(|text| text.contains("\n  cure: postrider recover")),
-        "{stop}"
+        error["message"].as_str().is_some_and(|text| text.contains("\n  cure: postrider recover")),
+        "{error}"
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn the_most_talkative_log_shows_no_payload_and_no_secret() -> Result<()> {
+async fn trace_log_contains_no_payloads_or_secrets() -> Result<()> {
     let env = TestEnv::new("trace log").await?;
     let level = "trace,lapin=trace,lapin::returned_messages=trace,amq_protocol=trace,tokio_postgres=trace,\
                  pgwire_replication=trace,async_rs=trace,hyper=trace,rustls=trace";
-    let program = env.rig.program.clone().set("log.level", level).set("retry.attempts", "2");
+    let program = env.program.clone().set("log.level", level).set("retry.attempts", "2");
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
-    let nobody = env.rig.scope.named("nobody");
-    // Delivered, refused, and closing the channel.
+    let missing_exchange = env.scope.named("nobody");
+    // One event is delivered, one has an invalid header, and one makes the broker close the channel.
     for columns in [
         ("headers", r#"{"h": "p4yl04d"}"#.to_owned()),
         ("headers", r#"{"h": ["p4yl04d"]}"#.to_owned()),
-        ("exchange", nobody),
+        ("exchange", missing_exchange),
     ] {
         let (column, value) = columns;
         env.execute(&format!(
@@ -174,20 +172,20 @@ async fn the_most_talkative_log_shows_no_payload_and_no_secret() -> Result<()> {
     env.next_message().await?;
     relay.wait_log("reason=channel_closed", LIMIT).await?;
     relay.wait_log("reason=bad_header", LIMIT).await?;
-    // Returned: the broker hands the whole message back.
-    let unbound = env.rig.queue.clone();
+    // The broker returns an unroutable message together with its body.
+    let unbound = env.queue.clone();
     unbound.delete().await?;
     env.write_event().await?;
     relay.wait_log("reason=unrouted", LIMIT).await?;
-    // And back from the table.
+    // A retry reads the payloads back from the quarantine table.
     let rows = env.wait_rows("three rows", |rows| rows.len() == 3).await?;
     assert!(rows.iter().any(|row| row["reason"] == "unrouted"), "{rows:?}");
-    let (printed, _) = expect(&env.rig.admin, "quarantine retry --all", 1).await?;
+    let (printed, _) = expect(&env.admin, "quarantine retry --all", 1).await?;
     assert!(printed.contains("3 parked again"), "{printed}");
     relay.expect_drain().await?;
-    assert!(relay.count_lines(" DEBUG ") > 0, "it is talkative:\n{}", relay.log_text());
+    assert!(relay.count_lines(" DEBUG ") > 0, "expected debug lines:\n{}", relay.log_text());
     drop(relay);
-    // A server that refuses the login quotes nothing of it.
-    let url = env.rig.scope.postgres_url("postrider_relay", "wr0ng-secret");
+    // A failed login must not log the password.
+    let url = env.scope.postgres_url("postrider_relay", "wr0ng-secret");
     expect_fatal_error(&program.set("postgres.url", url), &["28P01"]).await.map(drop)
 }

@@ -1,4 +1,5 @@
-//! A mark is planted in every secret, payload and header; then everything that is printed, logged or shown is searched.
+//! Puts a marker into every secret, payload and header, then searches all output, logs and HTTP responses for
+//! it.
 
 use std::path::PathBuf;
 
@@ -7,13 +8,13 @@ use testenv::relay::Program;
 
 use crate::support::{LIMIT, TestEnv};
 
-/// Part of everything that nobody may see.
+/// Appears in every value that must stay private.
 const MARK: &str = "c4nary";
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-/// What libraries log is asked for as well.
+/// Also enables the most detailed logging of the dependencies.
 const LIBRARIES: &str = "lapin=trace,lapin::returned_messages=trace,amq_protocol=trace,tokio_postgres=trace,\
                          pgwire_replication=trace,async_rs=trace,hyper=trace,rustls=trace,axum=trace,h2=trace";
-/// `/events` would not end; it is a page of its own tests.
+/// `/events` is an endless stream and is tested in `tail.rs`.
 const PAGES: [&str; 7] = ["/", "/livez", "/readyz", "/readyz?standby=ok", "/metrics", "/status", "/nowhere"];
 const COMMANDS: [&str; 22] = [
     "config",
@@ -40,7 +41,7 @@ const COMMANDS: [&str; 22] = [
     "--version",
 ];
 
-/// What was searched so far.
+/// Counts the output that has been searched.
 #[derive(Default)]
 struct Search {
     outputs: usize,
@@ -48,8 +49,8 @@ struct Search {
 }
 
 impl Search {
-    /// The mark stands nowhere: not as it is, and not as bytes are printed.
-    fn look(&mut self, what: &str, text: &str) {
+    /// Checks that the marker appears neither as text nor as hexadecimal or decimal bytes.
+    fn check(&mut self, what: &str, text: &str) {
         let lower = text.to_lowercase();
         let hex: Vec<String> = MARK.bytes().map(|byte| format!("{byte:02x}")).collect();
         let list: Vec<String> = MARK.bytes().map(|byte| byte.to_string()).collect();
@@ -60,22 +61,22 @@ impl Search {
         self.bytes += text.len();
     }
 
-    /// Runs a command; whatever comes of it is clean.
-    async fn command(&mut self, program: &Program, words: &str) -> Result<()> {
-        let output = program.output(&words.split(' ').collect::<Vec<_>>()).await?;
-        ensure!(output.code.is_some_and(|code| code != 101), "run {words} without a panic: {output}");
-        self.look(words, &output.stdout);
-        self.look(words, &output.stderr);
+    /// Runs a command and checks its output, whether or not it succeeds.
+    async fn command(&mut self, program: &Program, args: &str) -> Result<()> {
+        let output = program.output(&args.split(' ').collect::<Vec<_>>()).await?;
+        ensure!(output.code.is_some_and(|code| code != 101), "run {args} without a panic: {output}");
+        self.check(args, &output.stdout);
+        self.check(args, &output.stderr);
         Ok(())
     }
 }
 
-/// Files with secrets, gone with the value.
+/// A temporary folder for secret files.
 struct Files(PathBuf);
 
 impl Files {
     fn new(env: &TestEnv) -> Result<Self> {
-        let folder = std::env::temp_dir().join(env.rig.scope.named("files"));
+        let folder = std::env::temp_dir().join(env.scope.named("files"));
         std::fs::create_dir(&folder).context("make a folder")?;
         Ok(Self(folder))
     }
@@ -93,21 +94,18 @@ impl Drop for Files {
     }
 }
 
-/// The relay with logins of this test's own, by URLs and by files.
+/// Two configurations with marked passwords: one has them in the URLs, the other in files.
 async fn programs(env: &TestEnv, files: &Files) -> Result<[Program; 2]> {
-    let (role, user) = (env.rig.scope.named("role"), env.rig.scope.named("user"));
+    let (role, user) = (env.scope.named("role"), env.scope.named("user"));
     let attributes =
         "login replication password 'c4nary-postgres' in role postrider_relay, postrider_operator";
     env.execute(&format!("create role {role} {attributes}")).await?;
-    let ctl = env.rig.scope.ctl();
+    let ctl = env.scope.ctl();
     ctl.add_user(&user, "c4nary-rabbitmq").await?;
     ctl.set_permissions("/", &user, [".*", ".*", ".*"]).await?;
-    let (postgres, rabbitmq) = (
-        env.rig.scope.postgres_url(&role, "c4nary-postgres"),
-        env.rig.scope.amqp_url_for(&user, "c4nary-rabbitmq"),
-    );
+    let (postgres, rabbitmq) =
+        (env.scope.postgres_url(&role, "c4nary-postgres"), env.scope.amqp_url_for(&user, "c4nary-rabbitmq"));
     let base = env
-        .rig
         .program
         .clone()
         .set("rabbitmq.management_url", "http://a:c4nary-management@127.0.0.1:1")
@@ -122,13 +120,13 @@ async fn programs(env: &TestEnv, files: &Files) -> Result<[Program; 2]> {
     Ok([by_urls, by_files])
 }
 
-/// Delivered; refused for its header; closing the channel.
+/// Writes a valid event, one with an invalid header, and one that makes the broker close the channel.
 async fn write_events(env: &TestEnv) -> Result<()> {
-    let nobody = env.rig.scope.named("nobody");
+    let missing_exchange = env.scope.named("nobody");
     for (column, value) in [
         ("headers", r#"{"h": "c4nary-header"}"#),
         ("headers", r#"{"h": ["c4nary-header"]}"#),
-        ("exchange", &*nobody),
+        ("exchange", &*missing_exchange),
     ] {
         let insert = format!(
             "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, {column})
@@ -140,17 +138,17 @@ async fn write_events(env: &TestEnv) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_secret_that_is_planted_anywhere_is_shown_nowhere() -> Result<()> {
+async fn secrets_never_appear_in_any_output() -> Result<()> {
     let env = TestEnv::new("secrets").await?;
     let files = Files::new(&env)?;
     let mut search = Search::default();
     let programs = programs(&env, &files).await?;
 
-    // Logs and pages of a relay at work, at every level and in both formats.
+    // Check the log and the HTTP responses at every log level and in both formats.
     for (at, level) in LEVELS.into_iter().enumerate() {
         for (format, program) in ["text", "json"].into_iter().zip(&programs) {
             let level = if at < 3 { level.to_owned() } else { format!("{level},{LIBRARIES}") };
-            // Below `info` nobody says where the pages are.
+            // Below `info` the HTTP address is not logged, so only the log can be checked.
             let program = program.clone().set("log.format", format).set("log.level", level);
             let mut relay = program.run()?;
             write_events(&env).await?;
@@ -158,49 +156,51 @@ async fn a_secret_that_is_planted_anywhere_is_shown_nowhere() -> Result<()> {
                 relay.wait_ready(LIMIT).await?;
                 for page in PAGES {
                     let answer = relay.get(page).await?;
-                    search.look(page, &format!("{}{}", answer.head, answer.body));
+                    search.check(page, &format!("{}{}", answer.head, answer.body));
                 }
             }
             relay.terminate(LIMIT).await?;
-            search.look("the log", &relay.log_text());
+            search.check("the log", &relay.log_text());
         }
     }
-    for words in COMMANDS {
-        search.command(&programs[0], words).await?;
+    for args in COMMANDS {
+        search.command(&programs[0], args).await?;
     }
-    for words in ["config", "doctor --json", "status --json"] {
-        search.command(&programs[1], words).await?;
+    for args in ["config", "doctor --json", "status --json"] {
+        search.command(&programs[1], args).await?;
     }
-    refusals(&env, &files, &mut search).await?;
+    check_error_messages(&env, &files, &mut search).await?;
     println!("{} outputs of {} bytes searched, no secret found", search.outputs, search.bytes);
     Ok(())
 }
 
-/// Errors of every kind: each names what is wrong, and not the secret beside it.
-async fn refusals(env: &TestEnv, files: &Files, search: &mut Search) -> Result<()> {
-    let program = &env.rig.program;
-    let wrong = env.rig.scope.postgres_url("postrider_relay", "c4nary-wrong");
-    let broken = files.write("broken.toml", "[postgres]\nurl = 'postgres://a:c4nary-toml@b/c\n")?;
-    let bad = files.write("bad.toml", "[rabbitmq]\nurl = 'http://a:c4nary-toml@b/c'\n")?;
+/// Checks that errors about invalid settings do not quote the secrets in them.
+async fn check_error_messages(env: &TestEnv, files: &Files, search: &mut Search) -> Result<()> {
+    let program = &env.program;
+    let wrong = env.scope.postgres_url("postrider_relay", "c4nary-wrong");
+    let broken = files.write("broken.toml", "[postgres]\nurl = 'postgres://a:c4nary-toml@127.0.0.1:1/c\n")?;
+    let bad = files.write("bad.toml", "[rabbitmq]\nurl = 'http://a:c4nary-toml@127.0.0.1:1/c'\n")?;
     let key = files.write("key.pem", "-----BEGIN c4nary\nc4nary\n-----BEGIN PRIVATE KEY-----\nc4nary==\n")?;
     let identity =
         |separator: &str| format!("sslcert={key}{separator}sslkey={key}{separator}sslmode=require");
     for program in [
         program.clone().set("postgres.url", wrong),
-        program.clone().set("postgres.url", "postgres://a:c4nary@b:c4nary/d"),
+        program.clone().set("postgres.url", "postgres://a:c4nary@127.0.0.1:c4nary/d"),
         program.clone().set("postgres.url", "postgres://a:c4nary@[b/d"),
-        program.clone().set("postgres.url", "postgres://a:c4nary%@b/d"),
-        program.clone().set("postgres.url", "postgres://a:c4nary@b/d?sslmode=c4nary"),
-        program.clone().set("postgres.url", "host=b password=c4nary sslmode='require"),
-        program.clone().set("postgres.url", "mysql://a:c4nary@b/d"),
+        program.clone().set("postgres.url", "postgres://a:c4nary%@127.0.0.1:1/d"),
+        program.clone().set("postgres.url", "postgres://a:c4nary@127.0.0.1:1/d?sslmode=c4nary"),
+        program.clone().set("postgres.url", "host=127.0.0.1 port=1 password=c4nary sslmode='require"),
+        program.clone().set("postgres.url", "mysql://a:c4nary@127.0.0.1:1/d"),
         program.clone().set("postgres.url", format!("postgres://a:c4nary@127.0.0.1:1/d?{}", identity("&"))),
-        program.clone().set("postgres.url", format!("host=127.0.0.1 password=c4nary {}", identity(" "))),
+        program
+            .clone()
+            .set("postgres.url", format!("host=127.0.0.1 port=1 password=c4nary {}", identity(" "))),
         program.clone().set("postgres.url", "postgres://a:c4nary@127.0.0.1:1/d"),
-        program.clone().set("rabbitmq.url", "http://a:c4nary@b"),
-        program.clone().set("rabbitmq.url", "amqp://a:c4nary@b:c4nary"),
-        program.clone().set("rabbitmq.url", "amqp://a:c4nary#@b/"),
-        program.clone().set("rabbitmq.url", "amqp://a:c4nary@b/?heartbeat=x"),
-        program.clone().set("rabbitmq.management_url", "https://a:c4nary@b"),
+        program.clone().set("rabbitmq.url", "http://a:c4nary@127.0.0.1:1"),
+        program.clone().set("rabbitmq.url", "amqp://a:c4nary@127.0.0.1:c4nary"),
+        program.clone().set("rabbitmq.url", "amqp://a:c4nary#@127.0.0.1:1/"),
+        program.clone().set("rabbitmq.url", "amqp://a:c4nary@127.0.0.1:1/?heartbeat=x"),
+        program.clone().set("rabbitmq.management_url", "https://a:c4nary@127.0.0.1:1"),
         program.clone().set("postgres.password", "c4nary"),
         program.clone().set("rabbitmq.password", "c4nary"),
         program.clone().set("http.token", "c4nary"),
@@ -208,13 +208,13 @@ async fn refusals(env: &TestEnv, files: &Files, search: &mut Search) -> Result<(
         program.clone().argument("--config").argument(broken),
         program.clone().argument("--config").argument(bad),
         program.clone().argument("--set").argument("postgres.password=c4nary"),
-        program.clone().argument("--set").argument("postgres.url=postgres://a:c4nary@b/c"),
+        program.clone().argument("--set").argument("postgres.url=postgres://a:c4nary@127.0.0.1:1/c"),
         program.clone().argument("--set").argument("c4nary"),
     ] {
-        for words in ["config", "doctor"] {
-            search.command(&program, words).await?;
+        for args in ["config", "doctor"] {
+            search.command(&program, args).await?;
         }
-        // One that is only refused by a peer would go on trying.
+        // The relay keeps retrying when only a server rejects it, so do not wait for it to exit.
         let mut relay = program.start(&["run"])?;
         let ended = testenv::eventually("the relay to end or to complain", LIMIT, async || {
             let complained =
@@ -227,7 +227,7 @@ async fn refusals(env: &TestEnv, files: &Files, search: &mut Search) -> Result<(
         } else {
             relay.wait_exit(LIMIT).await?;
         }
-        search.look("the log of a refusal", &relay.log_text());
+        search.check("the log of a failed start", &relay.log_text());
     }
     Ok(())
 }

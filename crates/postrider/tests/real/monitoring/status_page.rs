@@ -1,4 +1,4 @@
-//! The page for people, in a real browser.
+//! The HTML status page in a real browser.
 
 use std::path::PathBuf;
 
@@ -9,8 +9,8 @@ use testenv::eventually;
 
 use crate::support::{LIMIT, MARKER, RelayProcess, SECRETS, TestEnv};
 
-/// Every text whose contrast with what is behind it is below WCAG 2.2's level AA (4.5; 3 for large text).
-const FAINT: &str = "
+/// Finds text whose contrast ratio is below WCAG 2.2 level AA: 4.5, or 3 for large text.
+const LOW_CONTRAST: &str = "
     const channels = colour => colour.match(/[\\d.]+/g).map(Number);
     const light = colour => {
         const [r, g, b] = channels(colour).map(c => c / 255).map(c => c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4);
@@ -30,27 +30,27 @@ const FAINT: &str = "
     }
     return faint;";
 
-/// A browser on the page of a relay, and what it has to show.
-struct Reader {
+/// A browser that shows a relay's status page.
+struct StatusPage {
     browser: Browser,
-    pictures: PathBuf,
+    screenshots: PathBuf,
 }
 
-impl Reader {
+impl StatusPage {
     async fn open(address: &str) -> Result<Self> {
         let browser = Browser::start().await?;
         browser.open(&format!("http://{address}/")).await?;
-        let pictures = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("page");
-        std::fs::create_dir_all(&pictures).context("create a folder for pictures")?;
-        Ok(Self { browser, pictures })
+        let screenshots = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("page");
+        std::fs::create_dir_all(&screenshots).context("create a folder for pictures")?;
+        Ok(Self { browser, screenshots })
     }
 
-    /// Waits until the visible text has all of `words`; returns it.
-    async fn wait_text(&self, words: &[&str]) -> Result<String> {
+    /// Waits until the visible text contains every phrase, and returns the text.
+    async fn wait_text(&self, phrases: &[&str]) -> Result<String> {
         let mut last = String::new();
-        let seen = eventually(format!("the page to say {words:?}"), LIMIT, async || {
+        let seen = eventually(format!("the page to say {phrases:?}"), LIMIT, async || {
             last = self.text("return document.body.innerText").await?;
-            Ok(words.iter().all(|word| last.contains(word)).then(|| last.clone()))
+            Ok(phrases.iter().all(|phrase| last.contains(phrase)).then(|| last.clone()))
         });
         let seen = seen.await;
         seen.with_context(|| format!("the page says:\n{last}"))
@@ -61,17 +61,19 @@ impl Reader {
         value.as_str().map(str::to_owned).with_context(|| format!("read a text, not {value}"))
     }
 
-    /// Waits until the page has renewed itself.
-    async fn wait_renewal(&self) -> Result<()> {
+    async fn wait_refresh(&self) -> Result<()> {
         const TIME: &str = "return document.querySelector('header time').innerText";
         let before = self.text(TIME).await?;
-        eventually("the page to renew itself", LIMIT, async || {
-            Ok((self.text(TIME).await? != before).then_some(()))
-        })
+        eventually(
+            "the page to refresh",
+            LIMIT,
+            async || Ok((self.text(TIME).await? != before).then_some(())),
+        )
         .await
     }
 
-    /// It can be read at this width, in both schemes; leaves a picture of each.
+    /// Checks layout and contrast at this width in the light and dark schemes, and saves a screenshot of
+    /// each.
     async fn expect_readable(&self, width: u32) -> Result<()> {
         for dark in [false, true] {
             let mut look = Look { width, height: 800, dark };
@@ -81,12 +83,12 @@ impl Reader {
                 .run("const e = document.documentElement; return [e.scrollWidth, e.scrollHeight]")
                 .await?;
             ensure!(sizes[0] == width, "fit {width} pixels: the page is {sizes} wide and high");
-            let faint = self.browser.run(FAINT).await?;
-            ensure!(faint == json!([]), "read every text (dark: {dark}): {faint}");
+            let faint = self.browser.run(LOW_CONTRAST).await?;
+            ensure!(faint == json!([]), "low contrast (dark: {dark}): {faint}");
             look.height = u32::try_from(sizes[1].as_u64().context("read the height")?)?;
             self.browser.look(look).await?;
             let name = format!("{width}-{}.png", if dark { "dark" } else { "light" });
-            std::fs::write(self.pictures.join(name), self.browser.picture("png").await?)
+            std::fs::write(self.screenshots.join(name), self.browser.picture("png").await?)
                 .context("write a picture")?;
         }
         Ok(())
@@ -104,94 +106,103 @@ impl Reader {
         anyhow::bail!("reach {selector} with the keyboard");
     }
 
-    /// Nothing on it, seen or not, that must not be there.
-    async fn expect_discreet(&self) -> Result<()> {
+    /// Checks the page source, including hidden elements, for passwords and payloads.
+    async fn expect_no_secrets(&self) -> Result<()> {
         let source = self.browser.source().await?;
         for secret in SECRETS {
             ensure!(!source.contains(secret), "keep {secret} off the page:\n{source}");
         }
-        ensure!(source.contains("Effective configuration"), "see the whole page:\n{source}");
+        ensure!(source.contains("Effective configuration"), "expected the whole page:\n{source}");
         Ok(())
     }
 }
 
-#[tokio::test]
-async fn a_person_sees_how_the_relay_is() -> Result<()> {
-    let env = TestEnv::new("page").await?;
-    let mut relay = env.start_relay().await?;
-    let address = relay.http_address().await?;
-    let reader = Reader::open(&address).await?;
-    let browser = &reader.browser;
-    reader
-        .wait_text(&["Streaming", "0 since the start", "None.", "Empty.", "PostgreSQL", env.name()])
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn page_shows_live_state_and_is_accessible() -> Result<()> {
+        let env = TestEnv::new("page").await?;
+        let mut relay = env.start_relay().await?;
+        let address = relay.http_address().await?;
+        let page = StatusPage::open(&address).await?;
+        let browser = &page.browser;
+        page.wait_text(&["Streaming", "0 since the start", "None.", "Empty.", "PostgreSQL", env.name()])
+            .await?;
+        browser.run("window.sameDocument = true").await?;
+
+        // The page updates without a reload.
+        let id = env.write_event().await?;
+        env.wait_message(&id).await?;
+        page.wait_text(&["1 since the start"]).await?;
+        env.execute(&format!(
+            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, headers)
+                 values ('order', '1', '<b id=\"injected\">', '\"{MARKER}\"', '{{\"<i>\": [\"{MARKER}\"]}}')"
+        ))
         .await?;
-    browser.run("window.sameDocument = true").await?;
+        page.wait_text(&["bad_header", "event quarantined: "]).await?;
+        ensure!(
+            browser.run("return document.getElementById('injected')").await?.is_null(),
+            "HTML was injected"
+        );
 
-    // It follows without being loaded anew.
-    let id = env.write_event().await?;
-    env.wait_message(&id).await?;
-    reader.wait_text(&["1 since the start"]).await?;
-    env.execute(&format!(
-        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, headers)
-             values ('order', '1', '<b id=\"injected\">', '\"{MARKER}\"', '{{\"<i>\": [\"{MARKER}\"]}}')"
-    ))
-    .await?;
-    reader.wait_text(&["bad_header", "event quarantined: "]).await?;
-    ensure!(browser.run("return document.getElementById('injected')").await?.is_null(), "keep markup out");
+        // The suggested commands work as printed.
+        let commands =
+            browser.run("return [...document.querySelectorAll('.command code')].map(code => code.innerText)");
+        let commands: Vec<String> = serde_json::from_value(commands.await?)?;
+        ensure!(commands.len() == 2, "expected two commands: {commands:?}");
+        let args: Vec<&str> = commands[0].split(' ').skip(1).collect();
+        let listed = env.admin.expect(&args).await?;
+        ensure!(listed.contains("bad_header"), "list the event by {commands:?}: {listed}");
 
-    // The commands on it are those to type.
-    let commands =
-        browser.run("return [...document.querySelectorAll('.command code')].map(code => code.innerText)");
-    let commands: Vec<String> = serde_json::from_value(commands.await?)?;
-    ensure!(commands.len() == 2, "find two commands: {commands:?}");
-    let words: Vec<&str> = commands[0].split(' ').skip(1).collect();
-    let listed = env.rig.admin.expect(&words).await?;
-    ensure!(listed.contains("bad_header"), "list the event by {commands:?}: {listed}");
+        // Focus and expanded sections survive a refresh.
+        page.tab_to(".copy").await?;
+        browser.press(ENTER).await?;
+        let copied = "return ['Copied', 'Selected'].includes(document.querySelector('.copy').innerText)";
+        eventually("the command to be copied", LIMIT, async || {
+            Ok((browser.run(copied).await? == true).then_some(()))
+        })
+        .await?;
+        page.tab_to("summary").await?;
+        browser.press(ENTER).await?;
+        page.wait_refresh().await?;
+        let kept = "return document.activeElement === document.querySelector('details[open] summary') && sameDocument";
+        ensure!(browser.run(kept).await? == true, "the refresh lost the focus or closed a section");
+        page.wait_text(&["[postgres]", ":***@"]).await?;
 
-    // What a person has opened, and where the focus is, survives a renewal.
-    reader.tab_to(".copy").await?;
-    browser.press(ENTER).await?;
-    let copied = "return ['Copied', 'Selected'].includes(document.querySelector('.copy').innerText)";
-    eventually("the command to be copied", LIMIT, async || {
-        Ok((browser.run(copied).await? == true).then_some(()))
-    })
-    .await?;
-    reader.tab_to("summary").await?;
-    browser.press(ENTER).await?;
-    reader.wait_renewal().await?;
-    let kept =
-        "return document.activeElement === document.querySelector('details[open] summary') && sameDocument";
-    ensure!(browser.run(kept).await? == true, "keep the focus, and what is open");
-    reader.wait_text(&["[postgres]", ":***@"]).await?;
+        for width in [360, 1280, 2000] {
+            page.expect_readable(width).await?;
+        }
+        page.expect_no_secrets().await?;
+        let console = browser.console().await?;
+        ensure!(console.is_empty(), "keep the console empty: {console:?}");
 
-    for width in [360, 1280, 2000] {
-        reader.expect_readable(width).await?;
+        // The page hides stale figures while the relay is down, and reconnects afterwards.
+        relay.kill().await?;
+        let text = page.wait_text(&["No answer from the relay"]).await?;
+        ensure!(
+            !text.contains("Streaming") && !text.contains("1 since the start"),
+            "hide old figures:\n{text}"
+        );
+        let program = env.program.clone().set("http.listen", &address);
+        let mut relay = RelayProcess::start(&program.clone().set("rabbitmq.url", "amqp://127.0.0.1:1"))?;
+        page.wait_text(&["Waiting for RabbitMQ", "connect to 127.0.0.1:1: ", "reconnecting"]).await?;
+        relay.expect_drain().await?;
+        let mut relay = RelayProcess::start(&program)?;
+        relay.wait_ready(LIMIT).await?;
+        page.wait_text(&["Streaming", "bad_header"]).await?;
+
+        // The page also works without JavaScript.
+        browser.devtools("Emulation.setScriptExecutionDisabled", &json!({"value": true})).await?;
+        browser.open(&format!("http://{address}/")).await?;
+        let published = async |count: &str| {
+            Ok(browser.source().await?.contains(&format!("{count} since the start")).then_some(()))
+        };
+        eventually("the whole page", LIMIT, async || published("0").await).await?;
+        page.expect_no_secrets().await?;
+        env.write_event().await?;
+        eventually("the page to be loaded anew", LIMIT, async || published("the page to reload").await)
+            .await?;
+        relay.expect_drain().await
     }
-    reader.expect_discreet().await?;
-    let console = browser.console().await?;
-    ensure!(console.is_empty(), "keep the console empty: {console:?}");
-
-    // A relay that is gone is not shown as it was, and is found again.
-    relay.kill().await?;
-    let text = reader.wait_text(&["No answer from the relay"]).await?;
-    ensure!(!text.contains("Streaming") && !text.contains("1 since the start"), "hide old figures:\n{text}");
-    let program = env.rig.program.clone().set("http.listen", &address);
-    let mut relay = RelayProcess::start(&program.clone().set("rabbitmq.url", "amqp://127.0.0.1:1"))?;
-    reader.wait_text(&["Waiting for RabbitMQ", "connect to 127.0.0.1:1: ", "reconnecting"]).await?;
-    relay.expect_drain().await?;
-    let mut relay = RelayProcess::start(&program)?;
-    relay.wait_ready(LIMIT).await?;
-    reader.wait_text(&["Streaming", "bad_header"]).await?;
-
-    // All of it without scripts.
-    browser.devtools("Emulation.setScriptExecutionDisabled", &json!({"value": true})).await?;
-    browser.open(&format!("http://{address}/")).await?;
-    let published = async |count: &str| {
-        Ok(browser.source().await?.contains(&format!("{count} since the start")).then_some(()))
-    };
-    eventually("the whole page", LIMIT, async || published("0").await).await?;
-    reader.expect_discreet().await?;
-    env.write_event().await?;
-    eventually("the page to be loaded anew", LIMIT, async || published("1").await).await?;
-    relay.expect_drain().await
 }

@@ -1,4 +1,5 @@
-//! `/events` and `postrider tail`: what becomes of each event, never its payload, and never at the relay's cost.
+//! `/events` and `postrider tail` report the outcome of each event without exposing payloads or slowing the
+//! relay.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +14,18 @@ use tokio::net::TcpStream;
 
 use crate::support::{LIMIT, MARKER, RelayProcess, TestEnv, expect};
 
-/// A reader of the stream that says nothing of what it reads.
+/// Subscribes to `/events` without reading any events yet.
 async fn open(relay: &RelayProcess, query: &str) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(relay.http_address().await?).await?;
     stream.write_all(format!("GET /events{query} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-    // The first part of the answer is there when the reader is.
+    // The subscription is active once the status line has arrived.
     let mut first = [0; 15];
     stream.read_exact(&mut first).await?;
     ensure!(first == *b"HTTP/1.0 200 OK", "{}", String::from_utf8_lossy(&first));
     Ok(stream)
 }
 
-/// What has come until the end of the stream, line by line.
+/// Reads the stream to its end and parses each line.
 async fn read(mut stream: TcpStream) -> Result<Vec<Value>> {
     let mut text = String::new();
     stream.read_to_string(&mut text).await?;
@@ -33,24 +34,24 @@ async fn read(mut stream: TcpStream) -> Result<Vec<Value>> {
     lines.map(|line| serde_json::from_str(line).with_context(|| format!("read {line}"))).collect()
 }
 
-/// The events of a stream by what became of them.
-fn tally(lines: &[Value]) -> BTreeMap<String, usize> {
-    let mut tally = BTreeMap::new();
+/// Counts the events by verdict and reason.
+fn count_outcomes(lines: &[Value]) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
     for line in lines {
-        let word = |name: &str| line[name].as_str().unwrap_or_default().to_owned();
-        *tally.entry(format!("{} {}", word("verdict"), word("reason"))).or_default() += 1;
+        let field = |name: &str| line[name].as_str().unwrap_or_default().to_owned();
+        *counts.entry(format!("{} {}", field("verdict"), field("reason"))).or_default() += 1;
     }
-    tally
+    counts
 }
 
 #[tokio::test]
-async fn every_event_is_told_as_it_is_counted() -> Result<()> {
+async fn event_stream_agrees_with_the_metrics() -> Result<()> {
     let env = TestEnv::new("events").await?;
-    let program = env.rig.program.clone().set("retry.attempts", "2");
+    let program = env.program.clone().set("retry.attempts", "2");
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
     let all = open(&relay, "").await?;
-    let troubles = open(&relay, "?verdict=quarantined&aggregate=order/bad").await?;
+    let quarantined = open(&relay, "?verdict=quarantined&aggregate=order/bad").await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
     env
@@ -74,37 +75,37 @@ async fn every_event_is_told_as_it_is_counted() -> Result<()> {
         ("quarantined follower", "postrider_events_quarantined_total", "follower"),
         ("quarantined unrouted", "postrider_events_quarantined_total", "unrouted"),
     ];
-    let told = tally(&lines);
-    assert_eq!(told.len(), expected.len(), "{told:?}");
-    for (words, metric, reason) in expected {
+    let streamed = count_outcomes(&lines);
+    assert_eq!(streamed.len(), expected.len(), "{streamed:?}");
+    for (outcome, metric, reason) in expected {
         let labels = [("reason", reason)];
         let labels = if reason.is_empty() { &[][..] } else { &labels };
         let count = counted.sum(metric, labels)?;
-        let found = f64::from(u32::try_from(told.get(words).copied().unwrap_or_default())?);
-        ensure!(found >= 1.0 && (found - count).abs() < 1e-9, "{words}: told {found}, counted {count}");
+        let found = f64::from(u32::try_from(streamed.get(outcome).copied().unwrap_or_default())?);
+        ensure!(found >= 1.0 && (found - count).abs() < 1e-9, "{outcome}: streamed {found}, counted {count}");
     }
     let first = lines.first().context("find an event")?;
     assert_eq!((&first["message_id"], &first["event_type"]), (&id.into(), &"placed".into()));
-    let troubles = read(troubles).await?;
+    let quarantined = read(quarantined).await?;
     assert_eq!(
-        tally(&troubles).into_keys().collect::<Vec<_>>(),
+        count_outcomes(&quarantined).into_keys().collect::<Vec<_>>(),
         ["quarantined bad_header", "quarantined follower"]
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_reader_that_does_not_read_costs_the_relay_nothing_and_learns_what_it_missed() -> Result<()> {
+async fn slow_subscriber_does_not_block_the_relay() -> Result<()> {
     let env = TestEnv::new("slow reader").await?;
     let mut relay = env.start_relay().await?;
     let slow = open(&relay, "").await?;
     let others = [open(&relay, "").await?, open(&relay, "").await?, open(&relay, "").await?];
     let refused = relay.get("/events").await?;
     ensure!(refused.status == 503 && refused.body.starts_with("4 readers"), "{refused:?}");
-    ensure!(relay.get("/events?order=1").await?.status == 400, "what is unknown is refused");
+    ensure!(relay.get("/events?order=1").await?.status == 400, "an unknown parameter was accepted");
     drop(others);
     let events = 20_000;
-    env.rig.write_backlog(&Backlog { transactions: events / 10, events: 10, ..Backlog::default() }).await?;
+    env.write_backlog(&Backlog { transactions: events / 10, events: 10, ..Backlog::default() }).await?;
     relay.wait_metric("postrider_events_published_total", &[], f64::from(events)).await?;
     let (lines, drained) = tokio::join!(read(slow), relay.expect_drain());
     drained?;
@@ -112,34 +113,34 @@ async fn a_reader_that_does_not_read_costs_the_relay_nothing_and_learns_what_it_
     let lost: u64 = lines.iter().filter_map(|line| line["lost"].as_u64()).sum();
     let seen = lines.iter().filter(|line| line["verdict"] == "delivered").count() as u64;
     println!("{seen} seen, {lost} lost");
-    // The end of the relay may cut off its last part.
+    // Shutdown may cut off the end of the stream.
     ensure!(seen > 0 && seen + lost <= u64::from(events), "{seen} were seen, {lost} lost");
     Ok(())
 }
 
-/// Writes events until one of them is printed: the reader may not be there yet.
-async fn write_until(env: &TestEnv, tail: &Relay, seen: usize, right: &str) -> Result<()> {
-    eventually(format!("tail to print {right:?}"), LIMIT, async || {
+/// Writes events until `tail` prints one, because it may not have subscribed yet.
+async fn write_until(env: &TestEnv, tail: &Relay, seen: usize, expected: &str) -> Result<()> {
+    eventually(format!("tail to print {expected:?}"), LIMIT, async || {
         env.write_event().await?;
-        Ok(tail.log()[seen..].iter().any(|line| line.contains(right)).then_some(()))
+        Ok(tail.log()[seen..].iter().any(|line| line.contains(expected)).then_some(()))
     })
     .await
     .with_context(|| tail.log_text())
 }
 
 #[tokio::test]
-async fn tail_prints_events_and_outlives_the_relay() -> Result<()> {
+async fn tail_prints_events_and_reconnects_after_a_restart() -> Result<()> {
     let env = TestEnv::new("tail").await?;
     let mut relay = env.start_relay().await?;
     let address = relay.http_address().await?;
     let at = |program: &Program| program.clone().set("http.listen", &address);
-    let mut tail = at(&env.rig.program).start(&["tail"])?;
+    let mut tail = at(&env.program).start(&["tail"])?;
     write_until(&env, &tail, 0, "\tdelivered\t").await?;
     assert_eq!(tail.log()[0], "time\tposition\taggregate\ttype\tverdict\tdelay");
     relay.expect_drain().await?;
     tail.wait_log("lost the relay on http://", LIMIT).await?;
     let seen = tail.log().len();
-    let mut relay = RelayProcess::start(&at(&env.rig.program))?;
+    let mut relay = RelayProcess::start(&at(&env.program))?;
     relay.wait_ready(LIMIT).await?;
     tail.wait_log_after(seen, "the relay answers again; what passed in between is not shown", LIMIT).await?;
     write_until(&env, &tail, tail.log().len(), "\tdelivered\t").await?;
@@ -148,23 +149,23 @@ async fn tail_prints_events_and_outlives_the_relay() -> Result<()> {
     assert_eq!(tail.wait_exit(LIMIT).await?.code(), Some(0));
     relay.expect_drain().await?;
 
-    let (_, why) = expect(&at(&env.rig.program), "tail", 1).await?;
-    ensure!(why.contains("no relay answers on http://"), "{why}");
-    let (_, why) = expect(&env.rig.program, "tail", 1).await?;
-    ensure!(why.contains("http.listen has port 0") && why.contains("--relay"), "{why}");
+    let (_, stderr) = expect(&at(&env.program), "tail", 1).await?;
+    ensure!(stderr.contains("no relay answers on http://"), "{stderr}");
+    let (_, stderr) = expect(&env.program, "tail", 1).await?;
+    ensure!(stderr.contains("http.listen has port 0") && stderr.contains("--relay"), "{stderr}");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_payload_is_read_from_the_table_by_whoever_may() -> Result<()> {
+async fn tail_payload_requires_select_on_the_outbox() -> Result<()> {
     let env = TestEnv::new("tail payload").await?;
     let mut relay = env.start_relay().await?;
     let address = relay.http_address().await?;
-    let words = ["tail", "--payload", "--json", "--relay", &address];
-    let tail = env.rig.admin.start(&words)?;
+    let args = ["tail", "--payload", "--json", "--relay", &address];
+    let tail = env.admin.start(&args)?;
     write_until(&env, &tail, 0, &format!("\"payload\":\"{{\\\"note\\\": \\\"{MARKER}\\\"}}\"")).await?;
     drop(tail);
-    let tail = env.rig.admin.start(&["tail", "--payload", "--type", "gone", "--relay", &address])?;
+    let tail = env.admin.start(&["tail", "--payload", "--type", "gone", "--relay", &address])?;
     eventually("tail to miss a row", LIMIT, async || {
         env.execute(
             "with one as (insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -177,8 +178,8 @@ async fn a_payload_is_read_from_the_table_by_whoever_may() -> Result<()> {
     .await
     .with_context(|| tail.log_text())?;
     drop(tail);
-    // The relay's own role has no right on the table.
-    let (_, why) = expect(&env.rig.program, &words.join(" "), 1).await?;
-    ensure!(why.contains("grant select on postrider.outbox to postrider_relay"), "{why}");
+    // The relay's role has no privileges on the outbox table.
+    let (_, stderr) = expect(&env.program, &args.join(" "), 1).await?;
+    ensure!(stderr.contains("grant select on postrider.outbox to postrider_relay"), "{stderr}");
     relay.expect_drain().await
 }

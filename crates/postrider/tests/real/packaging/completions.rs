@@ -1,13 +1,13 @@
-//! Completions and manual pages are made from the command line that holds.
+//! Generated shell completions and manual pages.
 
 use std::fs;
 
 use crate::support::postrider;
 
 #[test]
-fn every_shell_gets_a_script_and_every_command_a_page() {
+fn completions_and_manual_pages_are_generated() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
-        // A configuration that cannot be read is none of their business.
+        // These commands must not read the configuration.
         let done = postrider(&[("POSTRIDER_CONFIG", "/nonexistent")], &["completions", shell]);
         let script = String::from_utf8(done.stdout).expect("text");
         assert!(done.status.success() && script.contains("quarantine"), "{shell}: {script}");
@@ -18,10 +18,10 @@ fn every_shell_gets_a_script_and_every_command_a_page() {
     let page =
         |name: &str| fs::read_to_string(folder.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
     let first = page("postrider.1");
-    for words in
+    for phrase in
         ["postrider\\-quarantine(1)", "rabbitmq.exchange", "EXIT STATUS", "POSTRIDER_<SECTION>_<KEY>"]
     {
-        assert!(first.contains(words), "{words} in {first}");
+        assert!(first.contains(phrase), "{phrase} in {first}");
     }
     assert!(page("postrider-slot-advance.1").contains("\\-\\-to"));
     fs::remove_dir_all(folder).expect("remove the pages");

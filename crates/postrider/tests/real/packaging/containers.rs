@@ -1,4 +1,5 @@
-//! The image, and what starts it: Docker Compose and Kubernetes.
+//! The Dockerfile, the Compose file and the Kubernetes manifests refer only to existing files, commands and
+//! settings.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,26 +29,26 @@ fn texts(list: &Yaml) -> Vec<&str> {
     list.as_vec().map_or(&[][..], Vec::as_slice).iter().filter_map(Yaml::as_str).collect()
 }
 
-/// The binary knows these variables and values.
-fn expect_known(variables: &[(&str, &str)], place: &str) {
+/// Checks that the binary accepts these environment variables.
+fn expect_known(variables: &[(&str, &str)], source: &str) {
     let done = postrider(variables, &["config"]);
-    let said = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert!(done.status.success() && !said.contains("is ignored"), "{place}: {said}");
+    let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
+    assert!(done.status.success() && !stderr.contains("is ignored"), "{source}: {stderr}");
 }
 
-/// The binary knows these words.
-fn expect_command(words: &[&str], place: &str) {
-    let done = postrider(&[], &[words, &["--help"]].concat());
-    assert!(done.status.success(), "{place}: {}", String::from_utf8_lossy(&done.stderr));
+/// Checks that the binary accepts these arguments.
+fn expect_command(args: &[&str], source: &str) {
+    let done = postrider(&[], &[args, &["--help"]].concat());
+    assert!(done.status.success(), "{source}: {}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// The arguments of a list in JSON, such as `["a", "b"]`.
+/// Parses the exec form of a Dockerfile instruction, such as `["a", "b"]`.
 fn list(text: &str) -> Vec<String> {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("read {text}: {error}"))
 }
 
 #[test]
-fn the_image_is_made_of_what_there_is() {
+fn dockerfile_references_are_valid() {
     let dockerfile = read("Dockerfile").replace("\\\n", " ");
     let instructions =
         || dockerfile.lines().filter_map(|line| line.split_once(' ')).map(|(name, rest)| (name, rest.trim()));
@@ -63,7 +64,7 @@ fn the_image_is_made_of_what_there_is() {
         assert!(
             from == "."
                 || read("Dockerfile.dockerignore").lines().any(|line| line.strip_prefix('!') == Some(from)),
-            "{from} is not handed over"
+            "{from} is excluded from the build context"
         );
     }
     let environment = one("ENV");
@@ -74,8 +75,8 @@ fn the_image_is_made_of_what_there_is() {
     let entrypoint = list(&one("ENTRYPOINT"));
     let check = list(healthcheck);
     assert_eq!(check[0], entrypoint[0]);
-    for words in [&list(&one("CMD"))[..], &check[1..]] {
-        expect_command(&words.iter().map(String::as_str).collect::<Vec<_>>(), "Dockerfile");
+    for args in [&list(&one("CMD"))[..], &check[1..]] {
+        expect_command(&args.iter().map(String::as_str).collect::<Vec<_>>(), "Dockerfile");
     }
     for ignored in read("Dockerfile.dockerignore").lines().filter_map(|line| line.strip_prefix('!')) {
         assert!(Path::new(ROOT).join(ignored).exists(), "{ignored}");
@@ -83,7 +84,7 @@ fn the_image_is_made_of_what_there_is() {
 }
 
 #[test]
-fn compose_names_what_there_is() {
+fn compose_references_are_valid() {
     let compose = yaml("compose.yaml");
     let services = compose["services"].as_hash().expect("services");
     for (name, service) in services {
@@ -108,7 +109,7 @@ fn compose_names_what_there_is() {
     serde_json::from_str::<serde_json::Value>(&definitions).expect("definitions");
 }
 
-/// The files that a kustomization names; all there are, but for other kustomizations.
+/// Loads the resources of a kustomization, and checks that it lists every manifest in its folder.
 fn resources(folder: &str) -> Vec<(PathBuf, Yaml)> {
     let folder = Path::new(folder);
     let kustomization = yaml(folder.join("kustomization.yaml"));
@@ -121,18 +122,18 @@ fn resources(folder: &str) -> Vec<(PathBuf, Yaml)> {
     let files = fs::read_dir(Path::new(DIST).join(folder))
         .expect("read the folder")
         .map(|file| folder.join(file.expect("a file").file_name()));
-    let mut there: Vec<PathBuf> = files
+    let mut present: Vec<PathBuf> = files
         .filter(|file| {
             file.extension().is_some_and(|ending| ending == "yaml") && !file.ends_with("kustomization.yaml")
         })
         .collect();
-    there.sort();
-    assert_eq!(named, there, "{}", folder.display());
+    present.sort();
+    assert_eq!(named, present, "{}", folder.display());
     named.into_iter().map(|path| (path.clone(), yaml(path))).collect()
 }
 
 #[tokio::test]
-async fn kubernetes_asks_and_configures_what_there_is() {
+async fn kubernetes_probes_and_configuration_are_valid() {
     let relay = Program::new(env!("CARGO_BIN_EXE_postrider"))
         .set("postgres.url", "postgres://a@127.0.0.1:1/b")
         .set("rabbitmq.url", "amqp://127.0.0.1:1");
@@ -154,7 +155,7 @@ async fn kubernetes_asks_and_configures_what_there_is() {
         let container = &pod["spec"]["containers"][0];
         for probe in ["livenessProbe", "readinessProbe"] {
             let page = container[probe]["httpGet"]["path"].as_str().expect("a page");
-            // Its servers are away: 503 is an answer as well.
+            // The relay has no servers, so 503 also shows that the path exists.
             let status = relay.get(page).await.expect("an answer").status;
             assert!([200, 503].contains(&status), "{page} answers {status}");
         }
@@ -169,7 +170,7 @@ async fn kubernetes_asks_and_configures_what_there_is() {
         .map(str::to_owned);
     let file = Path::new(DIST).join("kubernetes/base").join(configuration.expect("a file"));
     let file = file.to_str().expect("UTF-8");
-    // The passwords are the cluster's.
+    // The real password files exist only inside the cluster.
     let none = [
         ("POSTRIDER_CONFIG", file),
         ("POSTRIDER_POSTGRES_PASSWORD_FILE", "/dev/null"),

@@ -1,4 +1,4 @@
-//! The unit for systemd, and the Debian package around it.
+//! The Debian package and its systemd unit.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ fn values<'a>(unit: &'a str, setting: &str) -> Vec<&'a str> {
     lines.filter(|(name, _)| *name == setting).map(|(_, value)| value).collect()
 }
 
-/// What the package installs: from where, as what.
+/// The source and the installed path of each file in the package.
 fn assets() -> Vec<(String, PathBuf)> {
     let manifest = fs::read_to_string(Path::new(CRATE).join("Cargo.toml")).expect("read the manifest");
     let manifest: toml::Table = manifest.parse().expect("a manifest");
@@ -22,7 +22,7 @@ fn assets() -> Vec<(String, PathBuf)> {
     let text = |asset: &toml::Value, at: usize| asset[at].as_str().expect("text").to_owned();
     let installed = |from: &str, to: &str| {
         let to = Path::new("/").join(to);
-        // A folder takes the file by its name.
+        // A file that is installed into a folder keeps its name.
         if from.contains('*') || to.to_str().is_some_and(|to| !to.ends_with('/')) {
             return to;
         }
@@ -32,9 +32,9 @@ fn assets() -> Vec<(String, PathBuf)> {
 }
 
 #[test]
-fn the_package_installs_what_there_is() {
+fn package_assets_exist() {
     for (from, to) in assets() {
-        // What `cargo xtask dist` makes is there only then, and it fails if it is not.
+        // Generated files exist only during `cargo xtask dist`, which checks them itself.
         let (folder, name) = from.rsplit_once('/').unwrap_or((".", &from));
         let folder = Path::new(CRATE).join(folder);
         assert!(
@@ -48,7 +48,7 @@ fn the_package_installs_what_there_is() {
 }
 
 #[test]
-fn the_unit_starts_what_the_package_installs() {
+fn unit_refers_to_installed_files() {
     let unit = fs::read_to_string(UNIT).expect("read the unit");
     let installed: Vec<PathBuf> = assets().into_iter().map(|(_, to)| to).collect();
     let mut credentials = Vec::new();
@@ -59,30 +59,30 @@ fn the_unit_starts_what_the_package_installs() {
         credentials.push(name);
     }
     let command = values(&unit, "ExecStart")[0];
-    let mut words = command.split(' ');
-    assert!(installed.contains(&words.next().expect("a program").into()), "{command}");
-    let words: Vec<&str> =
-        words.map(|word| word.strip_prefix("${CREDENTIALS_DIRECTORY}/").unwrap_or(word)).collect();
-    assert!(credentials.contains(&words[1]), "{command}");
-    let understood = postrider(&[], &[&words[..], &["--help"]].concat());
+    let mut args = command.split(' ');
+    assert!(installed.contains(&args.next().expect("a program").into()), "{command}");
+    let args: Vec<&str> =
+        args.map(|word| word.strip_prefix("${CREDENTIALS_DIRECTORY}/").unwrap_or(word)).collect();
+    assert!(credentials.contains(&args[1]), "{command}");
+    let understood = postrider(&[], &[&args[..], &["--help"]].concat());
     assert!(understood.status.success(), "{command}: {understood:?}");
 }
 
 #[test]
-fn the_configuration_of_the_package_is_complete_once_its_lines_are_taken_in() {
+fn packaged_configuration_is_valid_when_uncommented() {
     let text =
         fs::read_to_string(Path::new(CRATE).join("dist/debian/postrider.toml")).expect("read the file");
     let folder = std::env::temp_dir().join(format!("postrider-etc-{}", std::process::id()));
     fs::create_dir(&folder).expect("create a folder");
     for (name, wanted) in [("passwords in the URLs", "# url"), ("passwords in files", "# ")] {
-        let taken = text.lines().map(|line| match line.strip_prefix("# ") {
+        let uncommented = text.lines().map(|line| match line.strip_prefix("# ") {
             Some(key) if line.starts_with(wanted) && key.contains(" = \"") => {
                 key.replace(":PASSWORD", if wanted == "# " { "" } else { ":x" })
             }
             _ => line.to_owned(),
         });
         let file = folder.join("postrider.toml");
-        fs::write(&file, taken.collect::<Vec<_>>().join("\n")).expect("write the file");
+        fs::write(&file, uncommented.collect::<Vec<_>>().join("\n")).expect("write the file");
         for password in ["postgres-password", "rabbitmq-password"] {
             fs::write(folder.join(password), "secret\n").expect("write a password");
         }

@@ -1,4 +1,4 @@
-//! The relay under systemd: what it says at `NOTIFY_SOCKET`.
+//! The notifications that the relay sends to systemd's `NOTIFY_SOCKET`.
 
 use std::collections::VecDeque;
 use std::os::linux::net::SocketAddrExt as _;
@@ -10,15 +10,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use testenv::LIMIT;
-/// Some times as long as the watchdog waits.
+/// Several times the watchdog interval.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// A relay whose servers are away, and what it tells.
+/// A relay without reachable servers, and the socket that receives its notifications.
 struct Service {
     relay: Child,
     socket: UnixDatagram,
-    /// Lines that nobody has waited for yet.
-    said: VecDeque<String>,
+    /// Lines that `wait` has not consumed yet.
+    received: VecDeque<String>,
 }
 
 impl Service {
@@ -33,29 +33,29 @@ impl Service {
             .env("POSTRIDER_RABBITMQ_URL", "amqp://app@127.0.0.1:1")
             .env("POSTRIDER_HTTP_LISTEN", "127.0.0.1:0");
         command.env("NOTIFY_SOCKET", format!("@{name}")).env("WATCHDOG_USEC", "200000");
-        Self { relay: command.spawn().expect("start the binary"), socket, said: VecDeque::new() }
+        Self { relay: command.spawn().expect("start the binary"), socket, received: VecDeque::new() }
     }
 
-    /// Takes what is said until a line begins so.
-    fn wait(&mut self, begins: &str) {
+    /// Consumes notifications until a line starts with `prefix`.
+    fn wait(&mut self, prefix: &str) {
         self.socket.set_read_timeout(Some(LIMIT)).expect("set a limit");
         let end = Instant::now() + LIMIT;
         loop {
-            while let Some(line) = self.said.pop_front() {
-                if line.starts_with(begins) {
+            while let Some(line) = self.received.pop_front() {
+                if line.starts_with(prefix) {
                     return;
                 }
             }
-            assert!(Instant::now() < end && self.hear(), "wait for {begins}");
+            assert!(Instant::now() < end && self.receive(), "wait for {prefix}");
         }
     }
 
-    /// Takes a message; false if none came.
-    fn hear(&mut self) -> bool {
+    /// Receives one datagram. Returns false if none arrived.
+    fn receive(&mut self) -> bool {
         let mut buffer = [0; 1024];
         let Ok(length) = self.socket.recv(&mut buffer) else { return false };
         let message = std::str::from_utf8(&buffer[..length]).expect("text");
-        self.said.extend(message.lines().map(str::to_owned));
+        self.received.extend(message.lines().map(str::to_owned));
         true
     }
 
@@ -63,41 +63,41 @@ impl Service {
         kill(Pid::from_raw(self.relay.id().cast_signed()), signal).expect("signal the relay");
     }
 
-    /// Takes what was said until now, and listens for more.
+    /// Discards pending notifications and returns true if no more arrive within [`SILENCE`].
     fn is_silent(&mut self) -> bool {
         self.socket.set_nonblocking(true).expect("do not wait");
-        while self.hear() {}
+        while self.receive() {}
         std::thread::sleep(SILENCE);
-        let silent = !self.hear();
+        let silent = !self.receive();
         self.socket.set_nonblocking(false).expect("wait again");
-        self.said.clear();
+        self.received.clear();
         silent
     }
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
-        // It has ended already, unless the test failed.
+        // The relay has already exited, unless the test failed.
         let _ = self.relay.kill();
         let _ = self.relay.wait();
     }
 }
 
 #[test]
-fn systemd_hears_of_the_start_the_state_the_turns_and_the_end() {
+fn relay_notifies_readiness_status_watchdog_and_shutdown() {
     let mut service = Service::start();
-    // Both servers are away, and it has started all the same.
+    // Startup completes even though both servers are unreachable.
     service.wait("READY=1");
     service.wait("STATUS=postgres: ");
     service.wait("WATCHDOG=1");
     service.signal(Signal::SIGSTOP);
     while !std::fs::read_to_string(format!("/proc/{}/stat", service.relay.id()))
-        .expect("it lives")
+        .expect("the process exists")
         .contains(") T ")
     {
         std::thread::yield_now();
     }
-    assert!(service.is_silent(), "a relay that stands still feeds no watchdog");
+    assert!(service.is_silent(), "a stopped relay must not send watchdog pings");
     service.signal(Signal::SIGCONT);
     service.wait("WATCHDOG=1");
     service.signal(Signal::SIGTERM);

@@ -1,4 +1,4 @@
-//! Rows that an operator mends, and messages that leave the quarantine as they would have gone without it.
+//! A retry sends the stored message unchanged, or with the edits that an operator has made to its row.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use testenv::consumer::Delivery;
 
 use crate::support::{LIMIT, Row, TestEnv, expect};
 
-/// As an operator, who has the rights of `sql/roles.sql` and no others.
-async fn mend(env: &TestEnv, set: &str, aggregate: &str) -> Result<()> {
+/// Updates an aggregate's quarantine rows with only the privileges of `postrider_operator`.
+async fn edit(env: &TestEnv, set: &str, aggregate: &str) -> Result<()> {
     let changed = format!(
         "begin; set local role postrider_operator;
          update postrider.quarantine set {set} where aggregate_id = '{aggregate}'; commit"
@@ -17,7 +17,7 @@ async fn mend(env: &TestEnv, set: &str, aggregate: &str) -> Result<()> {
     env.execute(&changed).await
 }
 
-/// Writes an event of this aggregate, one column wrong.
+/// Writes an event with an invalid `value` in `column`.
 async fn write(env: &TestEnv, aggregate: &str, column: &str, value: &str) -> Result<()> {
     let event_type = if column == "event_type" { "" } else { "event_type, " };
     let placed = if column == "event_type" { "" } else { "'placed', " };
@@ -28,13 +28,13 @@ async fn write(env: &TestEnv, aggregate: &str, column: &str, value: &str) -> Res
     .await
 }
 
-fn of<'a>(rows: &'a [Row], aggregate: &str) -> &'a Row {
+fn row_of<'a>(rows: &'a [Row], aggregate: &str) -> &'a Row {
     rows.iter().find(|row| row["aggregate_id"] == aggregate).expect("its row")
 }
 
 #[tokio::test]
-async fn a_row_that_was_mended_goes_and_one_that_stays_bad_is_parked_again() -> Result<()> {
-    let env = TestEnv::new("mended").await?;
+async fn repaired_rows_are_delivered_and_invalid_rows_are_parked_again() -> Result<()> {
+    let env = TestEnv::new("edited").await?;
     env.execute("alter table postrider.outbox alter column event_type drop not null").await?;
     let mut relay = env.start_relay().await?;
     write(&env, "key", "routing_key", "repeat('r', 256)").await?;
@@ -44,19 +44,19 @@ async fn a_row_that_was_mended_goes_and_one_that_stays_bad_is_parked_again() -> 
     write(&env, "worse", "routing_key", "repeat('t', 256)").await?;
     write(&env, "as it is", "headers", "'{\"deep\": {\"p4yl04d\": 1}}'").await?;
     let before = env.wait_rows("six rows", |rows| rows.len() == 6).await?;
-    mend(&env, "routing_key = 'order.mended'", "key").await?;
-    mend(&env, "event_type = 'placed', routing_key = 'order.placed'", "type").await?;
-    mend(&env, "message_id = 'mended', headers = '{\"cc\": \"p4yl04d\", \"n\": 7}', body = 'p4yl04d'", "id")
+    edit(&env, "routing_key = 'order.edited'", "key").await?;
+    edit(&env, "event_type = 'placed', routing_key = 'order.placed'", "type").await?;
+    edit(&env, "message_id = 'edited', headers = '{\"cc\": \"p4yl04d\", \"n\": 7}', body = 'p4yl04d'", "id")
         .await?;
-    mend(&env, "routing_key = 'order.mended', headers = '{\"h\": {\"deep\": \"p4yl04d\"}}'", "worse").await?;
-    let (printed, said) = expect(&env.rig.admin, "quarantine retry --all", 1).await?;
+    edit(&env, "routing_key = 'order.edited', headers = '{\"h\": {\"deep\": \"p4yl04d\"}}'", "worse").await?;
+    let (printed, stderr) = expect(&env.admin, "quarantine retry --all", 1).await?;
     for part in
         ["6 events", "short_string: the routing key has 256 bytes", "bad_header: the header \"h\" is nested"]
     {
-        assert!(printed.contains(part), "expect {part:?} in {printed}");
+        assert!(printed.contains(part), "expected {part:?} in {printed}");
     }
     assert!(printed.ends_with("3 delivered, 3 parked again\n"), "{printed}");
-    assert!(said.contains("mend the cause, then retry"), "{said}");
+    assert!(stderr.contains("mend the cause, then retry"), "{stderr}");
 
     let mut delivered = BTreeMap::new();
     for _ in 0..3 {
@@ -64,14 +64,14 @@ async fn a_row_that_was_mended_goes_and_one_that_stays_bad_is_parked_again() -> 
         delivered.insert(delivery.text("postrider_position").context("a position")?.to_owned(), delivery);
     }
     let sent = |aggregate: &str| {
-        let row = of(&before, aggregate);
+        let row = row_of(&before, aggregate);
         let delivery = &delivered[row["position"].as_str().expect("text")];
         (row, delivery)
     };
     let (row, delivery) = sent("key");
     assert_eq!(
         (delivery.message_id(), &*delivery.routing_key),
-        (row["message_id"].as_str().expect("text"), "order.mended")
+        (row["message_id"].as_str().expect("text"), "order.edited")
     );
     assert_eq!(delivery.body, b"\"p4yl04d\"");
     let (row, delivery) = sent("type");
@@ -81,25 +81,25 @@ async fn a_row_that_was_mended_goes_and_one_that_stays_bad_is_parked_again() -> 
     );
     assert_eq!(delivery.properties.message_type.as_deref(), Some("placed"));
     let (_, delivery) = sent("id");
-    assert_eq!((delivery.message_id(), &*delivery.body), ("mended", &b"p4yl04d"[..]));
+    assert_eq!((delivery.message_id(), &*delivery.body), ("edited", &b"p4yl04d"[..]));
     assert_eq!(delivery.text("cc"), Some("p4yl04d"));
     let names: Vec<_> = delivery.headers.keys().filter(|name| *name != "x-delivery-count").collect();
     assert_eq!(names, ["cc", "n", "postrider_position"], "the headers as they were written, and our own");
 
     let rows = env
-        .wait_rows("none on its way", |rows| {
+        .wait_rows("all retries to finish", |rows| {
             rows.iter().filter(|row| row["state"] == "delivered").count() == 3
                 && rows.iter().all(|row| row["state"] != "released")
         })
         .await?;
-    for (aggregate, reason, says) in [
+    for (aggregate, reason, phrases) in [
         ("same", "short_string", "256 bytes"),
         ("worse", "bad_header", "the header \"h\" is nested"),
         ("as it is", "bad_header", "the header \"deep\" is nested"),
     ] {
-        let row = of(&rows, aggregate);
+        let row = row_of(&rows, aggregate);
         assert_eq!((&row["state"], &row["reason"]), (&json!("parked"), &json!(reason)), "{row}");
-        assert!(row["detail"].as_str().is_some_and(|detail| detail.contains(says)), "{row}");
+        assert!(row["detail"].as_str().is_some_and(|detail| detail.contains(phrases)), "{row}");
         let line =
             relay.wait_log(&format!("position={} ", row["position"].as_str().expect("text")), LIMIT).await?;
         assert!(line.contains("quarantined"), "{line}");
@@ -110,7 +110,7 @@ async fn a_row_that_was_mended_goes_and_one_that_stays_bad_is_parked_again() -> 
     relay.expect_drain().await
 }
 
-/// Every kind of row that goes directly: aggregate, table, columns and values.
+/// Valid events of every kind, as aggregate, table, columns and values.
 const ROWS: [(&str, &str, &str, &str); 7] = [
     ("plain", "postrider.outbox", "payload", "'{ \"p4yl04d\" :  1.0, \"p4yl04d\" : null }'"),
     ("null", "postrider.outbox", "event_version", "7"),
@@ -132,7 +132,7 @@ const ROWS: [(&str, &str, &str, &str); 7] = [
     ("words", "postrider.words", "payload", "E'p4yl04d é\\n\\\\x00'"),
 ];
 
-/// Writes all of them, with the same ids each time, and takes them out of the tables again.
+/// Inserts and deletes all of [`ROWS`], with the same ids on every call.
 async fn write_all(env: &TestEnv) -> Result<()> {
     for (aggregate, table, columns, values) in ROWS {
         let id = format!("md5('{aggregate}')::uuid");
@@ -152,7 +152,7 @@ async fn write_all(env: &TestEnv) -> Result<()> {
     Ok(())
 }
 
-/// One of each, by aggregate.
+/// Receives one message per row, keyed by aggregate.
 async fn take_all(env: &TestEnv) -> Result<BTreeMap<String, Delivery>> {
     let mut all = BTreeMap::new();
     while all.len() < ROWS.len() {
@@ -164,7 +164,7 @@ async fn take_all(env: &TestEnv) -> Result<BTreeMap<String, Delivery>> {
 }
 
 #[tokio::test]
-async fn a_message_comes_out_as_it_would_have_gone() -> Result<()> {
+async fn retried_message_equals_the_directly_delivered_one() -> Result<()> {
     let mut env = TestEnv::new("unaltered").await?;
     let name = env.name().to_owned();
     for (table, payload) in [("binary", "bytea"), ("words", "text")] {
@@ -175,8 +175,7 @@ async fn a_message_comes_out_as_it_would_have_gone() -> Result<()> {
         ))
         .await?;
     }
-    env.rig.program = env
-        .rig
+    env.program = env
         .program
         .clone()
         .set("outbox.table", "postrider.outbox,postrider.binary,postrider.words")
@@ -185,25 +184,25 @@ async fn a_message_comes_out_as_it_would_have_gone() -> Result<()> {
     write_all(&env).await?;
     let direct = take_all(&env).await?;
 
-    env.rig.queue.unbind(&name, "#").await?;
+    env.queue.unbind(&name, "#").await?;
     write_all(&env).await?;
-    let rows = env.wait_rows("all of them", |rows| rows.len() == ROWS.len()).await?;
+    let rows = env.wait_rows("all rows", |rows| rows.len() == ROWS.len()).await?;
     env.wait_acknowledged().await?;
-    env.rig.queue.bind(&name, "#").await?;
+    env.queue.bind(&name, "#").await?;
     env.retry("--all").await?;
     let retried = take_all(&env).await?;
     for (aggregate, mut direct) in direct {
         let mut retried = retried[&aggregate].clone();
-        let own = |delivery: &mut Delivery| {
+        let take_position = |delivery: &mut Delivery| {
             delivery.headers.remove("x-delivery-count");
             delivery.headers.remove("postrider_position")
         };
-        let (before, position) = (own(&mut direct), own(&mut retried));
+        let (before, position) = (take_position(&mut direct), take_position(&mut retried));
         assert_ne!(before, position);
         assert_eq!(retried.text("aggregate_id"), Some(&*aggregate));
-        let row = of(&rows, &aggregate);
+        let row = row_of(&rows, &aggregate);
         let text = position.map(|position| format!("{position}"));
-        assert_eq!(text, Some(format!("S {}", row["position"])), "its own place in the log");
+        assert_eq!(text, Some(format!("S {}", row["position"])), "a retry keeps the original position");
         assert_eq!(retried.properties, direct.properties, "{aggregate}");
         assert_eq!(retried.headers, direct.headers, "{aggregate}");
         assert_eq!(retried.body, direct.body, "{aggregate}");

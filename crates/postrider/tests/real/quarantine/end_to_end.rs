@@ -1,4 +1,4 @@
-//! The same with a relay: what an operator mends and asks is done.
+//! A running relay executes an operator's retry and discard requests.
 
 use anyhow::{Context as _, Result};
 use testenv::eventually;
@@ -6,7 +6,7 @@ use testenv::eventually;
 use crate::support::{LIMIT, MARKER, RelayProcess, TestEnv, expect};
 
 impl TestEnv {
-    /// An event of the aggregate order/42 for this exchange, alone in its transaction; returns its id.
+    /// Commits an event of the aggregate order/42 for `exchange`, and returns its id.
     async fn write_to_exchange(&self, exchange: &str) -> Result<String> {
         self
             .text(&format!(
@@ -27,32 +27,32 @@ impl TestEnv {
 
     async fn expect_message(&self, id: &str) -> Result<()> {
         let message = self.next_message().await?;
-        anyhow::ensure!(message.message_id() == id, "expect {id}: {message:?}");
+        anyhow::ensure!(message.message_id() == id, "expected {id}: {message:?}");
         Ok(())
     }
 }
 
 #[tokio::test]
-async fn a_relay_sends_what_was_mended_and_forgets_what_was_discarded() -> Result<()> {
+async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> {
     let env = TestEnv::with_operator("quarantine relay").await?;
-    let (name, missing) = (env.name(), env.rig.scope.named("missing"));
+    let (name, missing) = (env.name(), env.scope.named("missing"));
     let mut relay = env.start_relay().await?;
-    // Publishing to an exchange that is not there closes the channel: poison, and what follows waits behind it.
+    // A missing exchange closes the channel. The event is quarantined along with its two followers.
     let poison = env.write_to_exchange(&missing).await?;
     let second = env.write_to_exchange(name).await?;
     let third = env.write_to_exchange(name).await?;
     env.wait_parked(3).await.with_context(|| relay.log_text())?;
     env.expect_empty_queue().await?;
 
-    // Not mended: it comes back.
-    let (printed, said) = expect(&env.operator(), "quarantine retry --aggregate order/42", 1).await?;
+    // A retry without a fix parks all three again.
+    let (printed, stderr) = expect(&env.operator(), "quarantine retry --aggregate order/42", 1).await?;
     assert!(printed.ends_with("\n3 parked again\n"), "{printed}");
     assert!(
-        printed.contains("\tchannel_closed: ") && said.contains("3 events could not be"),
-        "{printed}{said}"
+        printed.contains("\tchannel_closed: ") && stderr.contains("3 events could not be"),
+        "{printed}{stderr}"
     );
-    let mend = format!("update postrider.quarantine set exchange = '{name}' where message_id = '{poison}'");
-    env.operator_sql().await?.batch_execute(&mend).await?;
+    let repair = format!("update postrider.quarantine set exchange = '{name}' where message_id = '{poison}'");
+    env.operator_sql().await?.batch_execute(&repair).await?;
     let (printed, _) = expect(&env.operator(), "quarantine retry --reason channel_closed", 0).await?;
     assert!(printed.starts_with("request 2: retry 1 event, and 2 events that wait behind them"), "{printed}");
     assert!(printed.ends_with("\n3 delivered\n"), "{printed}");
@@ -60,23 +60,23 @@ async fn a_relay_sends_what_was_mended_and_forgets_what_was_discarded() -> Resul
         env.expect_message(id).await?;
     }
 
-    // Discarded, also while no relay runs; what waited behind it is sent for itself.
+    // A discard can be requested while no relay is running. The follower can then be retried separately.
     let poison = env.write_to_exchange(&missing).await?;
     let second = env.write_to_exchange(name).await?;
     env.wait_parked(2).await.with_context(|| relay.log_text())?;
     relay.expect_drain().await?;
-    let (_, said) =
+    let (_, stderr) =
         expect(&env.operator(), &format!("quarantine discard --id {poison} --yes --wait 1"), 1).await?;
-    assert!(said.contains("it stands in the log"), "{said}");
-    let mut relay = RelayProcess::start(&env.rig.program)?;
+    assert!(stderr.contains("it stands in the log"), "{stderr}");
+    let mut relay = RelayProcess::start(&env.program)?;
     env.wait_parked(1).await.with_context(|| relay.log_text())?;
     let (printed, _) = expect(&env.operator(), "quarantine retry --all", 0).await?;
     assert!(printed.ends_with("\n1 delivered\n"), "{printed}");
     env.expect_message(&second).await?;
-    // Live again.
+    // New events of the aggregate are delivered directly again.
     let fourth = env.write_to_exchange(name).await?;
     env.expect_message(&fourth).await?;
-    let (printed, said) = expect(&env.operator(), "quarantine list --json", 0).await?;
-    assert_eq!(printed, "[]\n", "{said}");
+    let (printed, stderr) = expect(&env.operator(), "quarantine list --json", 0).await?;
+    assert_eq!(printed, "[]\n", "{stderr}");
     relay.expect_drain().await
 }

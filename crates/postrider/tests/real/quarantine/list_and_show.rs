@@ -1,23 +1,22 @@
-//! The operator's commands on the quarantine, as a role that is `postrider_operator` and nothing else. The rows
-//! are written, and the relay is played, by SQL.
+//! `quarantine list`, `quarantine show` and the counts in `status`. The tests insert quarantine rows
+//! directly.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use testenv::relay::Program;
-use testenv::{Scope, Sql};
+use testenv::Scope;
 
 use super::operator::{PASSWORD, park_many};
 use crate::support::{BINARY, MARKER, TestEnv, assert_no_secrets, expect};
 
 #[tokio::test]
-async fn every_filter_chooses_what_it_says() -> Result<()> {
+async fn filters_select_the_expected_rows() -> Result<()> {
     let env = TestEnv::with_operator("quarantine filters").await?;
     assert_eq!(expect(&env.operator(), "quarantine list --json", 0).await?.0, "[]\n");
     env.park_some().await?;
-    // Of another slot.
+    // A row of another slot must never be listed.
     env.execute(
         "insert into postrider.quarantine (slot, commit_lsn, index, scope, reason, detail, attempts,
                committed_at) values ('another', '0/A0', 9, 'event', 'unrouted', '', 1, now())",
@@ -27,7 +26,7 @@ async fn every_filter_chooses_what_it_says() -> Result<()> {
         "update postrider.quarantine set parked_at = now() - interval '3 hours' where index in (1, 4)",
     )
     .await?;
-    for (words, expected) in [
+    for (args, expected) in [
         ("", &[0, 1, 2, 3, 4, 5][..]),
         ("--all", &[0, 1, 2, 3, 4, 5]),
         ("--all-states", &[0, 1, 2, 3, 4, 5, 6, 7]),
@@ -47,19 +46,19 @@ async fn every_filter_chooses_what_it_says() -> Result<()> {
         ("--limit 2", &[0, 1]),
         ("--limit 6", &[0, 1, 2, 3, 4, 5]),
     ] {
-        assert_eq!(env.listed_indexes(words).await?, expected, "{words}");
+        assert_eq!(env.listed_indexes(args).await?, expected, "{args}");
     }
-    let (_, said) = env.operator_json("quarantine list --limit 5", 0).await?;
-    assert_eq!(said, "postrider: these are the first 5 events; more with --limit\n");
-    let (_, said) = env.operator_json("quarantine list --limit 6", 0).await?;
-    assert_eq!(said, "");
-    let (_, said) = env.operator_json("quarantine list --id m-6", 0).await?;
-    assert!(said.contains("--all-states"), "{said}");
+    let (_, stderr) = env.operator_json("quarantine list --limit 5", 0).await?;
+    assert_eq!(stderr, "postrider: these are the first 5 events; more with --limit\n");
+    let (_, stderr) = env.operator_json("quarantine list --limit 6", 0).await?;
+    assert_eq!(stderr, "");
+    let (_, stderr) = env.operator_json("quarantine list --id m-6", 0).await?;
+    assert!(stderr.contains("--all-states"), "{stderr}");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_list_has_its_columns_and_its_keys() -> Result<()> {
+async fn list_has_the_documented_columns_and_json_keys() -> Result<()> {
     let env = TestEnv::with_operator("quarantine list").await?;
     env.park_some().await?;
     let long = "x".repeat(5000);
@@ -114,20 +113,20 @@ async fn a_list_has_its_columns_and_its_keys() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_hundred_thousand_rows_are_never_in_memory() -> Result<()> {
+async fn large_list_is_streamed_in_bounded_memory() -> Result<()> {
     const ROWS: usize = 100_000;
     let env = TestEnv::with_operator("quarantine size").await?;
     park_many(&env, ROWS).await?;
-    let (list, said) = env.operator_json("quarantine list", 0).await?;
+    let (list, stderr) = env.operator_json("quarantine list", 0).await?;
     assert_eq!(list.as_array().map(Vec::len), Some(1000));
-    assert!(said.contains("more with --limit"), "{said}");
+    assert!(stderr.contains("more with --limit"), "{stderr}");
 
     let mut command = Command::new(BINARY);
-    command.env("POSTRIDER_POSTGRES_URL", &env.operator_url()).env("POSTRIDER_POSTGRES_SLOT", env.name());
+    command.env("POSTRIDER_POSTGRES_URL", env.operator_url()).env("POSTRIDER_POSTGRES_SLOT", env.name());
     command.args(["quarantine", "list", "--json", "--limit", "1000000"]);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("start the list")?;
     let mut lines = BufReader::new(child.stdout.take().context("piped")?).lines();
-    // The pipe holds less than the last ten thousand rows: it is still there.
+    // The last 10,000 rows do not fit into the pipe, so the process is still running and can be measured.
     let most = lines.by_ref().take(ROWS * 9 / 10).collect::<Result<Vec<_>, _>>()?;
     let status =
         std::fs::read_to_string(format!("/proc/{}/status", child.id())).context("look at the list")?;
@@ -144,7 +143,7 @@ async fn a_hundred_thousand_rows_are_never_in_memory() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_payload_is_shown_only_when_it_is_asked_for() -> Result<()> {
+async fn show_prints_the_payload_only_on_request() -> Result<()> {
     let env = TestEnv::with_operator("quarantine show").await?;
     env.park_some().await?;
     env
@@ -163,7 +162,7 @@ async fn the_payload_is_shown_only_when_it_is_asked_for() -> Result<()> {
         "headers       {\"version\": 2}\n",
         "by ada (request 7)\n",
     ] {
-        assert!(printed.contains(part), "expect {part:?} in {printed}");
+        assert!(printed.contains(part), "expected {part:?} in {printed}");
     }
     let (list, _) = env.operator_json("quarantine show", 0).await?;
     let list = list.as_array().context("an array")?;
@@ -187,39 +186,42 @@ async fn the_payload_is_shown_only_when_it_is_asked_for() -> Result<()> {
     assert_eq!((&list[4]["payload"], &list[4]["payload_encoding"]), (&Value::Null, &Value::Null));
     assert_no_secrets(&output.stderr);
 
-    let (printed, said) = expect(&env.operator(), "quarantine show --id m-6", 0).await?;
-    assert!(printed.is_empty() && said.contains("--all-states"), "{said}");
+    let (printed, stderr) = expect(&env.operator(), "quarantine show --id m-6", 0).await?;
+    assert!(printed.is_empty() && stderr.contains("--all-states"), "{stderr}");
     let (printed, _) = expect(&env.operator(), "quarantine show --id m-6 --all-states", 0).await?;
     assert!(printed.contains("state         delivered since "), "{printed}");
     Ok(())
 }
 
 #[tokio::test]
-async fn who_is_no_operator_is_told_the_grant_and_what_is_missing_the_command() -> Result<()> {
+async fn missing_privileges_and_tables_are_reported_with_a_fix() -> Result<()> {
     let env = TestEnv::with_operator("quarantine rights").await?;
     env.park_some().await?;
-    let stranger = env.rig.scope.named("stranger");
-    env.execute(&format!("create role {stranger} login password '{PASSWORD}'")).await?;
-    let url = env.rig.scope.postgres_url(&stranger, PASSWORD);
+    let unprivileged = env.scope.named("stranger");
+    env.execute(&format!("create role {unprivileged} login password '{PASSWORD}'")).await?;
+    let url = env.scope.postgres_url(&unprivileged, PASSWORD);
     let program = env.operator().set("postgres.url", url);
-    let words = [
+    let args = [
         "quarantine list",
         "quarantine show",
         "quarantine retry --all --no-wait",
         "quarantine discard --all",
     ];
-    for words in words {
-        let (printed, said) = expect(&program, words, 1).await?;
-        assert_eq!(printed, "", "{words}");
-        assert!(said.contains(&format!("cure: grant postrider_operator to {stranger}\n")), "{words}: {said}");
+    for args in args {
+        let (printed, stderr) = expect(&program, args, 1).await?;
+        assert_eq!(printed, "", "{args}");
+        assert!(
+            stderr.contains(&format!("cure: grant postrider_operator to {unprivileged}\n")),
+            "{args}: {stderr}"
+        );
     }
-    // The relay's own role sees the quarantine and asks nothing.
-    let (_, said) = expect(&env.rig.program, "quarantine retry --all --no-wait", 1).await?;
-    assert!(said.contains("grant postrider_operator to postrider_relay"), "{said}");
-    env.execute(&format!("grant postrider_operator to {stranger}")).await?;
+    // The relay's role can read the quarantine but cannot submit requests.
+    let (_, stderr) = expect(&env.program, "quarantine retry --all --no-wait", 1).await?;
+    assert!(stderr.contains("grant postrider_operator to postrider_relay"), "{stderr}");
+    env.execute(&format!("grant postrider_operator to {unprivileged}")).await?;
     expect(&program, "quarantine list", 0).await?;
 
-    // An operator mends a message, and leaves its state to the relay.
+    // An operator may edit a message, but only the relay may change its state.
     let sql = env.operator_sql().await?;
     sql.batch_execute("update postrider.quarantine set routing_key = 'b.key' where reason = 'unrouted'")
         .await?;
@@ -227,22 +229,22 @@ async fn who_is_no_operator_is_told_the_grant_and_what_is_missing_the_command() 
     assert!(refused.is_err_and(|error| error.code().is_some_and(|code| code.code() == "42501")));
 
     env.execute("drop table postrider.quarantine").await?;
-    let (_, said) = expect(&env.operator(), "quarantine list", 1).await?;
-    assert!(said.contains("cure: postrider init\n"), "{said}");
+    let (_, stderr) = expect(&env.operator(), "quarantine list", 1).await?;
+    assert!(stderr.contains("cure: postrider init\n"), "{stderr}");
     let bare = TestEnv::uninitialized(Scope::shared("quarantine nothing").await?).await?;
-    let (_, said) = expect(&bare.rig.admin, "quarantine list", 1).await?;
-    assert!(said.contains("cure: postrider init\n"), "{said}");
+    let (_, stderr) = expect(&bare.admin, "quarantine list", 1).await?;
+    assert!(stderr.contains("cure: postrider init\n"), "{stderr}");
     Ok(())
 }
 
 #[tokio::test]
-async fn status_counts_what_is_undelivered() -> Result<()> {
+async fn status_counts_undelivered_events() -> Result<()> {
     let env = TestEnv::with_operator("quarantine status").await?;
-    let admin = &env.rig.admin;
+    let admin = &env.admin;
     let (printed, _) = expect(admin, "status", 0).await?;
     assert!(printed.contains("\nquarantine empty\n"), "{printed}");
     env.park_some().await?;
-    for program in [admin, &env.operator(), &env.rig.program] {
+    for program in [admin, &env.operator(), &env.program] {
         let (printed, _) = expect(program, "status", 0).await?;
         let expected = "\nquarantine 5 parked, 1 released \
                         (bad_header 1, follower 2, null_column 1, unconfirmed 1, unrouted 1)\n";

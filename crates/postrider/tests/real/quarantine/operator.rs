@@ -13,26 +13,27 @@ impl TestEnv {
     /// Like [`Self::new`], and also creates the operator's login role.
     pub(super) async fn with_operator(test: &str) -> Result<Self> {
         let env = Self::new(test).await?;
-        let role = env.rig.scope.named("operator");
+        let role = env.scope.named("operator");
         env.execute(&format!("create role {role} login password '{PASSWORD}' in role postrider_operator"))
             .await?;
         Ok(env)
     }
 
     pub(super) fn operator_url(&self) -> String {
-        self.rig.scope.postgres_url(&self.rig.scope.named("operator"), PASSWORD)
+        self.scope.postgres_url(&self.scope.named("operator"), PASSWORD)
     }
 
     /// The binary, configured to log in as the operator.
     pub(super) fn operator(&self) -> Program {
-        self.rig.admin.clone().set("postgres.url", self.operator_url())
+        self.admin.clone().set("postgres.url", self.operator_url())
     }
 
     pub(super) async fn operator_sql(&self) -> Result<Sql> {
         Sql::connect(&self.operator_url()).await
     }
 
-    /// Parks rows: each is `index, state, scope, reason, type, id` in SQL, of one transaction at 0/A0.
+    /// Inserts quarantine rows with commit LSN 0/A0. `rows` is an SQL list of `(index, state, scope, reason,
+    /// aggregate type, aggregate id)`.
     pub(super) async fn park(&self, rows: &str) -> Result<()> {
         let slot = self.name();
         self
@@ -49,8 +50,8 @@ impl TestEnv {
             .await
     }
 
-    /// The usual rows: a poison with two followers, one alone, one without an aggregate, and three that are not
-    /// parked.
+    /// Inserts sample rows: a failed event with two followers, one with scope `event`, one without an
+    /// aggregate, and one in each state other than `parked`.
     pub(super) async fn park_some(&self) -> Result<()> {
         self.park(
             "(0, 'parked', 'key', 'unrouted', 'order', '1'),
@@ -65,16 +66,16 @@ impl TestEnv {
         .await
     }
 
-    /// The document that a command prints, and what it says beside.
-    pub(super) async fn operator_json(&self, words: &str, code: i32) -> Result<(Value, String)> {
-        let (printed, said) = expect(&self.operator(), &format!("{words} --json"), code).await?;
-        let document = serde_json::from_str(&printed).with_context(|| format!("{words}: {printed}"))?;
-        Ok((document, said))
+    /// Runs a command with `--json` as the operator, and returns the parsed stdout and the stderr.
+    pub(super) async fn operator_json(&self, args: &str, code: i32) -> Result<(Value, String)> {
+        let (printed, stderr) = expect(&self.operator(), &format!("{args} --json"), code).await?;
+        let document = serde_json::from_str(&printed).with_context(|| format!("{args}: {printed}"))?;
+        Ok((document, stderr))
     }
 
-    /// The indexes of the rows that are listed.
-    pub(super) async fn listed_indexes(&self, words: &str) -> Result<Vec<u32>> {
-        let (list, _) = self.operator_json(&format!("quarantine list {words}"), 0).await?;
+    /// The `index` of each row that `quarantine list` prints.
+    pub(super) async fn listed_indexes(&self, args: &str) -> Result<Vec<u32>> {
+        let (list, _) = self.operator_json(&format!("quarantine list {args}"), 0).await?;
         let index = |event: &Value| {
             let position = event["position"].as_str()?.strip_prefix("0/A0/")?;
             position.parse().ok()
@@ -84,7 +85,7 @@ impl TestEnv {
     }
 }
 
-/// So many rows, each of an aggregate of its own and of more than a thousand bytes.
+/// Inserts rows of more than 1,000 bytes, each for a different aggregate.
 pub(super) async fn park_many(env: &TestEnv, rows: usize) -> Result<()> {
     let slot = env.name();
     env

@@ -1,5 +1,4 @@
-//! An aggregate behind its poison: parked across restarts, sent again in order while new events arrive, and
-//! live again.
+//! A quarantined aggregate keeps its order across restarts, retries and failover.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use tokio_postgres::types::PgLsn;
 
 use crate::support::{LIMIT, RelayProcess, Row, TestEnv, expect, observe_for, states};
 
-/// Writes an event of this aggregate, alone in its transaction, and returns its id.
+/// Commits one event and returns its id.
 async fn write(sql: &Sql, aggregate: &str, seq: u32, routing_key: Option<&str>) -> Result<String> {
     let row = sql
         .query_one(
@@ -28,23 +27,23 @@ async fn write(sql: &Sql, aggregate: &str, seq: u32, routing_key: Option<&str>) 
     Ok(row.get(0))
 }
 
-/// The numbers of this aggregate's events as they arrived.
+/// The sequence numbers of an aggregate's events, in order of arrival.
 fn arrived(deliveries: &[Delivery], aggregate: &str) -> Vec<i64> {
     let seq = |delivery: &Delivery| match delivery.headers.get("aggregate_seq") {
         Some(Value::Long(seq)) => *seq,
-        other => panic!("{other:?} is no number of an event"),
+        other => panic!("invalid aggregate_seq: {other:?}"),
     };
     deliveries.iter().filter(|delivery| delivery.text("aggregate_id") == Some(aggregate)).map(seq).collect()
 }
 
 #[tokio::test]
-async fn a_parked_aggregate_comes_back_in_order_while_new_events_arrive() -> Result<()> {
+async fn retry_keeps_the_order_while_new_events_arrive() -> Result<()> {
     let mut env = TestEnv::new("parked").await?;
-    env.rig.program = env.rig.program.clone().set("retry.attempts", "1");
+    env.program = env.program.clone().set("retry.attempts", "1");
     let name = env.name().to_owned();
-    env.rig.queue.unbind(&name, "#").await?;
-    env.rig.queue.bind(&name, "order.#").await?;
-    let consumer = Consumer::start(&env.rig.queue).await?;
+    env.queue.unbind(&name, "#").await?;
+    env.queue.bind(&name, "order.#").await?;
+    let consumer = Consumer::start(&env.queue).await?;
     let mut relay = env.start_relay().await?;
     for seq in 1..=5 {
         write(&env.sql, "a", seq, (seq == 2).then_some("nowhere")).await?;
@@ -63,9 +62,9 @@ async fn a_parked_aggregate_comes_back_in_order_while_new_events_arrive() -> Res
     env.wait_states(&[("a", "parked"); 5]).await?;
     assert_eq!(arrived(&consumer.deliveries(), "a"), [1]);
 
-    // Mended; `retry` comes in the middle of new events, its own and others'.
-    env.rig.queue.bind(&name, "nowhere").await?;
-    let (writer, others) = (env.rig.sql().await?, env.rig.sql().await?);
+    // Add the missing binding, then retry while this and other aggregates receive new events.
+    env.queue.bind(&name, "nowhere").await?;
+    let (writer, others) = (env.scope.connect().await?, env.scope.connect().await?);
     let own = async {
         for seq in 7..=300 {
             write(&writer, "a", seq, None).await?;
@@ -88,7 +87,7 @@ async fn a_parked_aggregate_comes_back_in_order_while_new_events_arrive() -> Res
     env.wait_acknowledged().await?;
     let rows = env.wait_rows("none undelivered", |rows| states(rows).iter().all(|row| row.1 == "delivered"));
     let stored = rows.await?.len();
-    // Live again: the next is not stored.
+    // The aggregate is no longer parked, so its next event bypasses the quarantine.
     relay.wait_metric("postrider_quarantine_events", &[], 0.0).await?;
     relay.expect_quarantined(0, 0).await?;
     write(&env.sql, "a", 301, None).await?;
@@ -111,7 +110,7 @@ async fn a_parked_aggregate_comes_back_in_order_while_new_events_arrive() -> Res
         assert!(at(id).is_some(), "{id} was delivered");
         assert_eq!(sent[id], row["position"].as_str(), "its own position");
     }
-    // The others did not wait for the aggregate: some arrived before the first event of it that was parked.
+    // Other aggregates were delivered while this one was parked.
     let second = deliveries.iter().position(|one| {
         one.text("aggregate_id") == Some("a") && one.headers["aggregate_seq"] == Value::Long(2)
     });
@@ -120,19 +119,19 @@ async fn a_parked_aggregate_comes_back_in_order_while_new_events_arrive() -> Res
     relay.expect_drain().await
 }
 
-/// A queue of its own that takes nothing, so that events of its route wait for ever, and what fills it.
+/// Binds a full queue to `routing_key`, so that the broker nacks every event on that route.
 async fn full_queue(env: &TestEnv, routing_key: &str) -> Result<Queue> {
     let arguments =
         [("x-max-length", Value::Int(1)), ("x-overflow", Value::Text("reject-publish".to_owned()))];
-    let name = env.rig.scope.named("full");
-    let queue = Queue::declare(&env.rig.scope.amqp_url(), &name, QueueKind::Classic, &arguments).await?;
+    let name = env.scope.named("full");
+    let queue = Queue::declare(&env.scope.amqp_url(), &name, QueueKind::Classic, &arguments).await?;
     queue.bind(env.name(), routing_key).await?;
     let parcel = testenv::consumer::Parcel {
         properties: Properties::default(),
         headers: Vec::new(),
         body: b"in the way".to_vec(),
     };
-    testenv::consumer::publish(&env.rig.scope.amqp_url(), "", &name, vec![parcel]).await?;
+    testenv::consumer::publish(&env.scope.amqp_url(), "", &name, vec![parcel]).await?;
     Ok(queue)
 }
 
@@ -141,16 +140,16 @@ fn commit_lsn(row: &Row) -> Option<PgLsn> {
 }
 
 #[tokio::test]
-async fn what_was_discarded_or_delivered_does_not_come_back_after_a_kill() -> Result<()> {
+async fn discarded_and_delivered_rows_are_not_resent_after_a_crash() -> Result<()> {
     let mut env = TestEnv::new("discarded").await?;
-    env.rig.program = env.rig.program.clone().set("retry.attempts", "1").set("retry.max_ms", "300");
+    env.program = env.program.clone().set("retry.attempts", "1").set("retry.max_ms", "300");
     let name = env.name().to_owned();
-    env.rig.queue.unbind(&name, "#").await?;
-    env.rig.queue.bind(&name, "order.#").await?;
+    env.queue.unbind(&name, "#").await?;
+    env.queue.bind(&name, "order.#").await?;
     let full = full_queue(&env, "full").await?;
     let mut relay = env.start_relay().await?;
     let before = env.wait_acknowledged().await?;
-    // The slot waits for this one.
+    // This event stays outstanding and keeps the slot from advancing.
     let oldest = write(&env.sql, "waits", 1, Some("full")).await?;
     eventually("a rejection", LIMIT, async || {
         let nacks = relay.metrics().await?.sum("postrider_events_retried_total", &[("reason", "nacked")])?;
@@ -162,9 +161,9 @@ async fn what_was_discarded_or_delivered_does_not_come_back_after_a_kill() -> Re
     let delivered = write(&env.sql, "retried", 1, Some("elsewhere")).await?;
     write(&env.sql, "parked", 1, Some("nowhere")).await?;
     env.wait_rows("four rows", |rows| rows.len() == 4).await?;
-    env.rig.queue.bind(&name, "elsewhere").await?;
+    env.queue.bind(&name, "elsewhere").await?;
     env.retry("--aggregate order/retried").await?;
-    expect(&env.rig.admin, "quarantine discard --aggregate order/discarded --yes", 0).await?;
+    expect(&env.admin, "quarantine discard --aggregate order/discarded --yes", 0).await?;
     let expected = [
         ("discarded", "discarded"),
         ("discarded", "discarded"),
@@ -173,7 +172,7 @@ async fn what_was_discarded_or_delivered_does_not_come_back_after_a_kill() -> Re
     ];
     let rows = env.wait_states(&expected).await?;
     assert_eq!(env.next_message().await?.message_id(), delivered);
-    // Its aggregate is live again; the slot has passed none of them.
+    // The discarded aggregate is delivered directly again. The slot has not passed any of the rows.
     let live = write(&env.sql, "discarded", 3, None).await?;
     env.wait_message(&live).await?;
     let slot = Slot::read(&env.sql, &name).await?.context("the slot")?;
@@ -184,7 +183,7 @@ async fn what_was_discarded_or_delivered_does_not_come_back_after_a_kill() -> Re
     env.wait_slot_free().await?;
 
     let mut relay = env.start_relay().await?;
-    // What is behind them in the log arrives again, so they have been read.
+    // A later event arrives again, which shows that the quarantined events have been reread.
     env.wait_message(&live).await?;
     assert_eq!(env.wait_states(&expected).await?, rows, "nothing stored twice, nothing changed");
     full.purge().await?;
@@ -198,11 +197,11 @@ async fn what_was_discarded_or_delivered_does_not_come_back_after_a_kill() -> Re
 }
 
 #[tokio::test]
-async fn a_relay_that_has_lost_its_slot_writes_nothing() -> Result<()> {
+async fn relay_that_lost_its_slot_cannot_write_quarantine_rows() -> Result<()> {
     let env = TestEnv::new("lost to another").await?;
     let mut first = env.start_relay().await?;
-    // Its work on the quarantine has begun, and waits for this.
-    let lock = env.rig.sql().await?;
+    // This lock blocks the first relay in the middle of its quarantine transaction.
+    let lock = env.scope.connect().await?;
     let name = env.name();
     lock.batch_execute(&format!("begin; select from postrider.relay where slot = '{name}' for update"))
         .await?;
@@ -215,15 +214,15 @@ async fn a_relay_that_has_lost_its_slot_writes_nothing() -> Result<()> {
     let waits = format!(
         "select count(*)::text from pg_stat_activity where datname = '{name}' and wait_event_type = 'Lock'"
     );
-    eventually("the work to wait", LIMIT, async || Ok((env.text(&waits).await? == "1").then_some(())))
+    eventually("the insert to block", LIMIT, async || Ok((env.text(&waits).await? == "1").then_some(())))
         .await?;
     first.signal(Signal::SIGSTOP)?;
     let holder = format!("select active_pid::text from pg_replication_slots where slot_name = '{name}'");
     let walsender = env.text(&holder).await?;
     env.execute(&format!("select pg_terminate_backend({walsender})")).await?;
     env.wait_slot_free().await?;
-    // The second would hold, so that every row is the first's.
-    let mut second = RelayProcess::start(&env.rig.program.clone().set("quarantine.scope", "halt"))?;
+    // With scope `halt` the second relay stores nothing, so any row would come from the first.
+    let mut second = RelayProcess::start(&env.program.clone().set("quarantine.scope", "halt"))?;
     second.wait_log("slot streams from", LIMIT).await?;
     assert_ne!(env.text(&holder).await?, walsender);
     lock.batch_execute("rollback").await?;
@@ -233,7 +232,7 @@ async fn a_relay_that_has_lost_its_slot_writes_nothing() -> Result<()> {
     observe_for(Duration::from_millis(500)).await;
     assert!(env.rows().await?.is_empty());
     first.wait_metric("postrider_events_quarantined_total", &[], 0.0).await?;
-    // It goes on where the other leaves, and stores it then.
+    // The first relay stores the event after it has taken the slot back.
     second.expect_drain().await?;
     first.wait_ready(LIMIT).await?;
     env.wait_states(&[("1", "parked")]).await?;

@@ -1,4 +1,5 @@
-//! When poison is not quarantined: the relay holds, says why, and goes on by itself once the cause is mended.
+//! With scope `halt`, or after too many consecutive failures, the relay pauses instead of quarantining
+//! events. It reports `held` and resumes when the cause is fixed.
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
@@ -9,23 +10,23 @@ use tokio_postgres::types::PgLsn;
 
 use crate::support::{LIMIT, RelayProcess, TestEnv, count_states};
 
-fn impatient(env: &TestEnv) -> Program {
-    let program = env.rig.program.clone().set("retry.attempts", "2");
+fn with_fast_retries(env: &TestEnv) -> Program {
+    let program = env.program.clone().set("retry.attempts", "2");
     program.set("retry.first_ms", "20").set("retry.max_ms", "300")
 }
 
-/// Not ready, and the reason in words.
-async fn expect_held(relay: &mut RelayProcess, says: &str) -> Result<()> {
+/// Checks that readiness is `held` and that the status explains why.
+async fn expect_held(relay: &mut RelayProcess, phrase: &str) -> Result<()> {
     relay.wait_reason("held", LIMIT).await?;
     let page = relay.get("/readyz").await?;
     let answer: Value = serde_json::from_str(&page.body)?;
     assert_eq!((page.status, &answer["ready"], &answer["reason"]), (503, &json!(false), &json!("held")));
     let status = relay.status().await?;
-    assert!(status["detail"].as_str().is_some_and(|detail| detail.contains(says)), "{status}");
+    assert!(status["detail"].as_str().is_some_and(|detail| detail.contains(phrase)), "{status}");
     Ok(())
 }
 
-/// Events of so many aggregates, two each, one transaction for each event.
+/// Writes two events per aggregate, each in its own transaction.
 async fn write_pairs(env: &TestEnv, aggregates: u32) -> Result<()> {
     for seq in 1..=2 {
         for aggregate in 1..=aggregates {
@@ -41,17 +42,17 @@ async fn write_pairs(env: &TestEnv, aggregates: u32) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_wrong_binding_for_everything_holds_at_the_burst_and_flows_once_mended() -> Result<()> {
+async fn relay_pauses_at_the_burst_limit_and_resumes_when_the_binding_is_fixed() -> Result<()> {
     let mut env = TestEnv::new("burst").await?;
-    env.rig.program = impatient(&env).set("quarantine.burst_events", "50");
+    env.program = with_fast_retries(&env).set("quarantine.burst_events", "50");
     let name = env.name().to_owned();
-    env.rig.queue.unbind(&name, "#").await?;
-    env.rig.queue.bind(&name, "wrong.#").await?;
-    let consumer = Consumer::start(&env.rig.queue).await?;
+    env.queue.unbind(&name, "#").await?;
+    env.queue.bind(&name, "wrong.#").await?;
+    let consumer = Consumer::start(&env.queue).await?;
     let mut relay = env.start_relay().await?;
     write_pairs(&env, 120).await?;
     expect_held(&mut relay, "quarantine.burst_events").await?;
-    // Found poison: 50, and no more while it holds. Their followers are parked with them.
+    // Exactly 50 events are quarantined before the pause. Their followers do not count towards the limit.
     relay.wait_metric("postrider_events_quarantined_total", &[("reason", "unrouted")], 50.0).await?;
     relay.wait_log("event held", LIMIT).await?;
     let quarantined = env
@@ -59,14 +60,14 @@ async fn a_wrong_binding_for_everything_holds_at_the_burst_and_flows_once_mended
             rows.iter().filter(|row| row["reason"] == "follower").count() == 50
         })
         .await?;
-    assert_eq!(quarantined.len(), 100, "50 that were found, and one behind each");
+    assert_eq!(quarantined.len(), 100, "50 failed events with one follower each");
     let found = quarantined.iter().filter(|row| row["reason"] == "unrouted").count();
     assert_eq!(found, 50, "{:?}", count_states(&quarantined));
     assert_eq!(consumer.count(), 0);
     expect_held(&mut relay, "quarantine.burst_events").await?;
     assert_eq!(relay.count_lines("event quarantined"), 50);
 
-    env.rig.queue.bind(&name, "order.#").await?;
+    env.queue.bind(&name, "order.#").await?;
     relay.wait_ready(LIMIT).await?;
     consumer.wait_distinct(140, LIMIT).await?;
     assert_eq!(relay.count_lines("hold ended: an event was delivered"), 1, "{}", relay.log_text());
@@ -82,7 +83,7 @@ async fn a_wrong_binding_for_everything_holds_at_the_burst_and_flows_once_mended
     relay.expect_drain().await
 }
 
-/// Both events of each aggregate have arrived, each once, the first before the second.
+/// Checks that both events of each aggregate arrived once and in order.
 async fn expect_pairs_in_order(consumer: Consumer, aggregates: usize) -> Result<()> {
     let deliveries = consumer.stop().await?;
     assert_eq!(deliveries.len(), 2 * aggregates, "each once");
@@ -98,12 +99,12 @@ async fn expect_pairs_in_order(consumer: Consumer, aggregates: usize) -> Result<
 }
 
 #[tokio::test]
-async fn a_relay_that_halts_stores_nothing_and_lets_nothing_pass() -> Result<()> {
+async fn halt_scope_stores_nothing_and_blocks_all_events() -> Result<()> {
     let mut env = TestEnv::new("halt").await?;
-    env.rig.program = impatient(&env).set("quarantine.scope", "halt");
+    env.program = with_fast_retries(&env).set("quarantine.scope", "halt");
     let name = env.name().to_owned();
-    env.rig.queue.unbind(&name, "#").await?;
-    env.rig.queue.bind(&name, "order.placed").await?;
+    env.queue.unbind(&name, "#").await?;
+    env.queue.bind(&name, "order.placed").await?;
     let mut relay = env.start_relay().await?;
     let before = env.wait_acknowledged().await?;
     let unrouted = env
@@ -115,7 +116,7 @@ async fn a_relay_that_halts_stores_nothing_and_lets_nothing_pass() -> Result<()>
     expect_held(&mut relay, "quarantine.scope is halt").await?;
     let line = relay.wait_log("event held", LIMIT).await?;
     assert!(line.contains("reason=unrouted") && line.contains("order.cancelled"), "{line}");
-    // Nobody overtakes it, whatever its aggregate.
+    // Events of other aggregates must not overtake the failed one.
     let behind = env.write_event().await?;
     relay.wait_metric("postrider_in_flight_events", &[], 2.0).await?;
     env.expect_empty_queue().await?;
@@ -129,8 +130,8 @@ async fn a_relay_that_halts_stores_nothing_and_lets_nothing_pass() -> Result<()>
         "{slot:?}"
     );
 
-    // It is tried again by itself.
-    env.rig.queue.bind(&name, "order.cancelled").await?;
+    // The relay retries without an operator's request.
+    env.queue.bind(&name, "order.cancelled").await?;
     assert_eq!(env.next_message().await?.message_id(), unrouted);
     assert_eq!(env.next_message().await?.message_id(), behind);
     relay.wait_ready(LIMIT).await?;
@@ -141,14 +142,14 @@ async fn a_relay_that_halts_stores_nothing_and_lets_nothing_pass() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_long_hold_ends_with_its_cause() -> Result<()> {
+async fn relay_resumes_after_a_pause_longer_than_the_confirm_timeout() -> Result<()> {
     let mut env = TestEnv::new("long hold").await?;
-    let program = env.rig.program.clone().set("retry.attempts", "5").set("retry.max_ms", "1000");
-    env.rig.program = program.set("rabbitmq.confirm_timeout_ms", "2000");
+    let program = env.program.clone().set("retry.attempts", "5").set("retry.max_ms", "1000");
+    env.program = program.set("rabbitmq.confirm_timeout_ms", "2000");
     let name = env.name().to_owned();
-    let consumer = Consumer::start(&env.rig.queue).await?;
+    let consumer = Consumer::start(&env.queue).await?;
     let mut relay = env.start_relay().await?;
-    env.rig.queue.unbind(&name, "#").await?;
+    env.queue.unbind(&name, "#").await?;
     for round in 0..200 {
         for event_type in ["placed", "paid", "packed", "shipped"] {
             env.execute(&format!(
@@ -160,10 +161,10 @@ async fn a_long_hold_ends_with_its_cause() -> Result<()> {
         }
     }
     expect_held(&mut relay, "quarantine.burst_events").await?;
-    // Twice as long as a confirm may take.
+    // Wait for twice the confirm timeout.
     tokio::time::sleep(std::time::Duration::from_secs(4)).await;
     expect_held(&mut relay, "quarantine.burst_events").await?;
-    env.rig.queue.bind(&name, "#").await?;
+    env.queue.bind(&name, "#").await?;
     env.retry("--all --no-wait").await?;
     relay.wait_ready(LIMIT).await.with_context(|| relay.log_text())?;
     consumer.wait_distinct(2800, LIMIT).await?;

@@ -1,4 +1,5 @@
-//! `quarantine retry` and `discard`: what is written, what is waited for, and how it ends.
+//! The requests that `quarantine retry`, `park` and `discard` write, and how they report the result. SQL
+//! statements simulate the relay.
 
 use std::time::Duration;
 
@@ -19,9 +20,9 @@ impl TestEnv {
         rows.iter().map(read).collect()
     }
 
-    /// Runs a command, which has two minutes, while a relay that follows its request by `statements` is played:
-    /// `$id` is the request's.
-    async fn with_simulated_relay(&self, words: &str, statements: &[&str]) -> Result<Output> {
+    /// Runs a command and executes `statements` once its request appears. `$id` is replaced by the request's
+    /// id.
+    async fn with_simulated_relay(&self, args: &str, statements: &[&str]) -> Result<Output> {
         let before = self.requests().await?.len();
         let relay = async {
             let newer = format!("select id::text from postrider.command where id > {before}");
@@ -34,13 +35,14 @@ impl TestEnv {
             }
             anyhow::Ok(())
         };
-        let (output, played) = tokio::join!(command(&self.operator(), words), relay);
-        played?;
+        let operator = self.operator();
+        let (output, simulated) = tokio::join!(command(&operator, args), relay);
+        simulated?;
         output
     }
 }
 
-/// What a relay does on reading a retry of the aggregate order/1, and on success.
+/// Simulates a relay that starts to retry order/1. [`DELIVER`] simulates the successful delivery.
 const RELEASE: &str =
     "update postrider.quarantine set state = 'released', command_id = $id, changed_at = now()
                        where aggregate_id = '1' and aggregate_type = 'order' and state = 'parked'
@@ -48,13 +50,13 @@ const RELEASE: &str =
 const DELIVER: &str = "update postrider.quarantine set state = 'delivered', changed_at = now()
                        where command_id = $id and state = 'released'";
 
-/// An event of order/1 that is parked behind the request: it is not meant.
+/// Parks another event of order/1 after the request, which therefore does not cover it.
 const LATER: &str = "insert into postrider.quarantine
                      select (jsonb_populate_record(q, '{\"commit_lsn\": \"FFFFFF/0\"}')).*
                      from postrider.quarantine q where index = 2 and state = 'parked'";
 
 #[tokio::test]
-async fn a_retry_names_whole_aggregates_and_ends_when_all_are_delivered() -> Result<()> {
+async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> {
     let env = TestEnv::with_operator("quarantine retry").await?;
     env.park_some().await?;
     let output =
@@ -73,9 +75,9 @@ async fn a_retry_names_whole_aggregates_and_ends_when_all_are_delivered() -> Res
     let argument = json!({ "slot": slot, "aggregates": [key], "positions": [] });
     assert_eq!(env.requests().await?, [("retry".to_owned(), argument)]);
     let asked = "select requested_by from postrider.command";
-    assert_eq!(env.text(asked).await?, env.rig.scope.named("operator"));
+    assert_eq!(env.text(asked).await?, env.scope.named("operator"));
 
-    // Now nothing of it is parked.
+    // No matching rows are left.
     let (printed, _) = expect(&env.operator(), "quarantine retry --reason unrouted", 0).await?;
     assert_eq!(printed, "nothing to retry: no such event is parked\n");
     let (nothing, _) = env.operator_json("quarantine retry --reason unrouted", 0).await?;
@@ -85,7 +87,7 @@ async fn a_retry_names_whole_aggregates_and_ends_when_all_are_delivered() -> Res
 }
 
 #[tokio::test]
-async fn what_is_parked_again_is_told_with_its_reason() -> Result<()> {
+async fn failed_retry_is_reported_with_its_reason() -> Result<()> {
     let env = TestEnv::with_operator("quarantine again").await?;
     env.park_some().await?;
     let again = "update postrider.quarantine set state = 'parked', changed_at = now(), attempts = 24,
@@ -104,7 +106,7 @@ async fn what_is_parked_again_is_told_with_its_reason() -> Result<()> {
     assert_eq!(document["became"]["parked_again"], 2, "{document}");
     assert_eq!(document["became"]["delivered"], 1, "{document}");
     assert_eq!((&document["events"], &document["followers"]), (&json!(3), &json!(0)));
-    // Those that failed come first.
+    // Failed events are listed first.
     let outcomes = document["outcomes"].as_array().context("an array")?;
     let became: Vec<_> = outcomes.iter().map(|outcome| (&outcome["position"], &outcome["became"])).collect();
     assert_eq!(
@@ -123,12 +125,15 @@ async fn what_is_parked_again_is_told_with_its_reason() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_request_that_nobody_reads_stands_in_the_log() -> Result<()> {
+async fn unread_request_remains_pending() -> Result<()> {
     let env = TestEnv::with_operator("quarantine unread").await?;
     env.park_some().await?;
-    let (printed, said) = expect(&env.operator(), "quarantine retry --all --wait 1", 1).await?;
+    let (printed, stderr) = expect(&env.operator(), "quarantine retry --all --wait 1", 1).await?;
     assert!(printed.ends_with("\n5 not read yet\n"), "{printed}");
-    assert!(said.contains("the relay has not read the request within 1 s: it stands in the log"), "{said}");
+    assert!(
+        stderr.contains("the relay has not read the request within 1 s: it stands in the log"),
+        "{stderr}"
+    );
     let (printed, _) = expect(&env.operator(), "quarantine retry --id m-3 --id m-4 --no-wait", 0).await?;
     assert_eq!(printed, "request 2: retry 2 events\n");
     let (document, _) = env.operator_json("quarantine retry --position 0/A0/0 --no-wait", 0).await?;
@@ -143,23 +148,23 @@ async fn a_request_that_nobody_reads_stands_in_the_log() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_request_that_was_read_and_not_followed_is_not_waited_for() -> Result<()> {
+async fn command_stops_waiting_when_the_relay_skips_its_request() -> Result<()> {
     let env = TestEnv::with_operator("quarantine left").await?;
     env.park_some().await?;
     let past = format!("select pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.name());
-    // Others write to the same log: a slot that stands still may stand before the end that the command saw.
+    // Concurrent tests also write WAL, so keep advancing until the slot passes the LSN that the command saw.
     let follow = async {
         loop {
             env.execute(&past).await?;
             observe_for(Duration::from_millis(100)).await;
         }
     };
+    let operator = env.operator();
     let output = tokio::select! {
-        // The command's end is the end.
-        biased;
-        output = command(&env.operator(), "quarantine retry --id m-3 --wait 1000") => output?,
-        failed = follow => return failed,
-    };
+            biased;
+    output = command(&operator, "quarantine retry --id m-3 --wait 1000") => output?,
+            failed = follow => return failed,
+        };
     assert_eq!(output.code, Some(1), "{output}");
     assert!(output.stdout.ends_with("1 left parked\n"), "{output}");
     assert!(output.stderr.contains("has read the request and left 1 event parked"), "{output}");
@@ -167,7 +172,7 @@ async fn a_request_that_was_read_and_not_followed_is_not_waited_for() -> Result<
 }
 
 #[tokio::test]
-async fn what_is_still_being_sent_and_what_others_did_is_told() -> Result<()> {
+async fn retry_reports_unfinished_and_concurrently_discarded_events() -> Result<()> {
     let env = TestEnv::with_operator("quarantine others").await?;
     env.park_some().await?;
     let output =
@@ -183,7 +188,7 @@ async fn what_is_still_being_sent_and_what_others_did_is_told() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_operator_calls_back_what_is_being_sent() -> Result<()> {
+async fn park_cancels_a_retry() -> Result<()> {
     let env = TestEnv::with_operator("quarantine park").await?;
     env.park_some().await?;
     let (printed, _) = expect(&env.operator(), "quarantine park --aggregate order/1", 0).await?;
@@ -198,24 +203,27 @@ async fn an_operator_calls_back_what_is_being_sent() -> Result<()> {
     let requests = env.requests().await?;
     assert_eq!(requests[0].0, "park");
     assert_eq!(requests[0].1["aggregates"].as_array().map(Vec::len), Some(1), "{requests:?}");
-    // Nobody has read this one.
+    // No relay reads the next request.
     env.execute("update postrider.quarantine set state = 'released', command_id = null where index = 5")
         .await?;
-    let (printed, said) = expect(&env.operator(), "quarantine park --all --wait 1", 1).await?;
+    let (printed, stderr) = expect(&env.operator(), "quarantine park --all --wait 1", 1).await?;
     assert!(
-        printed.ends_with("\n1 not read yet\n") && said.contains("it stands in the log"),
-        "{printed}{said}"
+        printed.ends_with("\n1 not read yet\n") && stderr.contains("it stands in the log"),
+        "{printed}{stderr}"
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_discard_says_what_is_lost_and_names_exactly_that() -> Result<()> {
+async fn discard_needs_confirmation_and_requests_only_matching_rows() -> Result<()> {
     let env = TestEnv::with_operator("quarantine discard").await?;
     env.park_some().await?;
-    let (printed, said) = expect(&env.operator(), "quarantine discard --aggregate order/1", 2).await?;
+    let (printed, stderr) = expect(&env.operator(), "quarantine discard --aggregate order/1", 2).await?;
     assert_eq!(printed, "");
-    assert!(said.contains("discarding loses 3 events of 1 aggregate (") && said.contains("--yes"), "{said}");
+    assert!(
+        stderr.contains("discarding loses 3 events of 1 aggregate (") && stderr.contains("--yes"),
+        "{stderr}"
+    );
     let (document, _) = env.operator_json("quarantine discard --reason follower", 2).await?;
     assert_eq!((&document["asked"], &document["events"]), (&json!(false), &json!(2)));
     let (printed, _) = expect(&env.operator(), "quarantine discard --id m-6", 0).await?;
@@ -237,20 +245,20 @@ async fn a_discard_says_what_is_lost_and_names_exactly_that() -> Result<()> {
     let requests = env.requests().await?;
     assert_eq!(requests[0].0, "discard");
     assert_eq!((&requests[0].1["aggregates"], &requests[0].1["positions"]), (&json!([]), &json!(["0/A0/2"])));
-    // Whole aggregates only where the filter asks for nothing else.
-    for words in ["--aggregate order/1 --aggregate order/2/a", "--all"] {
-        expect(&env.operator(), &format!("quarantine discard {words} --yes --no-wait"), 0).await?;
+    // A request names whole aggregates only if no other filter narrows it.
+    for args in ["--aggregate order/1 --aggregate order/2/a", "--all"] {
+        expect(&env.operator(), &format!("quarantine discard {args} --yes --no-wait"), 0).await?;
     }
     let requests = env.requests().await?;
     let lists =
         |request: &Value| ["aggregates", "positions"].map(|list| request[list].as_array().map(Vec::len));
     assert_eq!(lists(&requests[1].1), [Some(1), Some(1)], "{requests:?}");
-    assert_eq!(lists(&requests[2].1), [Some(2), Some(2)], "what is being sent as well: {requests:?}");
+    assert_eq!(lists(&requests[2].1), [Some(2), Some(2)], "released rows are included: {requests:?}");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_large_request_is_several_rows_of_one_transaction() -> Result<()> {
+async fn large_request_is_split_into_rows_within_one_transaction() -> Result<()> {
     let env = TestEnv::with_operator("quarantine many").await?;
     park_many(&env, 2500).await?;
     let (printed, _) = expect(&env.operator(), "quarantine retry --all --no-wait", 0).await?;

@@ -1,5 +1,4 @@
-//! Rows on their way from the quarantine, and what comes between: a second poison, the end of the relay, a row
-//! that nobody can tell the aggregate of.
+//! Retries that fail, are cancelled or are interrupted by shutdown, and the retention of finished rows.
 
 use anyhow::{Context as _, Result};
 use serde_json::json;
@@ -9,16 +8,16 @@ use testenv::relay::Program;
 
 use crate::support::{LIMIT, RelayProcess, TestEnv, count_states, expect, states};
 
-/// The queue takes `order.#`, and an event that no queue takes is given up at once.
+/// Binds the queue to `order.#` only, and quarantines unroutable events after one attempt.
 async fn setup(test: &str) -> Result<TestEnv> {
     let mut env = TestEnv::new(test).await?;
-    env.rig.program = env.rig.program.clone().set("retry.attempts", "1");
-    env.rig.queue.unbind(env.name(), "#").await?;
-    env.rig.queue.bind(env.name(), "order.#").await?;
+    env.program = env.program.clone().set("retry.attempts", "1");
+    env.queue.unbind(env.name(), "#").await?;
+    env.queue.bind(env.name(), "order.#").await?;
     Ok(env)
 }
 
-/// Writes events `1..=events` of each of these aggregates in one transaction, all to this route.
+/// Writes `events` events for each of `aggregates` aggregates in one transaction.
 async fn write(env: &TestEnv, aggregates: u32, events: u32, routing_key: &str) -> Result<()> {
     env.execute(&format!(
         "insert into postrider.outbox
@@ -30,7 +29,7 @@ async fn write(env: &TestEnv, aggregates: u32, events: u32, routing_key: &str) -
 }
 
 #[tokio::test]
-async fn a_second_poison_on_the_way_parks_the_rest_again() -> Result<()> {
+async fn second_failure_during_a_retry_parks_the_remaining_events() -> Result<()> {
     let env = setup("second poison").await?;
     let mut relay = env.start_relay().await?;
     for (seq, routing_key) in [(1, "first"), (2, "order.a"), (3, "second"), (4, "order.a")] {
@@ -43,8 +42,8 @@ async fn a_second_poison_on_the_way_parks_the_rest_again() -> Result<()> {
     }
     env.wait_states(&[("1", "parked"); 4]).await?;
     assert_eq!(relay.count_lines("event quarantined"), 1, "{}", relay.log_text());
-    env.rig.queue.bind(env.name(), "first").await?;
-    let (printed, _) = expect(&env.rig.admin, "quarantine retry --all", 1).await?;
+    env.queue.bind(env.name(), "first").await?;
+    let (printed, _) = expect(&env.admin, "quarantine retry --all", 1).await?;
     assert!(printed.ends_with("2 delivered, 2 parked again\n"), "{printed}");
     let rows = env.wait_states(&[("1", "delivered"), ("1", "delivered"), ("1", "parked"), ("1", "parked")]);
     let rows = rows.await?;
@@ -54,10 +53,10 @@ async fn a_second_poison_on_the_way_parks_the_rest_again() -> Result<()> {
         assert_eq!(env.next_message().await?.headers["aggregate_seq"], Value::Long(seq));
     }
     env.expect_empty_queue().await?;
-    // It is parked still: what follows goes behind.
+    // The aggregate is still parked, so its next event is quarantined too.
     write(&env, 1, 1, "order.a").await?;
     env.wait_rows("a fifth row", |rows| rows.len() == 5).await?;
-    env.rig.queue.bind(env.name(), "second").await?;
+    env.queue.bind(env.name(), "second").await?;
     env.retry("--reason unrouted").await?;
     for seq in [3, 4, 1] {
         assert_eq!(env.next_message().await?.headers["aggregate_seq"], Value::Long(seq));
@@ -66,12 +65,12 @@ async fn a_second_poison_on_the_way_parks_the_rest_again() -> Result<()> {
     relay.expect_drain().await
 }
 
-/// A queue with one place, which is taken, so that it refuses what its other key brings.
+/// Binds a full queue to the routing key `nowhere`, so that the broker nacks events on that route.
 async fn full_queue(env: &TestEnv) -> Result<Queue> {
     let arguments =
         [("x-max-length", Value::Long(1)), ("x-overflow", Value::Text("reject-publish".to_owned()))];
-    let name = env.rig.scope.named("full");
-    let full = Queue::declare(env.rig.queue.url(), &name, QueueKind::Classic, &arguments).await?;
+    let name = env.scope.named("full");
+    let full = Queue::declare(env.queue.url(), &name, QueueKind::Classic, &arguments).await?;
     full.bind(env.name(), "filler").await?;
     full.bind(env.name(), "nowhere").await?;
     env.execute(
@@ -85,13 +84,13 @@ async fn full_queue(env: &TestEnv) -> Result<Queue> {
 }
 
 #[tokio::test]
-async fn a_retry_into_a_queue_that_refuses_for_ever_is_called_back() -> Result<()> {
+async fn retry_into_a_full_queue_can_be_cancelled() -> Result<()> {
     let env = setup("called back").await?;
     let mut relay = env.start_relay().await?;
     write(&env, 1, 3, "nowhere").await?;
     env.wait_states(&[("1", "parked"); 3]).await?;
     let full = full_queue(&env).await?;
-    let (printed, _) = expect(&env.rig.admin, "quarantine retry --all --wait 1", 1).await?;
+    let (printed, _) = expect(&env.admin, "quarantine retry --all --wait 1", 1).await?;
     assert!(printed.ends_with("\n3 being sent\n"), "{printed}");
     eventually("a refusal", LIMIT, async || {
         let refused =
@@ -100,26 +99,27 @@ async fn a_retry_into_a_queue_that_refuses_for_ever_is_called_back() -> Result<(
     })
     .await?;
     relay.wait_log("RabbitMQ refuses events of this route", LIMIT).await?;
-    let (printed, _) = expect(&env.rig.admin, "quarantine park --aggregate order/1", 0).await?;
+    let (printed, _) = expect(&env.admin, "quarantine park --aggregate order/1", 0).await?;
     assert!(printed.starts_with("request 2: park 3 events, with 1 aggregate\n"), "{printed}");
     assert!(printed.ends_with("\n3 parked\n"), "{printed}");
-    let (printed, _) = expect(&env.rig.admin, "quarantine park --all", 0).await?;
+    let (printed, _) = expect(&env.admin, "quarantine park --all", 0).await?;
     assert_eq!(printed, "nothing to park: no such event is released\n");
-    // It is parked as before: what follows goes behind.
+    // The aggregate is parked again, so its next event is quarantined too.
     write(&env, 1, 1, "order.late").await?;
     let rows = env.wait_states(&[("1", "parked"); 4]).await?;
 
-    // And again; now the first is given up on its way.
-    expect(&env.rig.admin, "quarantine retry --all --wait 1", 1).await?;
+    // Retry again, and discard the first event while it is being sent.
+    expect(&env.admin, "quarantine retry --all --wait 1", 1).await?;
     let position = rows[0]["position"].as_str().context("a position")?;
-    let (_, said) = expect(&env.rig.admin, &format!("quarantine discard --position {position}"), 2).await?;
-    assert!(said.contains("discarding loses 1 event of 1 aggregate"), "{said}");
-    let words = format!("quarantine discard --position {position} --yes");
-    let (printed, _) = expect(&env.rig.admin, &words, 0).await?;
+    let (_, stderr) = expect(&env.admin, &format!("quarantine discard --position {position}"), 2).await?;
+    assert!(stderr.contains("discarding loses 1 event of 1 aggregate"), "{stderr}");
+    let args = format!("quarantine discard --position {position} --yes");
+    let (printed, _) = expect(&env.admin, &args, 0).await?;
     assert!(printed.ends_with("\n1 discarded\n"), "{printed}");
     env.expect_empty_queue().await?;
-    // Never without a queue, which would end the retry. While both are bound, the one takes what the other refuses.
-    env.rig.queue.bind(env.name(), "nowhere").await?;
+    // Bind before unbinding, because an unroutable event would end the retry. While both queues are bound,
+    // nacked events are resent and arrive as duplicates.
+    env.queue.bind(env.name(), "nowhere").await?;
     full.unbind(env.name(), "nowhere").await?;
     let mut arrived = Vec::new();
     while arrived.len() < 3 {
@@ -136,7 +136,7 @@ async fn a_retry_into_a_queue_that_refuses_for_ever_is_called_back() -> Result<(
 }
 
 #[tokio::test]
-async fn what_is_settled_is_deleted_when_it_is_old() -> Result<()> {
+async fn finished_rows_are_deleted_after_the_retention_period() -> Result<()> {
     let env = setup("retention").await?;
     let row = |index: u32, state: &str, days: u32| {
         format!(
@@ -151,13 +151,13 @@ async fn what_is_settled_is_deleted_when_it_is_old() -> Result<()> {
         rows.join(", ")
     ))
     .await?;
-    let mut keeps = RelayProcess::start(&env.rig.program.clone().set("quarantine.retention_days", "0"))?;
+    let mut keeps = RelayProcess::start(&env.program.clone().set("quarantine.retention_days", "0"))?;
     keeps.wait_ready(LIMIT).await?;
     write(&env, 1, 1, "order.a").await?;
     env.next_message().await?;
     keeps.expect_drain().await?;
-    assert_eq!(env.rows().await?.len(), 4, "0 days are for ever");
-    let mut relay = RelayProcess::start(&env.rig.program.clone().set("quarantine.retention_days", "2"))?;
+    assert_eq!(env.rows().await?.len(), 4, "a retention of 0 days keeps rows forever");
+    let mut relay = RelayProcess::start(&env.program.clone().set("quarantine.retention_days", "2"))?;
     let left = env.wait_rows("the old ones deleted", |rows| rows.len() == 2).await?;
     assert_eq!((&left[0]["index"], &left[1]["index"]), (&json!(2), &json!(3)));
     relay.wait_log("longer ago than quarantine.retention_days", LIMIT).await?;
@@ -165,27 +165,27 @@ async fn what_is_settled_is_deleted_when_it_is_old() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_relay_that_ends_leaves_the_rest_to_the_next() -> Result<()> {
+async fn next_relay_continues_an_interrupted_retry() -> Result<()> {
     let env = setup("drained release").await?;
     let mut relay = env.start_relay().await?;
     write(&env, 40, 20, "nowhere").await?;
-    env.wait_rows("all of them", |rows| rows.len() == 800).await?;
+    env.wait_rows("all rows", |rows| rows.len() == 800).await?;
     relay.expect_drain().await?;
-    env.rig.queue.bind(env.name(), "nowhere").await?;
-    // The request waits in the log for a relay; this one is slow.
-    expect(&env.rig.admin, "quarantine retry --all --no-wait", 0).await?;
-    let consumer = Consumer::start(&env.rig.queue).await?;
-    let slow: Program = env.rig.program.clone().set("limits.events_per_second", "200");
+    env.queue.bind(env.name(), "nowhere").await?;
+    // The next relay reads the request. Its rate limit lets the test stop it during the retry.
+    expect(&env.admin, "quarantine retry --all --no-wait", 0).await?;
+    let consumer = Consumer::start(&env.queue).await?;
+    let slow: Program = env.program.clone().set("limits.events_per_second", "200");
     let mut relay = RelayProcess::start(&slow)?;
     consumer.wait_distinct(200, LIMIT).await?;
-    // An event of a parked aggregate goes behind its rows, also now.
+    // A new event must wait behind the rows that are being retried.
     write(&env, 1, 1, "order.late").await?;
     relay.expect_drain().await?;
     let rows = env.rows().await?;
     let counts = count_states(&rows);
     let delivered = counts["delivered"];
-    assert!((200..800).contains(&delivered), "it ended on the way: {counts:?}");
-    assert_eq!(consumer.distinct(), delivered, "what was confirmed is marked");
+    assert!((200..800).contains(&delivered), "expected a partial retry: {counts:?}");
+    assert_eq!(consumer.distinct(), delivered, "every confirmed event is marked as delivered");
     assert_eq!(counts.get("released").copied().unwrap_or(0) + delivered, rows.len(), "{counts:?}");
 
     let mut relay = env.start_relay().await?;
@@ -205,7 +205,7 @@ async fn a_relay_that_ends_leaves_the_rest_to_the_next() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_event_without_an_aggregate_stands_for_itself() -> Result<()> {
+async fn events_without_an_aggregate_are_independent() -> Result<()> {
     let env = setup("no aggregate").await?;
     env.execute("alter table postrider.outbox alter column aggregate_id drop not null").await?;
     let mut relay = env.start_relay().await?;
@@ -226,7 +226,7 @@ async fn an_event_without_an_aggregate_stands_for_itself() -> Result<()> {
     relay.expect_quarantined(2, 0).await?;
     let position = rows[0]["position"].as_str().context("a position")?;
     env.execute(&format!(
-        "update postrider.quarantine set routing_key = 'order.mended'
+        "update postrider.quarantine set routing_key = 'order.edited'
              where commit_lsn::text || '/' || index = '{position}'"
     ))
     .await?;

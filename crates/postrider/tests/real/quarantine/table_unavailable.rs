@@ -1,11 +1,11 @@
-//! The quarantine out of reach: a missing right is a stop, anything else an outage that ends by itself.
+//! A missing privilege on the quarantine table is fatal. The relay waits out any other failure to access it.
 
 use anyhow::Result;
 use testenv::eventually;
 
 use crate::support::{LIMIT, RelayProcess, TestEnv, count_states, wait_fatal_error};
 
-/// The statement that writes a poisonous event of this aggregate.
+/// An INSERT of an event with a forbidden header.
 fn poison(aggregate: &str) -> String {
     format!(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, headers)
@@ -14,44 +14,44 @@ fn poison(aggregate: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_right_that_is_missing_is_a_stop() -> Result<()> {
+async fn missing_quarantine_privilege_is_fatal() -> Result<()> {
     let env = TestEnv::new("quarantine rights").await?;
     let mut relay = env.start_relay().await?;
-    // In one transaction: an event that is delivered after the revoke has a check of the rights behind it.
+    // Use one transaction, so that the event normally arrives before the next privilege check.
     env.execute(&format!("revoke insert on postrider.quarantine from postrider_relay; {}", poison("1")))
         .await?;
-    let stop = wait_fatal_error(&mut relay, &["quarantine"]).await?;
-    // The store says it, unless the check of an idle relay falls just between.
-    let stored = stop.text.contains("SQLSTATE 42501") && stop.text.contains("store in the quarantine");
-    assert!(stored || stop.text.contains("lacks a right on postrider.quarantine"), "{}", stop.text);
+    let error = wait_fatal_error(&mut relay, &["quarantine"]).await?;
+    // The INSERT reports the error, unless the periodic check happens to run first.
+    let stored = error.text.contains("SQLSTATE 42501") && error.text.contains("store in the quarantine");
+    assert!(stored || error.text.contains("lacks a right on postrider.quarantine"), "{}", error.text);
     let grant = "grant select, insert, update, delete on postrider.quarantine to postrider_relay";
-    assert!(stop.fixes.iter().any(|fix| fix == grant), "{:?}", stop.fixes);
+    assert!(error.fixes.iter().any(|fix| fix == grant), "{:?}", error.fixes);
     env.wait_slot_free().await?;
-    env.apply_fixes(&stop).await?;
+    env.apply_fixes(&error).await?;
     let mut relay = env.start_relay().await?;
     env.wait_states(&[("1", "parked")]).await?;
     env.wait_acknowledged().await?;
     relay.expect_drain().await?;
 
-    // Without the right to read it no event can be judged: the same at the start.
+    // Without SELECT the relay cannot tell which aggregates are parked, so it does not start.
     env.execute("revoke select on postrider.quarantine from postrider_relay").await?;
-    let mut relay = RelayProcess::start(&env.rig.program)?;
-    let stop = wait_fatal_error(&mut relay, &["lacks a right on postrider.quarantine"]).await?;
+    let mut relay = RelayProcess::start(&env.program)?;
+    let error = wait_fatal_error(&mut relay, &["lacks a right on postrider.quarantine"]).await?;
     env.wait_slot_free().await?;
-    env.apply_fixes(&stop).await?;
+    env.apply_fixes(&error).await?;
     env.expect_delivery().await
 }
 
 #[tokio::test]
-async fn a_table_that_does_not_answer_is_an_outage_and_others_flow() -> Result<()> {
+async fn locked_table_does_not_block_other_events_until_the_buffer_is_full() -> Result<()> {
     let mut env = TestEnv::new("quarantine locked").await?;
-    env.rig.program =
-        env.rig.program.clone().set("limits.in_flight_events", "40").set("quarantine.burst_events", "1000");
+    env.program =
+        env.program.clone().set("limits.in_flight_events", "40").set("quarantine.burst_events", "1000");
     let mut relay = env.start_relay().await?;
-    let lock = env.rig.sql().await?;
+    let lock = env.scope.connect().await?;
     lock.batch_execute("begin; lock table postrider.quarantine in access exclusive mode").await?;
     env.execute(&poison("0")).await?;
-    // What would end by the server's limit in half a minute ends now.
+    // Cancel the blocked statement instead of waiting 30 seconds for its timeout.
     let waiting = format!(
         "select coalesce(max(pid), 0)::text from pg_stat_activity
          where datname = '{}' and usename = 'postrider_relay' and wait_event_type = 'Lock'",
@@ -69,12 +69,12 @@ async fn a_table_that_does_not_answer_is_an_outage_and_others_flow() -> Result<(
     let detail = status["detail"].as_str().unwrap_or_default();
     assert!(detail.contains("the quarantine table does not answer"), "{status}");
 
-    // The slot streams, and others flow.
+    // Other aggregates are still delivered.
     for _ in 0..5 {
         let id = env.write_event().await?;
         env.wait_message(&id).await?;
     }
-    // Until the limits are full of what waits for the table.
+    // Reading stops when events that wait for the table fill the buffer.
     for aggregate in 1..60 {
         env.execute(&poison(&aggregate.to_string())).await?;
     }
@@ -86,7 +86,7 @@ async fn a_table_that_does_not_answer_is_an_outage_and_others_flow() -> Result<(
 
     lock.batch_execute("rollback").await?;
     env.wait_message(&id).await?;
-    let rows = env.wait_rows("all of them", |rows| rows.len() == 60).await?;
+    let rows = env.wait_rows("all rows", |rows| rows.len() == 60).await?;
     assert_eq!(count_states(&rows), [("parked", 60)].into());
     relay.wait_ready(LIMIT).await?;
     env.wait_acknowledged().await?;
@@ -96,11 +96,11 @@ async fn a_table_that_does_not_answer_is_an_outage_and_others_flow() -> Result<(
 }
 
 #[tokio::test]
-async fn a_relay_that_cannot_read_it_yet_is_not_ready_and_reads_nothing_else() -> Result<()> {
+async fn relay_publishes_nothing_until_it_has_read_the_quarantine() -> Result<()> {
     let env = TestEnv::new("quarantine unread").await?;
-    let lock = env.rig.sql().await?;
+    let lock = env.scope.connect().await?;
     lock.batch_execute("begin; lock table postrider.quarantine in access exclusive mode").await?;
-    let mut relay = RelayProcess::start(&env.rig.program)?;
+    let mut relay = RelayProcess::start(&env.program)?;
     relay.wait_log("slot streams from", LIMIT).await?;
     relay.wait_log("connected to RabbitMQ, publishing", LIMIT).await?;
     let id = env.write_event().await?;

@@ -1,5 +1,5 @@
-//! Events that cannot be sent go to the quarantine, complete: named once, counted, never shown, settled by their
-//! rows, and the rest flows.
+//! Undeliverable events are stored completely in the quarantine, logged once and counted, while other
+//! aggregates are still delivered.
 
 use std::collections::HashMap;
 
@@ -11,20 +11,25 @@ use testenv::relay::Program;
 
 use crate::support::{LIMIT, MARKER, RelayProcess, Row, TestEnv, states};
 
-/// A row: the columns besides aggregate and type, and their values.
-struct Bad {
+/// Column values that make an event undeliverable, and the expected quarantine reason.
+struct InvalidRow {
     reason: &'static str,
     columns: &'static str,
     values: &'static str,
-    /// What the log says of it.
+    /// Text expected in the log and in the row's `detail`.
     detail: &'static str,
 }
 
-const fn bad(reason: &'static str, columns: &'static str, values: &'static str, detail: &'static str) -> Bad {
-    Bad { reason, columns, values, detail }
+const fn bad(
+    reason: &'static str,
+    columns: &'static str,
+    values: &'static str,
+    detail: &'static str,
+) -> InvalidRow {
+    InvalidRow { reason, columns, values, detail }
 }
 
-const BAD: [Bad; 9] = [
+const INVALID_ROWS: [InvalidRow; 9] = [
     bad("bad_header", "headers", r#"'{"a": {"p4yl04d": 1}}'"#, "the header \"a\" is nested"),
     bad("bad_header", "headers", r#"'["p4yl04d"]'"#, "no JSON object"),
     bad(
@@ -56,7 +61,7 @@ const BAD: [Bad; 9] = [
     ),
 ];
 
-/// Writes an event of this aggregate in a transaction of its own; later columns win.
+/// Commits one event. Its type is `placed` unless `columns` includes `event_type`.
 async fn write(env: &TestEnv, aggregate: &str, columns: &str, values: &str) -> Result<()> {
     let event_type = if columns.contains("event_type") { ("", "") } else { (", event_type", ", 'placed'") };
     env.execute(&format!(
@@ -67,7 +72,7 @@ async fn write(env: &TestEnv, aggregate: &str, columns: &str, values: &str) -> R
     .await
 }
 
-/// Every column of a row that does not depend on why it is here, as the event of this aggregate makes it.
+/// Checks the columns of a quarantine row that do not depend on the reason.
 fn expect_event(row: &Row, env: &TestEnv, aggregate: &str, position: &str) {
     for (column, value) in [
         ("position", json!(position)),
@@ -92,47 +97,48 @@ fn expect_event(row: &Row, env: &TestEnv, aggregate: &str, position: &str) {
     assert!(headers["occurred_at"].is_string() && headers.get("postrider_position").is_none(), "{row}");
 }
 
-/// The body as the table prints it.
+/// Formats a body in PostgreSQL's `bytea` hex format.
 fn hex(body: &str) -> String {
     let digits: Vec<String> = body.bytes().map(|byte| format!("{byte:02x}")).collect();
     format!("\\x{}", digits.concat())
 }
 
 #[tokio::test]
-async fn what_cannot_be_carried_is_quarantined_and_the_rest_flows() -> Result<()> {
+async fn invalid_events_are_quarantined_and_others_are_delivered() -> Result<()> {
     let mut env = TestEnv::new("poison").await?;
-    env.rig.program = env.rig.program.clone().set("rabbitmq.message_bytes_max", "1000");
+    env.program = env.program.clone().set("rabbitmq.message_bytes_max", "1000");
     env.execute("alter table postrider.outbox alter column event_type drop not null").await?;
-    let witness = env.rig.scope.named("witness");
-    Commits::watch(&env.sql, &witness).await?;
+    let observer = env.scope.named("observer");
+    Commits::watch(&env.sql, &observer).await?;
     let mut relay = env.start_relay().await?;
-    for (number, row) in BAD.iter().enumerate() {
+    for (number, row) in INVALID_ROWS.iter().enumerate() {
         let aggregate = format!("bad {number}");
         write(&env, &aggregate, row.columns, row.values).await?;
         write(&env, &aggregate, "payload", "'\"p4yl04d\"'").await?;
         write(&env, &format!("good {number}"), "payload", "'\"p4yl04d\"'").await?;
     }
-    // The largest that can be carried.
+    // Values exactly at the limits are valid.
     write(&env, "good 9", "payload", "to_json(rpad('p4yl04d', 998, '!'))").await?;
     write(&env, "good 10", "routing_key", "repeat('r', 255)").await?;
     let mut delivered = Vec::new();
-    while delivered.len() < BAD.len() + 2 {
+    while delivered.len() < INVALID_ROWS.len() + 2 {
         let delivery = env.next_message().await?;
         delivered.push(delivery.text("aggregate_id").context("an aggregate")?.to_owned());
     }
     delivered.sort();
-    let mut expected: Vec<String> = (0..BAD.len() + 2).map(|number| format!("good {number}")).collect();
+    let mut expected: Vec<String> =
+        (0..INVALID_ROWS.len() + 2).map(|number| format!("good {number}")).collect();
     expected.sort();
     assert_eq!(delivered, expected, "events of other aggregates, and no others");
 
-    // Every row settles its event: the slot passes them all.
+    // A committed quarantine row lets the slot move past its event.
     env.wait_acknowledged().await?;
     relay.wait_ready(LIMIT).await?;
     let rows = env.rows().await?;
-    assert_eq!(rows.len(), 2 * BAD.len());
-    let commits = Commits::read(&env.sql, &witness, env.name()).await?;
+    assert_eq!(rows.len(), 2 * INVALID_ROWS.len());
+    let commits = Commits::read(&env.sql, &observer, env.name()).await?;
     let commits: Vec<_> = commits.iter().collect();
-    for (number, bad) in BAD.iter().enumerate() {
+    for (number, bad) in INVALID_ROWS.iter().enumerate() {
         let [poison, follower] = &rows[2 * number..2 * number + 2] else { unreachable!("two rows each") };
         let aggregate = format!("bad {number}");
         let positions = [0, 1].map(|nth| format!("{}/0", commits[3 * number + nth].commit_lsn));
@@ -149,17 +155,23 @@ async fn what_cannot_be_carried_is_quarantined_and_the_rest_flows() -> Result<()
         );
         assert_eq!(follower["content_type"], "application/json");
         assert_eq!(follower["body"], hex("\"p4yl04d\""));
-        assert_eq!(follower["outbox_row"], Value::Null, "it is a message");
+        assert_eq!(follower["outbox_row"], Value::Null, "the follower was mapped successfully");
         assert_eq!(follower["aggregate_key"], poison["aggregate_key"]);
 
         let line = relay.wait_log(&format!("position={} ", positions[0]), LIMIT).await?;
         assert!(line.contains("WARN") && line.contains("event quarantined"), "{line}");
         assert!(line.contains(&format!("reason={}", bad.reason)) && line.contains(bad.detail), "{line}");
-        let count = BAD.iter().filter(|other| other.reason == bad.reason).fold(0.0, |sum, _| sum + 1.0);
+        let count =
+            INVALID_ROWS.iter().filter(|other| other.reason == bad.reason).fold(0.0, |sum, _| sum + 1.0);
         let labels = [("reason", bad.reason)];
         relay.wait_metric("postrider_events_quarantined_total", &labels, count).await?;
     }
-    assert_eq!(relay.count_lines("event quarantined"), BAD.len(), "each once:\n{}", relay.log_text());
+    assert_eq!(
+        relay.count_lines("event quarantined"),
+        INVALID_ROWS.len(),
+        "each once:\n{}",
+        relay.log_text()
+    );
     relay.wait_metric("postrider_events_quarantined_total", &[("reason", "follower")], 9.0).await?;
     for (name, value) in [
         ("postrider_events_held_total", 0.0),
@@ -182,27 +194,27 @@ async fn what_cannot_be_carried_is_quarantined_and_the_rest_flows() -> Result<()
     env.expect_empty_queue().await?;
     relay.expect_drain().await?;
 
-    // The next relay knows them, and what follows goes behind them.
+    // After a restart, new events of a parked aggregate are still quarantined.
     let mut relay = env.start_relay().await?;
     relay.wait_metric("postrider_quarantine_events", &[], 18.0).await?;
     write(&env, "bad 3", "payload", "'\"p4yl04d\"'").await?;
-    let rows = env.wait_rows("a follower of an earlier life", |rows| rows.len() == 19).await?;
+    let rows = env.wait_rows("a follower after the restart", |rows| rows.len() == 19).await?;
     assert_eq!((&rows[18]["reason"], &rows[18]["aggregate_id"]), (&json!("follower"), &json!("bad 3")));
     env.expect_empty_queue().await?;
     relay.expect_drain().await
 }
 
-/// What is particular to the poison of this number in [`BAD`].
+/// Checks the columns that are specific to entry `number` of [`INVALID_ROWS`].
 fn expect_poison(row: &Row, number: usize) {
-    let bad = &BAD[number];
+    let bad = &INVALID_ROWS[number];
     let own = &row["outbox_row"];
     if bad.reason == "header_too_large" {
-        // A message, but for the broker that it met.
+        // The row was mapped successfully. It only exceeds this broker's frame size.
         assert_eq!(own, &Value::Null, "{}", row["reason"]);
         assert_eq!(row["headers"]["a"].as_str().map(str::len), Some(160_000));
         return;
     }
-    // The row beside what could be made of it, but not the payload, which is the body.
+    // An unmappable row is stored next to the partial message. Its payload is stored only as the body.
     assert!(own.get("payload").is_none() && own["aggregate_id"] == row["aggregate_id"], "{own}");
     assert_eq!(own["id"], row["message_id"]);
     match bad.reason {
@@ -210,7 +222,10 @@ fn expect_poison(row: &Row, number: usize) {
             assert!(own["headers"].as_str().is_some_and(|headers| headers.contains(MARKER)), "{own}");
             let name = ["a", "headers", "CC"][number];
             let kept = &row["headers"][name][0];
-            assert!(kept.as_str().is_some_and(|printed| printed.contains(MARKER)), "to be mended: {row}");
+            assert!(
+                kept.as_str().is_some_and(|printed| printed.contains(MARKER)),
+                "the invalid header is kept: {row}"
+            );
             assert_eq!((&row["routing_key"], &row["body"]), (&json!("order.placed"), &json!("\\x")));
         }
         "null_column" => {
@@ -221,30 +236,29 @@ fn expect_poison(row: &Row, number: usize) {
             let long = row["routing_key"].as_str().into_iter().chain(row["correlation_id"].as_str());
             let long: Vec<_> =
                 long.chain(row["content_type"].as_str()).filter(|text| text.len() > 255).collect();
-            assert_eq!(long.len(), 1, "the long one as it is: {row}");
+            assert_eq!(long.len(), 1, "the long value is stored in full: {row}");
         }
         "message_too_large" => {
-            assert_eq!(row["body"].as_str().map(str::len), Some(2 + 2 * 1002), "all of it");
+            assert_eq!(row["body"].as_str().map(str::len), Some(2 + 2 * 1002), "the body is stored in full");
         }
-        other => panic!("{other} is not among the bad"),
+        other => panic!("unexpected reason {other}"),
     }
 }
 
-/// Two tries, and none that lasts.
-fn patient(env: &TestEnv) -> Program {
-    let program = env.rig.program.clone().set("retry.attempts", "2").set("retry.first_ms", "20");
+fn with_fast_retries(env: &TestEnv) -> Program {
+    let program = env.program.clone().set("retry.attempts", "2").set("retry.first_ms", "20");
     program.set("retry.max_ms", "300")
 }
 
 #[tokio::test]
-async fn routes_that_take_nothing_are_given_up_and_come_back() -> Result<()> {
+async fn unroutable_events_are_quarantined_and_can_be_retried() -> Result<()> {
     let mut env = TestEnv::new("poison routes").await?;
-    env.rig.program = patient(&env);
+    env.program = with_fast_retries(&env);
     let mut relay = env.start_relay().await?;
     // An exchange without a queue returns the message, one that is missing closes the channel.
-    let (unbound, missing) = (env.rig.scope.named("unbound"), env.rig.scope.named("missing"));
-    let other = env.rig.scope.named("other");
-    let url = env.rig.scope.amqp_url();
+    let (unbound, missing) = (env.scope.named("unbound"), env.scope.named("missing"));
+    let other = env.scope.named("other");
+    let url = env.scope.amqp_url();
     Queue::bound(&url, &other, QueueKind::Classic, &unbound).await?.delete().await?;
     for (aggregate, exchange) in [("unbound", &unbound), ("missing", &missing)] {
         write(&env, aggregate, "payload, exchange", &format!("'\"p4yl04d\"', '{exchange}'")).await?;
@@ -268,8 +282,8 @@ async fn routes_that_take_nothing_are_given_up_and_come_back() -> Result<()> {
     assert_eq!(relay.count_lines("event quarantined"), 2, "{}", relay.log_text());
     env.expect_empty_queue().await?;
 
-    env.rig.queue.bind(&unbound, "#").await?;
-    env.rig.queue.bind(&missing, "#").await?;
+    env.queue.bind(&unbound, "#").await?;
+    env.queue.bind(&missing, "#").await?;
     env.retry("--all").await?;
     let mut exchanges: HashMap<String, Vec<String>> = HashMap::new();
     for _ in 0..4 {
@@ -285,7 +299,7 @@ async fn routes_that_take_nothing_are_given_up_and_come_back() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_column_that_goes_is_missed_from_then_on() -> Result<()> {
+async fn events_are_quarantined_after_a_required_column_is_renamed() -> Result<()> {
     let env = TestEnv::new("poison column").await?;
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
@@ -305,11 +319,11 @@ async fn a_column_that_goes_is_missed_from_then_on() -> Result<()> {
     relay.expect_drain().await
 }
 
-/// JSON can say what no text of Postgres holds; the quarantine takes the event all the same.
+/// JSON can encode a NUL character, which PostgreSQL's `text` type cannot store.
 #[tokio::test]
-async fn a_nul_in_a_logical_message_is_put_aside() -> Result<()> {
+async fn logical_message_with_nul_is_quarantined() -> Result<()> {
     let env = TestEnv::new("poison nul").await?;
-    let program = env.rig.program.clone().set("outbox.message_prefix", env.name());
+    let program = env.program.clone().set("outbox.message_prefix", env.name());
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
     for part in

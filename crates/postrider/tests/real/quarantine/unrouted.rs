@@ -1,4 +1,4 @@
-//! An event type that nobody binds, under each word of `quarantine.unrouted`.
+//! Unroutable events under each value of `quarantine.unrouted`.
 
 use anyhow::Result;
 use serde_json::json;
@@ -6,19 +6,18 @@ use testenv::consumer::{Queue, QueueKind};
 
 use crate::support::{LIMIT, RelayProcess, TestEnv};
 
-/// The queue takes orders that are placed, and nobody takes those that are cancelled.
+/// Binds `order.placed` only, so that `order.cancelled` is unroutable.
 async fn setup(unrouted: &str) -> Result<TestEnv> {
     let mut env = TestEnv::new(&format!("unrouted {unrouted}")).await?;
-    env.rig.program = env
-        .rig
+    env.program = env
         .program
         .clone()
         .set("quarantine.unrouted", unrouted)
         .set("retry.attempts", "2")
         .set("retry.first_ms", "20")
         .set("retry.max_ms", "300");
-    env.rig.queue.unbind(env.name(), "#").await?;
-    env.rig.queue.bind(env.name(), "order.placed").await?;
+    env.queue.unbind(env.name(), "#").await?;
+    env.queue.bind(env.name(), "order.placed").await?;
     Ok(env)
 }
 
@@ -31,7 +30,7 @@ async fn write(env: &TestEnv, aggregate: &str, event_type: &str) -> Result<Strin
     .await
 }
 
-/// The log names the route once, and what can be done about it.
+/// Checks that the route and the possible fixes are logged once.
 async fn expect_hint(relay: &RelayProcess) -> Result<()> {
     let line = relay.wait_log("unroutable: events of this route go to quarantine", LIMIT).await?;
     for part in [
@@ -44,7 +43,7 @@ async fn expect_hint(relay: &RelayProcess) -> Result<()> {
         "rabbitmqctl set_policy",
         "alternate-exchange",
     ] {
-        assert!(line.contains(part), "expect {part:?} in {line}");
+        assert!(line.contains(part), "expected {part:?} in {line}");
     }
     assert_eq!(
         relay.count_lines("unroutable: events of this route go to quarantine"),
@@ -57,7 +56,7 @@ async fn expect_hint(relay: &RelayProcess) -> Result<()> {
 }
 
 #[tokio::test]
-async fn under_key_the_aggregate_waits_behind_it() -> Result<()> {
+async fn key_policy_parks_the_aggregate() -> Result<()> {
     let env = setup("key").await?;
     let mut relay = env.start_relay().await?;
     let placed = write(&env, "1", "placed").await?;
@@ -71,7 +70,7 @@ async fn under_key_the_aggregate_waits_behind_it() -> Result<()> {
     assert_eq!((&rows[1]["reason"], &rows[1]["scope"]), (&json!("follower"), &json!("key")));
     expect_hint(&relay).await?;
     assert_eq!(env.next_message().await?.message_id(), placed);
-    // The route is known: those who come later do not wait out all attempts.
+    // The route is known to be unroutable, so later events skip the retries.
     write(&env, "2", "cancelled").await?;
     let other = write(&env, "3", "placed").await?;
     env.wait_states(&[("1", "parked"), ("1", "parked"), ("2", "parked")]).await?;
@@ -85,7 +84,7 @@ async fn under_key_the_aggregate_waits_behind_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn under_event_it_waits_alone() -> Result<()> {
+async fn event_policy_parks_only_the_event() -> Result<()> {
     let env = setup("event").await?;
     let mut relay = env.start_relay().await?;
     let before = write(&env, "1", "placed").await?;
@@ -104,7 +103,7 @@ async fn under_event_it_waits_alone() -> Result<()> {
 }
 
 #[tokio::test]
-async fn under_accept_it_is_paid_and_counted() -> Result<()> {
+async fn accept_policy_acknowledges_and_counts_the_event() -> Result<()> {
     let env = setup("accept").await?;
     let mut relay = env.start_relay().await?;
     let before = write(&env, "1", "placed").await?;
@@ -126,11 +125,11 @@ async fn under_accept_it_is_paid_and_counted() -> Result<()> {
 }
 
 #[tokio::test]
-async fn with_the_hint_s_policy_the_broker_keeps_it() -> Result<()> {
+async fn suggested_alternate_exchange_receives_the_event() -> Result<()> {
     let env = setup("key").await?;
-    let (ctl, unrouted) = (env.rig.scope.ctl(), env.rig.scope.named("unrouted"));
-    // A topic exchange with a queue for every key serves as a fanout exchange does.
-    let kept = Queue::bound(env.rig.queue.url(), &unrouted, QueueKind::Classic, &unrouted).await?;
+    let (ctl, unrouted) = (env.scope.ctl(), env.scope.named("unrouted"));
+    // A topic exchange with a `#` binding behaves like the suggested fanout exchange.
+    let kept = Queue::bound(env.queue.url(), &unrouted, QueueKind::Classic, &unrouted).await?;
     let definition = format!("{{\"alternate-exchange\":\"{unrouted}\"}}");
     let pattern = format!("^{}$", env.name());
     ctl.run(&["set_policy", &unrouted, &pattern, &definition, "--apply-to", "exchanges"]).await?;

@@ -1,4 +1,4 @@
-//! Old rows of the outbox: deleted once they are delivered, and never before.
+//! Pruning deletes old outbox rows only after they have been delivered.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql/outbox_part
 const PRUNE: &str = "prune --older-than 7d --yes";
 
 impl TestEnv {
-    /// Writes an event of this time, an SQL expression, for an exchange; returns its id.
+    /// Writes an event and returns its id. `occurred_at` is an SQL expression.
     async fn write_at(&self, occurred_at: &str, exchange: &str) -> Result<String> {
         self.text(&format!(
             "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at, exchange)
@@ -26,7 +26,7 @@ impl TestEnv {
         .await
     }
 
-    /// One that happened a month ago.
+    /// Writes an event that occurred 30 days ago.
     async fn write_old(&self) -> Result<String> {
         self.write_at("now() - interval '30 days'", self.name()).await
     }
@@ -37,9 +37,8 @@ impl TestEnv {
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
-    /// Waits until the slot keeps on record that it has passed all that is written now, which the server brings about
-    /// with each checkpoint.
-    async fn wait_recorded(&self) -> Result<()> {
+    /// Runs checkpoints until the slot's `catalog_xmin` has passed every transaction committed so far.
+    async fn wait_catalog_xmin(&self) -> Result<()> {
         self.wait_acknowledged().await?;
         let now = self.text("select pg_current_xact_id()::xid::text").await?;
         let recorded = format!(
@@ -48,12 +47,12 @@ impl TestEnv {
         );
         for _ in 0..LIMIT.as_secs() {
             self.execute("checkpoint").await?;
-            let look = async || Ok((self.text(&recorded).await? == "true").then_some(()));
-            if eventually("the slot's record", Duration::from_secs(1), look).await.is_ok() {
+            let advanced = async || Ok((self.text(&recorded).await? == "true").then_some(()));
+            if eventually("catalog_xmin to advance", Duration::from_secs(1), advanced).await.is_ok() {
                 return Ok(());
             }
         }
-        bail!("wait for the slot's record: it has no newer catalog_xmin than before {now}");
+        bail!("the slot's catalog_xmin did not advance past {now}");
     }
 
     /// Prunes until nothing is left in the outbox, as the relay catches up.
@@ -67,29 +66,32 @@ impl TestEnv {
 }
 
 #[tokio::test]
-async fn with_the_broker_away_only_what_is_delivered_is_deleted() -> Result<()> {
+async fn only_delivered_rows_are_deleted_during_a_broker_outage() -> Result<()> {
     let env = TestEnv::new("prune away").await?;
-    let admin = &env.rig.admin;
+    let admin = &env.admin;
     let mut relay = env.start_relay().await?;
     for _ in 0..3 {
         let id = env.write_old().await?;
         env.wait_message(&id).await?;
     }
-    env.wait_recorded().await?;
+    env.wait_catalog_xmin().await?;
     relay.expect_drain().await?;
 
-    // Nothing happens without the word.
+    // Nothing is deleted without `--yes`.
     let (printed, _) = expect(admin, "prune --older-than 7d --dry-run", 0).await?;
     assert_eq!(printed, "postrider.outbox: would delete 3 rows\n");
-    let (printed, said) = expect(admin, "prune --older-than 7d", 2).await?;
-    assert!(printed.is_empty() && said.contains("would delete 3 rows") && said.contains("--yes"), "{said}");
+    let (printed, stderr) = expect(admin, "prune --older-than 7d", 2).await?;
+    assert!(
+        printed.is_empty() && stderr.contains("would delete 3 rows") && stderr.contains("--yes"),
+        "{stderr}"
+    );
     let (printed, _) = expect(admin, "prune --older-than 31d --yes", 0).await?;
     assert_eq!(printed, "postrider.outbox: deleted 0 rows\n");
     assert_eq!(env.outbox().await?.len(), 3);
 
-    let nowhere = env.rig.program.clone().set("rabbitmq.url", "amqp://guest:guest@127.0.0.1:1/%2f");
-    let mut away = RelayProcess::start(&nowhere)?;
-    away.wait_reason("broker", LIMIT).await?;
+    let nowhere = env.program.clone().set("rabbitmq.url", "amqp://guest:guest@127.0.0.1:1/%2f");
+    let mut disconnected = RelayProcess::start(&nowhere)?;
+    disconnected.wait_reason("broker", LIMIT).await?;
     let waiting = [env.write_old().await?, env.write_old().await?];
     let (printed, _) = expect(admin, &format!("{PRUNE} --json"), 0).await?;
     let pruned: Value = serde_json::from_str(&printed)?;
@@ -100,7 +102,7 @@ async fn with_the_broker_away_only_what_is_delivered_is_deleted() -> Result<()> 
     );
     let left = env.outbox().await?;
     assert!(left.len() == 2 && waiting.iter().all(|id| left.contains(id)), "{left:?}");
-    drop(away);
+    drop(disconnected);
 
     let mut relay = env.start_relay().await?;
     env.wait_messages(&waiting).await?;
@@ -109,26 +111,26 @@ async fn with_the_broker_away_only_what_is_delivered_is_deleted() -> Result<()> 
 }
 
 #[tokio::test]
-async fn under_load_every_event_is_delivered_or_has_its_row() -> Result<()> {
+async fn pruning_under_load_keeps_undelivered_rows() -> Result<()> {
     const AT_ONCE: &str = "prune --older-than 0s --yes";
     let env = TestEnv::new("prune load").await?;
-    let consumer = Consumer::start(&env.rig.queue).await?;
+    let consumer = Consumer::start(&env.queue).await?;
     let mut relay = env.start_relay().await?;
-    let mut writer = env.rig.write(&Load { transactions_per_second: Some(200.0), ..Load::default() });
+    let mut writer = env.write(&Load { transactions_per_second: Some(200.0), ..Load::default() });
     for _ in 0..3 {
         writer.wait_events(300, LIMIT).await?;
-        expect(&env.rig.admin, AT_ONCE, 0).await?;
+        expect(&env.admin, AT_ONCE, 0).await?;
     }
-    // Without a relay what comes now waits, that of savepoints too.
+    // With the relay stopped, new rows must be kept, including those written in savepoints.
     relay.expect_drain().await?;
     writer.wait_events(300, LIMIT).await?;
-    expect(&env.rig.admin, AT_ONCE, 0).await?;
+    expect(&env.admin, AT_ONCE, 0).await?;
     let written = writer.stop().await?.events;
     let left: HashSet<String> = env.outbox().await?.into_iter().collect();
-    let truth = env.rig.truth().await?;
+    let truth = env.truth().await?;
     let gone: Vec<_> = truth.events().filter(|event| !left.contains(&event.id)).collect();
     assert!(!gone.is_empty() && left.len() >= 300, "{} of {written} rows are left", left.len());
-    // No relay runs that could deliver the others.
+    // No relay is running, so every deleted row must already have been delivered.
     eventually("each event whose row is gone", LIMIT, async || {
         let arrived = consumer.deliveries();
         let arrived: HashSet<&str> = arrived.iter().map(Delivery::message_id).collect();
@@ -137,59 +139,59 @@ async fn under_load_every_event_is_delivered_or_has_its_row() -> Result<()> {
     .await?;
 
     let mut relay = env.start_relay().await?;
-    env.rig.expect_clean(consumer, LIMIT).await?;
+    env.expect_clean(consumer, LIMIT).await?;
     relay.expect_drain().await
 }
 
 #[tokio::test]
-async fn what_is_in_quarantine_stays() -> Result<()> {
+async fn rows_of_quarantined_events_are_kept() -> Result<()> {
     let env = TestEnv::new("prune quarantine").await?;
     let mut relay = env.start_relay().await?;
-    let poison = env.write_at("now() - interval '30 days'", &env.rig.scope.named("missing")).await?;
+    let poison = env.write_at("now() - interval '30 days'", &env.scope.named("missing")).await?;
     env.wait_rows("the event in quarantine", |rows| rows.len() == 1).await?;
     let delivered = env.write_old().await?;
     env.wait_message(&delivered).await?;
-    env.wait_recorded().await?;
-    let (printed, _) = expect(&env.rig.admin, PRUNE, 0).await?;
+    env.wait_catalog_xmin().await?;
+    let (printed, _) = expect(&env.admin, PRUNE, 0).await?;
     assert_eq!(
         printed,
         "postrider.outbox: deleted 1 rows; 1 as old stay while their events are in quarantine\n"
     );
     assert_eq!(env.outbox().await?, [poison]);
-    expect(&env.rig.admin, "quarantine discard --all --yes", 0).await?;
-    env.wait_pruned(&env.rig.admin).await?;
+    expect(&env.admin, "quarantine discard --all --yes", 0).await?;
+    env.wait_pruned(&env.admin).await?;
     relay.expect_drain().await
 }
 
 #[tokio::test]
-async fn without_a_slot_or_an_age_nothing_is_deleted() -> Result<()> {
+async fn prune_refuses_without_a_slot_or_a_timestamp() -> Result<()> {
     let env = TestEnv::new("prune refused").await?;
-    let admin = &env.rig.admin;
+    let admin = &env.admin;
     env.write_old().await?;
-    let (_, said) = expect(&admin.clone().set("outbox.occurred_at", "happened"), PRUNE, 1).await?;
+    let (_, stderr) = expect(&admin.clone().set("outbox.occurred_at", "happened"), PRUNE, 1).await?;
     for part in ["\"happened\"", "outbox.occurred_at", "cure: alter system set track_commit_timestamp = on"] {
-        assert!(said.contains(part), "expect {part:?} in {said}");
+        assert!(stderr.contains(part), "expected {part:?} in {stderr}");
     }
     expect(admin, "slot drop --yes", 0).await?;
-    for words in [PRUNE, "prune --older-than 7d --dry-run"] {
-        let (_, said) = expect(admin, words, 1).await?;
-        assert!(said.contains("nothing was deleted") && said.contains("does not exist"), "{said}");
+    for args in [PRUNE, "prune --older-than 7d --dry-run"] {
+        let (_, stderr) = expect(admin, args, 1).await?;
+        assert!(stderr.contains("nothing was deleted") && stderr.contains("does not exist"), "{stderr}");
     }
     assert_eq!(env.outbox().await?.len(), 1);
     Ok(())
 }
 
 #[tokio::test]
-async fn rows_without_a_time_are_as_old_as_their_commit() -> Result<()> {
+async fn commit_timestamp_replaces_a_missing_time_column() -> Result<()> {
     let settings = vec![("track_commit_timestamp".to_owned(), "on".to_owned())];
     let server =
         Postgres::start(PostgresOptions { fsync: false, settings, ..PostgresOptions::default() }).await?;
     let env = TestEnv::on_server(&server, "prune commits").await?;
-    let admin = env.rig.admin.clone().set("outbox.occurred_at", "");
+    let admin = env.admin.clone().set("outbox.occurred_at", "");
     let mut relay = env.start_relay().await?;
     let id = env.write_old().await?;
     env.wait_message(&id).await?;
-    env.wait_recorded().await?;
+    env.wait_catalog_xmin().await?;
     expect(&admin, PRUNE, 0).await?;
     assert_eq!(env.outbox().await?, [id], "it was committed just now");
     expect(&admin, "prune --older-than 0s --yes", 0).await?;
@@ -198,14 +200,14 @@ async fn rows_without_a_time_are_as_old_as_their_commit() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_relay_prunes_on_schedule_once_it_may() -> Result<()> {
+async fn scheduled_pruning_starts_once_privileges_are_granted() -> Result<()> {
     let mut env = TestEnv::new("prune schedule").await?;
-    env.rig.program = env.rig.program.clone().set("prune.older_than", "7d").set("prune.every_s", "1");
+    env.program = env.program.clone().set("prune.older_than", "7d").set("prune.every_s", "1");
     let mut relay = env.start_relay().await?;
     let old = env.write_old().await?;
     let young = env.write_event().await?;
     env.wait_messages([&old, &young]).await?;
-    // A right that is missing is a warning, and no more.
+    // A missing privilege causes only a warning.
     let grant = "grant select, update, delete on postrider.outbox to postrider_relay";
     relay.wait_log(grant, LIMIT).await?;
     relay.wait_ready(LIMIT).await?;
@@ -218,29 +220,29 @@ async fn a_relay_prunes_on_schedule_once_it_may() -> Result<()> {
     relay.expect_drain().await
 }
 
-/// An outbox of `sql/outbox_partitioned.sql`, and all that `init` adds.
+/// Creates the outbox from `sql/outbox_partitioned.sql` and runs `init`.
 async fn partitioned(test: &str) -> Result<TestEnv> {
     let env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
     let script = std::fs::read_to_string(SCRIPT).context("read the script")?;
     for _ in 0..2 {
         env.execute(&script).await?;
     }
-    env.rig.admin.expect(&["init"]).await?;
-    env.rig.grant().await?;
+    env.admin.expect(&["init"]).await?;
+    env.grant().await?;
     Ok(env)
 }
 
 impl TestEnv {
-    /// Creates partitions ahead at this time; their names.
-    async fn create_ahead(&self, days: u32, clock: &str) -> Result<String> {
+    /// Creates future partitions as if the time were `clock`, and returns their names.
+    async fn create_partitions(&self, days: u32, clock: &str) -> Result<String> {
         self.text(&format!(
             "select coalesce(string_agg(p, ' '), '') from postrider.create_outbox_partitions({days}, '{clock}') p"
         ))
         .await
     }
 
-    /// Drops a partition that is a week old at this time; its name and its events.
-    async fn drop_behind(&self, clock: &str) -> Result<String> {
+    /// Drops a partition that is a week old at `clock`, and returns its name and row count.
+    async fn drop_partition(&self, clock: &str) -> Result<String> {
         self.text(&format!(
             "select coalesce(dropped || ' ' || events, 'none')
              from postrider.drop_outbox_partition('7 days', '{}', '{clock}')",
@@ -251,50 +253,55 @@ impl TestEnv {
 }
 
 #[tokio::test]
-async fn partitions_come_before_midnight_and_go_after_it() -> Result<()> {
+async fn daily_partitions_are_created_ahead_and_dropped_when_expired() -> Result<()> {
     let env = partitioned("prune partitions").await?;
-    assert_eq!(env.create_ahead(1, "2020-01-31 23:59:59Z").await?, "outbox_20200131 outbox_20200201");
-    assert_eq!(env.create_ahead(1, "2020-02-01 01:00:00+01").await?, "outbox_20200202");
+    assert_eq!(env.create_partitions(1, "2020-01-31 23:59:59Z").await?, "outbox_20200131 outbox_20200201");
+    assert_eq!(env.create_partitions(1, "2020-02-01 01:00:00+01").await?, "outbox_20200202");
     let mut relay = env.start_relay().await?;
     let name = env.name();
     let before = env.write_at("'2020-01-31 23:59:59.999999Z'", name).await?;
     let after = env.write_at("'2020-02-01 00:00:00Z'", name).await?;
     let stray = env.write_at("'2019-12-01 00:00:00Z'", name).await?;
-    let homes = "select string_agg(tableoid::regclass::text, ' ' order by occurred_at) from postrider.outbox";
+    let partitions =
+        "select string_agg(tableoid::regclass::text, ' ' order by occurred_at) from postrider.outbox";
     assert_eq!(
-        env.text(homes).await?,
+        env.text(partitions).await?,
         "postrider.outbox_default postrider.outbox_20200131 postrider.outbox_20200201"
     );
     env.wait_messages([&before, &after, &stray]).await?;
-    env.wait_recorded().await?;
-    assert_eq!(env.create_ahead(0, "2019-12-01 12:00Z").await?, "", "the default partition has that day");
+    env.wait_catalog_xmin().await?;
+    assert_eq!(
+        env.create_partitions(0, "2019-12-01 12:00Z").await?,
+        "",
+        "the default partition has that day"
+    );
 
-    assert_eq!(env.drop_behind("2020-02-07 23:59:59.999Z").await?, "none");
-    assert_eq!(env.drop_behind("2020-02-08 00:00:00Z").await?, "postrider.outbox_20200131 1");
-    assert_eq!(env.drop_behind("2020-02-08 23:59:59Z").await?, "none");
+    assert_eq!(env.drop_partition("2020-02-07 23:59:59.999Z").await?, "none");
+    assert_eq!(env.drop_partition("2020-02-08 00:00:00Z").await?, "postrider.outbox_20200131 1");
+    assert_eq!(env.drop_partition("2020-02-08 23:59:59Z").await?, "none");
 
-    // One that is not delivered, or in quarantine, keeps its day.
+    // An undelivered or quarantined event keeps its partition from being dropped.
     relay.expect_drain().await?;
-    let missing = env.write_at("'2020-02-01 10:00Z'", &env.rig.scope.named("missing")).await?;
-    assert_eq!(env.drop_behind("2020-02-09 12:00Z").await?, "none");
+    let missing = env.write_at("'2020-02-01 10:00Z'", &env.scope.named("missing")).await?;
+    assert_eq!(env.drop_partition("2020-02-09 12:00Z").await?, "none");
     let mut relay = env.start_relay().await?;
     env.wait_rows("the event in quarantine", |rows| rows.len() == 1).await?;
-    env.wait_recorded().await?;
-    assert_eq!(env.drop_behind("2020-02-09 12:00Z").await?, "none");
+    env.wait_catalog_xmin().await?;
+    assert_eq!(env.drop_partition("2020-02-09 12:00Z").await?, "none");
 
-    // The rest of its day is deleted by rows; an empty day goes as a whole, and what will be needed comes.
-    let (printed, _) = expect(&env.rig.admin, PRUNE, 0).await?;
+    // `prune` deletes the other rows of that partition, drops the empty one and creates future ones.
+    let (printed, _) = expect(&env.admin, PRUNE, 0).await?;
     let expected =
         "postrider.outbox: deleted 2 rows, with the partitions postrider.outbox_20200202; 1 as old";
     assert!(printed.starts_with(expected), "{printed}");
     assert_eq!(env.outbox().await?, [missing]);
-    assert_eq!(env.create_ahead(7, "now").await?, "", "they are there");
-    expect(&env.rig.admin, "quarantine discard --all --yes", 0).await?;
-    env.wait_recorded().await?;
-    let (printed, _) = expect(&env.rig.admin, PRUNE, 0).await?;
+    assert_eq!(env.create_partitions(7, "now").await?, "", "the partitions already exist");
+    expect(&env.admin, "quarantine discard --all --yes", 0).await?;
+    env.wait_catalog_xmin().await?;
+    let (printed, _) = expect(&env.admin, PRUNE, 0).await?;
     assert_eq!(printed, "postrider.outbox: deleted 1 rows, with the partitions postrider.outbox_20200201\n");
 
-    // A row may go in the transaction that inserts it, here too.
+    // Inserting and deleting in one transaction also works on a partitioned table.
     let brief = "insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('order', '1', 'brief')";
     env.execute(&format!("begin; {brief}; delete from postrider.outbox; commit")).await?;
     assert_eq!(env.next_message().await?.routing_key, "order.brief");

@@ -1,4 +1,4 @@
-//! `postrider replay`: events of the outbox table, sent again as they were.
+//! `postrider replay` publishes rows of the outbox table again.
 
 use anyhow::{Result, ensure};
 use testenv::consumer::{Delivery, Queue, QueueKind, Value};
@@ -12,7 +12,7 @@ fn is_replayed(delivery: &Delivery) -> bool {
 }
 
 #[tokio::test]
-async fn events_are_sent_again_as_they_were() -> Result<()> {
+async fn replayed_messages_equal_the_originals() -> Result<()> {
     let env = TestEnv::new("replay").await?;
     let mut relay = env.start_relay().await?;
     let insert = |aggregate: &str, at: &str| {
@@ -25,23 +25,23 @@ async fn events_are_sent_again_as_they_were() -> Result<()> {
     for (aggregate, at) in
         [("1", "2026-01-01"), ("1", "2026-01-02"), ("2", "2026-01-03"), ("2", "2026-01-04")]
     {
-        // One after the other: aggregates may overtake each other.
+        // Wait for each event, because different aggregates may arrive in any order.
         let id = env.text(&insert(aggregate, at)).await?;
         first.push(env.wait_message(&id).await?);
         ids.push(id);
     }
 
-    for (words, expected) in [
+    for (args, expected) in [
         (format!("replay --id {}", ids[2]), &ids[2..3]),
         ("replay --aggregate order/1".to_owned(), &ids[..2]),
         ("replay --since 2026-01-02 --until 2026-01-04".to_owned(), &ids[1..3]),
         ("replay --aggregate order/2 --since 2026-01-04".to_owned(), &ids[3..]),
         ("replay --all".to_owned(), &ids[..]),
     ] {
-        let (printed, _) = expect(&env.rig.admin, &words, 0).await?;
+        let (printed, _) = expect(&env.admin, &args, 0).await?;
         let plural = if expected.len() == 1 { "" } else { "s" };
         let asked = format!("asked the relay to send {} event{plural} again\n", expected.len());
-        assert_eq!(printed, asked + "each is delivered\n", "{words}");
+        assert_eq!(printed, asked + "each is delivered\n", "{args}");
         let mut arrived = Vec::new();
         for _ in expected {
             arrived.push(env.next_message().await?);
@@ -49,7 +49,7 @@ async fn events_are_sent_again_as_they_were() -> Result<()> {
         arrived.sort_by_key(|delivery| ids.iter().position(|id| id == delivery.message_id()));
         for (id, delivery) in expected.iter().zip(arrived) {
             let before = &first[ids.iter().position(|other| other == id).unwrap_or_default()];
-            assert_eq!(delivery.message_id(), id, "{words}");
+            assert_eq!(delivery.message_id(), id, "{args}");
             assert_eq!((&delivery.body, &delivery.routing_key), (&before.body, &before.routing_key));
             assert_eq!(delivery.properties, before.properties);
             assert!(is_replayed(&delivery) && !is_replayed(before));
@@ -65,48 +65,48 @@ async fn events_are_sent_again_as_they_were() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_replay_can_go_elsewhere_and_says_what_it_cannot() -> Result<()> {
+async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
     let env = TestEnv::new("replay elsewhere").await?;
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
-    let other = env.rig.scope.named("audit");
-    let queue = Queue::bound(&env.rig.scope.amqp_url(), &other, QueueKind::Classic, &other).await?;
-    expect(&env.rig.admin, &format!("replay --id {id} --exchange {other}"), 0).await?;
+    let other = env.scope.named("audit");
+    let queue = Queue::bound(&env.scope.amqp_url(), &other, QueueKind::Classic, &other).await?;
+    expect(&env.admin, &format!("replay --id {id} --exchange {other}"), 0).await?;
     let delivery = queue.wait_take(LIMIT).await?;
     assert_eq!((delivery.message_id(), &*delivery.exchange), (&*id, &*other));
     env.expect_empty_queue().await?;
 
-    // Where nobody is, only the copies are parked: the aggregate's next event flows.
-    let nowhere = env.rig.scope.named("nowhere");
-    let (_, said) = expect(&env.rig.admin, &format!("replay --id {id} --exchange {nowhere}"), 1).await?;
-    ensure!(said.contains("1 event could not be delivered"), "{said}");
+    // A failed replay parks only the copy and does not block the aggregate.
+    let nowhere = env.scope.named("nowhere");
+    let (_, stderr) = expect(&env.admin, &format!("replay --id {id} --exchange {nowhere}"), 1).await?;
+    ensure!(stderr.contains("1 event could not be delivered"), "{stderr}");
     let next = "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
         select aggregate_type, aggregate_id, 'next', '1' from postrider.outbox returning id::text";
     let next = env.text(next).await?;
     env.wait_message(&next).await?;
     env.execute(&format!("delete from postrider.outbox where id = '{next}'")).await?;
-    let queue = Queue::bound(&env.rig.scope.amqp_url(), &nowhere, QueueKind::Classic, &nowhere).await?;
-    expect(&env.rig.admin, "quarantine retry --all", 0).await?;
+    let queue = Queue::bound(&env.scope.amqp_url(), &nowhere, QueueKind::Classic, &nowhere).await?;
+    expect(&env.admin, "quarantine retry --all", 0).await?;
     let delivery = queue.wait_take(LIMIT).await?;
     assert_eq!((delivery.message_id(), is_replayed(&delivery)), (&*id, true));
 
-    let (printed, _) = expect(&env.rig.admin, "replay --all --dry-run", 0).await?;
+    let (printed, _) = expect(&env.admin, "replay --all --dry-run", 0).await?;
     assert_eq!(printed, "1 event in the outbox\n");
-    let (printed, _) = expect(&env.rig.admin, "replay --id nobody", 0).await?;
+    let (printed, _) = expect(&env.admin, "replay --id nobody", 0).await?;
     assert_eq!(printed, "0 events in the outbox\n");
-    let (_, said) = expect(&env.rig.admin, "replay", 2).await?;
-    ensure!(said.contains("--since"), "{said}");
-    let (_, said) = expect(&env.rig.admin, "replay --since never", 1).await?;
-    ensure!(said.contains("never"), "{said}");
-    let program = env.rig.admin.clone().set("outbox.id", "");
-    let (_, said) = expect(&program, "replay --all", 1).await?;
-    ensure!(said.contains("no column for outbox.id"), "{said}");
-    // An operator may, and nobody else.
-    let role = env.rig.scope.named("operator");
+    let (_, stderr) = expect(&env.admin, "replay", 2).await?;
+    ensure!(stderr.contains("--since"), "{stderr}");
+    let (_, stderr) = expect(&env.admin, "replay --since never", 1).await?;
+    ensure!(stderr.contains("never"), "{stderr}");
+    let program = env.admin.clone().set("outbox.id", "");
+    let (_, stderr) = expect(&program, "replay --all", 1).await?;
+    ensure!(stderr.contains("no column for outbox.id"), "{stderr}");
+    // Replay requires the `postrider_operator` role.
+    let role = env.scope.named("operator");
     env.execute(&format!("create role {role} login password 'relay-secret'")).await?;
-    let url = env.rig.scope.postgres_url(&role, "relay-secret");
-    let program = env.rig.admin.clone().set("postgres.url", url);
+    let url = env.scope.postgres_url(&role, "relay-secret");
+    let program = env.admin.clone().set("postgres.url", url);
     expect(&program, "replay --all", 1).await?;
     env.execute(&format!("grant postrider_operator to {role}")).await?;
     expect(&program, "replay --all", 0).await?;

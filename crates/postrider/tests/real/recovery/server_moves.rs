@@ -1,4 +1,4 @@
-//! A database that moves to another server: the relay stops rather than pass over what the slot would have brought.
+//! When a database moves to another server without its slot, the relay stops instead of skipping events.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::{Postgres, PostgresOptions, Scope, Stop, eventually};
@@ -10,8 +10,8 @@ fn options() -> PostgresOptions {
     PostgresOptions { fsync: false, ..PostgresOptions::default() }
 }
 
-/// Three events are delivered, and three are not.
-async fn left_behind(env: &TestEnv) -> Result<[String; 3]> {
+/// Delivers three events, stops the relay, and returns the ids of three more.
+async fn write_undelivered_events(env: &TestEnv) -> Result<[String; 3]> {
     let mut relay = env.start_relay().await?;
     for _ in 0..3 {
         let id = env.write_event().await?;
@@ -21,11 +21,11 @@ async fn left_behind(env: &TestEnv) -> Result<[String; 3]> {
     Ok([env.write_event().await?, env.write_event().await?, env.write_event().await?])
 }
 
-/// The relay refuses, `recover` sends what is missing, and the relay runs.
+/// Checks that the relay refuses to start until `recover` has sent the missing events.
 async fn expect_recovery(env: &TestEnv, refusal: &str, missing: &[String]) -> Result<()> {
-    let (_, said) = expect(&env.rig.program, "run", 1).await?;
-    ensure!(said.contains(refusal), "{said}");
-    expect(&env.rig.admin, "recover", 0).await?;
+    let (_, stderr) = expect(&env.program, "run", 1).await?;
+    ensure!(stderr.contains(refusal), "{stderr}");
+    expect(&env.admin, "recover", 0).await?;
     env.wait_messages(missing).await?;
     env.expect_delivery().await
 }
@@ -34,16 +34,16 @@ async fn expect_recovery(env: &TestEnv, refusal: &str, missing: &[String]) -> Re
 async fn a_promoted_standby_without_the_slot_stops_the_relay() -> Result<()> {
     let mut server = Postgres::start(options()).await?;
     let mut env = TestEnv::on_server(&server, "promoted").await?;
-    let missing = left_behind(&env).await?;
+    let missing = write_undelivered_events(&env).await?;
     server.stop(Stop::Fast).await?;
-    // As a standby has it that follows the log: everything but the slots.
+    // Simulate a physical standby, which has all the data but no replication slots.
     let data = server.socket_folder().join("data");
     for slot in std::fs::read_dir(data.join("pg_replslot"))? {
         std::fs::remove_dir_all(slot?.path())?;
     }
     std::fs::write(data.join("standby.signal"), "")?;
     server.start_again().await?;
-    env.sql = env.rig.sql().await?;
+    env.sql = env.scope.connect().await?;
     env.execute("select pg_promote()").await?;
     eventually("the server to take writes", LIMIT, async || {
         Ok((env.text("select pg_is_in_recovery()::text").await? == "false").then_some(()))
@@ -53,15 +53,15 @@ async fn a_promoted_standby_without_the_slot_stops_the_relay() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_dump_that_is_read_in_elsewhere_stops_the_relay() -> Result<()> {
+async fn restored_dump_stops_the_relay() -> Result<()> {
     let env = TestEnv::new("dumped").await?;
-    let missing = left_behind(&env).await?;
+    let missing = write_undelivered_events(&env).await?;
     let server = Postgres::start(options()).await?;
     let mut copy = TestEnv::on_server(&server, "restored").await?;
     copy.execute("select pg_drop_replication_slot(slot_name) from pg_replication_slots").await?;
-    let scope = Scope::create(copy.rig.scope.addresses().clone(), "copy").await?;
+    let scope = Scope::create(copy.scope.addresses().clone(), "copy").await?;
     for (program, url, arguments) in [
-        ("pg_dump", env.rig.scope.admin_url(), &["--no-owner", "--file"][..]),
+        ("pg_dump", env.scope.admin_url(), &["--no-owner", "--file"][..]),
         ("psql", scope.admin_url(), &["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file"]),
     ] {
         let dump = server.socket_folder().join("dump.sql");
@@ -70,13 +70,13 @@ async fn a_dump_that_is_read_in_elsewhere_stops_the_relay() -> Result<()> {
         let done = tokio::time::timeout(LIMIT, command.output()).await.context("wait for the dump")??;
         ensure!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
     }
-    // The same names as before, on the other server.
-    copy.rig.admin = env.rig.admin.clone().set("postgres.url", scope.admin_url());
+    // Use the original slot and publication names on the new server.
+    copy.admin = env.admin.clone().set("postgres.url", scope.admin_url());
     let url = scope.postgres_url("postrider_relay", "relay-secret");
-    copy.rig.program = env.rig.program.clone().set("postgres.url", url);
+    copy.program = env.program.clone().set("postgres.url", url);
     copy.sql = scope.connect().await?;
-    copy.rig.queue = env.rig.queue.clone();
-    expect(&copy.rig.program, "run", 1).await?;
+    copy.queue = env.queue.clone();
+    expect(&copy.program, "run", 1).await?;
     let by_hand = format!("select pg_create_logical_replication_slot('{}', 'pgoutput')", env.name());
     copy.execute(&by_hand).await?;
     expect_recovery(&copy, "was dropped and created again", &missing).await

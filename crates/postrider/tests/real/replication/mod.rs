@@ -7,3 +7,4 @@ mod publication_checks;
 mod slots;
 mod table_changes;
 mod transactions;
+mod unsendable_rows;

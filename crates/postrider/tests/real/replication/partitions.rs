@@ -17,7 +17,7 @@ async fn a_row_that_is_moved_to_another_partition_is_sent_again() -> Result<()> 
     let id = env.text(insert).await?;
     let first = env.next_message().await?;
     assert_eq!(first.message_id(), id);
-    // An update that moves nothing is no event, and neither is a deletion.
+    // Only the second UPDATE moves the row, which PostgreSQL replicates as a DELETE and an INSERT.
     env.execute("update events set payload = '2'").await?;
     env.execute("update events set state = 'archived'").await?;
     let again = env.next_message().await?;

@@ -1,17 +1,17 @@
-//! A publication that is altered or dropped while a relay runs: the server passes over what is inserted then,
-//! and the relay must not.
+//! When a publication is altered or dropped, the server omits events from the stream. The relay must stop
+//! without acknowledging them.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::oracle::{Commits, Slot};
 
-use crate::support::{TestEnv, Version, wait_fatal_error};
+use crate::support::{TestEnv, wait_fatal_error};
 
-/// What an administrator does; `{p}` is the publication.
+/// A change to the publication, whose name replaces `{p}`.
 struct Alteration {
     what: &'static str,
     sql: &'static str,
-    /// One of these.
-    says: &'static [&'static str],
+    /// The log must contain one of these.
+    phrases: &'static [&'static str],
     fix: &'static [&'static str],
 }
 
@@ -21,19 +21,19 @@ const ALTERATIONS: [Alteration; 6] = [
     Alteration {
         what: "table dropped",
         sql: "alter publication {p} drop table postrider.outbox",
-        says: &["does not cover the table postrider.outbox"],
+        phrases: &["does not cover the table postrider.outbox"],
         fix: &["alter publication {p} add table postrider.outbox"],
     },
     Alteration {
         what: "inserts dropped",
         sql: "alter publication {p} set (publish = 'update, delete')",
-        says: &["does not publish inserts"],
+        phrases: &["does not publish inserts"],
         fix: &["alter publication {p} set (publish = 'insert')"],
     },
     Alteration {
         what: "row filter",
         sql: "alter publication {p} set table postrider.outbox where (event_version > 1)",
-        says: &["has a row filter or a column list on the table postrider.outbox"],
+        phrases: &["has a row filter or a column list on the table postrider.outbox"],
         fix: &[
             "do $$ begin alter publication {p} drop table postrider.outbox; alter publication {p} add table \
                  postrider.outbox; end $$",
@@ -42,7 +42,7 @@ const ALTERATIONS: [Alteration; 6] = [
     Alteration {
         what: "column list",
         sql: "alter publication {p} set table postrider.outbox (id, aggregate_type, aggregate_id)",
-        says: &["has a row filter or a column list on the table postrider.outbox"],
+        phrases: &["has a row filter or a column list on the table postrider.outbox"],
         fix: &[
             "do $$ begin alter publication {p} drop table postrider.outbox; alter publication {p} add table \
                  postrider.outbox; end $$",
@@ -51,7 +51,7 @@ const ALTERATIONS: [Alteration; 6] = [
     Alteration {
         what: "dropped",
         sql: "drop publication {p}",
-        says: &["the publication {p} does not exist"],
+        phrases: &["the publication {p} does not exist"],
         fix: &["postrider recover"],
     },
     Alteration {
@@ -61,38 +61,22 @@ const ALTERATIONS: [Alteration; 6] = [
                 values ('order', 'unpublished', 'placed');
               create publication {p} for table postrider.outbox with (publish = 'insert');
               commit",
-        // One transaction: between two of them a check would find none, which is the case above.
-        // Which of the two depends on who sees it first: the check, or the stream at the insert between.
-        says: &["was dropped and created again", "is younger than the WAL that the slot still reads"],
+        // Between two transactions the relay could find no publication, which is the previous case. The
+        // message depends on whether the periodic check or the stream notices the change first.
+        phrases: &["was dropped and created again", "is younger than the WAL that the slot still reads"],
         fix: NEW_SLOT,
     },
 ];
 
-#[tokio::test]
-async fn what_an_altered_publication_hides_is_not_passed_over() -> Result<()> {
-    for alteration in &ALTERATIONS {
-        check(Version::Installed, alteration).await.with_context(|| alteration.what)?;
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn what_an_altered_publication_hides_is_not_passed_over_on_18() -> Result<()> {
-    for alteration in &ALTERATIONS {
-        check(Version::V18, alteration).await.with_context(|| alteration.what)?;
-    }
-    Ok(())
-}
-
-async fn check(version: Version, alteration: &Alteration) -> Result<()> {
-    let mut env = TestEnv::on_version(version, alteration.what).await?;
-    // The default: long enough for the server to pass over the event before anybody looks.
-    env.rig.program = env.rig.program.clone().set("postgres.report_every_ms", "1000");
+async fn check(alteration: &Alteration) -> Result<()> {
+    let mut env = TestEnv::new(alteration.what).await?;
+    // The default interval gives the server time to skip the event before the next check.
+    env.program = env.program.clone().set("postgres.report_every_ms", "1000");
     let name = |text: &str| text.replace("{p}", env.name());
-    // The witness reads by a publication of its own, which nobody touches.
-    let witness = env.rig.scope.named("witness");
-    env.execute(&format!("create publication {witness} for table postrider.outbox")).await?;
-    Commits::watch(&env.sql, &witness).await?;
+    // A second slot with its own publication records the commit LSNs.
+    let observer = env.scope.named("observer");
+    env.execute(&format!("create publication {observer} for table postrider.outbox")).await?;
+    Commits::watch(&env.sql, &observer).await?;
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
@@ -108,31 +92,31 @@ async fn check(version: Version, alteration: &Alteration) -> Result<()> {
         )
         .await?;
     let (meanwhile, xid): (String, String) = (row.get(0), row.get(1));
-    let stop = wait_fatal_error(&mut relay, &[]).await?;
+    let error = wait_fatal_error(&mut relay, &[]).await?;
     ensure!(
-        alteration.says.iter().any(|says| stop.text.contains(&name(says))),
+        alteration.phrases.iter().any(|phrases| error.text.contains(&name(phrases))),
         "{}: expect one of {:?} in:\n{}",
         alteration.what,
-        alteration.says,
-        stop.text
+        alteration.phrases,
+        error.text
     );
     let fix: Vec<String> = alteration.fix.iter().map(|line| name(line)).collect();
-    ensure!(stop.fixes == fix, "{}: expect the cure {fix:?} in:\n{}", alteration.what, stop.text);
+    ensure!(error.fixes == fix, "{}: expect the fix {fix:?} in:\n{}", alteration.what, error.text);
 
     env.wait_slot_free().await?;
-    let commits = Commits::read(&env.sql, &witness, &witness).await?;
+    let commits = Commits::read(&env.sql, &observer, &observer).await?;
     let xid: u32 = xid.parse()?;
     let commit = commits.iter().find(|commit| commit.xid == xid).context("the event has a commit")?;
     let slot = Slot::read(&env.sql, env.name()).await?.context("the slot")?;
     ensure!(
         slot.confirmed_flush_lsn <= commit.commit_lsn,
         "the slot has passed the event: {slot:?}, {commit:?}; the log:\n{}",
-        stop.text
+        error.text
     );
 
-    env.apply_fixes(&stop).await?;
-    env.expect_delivery().await.with_context(|| format!("after the cure of:\n{}", stop.text))?;
-    // What was hidden has to be inserted again.
+    env.apply_fixes(&error).await?;
+    env.expect_delivery().await.with_context(|| format!("after the fix for:\n{}", error.text))?;
+    // The hidden event has to be inserted again.
     env.execute(&format!(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
              select aggregate_type, aggregate_id, event_type, payload from postrider.outbox
@@ -141,4 +125,16 @@ async fn check(version: Version, alteration: &Alteration) -> Result<()> {
     .await?;
     env.expect_delivery().await?;
     Ok(())
+}
+
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn slot_does_not_pass_events_hidden_by_a_publication_change() -> Result<()> {
+        for alteration in &ALTERATIONS {
+            check(alteration).await.with_context(|| alteration.what)?;
+        }
+        Ok(())
+    }
 }

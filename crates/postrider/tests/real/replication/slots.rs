@@ -1,4 +1,4 @@
-//! Slots that are missing, lost, replaced or somebody else's.
+//! Slots that are missing, invalidated, recreated or used by another consumer.
 
 use anyhow::Result;
 use testenv::{Postgres, PostgresOptions, eventually};
@@ -8,55 +8,21 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_missing_slot_is_a_stop_and_never_made_in_silence() -> Result<()> {
+async fn missing_slot_is_fatal_and_is_not_created() -> Result<()> {
     let env = TestEnv::new("no slot").await?;
     env.expect_delivery().await?;
     env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
-    let says = format!("the slot {} does not exist", env.name());
-    let stop = expect_fatal_error(&env.rig.program, &[&says, "a relay never creates a slot"]).await?;
+    let phrase = format!("the slot {} does not exist", env.name());
+    let error = expect_fatal_error(&env.program, &[&phrase, "a relay never creates a slot"]).await?;
     let query = format!("select count(*)::text from pg_replication_slots where slot_name = '{}'", env.name());
     assert_eq!(env.text(&query).await?, "0");
-    assert_eq!(stop.fixes, ["postrider recover"]);
-    env.apply_fixes(&stop).await?;
+    assert_eq!(error.fixes, ["postrider recover"]);
+    env.apply_fixes(&error).await?;
     env.expect_delivery().await
 }
 
-#[tokio::test]
-async fn a_lost_slot_is_a_stop_while_running_and_at_the_start() -> Result<()> {
-    let options = PostgresOptions {
-        fsync: false,
-        max_slot_wal_keep_size_mb: Some(1),
-        settings: vec![
-            ("min_wal_size".to_owned(), "32MB".to_owned()),
-            ("max_wal_size".to_owned(), "48MB".to_owned()),
-        ],
-        ..PostgresOptions::default()
-    };
-    let server = Postgres::start(options).await?;
-    let mut env = TestEnv::on_server(&server, "lost slot").await?;
-    env.rig.program = env.rig.program.clone().set("quarantine.scope", "halt");
-    let mut relay = env.start_relay().await?;
-    // An event that is held: the slot cannot follow.
-    env.execute(
-        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, headers)
-             values ('order', '1', 'placed', '{\"CC\": 1}')",
-    )
-    .await?;
-    relay.wait_reason("held", LIMIT).await?;
-    lose(&env).await?;
-    let says = format!("the slot {} is lost (", env.name());
-    let stop = wait_fatal_error(&mut relay, &[&says, "postrider recover"]).await?;
-    assert_eq!(stop.fixes, ["postrider recover"]);
-    let stop = expect_fatal_error(&env.rig.program, &[&says]).await?;
-    env.apply_fixes(&stop).await?;
-    env.expect_delivery().await?;
-
-    lose(&env).await?;
-    env.expect_error_and_fix(&[&says]).await.map(drop)
-}
-
-/// Writes WAL until the server gives the slot up.
-async fn lose(env: &TestEnv) -> Result<()> {
+/// Writes WAL until the server invalidates the slot.
+async fn invalidate_slot(env: &TestEnv) -> Result<()> {
     let lost = format!("select wal_status from pg_replication_slots where slot_name = '{}'", env.name());
     eventually("the slot to be lost", LIMIT, async || {
         env.execute("create table if not exists filler (a text); insert into filler values ('x')").await?;
@@ -68,7 +34,7 @@ async fn lose(env: &TestEnv) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_slot_made_again_behind_a_stopped_relay_is_noticed() -> Result<()> {
+async fn recreated_slot_is_detected_after_a_clean_shutdown() -> Result<()> {
     let env = TestEnv::new("replaced slot").await?;
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
@@ -76,26 +42,26 @@ async fn a_slot_made_again_behind_a_stopped_relay_is_noticed() -> Result<()> {
     relay.expect_drain().await?;
     let left =
         format!("select coalesce(watermark::text, '') from postrider.relay where slot = '{}'", env.name());
-    // Where a busy server kept it from writing that down, the count of transactions tells.
+    // On a busy server the relay may exit before it records its position. It then uses the transaction count.
     let evidence = if env.text(&left).await?.is_empty() {
-        println!("the slot's place is not recorded:\n{}", relay.log_text());
+        println!("the slot's position is not recorded:\n{}", relay.log_text());
         "transactions, but the recorded one"
     } else {
         "but the last relay left it at"
     };
-    replace(&env).await?;
-    let stop = env.expect_error_and_fix(&["is not the one that was recorded", evidence]).await?;
-    assert_eq!(stop.fixes.len(), 1, "the gap is accepted by one statement: {:?}", stop.fixes);
+    recreate_slot(&env).await?;
+    let error = env.expect_error_and_fix(&["is not the one that was recorded", evidence]).await?;
+    assert_eq!(error.fixes.len(), 1, "the gap is accepted by one statement: {:?}", error.fixes);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_slot_made_again_behind_a_killed_relay_is_noticed() -> Result<()> {
+async fn recreated_slot_is_detected_after_a_crash() -> Result<()> {
     let env = TestEnv::new("replaced slot killed").await?;
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
-    // It is known only by what it has decoded, once the server has said so.
+    // After a crash, only the recorded count of decoded transactions identifies the slot.
     let counted =
         format!("select (decoded_txns > 0)::text from postrider.relay where slot = '{}'", env.name());
     eventually("the count of decoded transactions", LIMIT, async || {
@@ -105,19 +71,19 @@ async fn a_slot_made_again_behind_a_killed_relay_is_noticed() -> Result<()> {
     .await?;
     relay.kill().await?;
     env.wait_slot_free().await?;
-    replace(&env).await?;
-    let stop = expect_fatal_error(
-        &env.rig.program,
+    recreate_slot(&env).await?;
+    let error = expect_fatal_error(
+        &env.program,
         &["is not the one that was recorded", "transactions, but the recorded one"],
     )
     .await?;
-    env.apply_fixes(&stop).await?;
-    env.rig.queue.purge().await?;
+    env.apply_fixes(&error).await?;
+    env.queue.purge().await?;
     env.expect_delivery().await
 }
 
-/// Drops the slot and makes one of the same name, with an event in between.
-async fn replace(env: &TestEnv) -> Result<()> {
+/// Drops and recreates the slot, with an event in between.
+async fn recreate_slot(env: &TestEnv) -> Result<()> {
     let name = env.name();
     env.execute(&format!("select pg_drop_replication_slot('{name}')")).await?;
     env.write_event().await?;
@@ -125,46 +91,47 @@ async fn replace(env: &TestEnv) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_slot_made_by_hand_is_taken_once_it_is_recorded() -> Result<()> {
-    // Another slot of the server would lend the new one its age, and nobody could tell what it has missed.
+async fn manually_created_slot_is_accepted_after_init() -> Result<()> {
+    // Use a private server. Other slots would hold back the new slot's `catalog_xmin` and make it look older
+    // than the publication.
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
     let env = TestEnv::on_server(&server, "unrecorded slot").await?;
     let name = env.name();
     env.execute(&format!("select pg_drop_replication_slot('{name}'); delete from postrider.relay")).await?;
     env.execute(&format!("select pg_create_logical_replication_slot('{name}', 'pgoutput')")).await?;
-    let stop = env.expect_error_and_fix(&["is not recorded in postrider.relay"]).await?;
-    assert_eq!(stop.fixes, ["postrider init"]);
+    let error = env.expect_error_and_fix(&["is not recorded in postrider.relay"]).await?;
+    assert_eq!(error.fixes, ["postrider init"]);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_slot_of_another_kind_or_database_is_a_stop() -> Result<()> {
+async fn physical_or_foreign_slot_is_fatal() -> Result<()> {
     let env = TestEnv::new("other slot").await?;
     let name = env.name();
     env.execute(&format!(
         "select pg_drop_replication_slot('{name}'); select pg_create_physical_replication_slot('{name}')"
     ))
     .await?;
-    takes_another_name(&env, "is a physical slot").await?;
+    expect_new_slot_name(&env, "is a physical slot").await?;
 
     let other = TestEnv::new("other slot elsewhere").await?;
     env.execute(&format!("select pg_drop_replication_slot('{name}')")).await?;
     other.execute(&format!("select pg_create_logical_replication_slot('{name}', 'pgoutput')")).await?;
-    takes_another_name(&env, &format!("is a slot of the database {}", other.name())).await?;
-    let (_, said) = expect(&env.rig.admin, "slot drop --yes", 1).await?;
-    assert!(said.contains(&format!("it belongs to the database {}", other.name())), "{said}");
+    expect_new_slot_name(&env, &format!("is a slot of the database {}", other.name())).await?;
+    let (_, stderr) = expect(&env.admin, "slot drop --yes", 1).await?;
+    assert!(stderr.contains(&format!("it belongs to the database {}", other.name())), "{stderr}");
     Ok(())
 }
 
-/// Whose slot it is, it stays: the cure is a slot of one's own.
-async fn takes_another_name(env: &TestEnv, says: &str) -> Result<()> {
-    let stop = expect_fatal_error(&env.rig.program, &[says]).await?;
+/// Checks that the printed fix uses a new slot name and leaves the existing slot alone.
+async fn expect_new_slot_name(env: &TestEnv, phrase: &str) -> Result<()> {
+    let error = expect_fatal_error(&env.program, &[phrase]).await?;
     let free = format!("postrider_{}", env.name());
     let fixes =
         [format!("postrider --set postgres.slot={free} init"), format!("set postgres.slot = {free:?}")];
-    assert_eq!(stop.fixes, fixes);
+    assert_eq!(error.fixes, fixes);
     env.apply_fix(&fixes[0]).await?;
-    let mut relay = RelayProcess::start(&env.rig.program.clone().set("postgres.slot", &free))?;
+    let mut relay = RelayProcess::start(&env.program.clone().set("postgres.slot", &free))?;
     relay.wait_ready(LIMIT).await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
@@ -173,10 +140,10 @@ async fn takes_another_name(env: &TestEnv, says: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_second_relay_stands_by_and_says_so_once() -> Result<()> {
+async fn second_relay_logs_standby_once_and_takes_over() -> Result<()> {
     let env = TestEnv::new("standby").await?;
     let mut first = env.start_relay().await?;
-    let mut second = RelayProcess::start(&env.rig.program)?;
+    let mut second = RelayProcess::start(&env.program)?;
     second.wait_reason("standby", LIMIT).await?;
     assert_eq!(second.get("/readyz?standby=ok").await?.status, 200);
     let id = env.write_event().await?;
@@ -188,4 +155,42 @@ async fn a_second_relay_stands_by_and_says_so_once() -> Result<()> {
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
     second.expect_drain().await
+}
+
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn invalidated_slot_is_fatal_at_runtime_and_at_startup() -> Result<()> {
+        let options = PostgresOptions {
+            fsync: false,
+            max_slot_wal_keep_size_mb: Some(1),
+            settings: vec![
+                ("min_wal_size".to_owned(), "32MB".to_owned()),
+                ("max_wal_size".to_owned(), "48MB".to_owned()),
+            ],
+            ..PostgresOptions::default()
+        };
+        let server = Postgres::start(options).await?;
+        let mut env = TestEnv::on_server(&server, "lost slot").await?;
+        env.program = env.program.clone().set("quarantine.scope", "halt");
+        let mut relay = env.start_relay().await?;
+        // An undeliverable event pauses the relay and keeps the slot from advancing.
+        env.execute(
+            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, headers)
+                 values ('order', '1', 'placed', '{\"CC\": 1}')",
+        )
+        .await?;
+        relay.wait_reason("held", LIMIT).await?;
+        invalidate_slot(&env).await?;
+        let phrase = format!("the slot {} is lost (", env.name());
+        let error = wait_fatal_error(&mut relay, &[&phrase, "postrider recover"]).await?;
+        assert_eq!(error.fixes, ["postrider recover"]);
+        let error = expect_fatal_error(&env.program, &[&phrase]).await?;
+        env.apply_fixes(&error).await?;
+        env.expect_delivery().await?;
+
+        invalidate_slot(&env).await?;
+        env.expect_error_and_fix(&[&phrase]).await.map(drop)
+    }
 }

@@ -1,12 +1,12 @@
-//! An outbox table that is altered while applications write into it, and columns that Postgres makes itself.
+//! DDL on the outbox table while applications write to it, and generated columns.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::Consumer;
 use testenv::writer::Load;
 
-use crate::support::{LIMIT, TestEnv, Version, expect};
+use crate::support::{LIMIT, TestEnv, expect};
 
-/// What can be done to a table that stays an outbox; at the end it is as it was.
+/// `ALTER TABLE` clauses that keep the table usable. Together they restore its original shape.
 const ALTERATIONS: [&str; 42] = [
     "add column note text",
     "add column priority integer not null default 7",
@@ -33,7 +33,7 @@ const ALTERATIONS: [&str; 42] = [
     "add primary key (id)",
     "alter column day drop expression",
     "drop column day, drop column remark, drop column priority",
-    // Columns that events are made from.
+    // These change mapped columns.
     "alter column aggregate_id type varchar(99)",
     "alter column aggregate_id type text",
     "alter column event_version type bigint",
@@ -53,7 +53,7 @@ const ALTERATIONS: [&str; 42] = [
     "set without cluster",
 ];
 
-/// The same of what is no `alter table` of one line; `{}` is the table.
+/// Changes that need more than one `ALTER TABLE` clause. `{}` stands for the table.
 const OTHERS: [&str; 5] = [
     "alter table {} rename column correlation_id to aside; alter table {} rename column aside to correlation_id",
     "create index on {} (event_type)",
@@ -62,45 +62,7 @@ const OTHERS: [&str; 5] = [
     "drop index postrider.outbox_event_type_idx",
 ];
 
-#[tokio::test]
-async fn a_table_that_is_altered_under_load_loses_nothing() -> Result<()> {
-    under_load(Version::Installed).await
-}
-
-#[tokio::test]
-async fn a_table_that_is_altered_under_load_loses_nothing_on_18() -> Result<()> {
-    under_load(Version::V18).await
-}
-
-async fn under_load(version: Version) -> Result<()> {
-    let env = TestEnv::on_version(version, "ddl").await?;
-    let mut relay = env.start_relay().await?;
-    let consumer = Consumer::start(&env.rig.queue).await?;
-    let load = Load { transactions_per_second: Some(200.0), ..Load::default() };
-    let mut writer = env.rig.write(&load);
-    let alterations = ALTERATIONS.iter().map(|words| format!("alter table postrider.outbox {words}"));
-    let others = OTHERS.iter().map(|statement| statement.replace("{}", "postrider.outbox"));
-    let all: Vec<String> = alterations.chain(others).collect();
-    for statement in &all {
-        // Between two transactions: several statements at once are one.
-        env.execute(statement).await?;
-        writer.wait_events(2, LIMIT).await?;
-    }
-    for (number, statement) in all.iter().enumerate() {
-        // Inside one, between its events.
-        let [before, after] = [1, 2].map(|seq| event(number, seq));
-        env.execute(&format!("begin; {before}; {statement}; {after}; commit")).await?;
-        writer.wait_events(2, LIMIT).await?;
-    }
-    let written = writer.stop().await?;
-    println!("{} alterations during {} transactions", 2 * all.len(), written.transactions);
-    let verdict = env.rig.expect_clean(consumer, LIMIT).await;
-    verdict.with_context(|| format!("the log:\n{}", relay.log_text()))?;
-    env.wait_acknowledged().await?;
-    relay.expect_drain().await
-}
-
-/// An event of an aggregate that no writer has, with its line in the shop's ledger.
+/// An INSERT of an event that is independent of the writers, and of the ledger row that the oracle expects.
 fn event(number: usize, seq: u32) -> String {
     format!(
         "with event as (
@@ -113,7 +75,7 @@ fn event(number: usize, seq: u32) -> String {
 }
 
 #[tokio::test]
-async fn a_table_under_another_name_is_no_outbox() -> Result<()> {
+async fn rows_inserted_under_another_table_name_are_ignored() -> Result<()> {
     let env = TestEnv::new("renamed").await?;
     let mut relay = env.start_relay().await?;
     let insert = "(aggregate_type, aggregate_id, event_type) values ('order', '42', 'placed')";
@@ -130,43 +92,75 @@ async fn a_table_under_another_name_is_no_outbox() -> Result<()> {
     relay.expect_drain().await
 }
 
-#[tokio::test]
-async fn a_generated_column_is_sent_by_18_only_and_the_relay_says_so() -> Result<()> {
-    let fixes = [
-        (Version::Installed, "alter table postrider.outbox alter column event_type drop expression"),
-        (Version::V18, "alter publication {p} set (publish_generated_columns = stored)"),
-    ];
-    for (version, fix) in fixes {
-        let env = TestEnv::on_version(version, "generated").await?;
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn ddl_under_load_loses_no_events() -> Result<()> {
+        let env = TestEnv::new("ddl").await?;
+        let mut relay = env.start_relay().await?;
+        let consumer = Consumer::start(&env.queue).await?;
+        let load = Load { transactions_per_second: Some(200.0), ..Load::default() };
+        let mut writer = env.write(&load);
+        let alterations = ALTERATIONS.iter().map(|clause| format!("alter table postrider.outbox {clause}"));
+        let others = OTHERS.iter().map(|statement| statement.replace("{}", "postrider.outbox"));
+        let all: Vec<String> = alterations.chain(others).collect();
+        for statement in &all {
+            // First run each change in its own transaction.
+            env.execute(statement).await?;
+            writer.wait_events(2, LIMIT).await?;
+        }
+        for (number, statement) in all.iter().enumerate() {
+            // Then run each change between two events of one transaction.
+            let [before, after] = [1, 2].map(|seq| event(number, seq));
+            env.execute(&format!("begin; {before}; {statement}; {after}; commit")).await?;
+            writer.wait_events(2, LIMIT).await?;
+        }
+        let written = writer.stop().await?;
+        println!("{} alterations during {} transactions", 2 * all.len(), written.transactions);
+        let verdict = env.expect_clean(consumer, LIMIT).await;
+        verdict.with_context(|| format!("the log:\n{}", relay.log_text()))?;
+        env.wait_acknowledged().await?;
+        relay.expect_drain().await
+    }
+
+    #[tokio::test]
+    async fn unpublished_generated_column_is_fatal_until_fixed() -> Result<()> {
+        let env = TestEnv::new("generated").await?;
+        // PostgreSQL 18 can publish generated columns. Older versions need an ordinary column.
+        let (fix, column, value) = if env.postgres_version().await? >= 18 {
+            ("alter publication {p} set (publish_generated_columns = stored)", "", "")
+        } else {
+            (
+                "alter table postrider.outbox alter column event_type drop expression",
+                ", event_type",
+                ", 'placed'",
+            )
+        };
         env.execute(
             "alter table postrider.outbox drop column event_type,
-                   add column event_type text generated always as (payload ->> 'type') stored",
+                       add column event_type text generated always as (payload ->> 'type') stored",
         )
         .await?;
-        let (_, said) = expect(&env.rig.program, "run", 1).await?;
-        let (found, _) = expect(&env.rig.program, "doctor", 1).await?;
+        let (_, stderr) = expect(&env.program, "run", 1).await?;
+        let (found, _) = expect(&env.program, "doctor", 1).await?;
         let fix = fix.replace("{p}", env.name());
         ensure!(found.contains("is generated and is not sent") && found.contains(&fix), "{found}");
         ensure!(
-            said.contains("\"event_type\" of the table postrider.outbox is generated and is not sent"),
-            "{said}"
+            stderr.contains("\"event_type\" of the table postrider.outbox is generated and is not sent"),
+            "{stderr}"
         );
-        ensure!(said.contains(&format!("cure: {fix}\n")), "{said}");
+        ensure!(stderr.contains(&format!("cure: {fix}\n")), "{stderr}");
 
         env.execute(&fix).await?;
         let mut relay = env.start_relay().await?;
-        let (column, value) = match version {
-            Version::Installed => (", event_type", ", 'placed'"),
-            Version::V18 => ("", ""),
-        };
         env.execute(&format!(
             "insert into postrider.outbox (aggregate_type, aggregate_id, payload{column})
-                 values ('order', '42', '{{\"type\": \"placed\"}}'{value})"
+                     values ('order', '42', '{{\"type\": \"placed\"}}'{value})"
         ))
         .await?;
         let delivery = env.next_message().await?;
         assert_eq!(delivery.properties.message_type.as_deref(), Some("placed"));
-        relay.expect_drain().await?;
+        relay.expect_drain().await
     }
-    Ok(())
 }

@@ -1,4 +1,4 @@
-//! From a transaction to its events: what counts in the position, and what is no event at all.
+//! Which changes in a transaction become events, and how they are numbered in `postrider_position`.
 
 use anyhow::{Context as _, Result};
 use testenv::consumer::Delivery;
@@ -13,24 +13,23 @@ fn event(id: &str) -> String {
     )
 }
 
-/// The aggregate's id and the index.
-fn place(delivery: &Delivery) -> Result<(String, u32)> {
+fn aggregate_and_index(delivery: &Delivery) -> Result<(String, u32)> {
     let id = delivery.text("aggregate_id").context("an aggregate")?;
     Ok((id.to_owned(), delivery.position().context("a position")?.index))
 }
 
-async fn places(env: &TestEnv, count: usize) -> Result<Vec<(String, u32)>> {
-    let mut places = Vec::new();
+async fn positions(env: &TestEnv, count: usize) -> Result<Vec<(String, u32)>> {
+    let mut positions = Vec::new();
     for _ in 0..count {
-        places.push(place(&env.next_message().await?)?);
+        positions.push(aggregate_and_index(&env.next_message().await?)?);
     }
-    // Lanes may overtake each other: only the events of one aggregate are in order.
-    places.sort();
-    Ok(places)
+    // Only the events of one aggregate arrive in order.
+    positions.sort();
+    Ok(positions)
 }
 
-fn expected(places: &[(&str, u32)]) -> Vec<(String, u32)> {
-    places.iter().map(|(id, index)| ((*id).to_owned(), *index)).collect()
+fn expected(positions: &[(&str, u32)]) -> Vec<(String, u32)> {
+    positions.iter().map(|(id, index)| ((*id).to_owned(), *index)).collect()
 }
 
 #[tokio::test]
@@ -39,8 +38,8 @@ async fn the_index_counts_every_row_change_and_only_inserts_are_events() -> Resu
     let everything =
         format!("alter publication {} set (publish = 'insert, update, delete, truncate')", env.name());
     env.execute(&everything).await?;
-    let witness = env.rig.scope.named("witness");
-    Commits::watch(&env.sql, &witness).await?;
+    let observer = env.scope.named("observer");
+    Commits::watch(&env.sql, &observer).await?;
     let mut relay = env.start_relay().await?;
     let (a, b, c) = (event("a"), event("b"), event("c"));
     env.execute(&format!(
@@ -50,15 +49,15 @@ async fn the_index_counts_every_row_change_and_only_inserts_are_events() -> Resu
     ))
     .await?;
     let first = env.next_message().await?;
-    let mut found = vec![place(&first)?];
-    let commit = Commits::read(&env.sql, &witness, env.name()).await?.last().context("a commit")?;
+    let mut found = vec![aggregate_and_index(&first)?];
+    let commit = Commits::read(&env.sql, &observer, env.name()).await?.last().context("a commit")?;
     assert_eq!(first.position().context("a position")?.commit_lsn, commit.commit_lsn);
-    found.extend(places(&env, 2).await?);
+    found.extend(positions(&env, 2).await?);
     found.sort();
     assert_eq!(found, expected(&[("a", 0), ("b", 2), ("c", 5)]));
 
     env.execute(&format!("begin; truncate postrider.outbox; {a} commit")).await?;
-    assert_eq!(places(&env, 1).await?, expected(&[("a", 0)]), "a truncation is no row");
+    assert_eq!(positions(&env, 1).await?, expected(&[("a", 0)]), "TRUNCATE is not a row change");
     for (op, count) in [("update", 1.0), ("delete", 1.0), ("truncate", 1.0), ("command", 1.0)] {
         relay.wait_metric("postrider_events_ignored_total", &[("op", op)], count).await?;
     }
@@ -68,7 +67,7 @@ async fn the_index_counts_every_row_change_and_only_inserts_are_events() -> Resu
 }
 
 #[tokio::test]
-async fn what_is_rolled_back_is_never_published() -> Result<()> {
+async fn rolled_back_events_are_never_published() -> Result<()> {
     let env = TestEnv::new("transaction rollback").await?;
     let mut relay = env.start_relay().await?;
     let [kept, gone, again, last] = ["kept", "lost", "again", "last"].map(event);
@@ -79,19 +78,19 @@ async fn what_is_rolled_back_is_never_published() -> Result<()> {
              savepoint c; {gone} rollback to c; commit"
         ))
         .await?;
-    assert_eq!(places(&env, 2).await?, expected(&[("again", 1), ("kept", 0)]));
+    assert_eq!(positions(&env, 2).await?, expected(&[("again", 1), ("kept", 0)]));
     env.execute(&last).await?;
-    assert_eq!(places(&env, 1).await?, expected(&[("last", 0)]));
+    assert_eq!(positions(&env, 1).await?, expected(&[("last", 0)]));
     env.expect_empty_queue().await?;
     relay.expect_drain().await
 }
 
 #[tokio::test]
-async fn a_row_that_is_deleted_at_once_is_an_event() -> Result<()> {
+async fn row_deleted_in_the_same_transaction_is_published() -> Result<()> {
     let env = TestEnv::new("transaction deleted").await?;
     let mut relay = env.start_relay().await?;
     env.execute(&format!("begin; {} delete from postrider.outbox; commit", event("a"))).await?;
-    assert_eq!(places(&env, 1).await?, expected(&[("a", 0)]));
+    assert_eq!(positions(&env, 1).await?, expected(&[("a", 0)]));
     assert_eq!(env.text("select count(*)::text from postrider.outbox").await?, "0");
     let ignored = relay.metrics().await?.sum("postrider_events_ignored_total", &[("op", "delete")])?;
     assert!(ignored.abs() < 1e-9, "the publication does not send deletes");
@@ -99,7 +98,7 @@ async fn a_row_that_is_deleted_at_once_is_an_event() -> Result<()> {
 }
 
 #[tokio::test]
-async fn logical_messages_owe_nothing() -> Result<()> {
+async fn unrelated_logical_messages_are_ignored_and_acknowledged() -> Result<()> {
     let env = TestEnv::new("transaction messages").await?;
     let mut relay = env.start_relay().await?;
     env.execute(&format!(
@@ -111,7 +110,11 @@ async fn logical_messages_owe_nothing() -> Result<()> {
         event("b")
     ))
     .await?;
-    assert_eq!(places(&env, 2).await?, expected(&[("a", 0), ("b", 1)]), "a message is no row");
+    assert_eq!(
+        positions(&env, 2).await?,
+        expected(&[("a", 0), ("b", 1)]),
+        "ignored messages do not advance the index"
+    );
     relay.wait_metric("postrider_events_ignored_total", &[("op", "message")], 4.0).await?;
     let end = env.sql.query_one("select pg_current_wal_lsn()", &[]).await?.get(0);
     Slot::wait(&env.sql, env.name(), "past the messages", LIMIT, |slot| slot.confirmed_flush_lsn >= end)

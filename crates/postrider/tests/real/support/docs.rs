@@ -6,28 +6,28 @@ use anyhow::{Context as _, Result, ensure};
 pub(crate) struct Section(String);
 
 impl Section {
-    /// The one with this heading.
+    /// Finds a section by its heading.
     pub(crate) fn of_manual(heading: &str) -> Result<Self> {
         let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
         let manual = std::fs::read_to_string(manual).context("read the manual")?;
-        let begins = format!("{heading}\n");
-        let section = manual.split("\n## ").find(|section| section.starts_with(&begins));
+        let title = format!("{heading}\n");
+        let section = manual.split("\n## ").find(|section| section.starts_with(&title));
         Ok(Self(section.with_context(|| format!("find the section {heading}"))?.to_owned()))
     }
 
-    /// Its pieces of code in a language, never none.
+    /// The section's code blocks in `language`. Fails if there are none.
     pub(crate) fn code_blocks(&self, language: &str) -> Result<Vec<&str>> {
         let fence = format!("```{language}\n");
         let behind = self.0.split(&fence).skip(1);
-        let pieces: Vec<&str> = behind.filter_map(|text| text.split("```").next()).collect();
-        ensure!(!pieces.is_empty(), "find {language} in the manual");
-        Ok(pieces)
+        let blocks: Vec<&str> = behind.filter_map(|text| text.split("```").next()).collect();
+        ensure!(!blocks.is_empty(), "expected {language} in the manual");
+        Ok(blocks)
     }
 
-    /// The only one.
+    /// The section's only code block in `language`.
     pub(crate) fn code_block(&self, language: &str) -> Result<&str> {
-        let pieces = self.code_blocks(language)?;
-        ensure!(pieces.len() == 1, "find one piece of {language} in the manual");
-        Ok(pieces[0])
+        let blocks = self.code_blocks(language)?;
+        ensure!(blocks.len() == 1, "expected exactly one {language} block");
+        Ok(blocks[0])
     }
 }

@@ -1,4 +1,4 @@
-//! A relay that stops says what, why and the cure; the cure is carried out to the letter.
+//! Parses the error with which a relay stops, and applies the suggested fixes exactly as printed.
 
 use std::time::Instant;
 
@@ -8,75 +8,77 @@ use testenv::relay::Program;
 use super::env::TestEnv;
 use super::process::{LIMIT, RelayProcess, expect};
 
-/// What a relay said when it stopped.
+/// The log of a failed relay and the fixes that it suggests.
 pub(crate) struct FatalError {
     pub(crate) text: String,
     pub(crate) fixes: Vec<String>,
 }
 
-/// Starts the relay, which ends with exit code 1 and says all this.
-pub(crate) async fn expect_fatal_error(program: &Program, says: &[&str]) -> Result<FatalError> {
+/// Starts a relay and checks it with [`wait_fatal_error`].
+pub(crate) async fn expect_fatal_error(program: &Program, phrases: &[&str]) -> Result<FatalError> {
     let started = Instant::now();
     let mut relay = RelayProcess::start(program)?;
-    let stop = wait_fatal_error(&mut relay, says).await?;
-    println!("{}: {:?} from start to end", says.join(", "), started.elapsed());
-    Ok(stop)
+    let error = wait_fatal_error(&mut relay, phrases).await?;
+    println!("{}: {:?} from start to end", phrases.join(", "), started.elapsed());
+    Ok(error)
 }
 
-/// Waits for a running relay to end with exit code 1, having said all this, and said it once.
-pub(crate) async fn wait_fatal_error(relay: &mut RelayProcess, says: &[&str]) -> Result<FatalError> {
+/// Waits for exit code 1, and checks that the log has one error, a fix and all `phrases`.
+pub(crate) async fn wait_fatal_error(relay: &mut RelayProcess, phrases: &[&str]) -> Result<FatalError> {
     let text = relay.expect_exit(1).await?;
-    read(relay, text, says)
+    parse(relay, text, phrases)
 }
 
-/// Waits for a relay to say what it cannot pass, and that it goes on once that is mended.
-pub(crate) async fn wait_blocking_error(relay: &mut RelayProcess, says: &[&str]) -> Result<FatalError> {
+/// Like [`wait_fatal_error`], for an error after which the relay waits for the fix instead of exiting.
+pub(crate) async fn wait_blocking_error(relay: &mut RelayProcess, phrases: &[&str]) -> Result<FatalError> {
     relay.wait_log("  cure: ", LIMIT).await?;
-    let stop = read(relay, relay.log_text(), says)?;
-    ensure!(stop.text.contains("the relay waits, and goes on once the cure is carried out"), "{}", stop.text);
+    let error = parse(relay, relay.log_text(), phrases)?;
+    ensure!(
+        error.text.contains("the relay waits, and goes on once the cure is carried out"),
+        "{}",
+        error.text
+    );
     relay.wait_reason("postgres", LIMIT).await?;
-    Ok(stop)
+    Ok(error)
 }
 
-fn read(relay: &RelayProcess, text: String, says: &[&str]) -> Result<FatalError> {
-    for part in says {
-        ensure!(text.contains(part), "expect {part:?} in the log:\n{text}");
+fn parse(relay: &RelayProcess, text: String, phrases: &[&str]) -> Result<FatalError> {
+    for part in phrases {
+        ensure!(text.contains(part), "expected {part:?} in the log:\n{text}");
     }
-    ensure!(relay.count_lines(" ERROR postrider") == 1, "expect one error in the log:\n{text}");
+    ensure!(relay.count_lines(" ERROR postrider") == 1, "expected one error in the log:\n{text}");
     let fixes: Vec<String> =
         text.lines().filter_map(|line| line.strip_prefix("  cure: ")).map(str::to_owned).collect();
-    ensure!(!fixes.is_empty(), "expect a cure in the log:\n{text}");
+    ensure!(!fixes.is_empty(), "expected a fix in the log:\n{text}");
     Ok(FatalError { text, fixes })
 }
 
 impl TestEnv {
-    /// Carries out exactly what was printed, as an administrator: statements and `postrider` commands.
-    pub(crate) async fn apply_fixes(&self, stop: &FatalError) -> Result<()> {
-        for fix in &stop.fixes {
-            self.apply_fix(fix)
-                .await
-                .with_context(|| format!("carry out {fix}, a cure of:\n{}", stop.text))?;
+    /// Applies every printed fix as the superuser.
+    pub(crate) async fn apply_fixes(&self, error: &FatalError) -> Result<()> {
+        for fix in &error.fixes {
+            self.apply_fix(fix).await.with_context(|| format!("apply {fix}, a fix for:\n{}", error.text))?;
         }
         Ok(())
     }
 
-    /// One line of a cure.
+    /// Runs one SQL statement or `postrider` command.
     pub(crate) async fn apply_fix(&self, fix: &str) -> Result<()> {
         match fix.strip_prefix("postrider ") {
-            Some(words) => expect(&self.rig.admin, words, 0).await.map(drop),
+            Some(args) => expect(&self.admin, args, 0).await.map(drop),
             None => self.execute(fix).await,
         }
     }
 
-    /// The relay stops and says this; what it prints as the cure is carried out; then it runs and delivers.
-    pub(crate) async fn expect_error_and_fix(&self, says: &[&str]) -> Result<FatalError> {
-        let stop = expect_fatal_error(&self.rig.program, says).await?;
-        self.apply_fixes(&stop).await?;
-        self.expect_delivery().await.with_context(|| format!("after the cure of:\n{}", stop.text))?;
-        Ok(stop)
+    /// Checks that the relay fails with `phrases`, and that it delivers events after the printed fixes.
+    pub(crate) async fn expect_error_and_fix(&self, phrases: &[&str]) -> Result<FatalError> {
+        let error = expect_fatal_error(&self.program, phrases).await?;
+        self.apply_fixes(&error).await?;
+        self.expect_delivery().await.with_context(|| format!("after the fix for:\n{}", error.text))?;
+        Ok(error)
     }
 
-    /// Waits until nobody holds the slot.
+    /// Waits until the slot is inactive.
     pub(crate) async fn wait_slot_free(&self) -> Result<()> {
         testenv::oracle::Slot::wait_free(&self.sql, self.name(), LIMIT).await.map(drop)
     }

@@ -1,4 +1,4 @@
-//! A relay whose log is searched for what may not stand there, and commands likewise.
+//! Runs the binary and checks that its output contains no passwords or payloads.
 
 use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};
@@ -10,57 +10,57 @@ pub(crate) use testenv::LIMIT;
 
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_postrider");
 
-/// Stands in every payload that a test writes, and must be in no log.
+/// Appears in test payloads, so that a leak into a log can be detected.
 pub(crate) const MARKER: &str = "p4yl04d";
 
-/// The passwords of the testenv's roles and of this ring's, and the mark of a payload.
+/// The passwords that the tests use, and the payload marker.
 pub(crate) const SECRETS: [&str; 5] =
     ["relay-secret", "superuser-secret", "wr0ng-secret", "br0ker-secret", MARKER];
 
-/// The mark as a list of bytes is printed.
+/// The marker as `Debug` prints a byte slice.
 const MARKER_BYTES: &str = "112, 52, 121, 108, 48, 52, 100";
 
-/// A running relay; its end looks through its log.
+/// A running relay. Dropping it checks its log for secrets.
 pub(crate) struct RelayProcess(Relay);
 
 impl RelayProcess {
-    /// Starts it; it need not be ready when this returns.
+    /// Starts the relay without waiting for readiness.
     pub(crate) fn start(program: &Program) -> Result<Self> {
         program.run().map(RelayProcess)
     }
 
-    /// It ends by itself with this exit code; returns its log. The contract says within five seconds; on a busy
-    /// machine only the printed time is held against that.
+    /// Waits for the relay to exit with `code`, and returns its log. The duration is printed and not
+    /// asserted, because it depends on machine load.
     pub(crate) async fn expect_exit(&mut self, code: i32) -> Result<String> {
         let started = Instant::now();
         let exit = self.wait_exit(LIMIT).await?;
         let log = self.log_text();
         println!("ended with {exit} {:?} after the wait began", started.elapsed());
-        ensure!(exit.code() == Some(code), "expect exit code {code}, not {exit}; the log:\n{log}");
+        ensure!(exit.code() == Some(code), "expected exit code {code}, not {exit}; the log:\n{log}");
         Ok(log)
     }
 
-    /// SIGTERM ends it with exit code 0.
+    /// Sends SIGTERM and expects exit code 0.
     pub(crate) async fn expect_drain(&mut self) -> Result<()> {
         let exit = self.terminate(LIMIT).await?;
         ensure!(exit.code() == Some(0), "drain: {exit}; the log:\n{}", self.log_text());
         Ok(())
     }
 
-    /// So many of the lines so far contain `text`.
+    /// Counts the log lines that contain `text`.
     pub(crate) fn count_lines(&self, text: &str) -> usize {
         self.log().iter().filter(|line| line.contains(text)).count()
     }
 
-    /// `/status` has so many events and aggregates in quarantine.
+    /// Checks the quarantine counts in `/status`.
     pub(crate) async fn expect_quarantined(&self, events: u64, aggregates: u64) -> Result<()> {
         let found = &self.status().await?["quarantine"];
         let counts = (found["events"].as_u64(), found["aggregates"].as_u64());
-        ensure!(counts == (Some(events), Some(aggregates)), "find {events} and {aggregates} in {found}");
+        ensure!(counts == (Some(events), Some(aggregates)), "expected {events} and {aggregates} in {found}");
         Ok(())
     }
 
-    /// Waits until the sum of a metric's series with these labels is this number.
+    /// Waits until the series of a metric that have these labels add up to `value`.
     pub(crate) async fn wait_metric(&self, name: &str, labels: &[(&str, &str)], value: f64) -> Result<()> {
         let mut last = None;
         let waited = testenv::eventually(format!("{name} {labels:?} to be {value}"), LIMIT, async || {
@@ -88,36 +88,36 @@ impl DerefMut for RelayProcess {
 
 impl Drop for RelayProcess {
     fn drop(&mut self) {
-        // A test that fails says why itself.
+        // A second panic would abort the process and hide the test's own failure.
         if !std::thread::panicking() {
             self.log().iter().for_each(|line| assert_no_secrets(line));
         }
     }
 }
 
-/// Runs a command to its end; what it prints is clean.
-pub(crate) async fn command(program: &Program, words: &str) -> Result<Output> {
-    let output = program.output(&words.split_whitespace().collect::<Vec<_>>()).await?;
+/// Runs a command and checks its output for secrets. `args` is split at whitespace.
+pub(crate) async fn command(program: &Program, args: &str) -> Result<Output> {
+    let output = program.output(&args.split_whitespace().collect::<Vec<_>>()).await?;
     assert_no_secrets(&output.stdout);
     assert_no_secrets(&output.stderr);
     Ok(output)
 }
 
-/// A command that ends with this exit code; returns what it printed to stdout and what to stderr.
-pub(crate) async fn expect(program: &Program, words: &str, code: i32) -> Result<(String, String)> {
-    let output = command(program, words).await?;
-    ensure!(output.code == Some(code), "run postrider {words}: expect exit code {code}: {output}");
+/// Like [`command`], but also checks the exit code. Returns stdout and stderr.
+pub(crate) async fn expect(program: &Program, args: &str, code: i32) -> Result<(String, String)> {
+    let output = command(program, args).await?;
+    ensure!(output.code == Some(code), "run postrider {args}: expect exit code {code}: {output}");
     Ok((output.stdout, output.stderr))
 }
 
-/// No part of a payload and no password.
+/// Panics if `text` contains a password or the payload marker.
 pub(crate) fn assert_no_secrets(text: &str) {
     for secret in SECRETS.into_iter().chain([MARKER_BYTES]) {
         assert!(!text.contains(secret), "{secret:?} was printed: {text}");
     }
 }
 
-/// A pause in which nothing should happen, for looking afterwards that it did not.
+/// Sleeps, so that the caller can check afterwards that something did not happen.
 pub(crate) async fn observe_for(duration: Duration) {
     tokio::time::sleep(duration).await;
 }

@@ -1,4 +1,4 @@
-//! The quarantine as the database has it.
+//! Reads the quarantine table directly.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use tokio_postgres::types::PgLsn;
 use super::env::TestEnv;
 use super::process::{LIMIT, expect};
 
-/// One row, column by column; the body in hex.
+/// A quarantine row as a JSON object, with the body in hexadecimal.
 pub(crate) type Row = Value;
 
 impl TestEnv {
-    /// The rows of our slot, in the order of the log; their order of columns and headers is not kept.
+    /// The quarantine rows of this test's slot, in WAL order. The order of headers is not preserved.
     pub(crate) async fn rows(&self) -> Result<Vec<Row>> {
         let query = format!(
             "select coalesce(json_agg(r order by commit_lsn, index), '[]')::text from (
@@ -26,28 +26,29 @@ impl TestEnv {
         serde_json::from_str(&self.text(&query).await?).context("read the quarantine")
     }
 
-    /// Waits until the rows are as `right` wants them.
-    pub(crate) async fn wait_rows(&self, what: &str, right: impl Fn(&[Row]) -> bool) -> Result<Vec<Row>> {
+    /// Waits until the quarantine rows satisfy `condition`.
+    pub(crate) async fn wait_rows(&self, what: &str, condition: impl Fn(&[Row]) -> bool) -> Result<Vec<Row>> {
         let mut last = Vec::new();
         let waited = eventually(what, LIMIT, async || {
             last = self.rows().await?;
-            Ok(right(&last).then_some(()))
+            Ok(condition(&last).then_some(()))
         });
-        waited.await.with_context(|| format!("the rows: {}", brief(&last)))?;
+        waited.await.with_context(|| format!("the rows: {}", summary(&last)))?;
         Ok(last)
     }
 
-    /// Waits until there are these rows in these states and no others; `(aggregate, state)`, in order.
+    /// Waits until the rows match the `(aggregate, state)` pairs exactly and in order.
     pub(crate) async fn wait_states(&self, expected: &[(&str, &str)]) -> Result<Vec<Row>> {
         self.wait_rows(&format!("the rows {expected:?}"), |rows| states(rows) == expected).await
     }
 
-    /// `postrider quarantine retry` with these words, which delivers all that is meant.
-    pub(crate) async fn retry(&self, words: &str) -> Result<()> {
-        expect(&self.rig.admin, &format!("quarantine retry {words}"), 0).await.map(drop)
+    /// Runs `postrider quarantine retry` and expects it to succeed.
+    pub(crate) async fn retry(&self, args: &str) -> Result<()> {
+        expect(&self.admin, &format!("quarantine retry {args}"), 0).await.map(drop)
     }
 
-    /// Waits until the slot has passed all that is committed now: everything is delivered or in quarantine.
+    /// Waits until the slot reaches the current end of the WAL, so that every event is delivered or
+    /// quarantined.
     pub(crate) async fn wait_acknowledged(&self) -> Result<Slot> {
         let now: PgLsn = self.text("select pg_current_wal_lsn()::text").await?.parse().expect("an LSN");
         let passed = |slot: &Slot| slot.confirmed_flush_lsn >= now;
@@ -71,8 +72,8 @@ pub(crate) fn count_states(rows: &[Row]) -> BTreeMap<&str, usize> {
     counts
 }
 
-/// The rows for a message of a failed test: no bodies.
-fn brief(rows: &[Row]) -> String {
+/// Formats rows for a failure message, without their bodies.
+fn summary(rows: &[Row]) -> String {
     let line = |row: &Row| {
         ["position", "aggregate_id", "state", "reason", "detail"].map(|key| row[key].to_string()).join(" ")
     };
