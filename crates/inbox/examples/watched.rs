@@ -1,7 +1,7 @@
-//! A consumer that Prometheus watches: `watched DATABASE_URL BROKER_URL QUEUE LISTEN`.
+//! A consumer with a Prometheus endpoint: `watched DATABASE_URL BROKER_URL QUEUE LISTEN`.
 //!
-//! Its page has the metrics `postrider_inbox_…`, as the page of any program has that installs a recorder of the crate
-//! `metrics` before it makes the consumer. An event of type `bad` fails. It ends with its standard input.
+//! To export the `postrider_inbox_*` metrics, install a `metrics` recorder before creating the consumer.
+//! Events of type `bad` always fail. The program exits when its standard input is closed.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -16,15 +16,14 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
-/// How long Prometheus may take to ask and to listen.
-const PAGE_LIMIT: Duration = Duration::from_secs(5);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Report;
 
 impl Handle for Report {
     async fn handle(&self, event: &Event, _transaction: &Transaction<'_>) -> Result<(), HandleError> {
         if event.event_type == "bad" {
-            return Err(HandleError::transient("it fails whenever it is tried"));
+            return Err(HandleError::transient("events of this type always fail"));
         }
         Ok(())
     }
@@ -32,12 +31,12 @@ impl Handle for Report {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [database, broker, queue, listen] = words.as_slice() else {
-        anyhow::bail!("read the arguments: DATABASE_URL BROKER_URL QUEUE LISTEN");
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [database, broker, queue, listen] = arguments.as_slice() else {
+        anyhow::bail!("usage: watched DATABASE_URL BROKER_URL QUEUE LISTEN");
     };
     let recorder = PrometheusBuilder::new().set_buckets(&[0.01, 0.1, 1.0, 10.0])?.build_recorder();
-    let pages = recorder.handle();
+    let exporter = recorder.handle();
     metrics::set_global_recorder(recorder).context("install the recorder")?;
 
     let urls = Urls { broker: broker.clone(), database: database.clone() };
@@ -45,18 +44,18 @@ async fn main() -> Result<()> {
     let listener = TcpListener::bind(listen).await.with_context(|| format!("listen on {listen}"))?;
     let (stop, stopped) = oneshot::channel();
     std::thread::spawn(move || {
-        // However it ends, whoever has started this is gone or wants it to end.
+        // A read error also means that the parent process is gone.
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         let _ = stop.send(());
     });
     tokio::select! {
         () = consumer.run(async { drop(stopped.await) }) => Ok(()),
-        served = serve(&listener, &pages) => served,
+        served = serve(&listener, &exporter) => served,
     }
 }
 
-/// Answers every request with the page, one after the other. A program with an HTTP server has a route for this.
-async fn serve(listener: &TcpListener, pages: &PrometheusHandle) -> Result<()> {
+/// Answers every request with the metrics. A real application would add a route to its HTTP server instead.
+async fn serve(listener: &TcpListener, exporter: &PrometheusHandle) -> Result<()> {
     loop {
         let (mut stream, _) = listener.accept().await.context("accept a connection")?;
         let answer = async {
@@ -64,12 +63,12 @@ async fn serve(listener: &TcpListener, pages: &PrometheusHandle) -> Result<()> {
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await?);
             }
-            let page = pages.render();
+            let page = exporter.render();
             let head = "HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n\r\n";
             stream.write_all((head.to_owned() + &page).as_bytes()).await?;
             stream.shutdown().await
         };
-        // Who asks and goes away is no trouble of ours.
-        let _ = timeout(PAGE_LIMIT, answer).await;
+        // A failed scrape must not stop the consumer.
+        let _ = timeout(SCRAPE_TIMEOUT, answer).await;
     }
 }

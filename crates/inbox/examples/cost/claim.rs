@@ -1,6 +1,6 @@
-//! A claim beside the insert that a consumer would write without an inbox.
+//! Compares the latency of a claim with that of a plain INSERT.
 //!
-//! The kinds take turns within a round, so that whatever the machine does meets all of them.
+//! Each round runs every variant once, so that changes in machine load affect all of them equally.
 
 use std::time::{Duration, Instant};
 
@@ -10,25 +10,25 @@ use testenv::Sql;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Statement, Transaction};
 
-use crate::Place;
+use crate::InboxDatabase;
 use crate::times::Times;
 
 const RUNS: usize = 5;
 const ROUNDS: usize = 4000;
 const BODY: &[u8] = &[b'x'; 300];
-/// What the claim inserts, into a table of the same shape, indexes included.
+/// Inserts the same row as a claim, into a table with the same columns and indexes.
 const INSERT: &str = "insert into bare (consumer, source, message_id, content_sha256, status, completed_at)
     values ($1, '', $2, $3, 'completed', clock_timestamp()) on conflict do nothing";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// The insert by a prepared statement: the least that it can be.
+    /// A prepared INSERT, which is the lower bound.
     Prepared,
-    /// The insert as the claim is sent: parsed, bound and executed in one round trip.
+    /// An INSERT that is parsed, bound and executed in one round trip, as a claim is.
     Insert,
     Claim,
     Numbered,
-    Again,
+    Duplicate,
 }
 
 const KINDS: [(Kind, &str); 5] = [
@@ -36,25 +36,25 @@ const KINDS: [(Kind, &str); 5] = [
     (Kind::Insert, "insert, parsed each time"),
     (Kind::Claim, "claim: process"),
     (Kind::Numbered, "claim with a number: process"),
-    (Kind::Again, "claim: duplicate"),
+    (Kind::Duplicate, "claim: duplicate"),
 ];
 
-/// What each kind took in one run: the statement, and its transaction from BEGIN to COMMIT.
+/// The latencies of each variant in one run: of the statement, and of its whole transaction.
 #[derive(Default)]
 struct Run([(Times, Times); KINDS.len()]);
 
 pub(crate) async fn run() -> Result<()> {
-    let place = Place::start().await?;
-    let mut sql = place.connect().await?;
+    let db = InboxDatabase::start().await?;
+    let mut sql = db.connect().await?;
     sql.batch_execute("create table bare (like postrider.inbox including all)").await?;
     let insert = sql.prepare_typed(INSERT, &[Type::TEXT, Type::TEXT, Type::BYTEA]).await?;
     println!("claim: {ROUNDS} rounds, a content of {} bytes; median of {RUNS} runs, in ms\n", BODY.len());
     let mut runs = Vec::new();
     for run in 0..=RUNS {
-        let taken = measure(&mut sql, &insert, run).await?;
-        // The first one warms up.
+        let timings = measure(&mut sql, &insert, run).await?;
+        // The first run is a warm-up.
         if run > 0 {
-            runs.push(taken);
+            runs.push(timings);
         }
     }
     let median = |at: usize, share: f64, of: fn(&mut (Times, Times)) -> &mut Times, runs: &mut Vec<Run>| {
@@ -88,19 +88,19 @@ fn ms(time: Duration) -> f64 {
 
 async fn measure(sql: &mut Sql, insert: &Statement, run: usize) -> Result<Run> {
     let inbox = Inbox::new("worker");
-    let mut taken = Run::default();
+    let mut timings = Run::default();
     for round in 0..ROUNDS {
         for (at, (kind, _)) in KINDS.iter().enumerate() {
-            let begun = Instant::now();
+            let started = Instant::now();
             let transaction = sql.transaction().await?;
             let sent = Instant::now();
             statement(&transaction, insert, &inbox, *kind, run * ROUNDS + round).await?;
-            taken.0[at].0.push(sent.elapsed());
+            timings.0[at].0.push(sent.elapsed());
             transaction.commit().await?;
-            taken.0[at].1.push(begun.elapsed());
+            timings.0[at].1.push(started.elapsed());
         }
     }
-    Ok(taken)
+    Ok(timings)
 }
 
 async fn statement(
@@ -111,7 +111,7 @@ async fn statement(
     number: usize,
 ) -> Result<()> {
     let id = match kind {
-        Kind::Again => format!("{:?} {number}", Kind::Claim),
+        Kind::Duplicate => format!("{:?} {number}", Kind::Claim),
         _ => format!("{kind:?} {number}"),
     };
     let message = Message::new(&id).content(BODY);
@@ -137,7 +137,7 @@ async fn statement(
             let seq = i64::try_from(number)? + 1;
             (inbox.claim(transaction, message.sequence("order/1", seq)).await?, Verdict::Process)
         }
-        Kind::Again => (inbox.claim(transaction, message).await?, Verdict::Duplicate),
+        Kind::Duplicate => (inbox.claim(transaction, message).await?, Verdict::Duplicate),
     };
     ensure!(verdict == expected, "claim {id}: {verdict:?}");
     Ok(())

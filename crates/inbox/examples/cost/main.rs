@@ -1,12 +1,12 @@
-//! What the inbox costs, on a Postgres of its own with `fsync` on:
+//! Benchmarks the inbox on a private PostgreSQL server with `fsync` on:
 //!
 //! ```console
 //! $ cargo run --release -p postrider-inbox --example cost            # both
-//! $ cargo run --release -p postrider-inbox --example cost claim      # beside the bare insert
-//! $ cargo run --release -p postrider-inbox --example cost prune      # a million rows, while others claim
+//! $ cargo run --release -p postrider-inbox --example cost claim      # compared with a plain INSERT
+//! $ cargo run --release -p postrider-inbox --example cost prune      # a million rows, with concurrent claims
 //! ```
 //!
-//! Both end with an error if the inbox was wrong, however fast it was.
+//! Both benchmarks fail if the inbox returns a wrong verdict.
 
 mod claim;
 mod prune;
@@ -28,22 +28,22 @@ async fn main() -> Result<()> {
         }
         ["claim"] => claim::run().await,
         ["prune"] => prune::run().await,
-        _ => bail!("read the arguments: cost [claim|prune]"),
+        _ => bail!("usage: cost [claim|prune]"),
     }
 }
 
 /// A server with an inbox.
-struct Place {
+struct InboxDatabase {
     postgres: Postgres,
 }
 
-impl Place {
+impl InboxDatabase {
     async fn start() -> Result<Self> {
         let postgres = Postgres::start(PostgresOptions::default()).await?;
         postgres.create_database(DATABASE).await?;
-        let place = Self { postgres };
-        place.connect().await?.batch_execute(INBOX_SQL).await.context("install the inbox")?;
-        Ok(place)
+        let db = Self { postgres };
+        db.connect().await?.batch_execute(INBOX_SQL).await.context("install the inbox")?;
+        Ok(db)
     }
 
     async fn connect(&self) -> Result<Sql> {

@@ -1,9 +1,8 @@
-//! Times, and what is said of them.
+//! Latency samples and their quantiles.
 
 use std::fmt;
 use std::time::Duration;
 
-/// How long something took, each time.
 #[derive(Debug, Default)]
 pub(crate) struct Times(Vec<Duration>);
 
@@ -20,15 +19,20 @@ impl Times {
         self.0.len()
     }
 
-    /// The time that this share of all do not exceed, by the nearest rank.
+    /// The quantile `share`, between 0 and 1, by the nearest-rank method.
     pub(crate) fn quantile(&mut self, share: f64) -> Duration {
         self.0.sort_unstable();
-        #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+        #[expect(
+            clippy::cast_precision_loss,
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "sample counts are small and `share` is not negative"
+        )]
         let rank = (share * self.0.len() as f64).ceil() as usize;
         self.0.get(rank.max(1) - 1).copied().unwrap_or_default()
     }
 
-    /// Median, 99th percentile and the longest.
+    /// The median, the 99th percentile and the maximum.
     pub(crate) fn summary(&mut self) -> Summary {
         Summary([0.5, 0.99, 1.0].map(|share| self.quantile(share)))
     }

@@ -1,11 +1,11 @@
-//! Many consumers of one queue with the inbox between, killed at random, and their Postgres too:
+//! A stress test in which many consumers share one queue, and they and PostgreSQL are killed at random:
 //!
 //! ```console
 //! $ cargo run -p postrider-inbox --example crowd [MESSAGES] [SEED]
 //! ```
 //!
 //! Each message adds its number to a ledger, and many are delivered more than once. At the end the ledger has each
-//! exactly once, whoever was killed when.
+//! number exactly once.
 
 mod member;
 
@@ -25,7 +25,7 @@ const LEDGER: &str = "
     create table ledger (number bigint not null);
     create table account (id bigint primary key, balance bigint not null);
     insert into account select id, 0 from generate_series(0, 99) id";
-/// Only so that what hangs ends.
+/// Ends a run that hangs.
 const LIMIT: Duration = Duration::from_secs(600);
 const PUBLISHED_AT_ONCE: usize = 5000;
 
@@ -42,7 +42,7 @@ async fn main() -> Result<()> {
         [messages, seed] => {
             run(messages.parse().context("read MESSAGES")?, seed.parse().context("read SEED")?).await
         }
-        _ => bail!("read the arguments: crowd [MESSAGES] [SEED]"),
+        _ => bail!("usage: crowd [MESSAGES] [SEED]"),
     }
 }
 
@@ -63,18 +63,18 @@ async fn run(messages: u32, seed: u64) -> Result<()> {
     }
     let mut crowd = Crowd { pair, random, members: Vec::new(), killed: 0, crashes: 0 };
     for _ in 0..CONSUMERS {
-        crowd.join()?;
+        crowd.add_consumer()?;
     }
     let begun = Instant::now();
-    crowd.trouble(&queue, messages).await?;
+    crowd.inject_faults(&queue, messages).await?;
     let took = begun.elapsed();
     for member in std::mem::take(&mut crowd.members) {
-        member.end().await?;
+        member.stop().await?;
     }
-    ensure!(queue.left().await? == 0, "acknowledge every message");
-    ensure!(parked.left().await? == 0, "park nothing");
-    crowd.judge(messages).await?;
-    #[expect(clippy::cast_precision_loss, reason = "so many deliveries are exact in f64")]
+    ensure!(queue.left().await? == 0, "some messages were not acknowledged");
+    ensure!(parked.left().await? == 0, "some messages were parked");
+    crowd.verify(messages).await?;
+    #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^53")]
     let rate = deliveries.len() as f64 / took.as_secs_f64();
     println!(
         "{} deliveries of {} messages in {:.1} s: {rate:.0}/s, with {} kills of a consumer and {} of Postgres",
@@ -88,7 +88,7 @@ async fn run(messages: u32, seed: u64) -> Result<()> {
     Ok(())
 }
 
-/// Every number once, and three tenths of them again, shuffled.
+/// Every number once plus 30% duplicates, in random order.
 fn deliveries(random: &mut fastrand::Rng, messages: u32) -> Vec<u32> {
     let mut all: Vec<u32> = (1..=messages).collect();
     all.extend((0..messages / 10 * 3).map(|_| random.u32(1..=messages)));
@@ -106,7 +106,7 @@ fn parcel(number: u32) -> Parcel {
     Parcel { properties, body: number.to_string().into_bytes(), ..Parcel::default() }
 }
 
-/// The consumers, and the servers between them.
+/// The consumer processes and their servers.
 struct Crowd {
     pair: Pair,
     random: fastrand::Rng,
@@ -116,17 +116,17 @@ struct Crowd {
 }
 
 impl Crowd {
-    fn join(&mut self) -> Result<()> {
+    fn add_consumer(&mut self) -> Result<()> {
         let (database, broker) = (self.pair.postgres.admin_url(DATABASE), self.pair.rabbitmq.guest_url());
         self.members.push(Member::start(&database, &broker)?);
         Ok(())
     }
 
-    /// Kills until all is done: several consumers a second, and Postgres every few seconds.
-    async fn trouble(&mut self, queue: &Queue, messages: u32) -> Result<()> {
+    /// Kills several consumers per second, and PostgreSQL every few seconds, until all messages are handled.
+    async fn inject_faults(&mut self, queue: &Queue, messages: u32) -> Result<()> {
         let until = Instant::now() + LIMIT;
         loop {
-            ensure!(Instant::now() < until, "see all messages handled within {LIMIT:?}");
+            ensure!(Instant::now() < until, "the messages were not handled within {LIMIT:?}");
             sleep(Duration::from_millis(self.random.u64(100..500))).await;
             if self.random.u32(..20) == 0 {
                 self.crashes += 1;
@@ -136,11 +136,11 @@ impl Crowd {
                 self.killed += 1;
                 let at = self.random.usize(..self.members.len());
                 self.members.swap_remove(at).kill().await?;
-                self.join()?;
+                self.add_consumer()?;
             }
             let sql = self.connect().await?;
             let handled = number(&sql, "select count(*) from ledger").await?;
-            // A ledger that has too many will not be waited for.
+            // A count that is too high also ends the run, and `verify` reports it.
             if handled >= i64::from(messages) && queue.depth().await? == 0 {
                 return Ok(());
             }
@@ -152,7 +152,7 @@ impl Crowd {
             .await
     }
 
-    async fn judge(&self, messages: u32) -> Result<()> {
+    async fn verify(&self, messages: u32) -> Result<()> {
         let sql = self.connect().await?;
         let messages = i64::from(messages);
         let sum = messages * (messages + 1) / 2;
@@ -165,13 +165,13 @@ impl Crowd {
             ("select count(*) from postrider.inbox", messages),
         ] {
             let found = number(&sql, query).await?;
-            ensure!(found == expected, "find {expected} by {query}: {found}");
+            ensure!(found == expected, "expected {expected} from {query}: {found}");
         }
         let log = self.pair.postgres.log();
         for word in ["deadlock detected", "could not serialize"] {
-            ensure!(!log.contains(word), "find no {word:?} in the log of Postgres");
+            ensure!(!log.contains(word), "the PostgreSQL log contains {word:?}");
         }
-        ensure!(self.killed > 0, "kill anybody at all");
+        ensure!(self.killed > 0, "no consumer was killed");
         Ok(())
     }
 }

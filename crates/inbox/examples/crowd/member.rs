@@ -1,4 +1,4 @@
-//! One consumer of the crowd, in a process of its own: the loop of `postrider-inbox`, and a ledger.
+//! A consumer process that adds each message's number to the ledger.
 
 use std::io::Read as _;
 use std::process::Stdio;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// With few of them the whole crowd stays below `max_connections`.
+/// Keeps the connections of all consumers below `max_connections`.
 const WORKERS: usize = 2;
 
 struct Ledger;
@@ -35,7 +35,7 @@ impl Handle for Ledger {
 pub(crate) async fn run(database: &str, broker: &str) -> Result<()> {
     let (stop, stopped) = oneshot::channel();
     std::thread::spawn(move || {
-        // However it ends, whoever has started this is gone or wants it to end.
+        // A read error also means that the parent process is gone.
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         let _ = stop.send(());
     });
@@ -46,7 +46,7 @@ pub(crate) async fn run(database: &str, broker: &str) -> Result<()> {
     Ok(())
 }
 
-/// Such a process, from outside; dropped, it is killed.
+/// The parent's handle to a consumer process. Dropping it kills the process.
 pub(super) struct Member(process::Child);
 
 impl Member {
@@ -57,17 +57,16 @@ impl Member {
         Ok(Self(command.spawn().context("start a consumer")?))
     }
 
-    /// SIGKILL.
     pub(super) async fn kill(mut self) -> Result<()> {
         self.0.kill().await.context("kill a consumer")
     }
 
-    /// Lets it end.
-    pub(super) async fn end(mut self) -> Result<()> {
+    /// Closes the consumer's standard input and waits for a clean exit.
+    pub(super) async fn stop(mut self) -> Result<()> {
         drop(self.0.stdin.take());
-        let status = timeout(LIMIT, self.0.wait()).await.context("end a consumer in time")?;
+        let status = timeout(LIMIT, self.0.wait()).await.context("stop a consumer in time")?;
         let status = status.context("wait for a consumer")?;
-        ensure!(status.success(), "end a consumer: {status}");
+        ensure!(status.success(), "stop a consumer: {status}");
         Ok(())
     }
 }

@@ -1,15 +1,5 @@
-//! The inbox on a real Postgres: the classic scenarios, concurrency, numbers, two phases, retention, rights.
+//! Tests of the inbox against real servers.
 
-#[cfg(feature = "sqlx")]
-mod by_sqlx;
-mod classic;
-mod concurrent;
-mod crowd;
-mod latin;
-mod place;
-mod prune;
-mod rights;
-mod sequence;
-mod trips;
-mod two_phase;
-mod versions;
+#[cfg(feature = "consumer")]
+mod consumer;
+mod sql;

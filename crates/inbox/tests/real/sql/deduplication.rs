@@ -1,10 +1,10 @@
-//! The scenarios that every consumer meets, with and without the inbox.
+//! Deduplication of redelivered messages, compared with consumers that have no inbox.
 
 use anyhow::{Context as _, Result};
 use postrider_inbox::{Inbox, Message, Verdict};
 use testenv::Sql;
 
-use crate::place::{Place, deliver, pid};
+use super::fixture::{InboxDatabase, deliver, pid};
 
 const REPORT: &str = "create table report (id text primary key, counter bigint not null);
     insert into report values ('daily', 6)";
@@ -19,42 +19,42 @@ const RESERVED: &str = "select reserved from stock where sku = 'S-1'";
 
 #[tokio::test]
 async fn a_redelivered_message_counts_once() -> Result<()> {
-    let place = Place::new("report", REPORT).await?;
-    let mut sql = place.connect().await?;
+    let db = InboxDatabase::new("report", REPORT).await?;
+    let mut sql = db.connect().await?;
     let inbox = Inbox::new("report-worker");
     assert_eq!(deliver(&mut sql, &inbox, Message::new("E-42"), COUNT).await?, Verdict::Process);
-    assert_eq!(place.number(COUNTER).await?, 7);
+    assert_eq!(db.number(COUNTER).await?, 7);
     assert_eq!(deliver(&mut sql, &inbox, Message::new("E-42"), COUNT).await?, Verdict::Duplicate);
-    assert_eq!(place.number(COUNTER).await?, 7);
+    assert_eq!(db.number(COUNTER).await?, 7);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_crash_before_the_commit_leaves_nothing_and_the_next_delivery_counts() -> Result<()> {
-    let place = Place::new("report crash", REPORT).await?;
+async fn crash_before_commit_lets_the_redelivery_process() -> Result<()> {
+    let db = InboxDatabase::new("report crash", REPORT).await?;
     let inbox = Inbox::new("report-worker");
-    let mut first = place.connect().await?;
+    let mut first = db.connect().await?;
     let victim = pid(&first).await?;
     let transaction = first.transaction().await?;
     assert_eq!(inbox.claim(&transaction, Message::new("E-42")).await?, Verdict::Process);
     transaction.batch_execute(COUNT).await?;
-    place.kill(victim).await?;
-    assert_eq!(place.number(COUNTER).await?, 6);
-    assert_eq!(place.number("select count(*) from postrider.inbox").await?, 0);
-    let mut second = place.connect().await?;
+    db.kill(victim).await?;
+    assert_eq!(db.number(COUNTER).await?, 6);
+    assert_eq!(db.number("select count(*) from postrider.inbox").await?, 0);
+    let mut second = db.connect().await?;
     assert_eq!(deliver(&mut second, &inbox, Message::new("E-42"), COUNT).await?, Verdict::Process);
-    assert_eq!(place.number(COUNTER).await?, 7);
+    assert_eq!(db.number(COUNTER).await?, 7);
     Ok(())
 }
 
 #[tokio::test]
 async fn stock_is_reserved_twice_without_the_inbox_and_once_with_it() -> Result<()> {
-    let place = Place::new("stock", STOCK).await?;
-    let mut sql = place.connect().await?;
+    let db = InboxDatabase::new("stock", STOCK).await?;
+    let mut sql = db.connect().await?;
     for _ in 0..2 {
         sql.batch_execute(RESERVE).await?;
     }
-    assert_eq!(place.number(RESERVED).await?, 4, "naive");
+    assert_eq!(db.number(RESERVED).await?, 4, "naive");
     sql.batch_execute("update stock set reserved = 0").await?;
     let inbox = Inbox::new("stock-worker");
     let mut verdicts = Vec::new();
@@ -62,33 +62,34 @@ async fn stock_is_reserved_twice_without_the_inbox_and_once_with_it() -> Result<
         verdicts.push(deliver(&mut sql, &inbox, Message::new("E-42"), RESERVE).await?);
     }
     assert_eq!(verdicts, [Verdict::Process, Verdict::Duplicate]);
-    assert_eq!(place.number(RESERVED).await?, 2);
+    assert_eq!(db.number(RESERVED).await?, 2);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_check_before_and_a_mark_after_lose_to_a_crash_and_a_claim_does_not() -> Result<()> {
-    let place = Place::new("check then process", STOCK).await?;
-    let mut first = place.connect().await?;
-    let mut second = place.connect().await?;
+async fn claim_survives_a_crash_that_breaks_check_then_process() -> Result<()> {
+    let db = InboxDatabase::new("check then process", STOCK).await?;
+    let mut first = db.connect().await?;
+    let mut second = db.connect().await?;
     assert!(check_then_process(&first).await?);
-    // The crash, before the mark is made; then the redelivery.
-    place.kill(pid(&first).await?).await?;
+    // Crash before the message is recorded as handled, then redeliver it.
+    db.kill(pid(&first).await?).await?;
     assert!(check_then_process(&second).await?);
-    assert_eq!(place.number(RESERVED).await?, 4, "check, then process");
+    assert_eq!(db.number(RESERVED).await?, 4, "check, then process");
 
     second.batch_execute("update stock set reserved = 0").await?;
-    first = place.connect().await?;
+    first = db.connect().await?;
     let inbox = Inbox::new("stock-worker");
     assert_eq!(deliver(&mut first, &inbox, Message::new("E-42"), RESERVE).await?, Verdict::Process);
-    // The crash, after the commit and before the acknowledgement; then the redelivery.
-    place.kill(pid(&first).await?).await?;
+    // Crash between the commit and the acknowledgement, then redeliver the message.
+    db.kill(pid(&first).await?).await?;
     assert_eq!(deliver(&mut second, &inbox, Message::new("E-42"), RESERVE).await?, Verdict::Duplicate);
-    assert_eq!(place.number(RESERVED).await?, 2);
+    assert_eq!(db.number(RESERVED).await?, 2);
     Ok(())
 }
 
-/// What many a consumer does, up to the mark that it makes at last: whether it worked.
+/// A naive consumer that checks, does its work, and would record the message last. Returns true if it did the
+/// work.
 async fn check_then_process(sql: &Sql) -> Result<bool> {
     let seen = sql.query_opt("select from handled where message_id = 'E-42'", &[]).await?;
     if seen.is_none() {
@@ -98,9 +99,9 @@ async fn check_then_process(sql: &Sql) -> Result<bool> {
 }
 
 #[tokio::test]
-async fn two_consumers_of_one_message_do_not_silence_each_other() -> Result<()> {
-    let place = Place::new("two consumers", REPORT).await?;
-    let mut sql = place.connect().await?;
+async fn consumers_and_sources_are_deduplicated_separately() -> Result<()> {
+    let db = InboxDatabase::new("two consumers", REPORT).await?;
+    let mut sql = db.connect().await?;
     for consumer in ["report-worker", "mail-worker"] {
         let inbox = Inbox::new(consumer);
         let verdict = deliver(&mut sql, &inbox, Message::new("E-42"), COUNT).await?;
@@ -108,19 +109,19 @@ async fn two_consumers_of_one_message_do_not_silence_each_other() -> Result<()> 
     }
     let other = Message::new("E-42").source("another shop");
     assert_eq!(deliver(&mut sql, &Inbox::new("report-worker"), other, COUNT).await?, Verdict::Process);
-    assert_eq!(place.number(COUNTER).await?, 9);
+    assert_eq!(db.number(COUNTER).await?, 9);
     Ok(())
 }
 
 #[tokio::test]
-async fn one_order_under_two_message_ids_is_one_by_its_business_key() -> Result<()> {
-    let place = Place::new("business key", STOCK).await?;
-    let mut sql = place.connect().await?;
+async fn business_key_deduplicates_across_message_ids() -> Result<()> {
+    let db = InboxDatabase::new("business key", STOCK).await?;
+    let mut sql = db.connect().await?;
     let inbox = Inbox::new("stock-worker");
     for message_id in ["E-42", "E-43"] {
         deliver(&mut sql, &inbox, Message::new(message_id), RESERVE).await?;
     }
-    assert_eq!(place.number(RESERVED).await?, 4, "by the ids");
+    assert_eq!(db.number(RESERVED).await?, 4, "by the ids");
     sql.batch_execute("update stock set reserved = 0").await?;
     let mut verdicts = Vec::new();
     for _message_id in ["E-42", "E-43"] {
@@ -128,14 +129,14 @@ async fn one_order_under_two_message_ids_is_one_by_its_business_key() -> Result<
         verdicts.push(deliver(&mut sql, &inbox, order, RESERVE).await?);
     }
     assert_eq!(verdicts, [Verdict::Process, Verdict::Duplicate]);
-    assert_eq!(place.number(RESERVED).await?, 2);
+    assert_eq!(db.number(RESERVED).await?, 2);
     Ok(())
 }
 
 #[tokio::test]
-async fn another_content_under_the_same_id_is_a_mismatch_and_overwrites_nothing() -> Result<()> {
-    let place = Place::new("mismatch", REPORT).await?;
-    let mut sql = place.connect().await?;
+async fn changed_content_is_a_mismatch_and_writes_nothing() -> Result<()> {
+    let db = InboxDatabase::new("mismatch", REPORT).await?;
+    let mut sql = db.connect().await?;
     let inbox = Inbox::new("report-worker");
     let rows = "select md5(string_agg(i::text, '')) from postrider.inbox i";
     let first = Message::new("E-42").content(b"one");
@@ -147,9 +148,9 @@ async fn another_content_under_the_same_id_is_a_mismatch_and_overwrites_nothing(
     // Without content there is nothing to compare.
     assert_eq!(deliver(&mut sql, &inbox, Message::new("E-42"), COUNT).await?, Verdict::Duplicate);
     assert_eq!(sql.query_one(rows, &[]).await?.get::<_, String>(0), before);
-    assert_eq!(place.number(COUNTER).await?, 7);
+    assert_eq!(db.number(COUNTER).await?, 7);
 
-    // Postgres hashes as we do: another language gives the content itself.
+    // Clients in other languages pass the content itself. PostgreSQL must compute the same hash.
     let call = "select postrider.inbox_claim('report-worker', 'E-42', content => $1::bytea)";
     for (content, verdict) in [(&b"one"[..], "duplicate"), (b"two", "mismatch")] {
         assert_eq!(sql.query_one(call, &[&content]).await?.get::<_, &str>(0), verdict);
@@ -159,8 +160,8 @@ async fn another_content_under_the_same_id_is_a_mismatch_and_overwrites_nothing(
 
 #[tokio::test]
 async fn a_failed_message_is_claimed_again_and_its_attempts_are_counted() -> Result<()> {
-    let place = Place::new("failed", REPORT).await?;
-    let mut sql = place.connect().await?;
+    let db = InboxDatabase::new("failed", REPORT).await?;
+    let mut sql = db.connect().await?;
     let inbox = Inbox::new("report-worker");
     let message = Message::new("E-42").content(b"one");
     let mut first = None;
@@ -179,8 +180,8 @@ async fn a_failed_message_is_claimed_again_and_its_attempts_are_counted() -> Res
     assert_eq!((status, attempts, error), ("failed", 3, "no  paper"));
     assert!(row.get::<_, Option<std::time::SystemTime>>(3).is_none());
     assert_eq!(deliver(&mut sql, &inbox, message, COUNT).await?, Verdict::Process);
-    assert_eq!(place.number(COUNTER).await?, 7);
-    // The commit came through, its answer did not: nothing has failed.
+    assert_eq!(db.number(COUNTER).await?, 7);
+    // If the commit succeeded and only its reply was lost, no failure is recorded.
     assert_eq!(inbox.record_failure(&sql, message, "the connection was lost").await?, None);
     assert_eq!(deliver(&mut sql, &inbox, message, COUNT).await?, Verdict::Duplicate);
     let row = sql.query_one("select status, attempts, last_error from postrider.inbox", &[]).await?;

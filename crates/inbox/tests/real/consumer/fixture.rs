@@ -1,26 +1,30 @@
-//! A queue, its parking queue, a database with an inbox, and a consumer between them.
+//! The queues, database and handler that the consumer tests use.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use postrider_inbox::consumer::{Connect, Consumer, Counts, Handle, Retry, Settings, Tally, Urls};
+use postrider_inbox::consumer::{
+    Connect, Consumer, Counts, Event, Handle, HandleError, Retry, Settings, Tally, Urls,
+};
 use postrider_inbox::{INBOX_SQL, Inbox};
 use testenv::consumer::{Delivery, Parcel, Properties, Queue, QueueKind, Value, publish};
 use testenv::{Scope, Sql, eventually};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_postgres::Transaction;
 
 pub(crate) use testenv::LIMIT;
 
-/// What the handlers write: in the order of their commits within an aggregate.
+/// Handlers record messages in `handled`. Inserting 'taken' into `once` causes a unique violation.
 const TABLES: &str = "create table handled (
-    place bigint generated always as identity, id text not null, aggregate text, seq bigint);
+    ordinal bigint generated always as identity, id text not null, aggregate text, seq bigint);
     create table once (id text unique);
     insert into once values ('taken')";
 
-pub(crate) struct Station {
+pub(crate) struct TestEnv {
     pub(crate) scope: Scope,
     pub(crate) sql: Sql,
     pub(crate) queue: Queue,
@@ -28,14 +32,14 @@ pub(crate) struct Station {
     pub(crate) urls: Urls,
 }
 
-impl Station {
+impl TestEnv {
     pub(crate) async fn new(test: &str) -> Result<Self> {
-        let station = Self::without_parking(test).await?;
-        station.open_parking().await?;
-        Ok(station)
+        let env = Self::without_parking(test).await?;
+        env.open_parking().await?;
+        Ok(env)
     }
 
-    /// Nothing takes what is parked, yet.
+    /// Like [`Self::new`], but does not declare the parking queue.
     pub(crate) async fn without_parking(test: &str) -> Result<Self> {
         let scope = Scope::shared(test).await?;
         let sql = scope.connect().await?;
@@ -80,10 +84,10 @@ impl Station {
 
     pub(crate) async fn number(&self, query: &str) -> Result<i64> {
         let row = self.sql.query_one(query, &[]).await;
-        Ok(row.with_context(|| format!("ask {query}"))?.get(0))
+        Ok(row.with_context(|| format!("run {query}"))?.get(0))
     }
 
-    /// Waits until a query answers this number.
+    /// Waits until a query returns `expected`.
     pub(crate) async fn wait_number(&self, query: &str, expected: i64) -> Result<()> {
         let mut last = 0;
         let reached = eventually(format!("{expected} from {query}"), LIMIT, async || {
@@ -93,14 +97,14 @@ impl Station {
         reached.await.with_context(|| format!("the last answer was {last}"))
     }
 
-    /// What was handled, as `aggregate seq` in the order of the commits.
+    /// The sequence numbers of an aggregate's messages, in the order in which they were handled.
     pub(crate) async fn handled(&self, aggregate: &str) -> Result<Vec<i64>> {
-        let query = "select seq from handled where aggregate = $1 order by place";
+        let query = "select seq from handled where aggregate = $1 order by ordinal";
         Ok(self.sql.query(query, &[&aggregate]).await?.iter().map(|row| row.get(0)).collect())
     }
 }
 
-/// A consumer at work. Dropped, it ends where it stands, as a killed process would.
+/// A running consumer. Dropping it aborts the consumer, like a crash.
 pub(crate) struct Running {
     tally: Arc<Tally>,
     stop: oneshot::Sender<()>,
@@ -112,11 +116,11 @@ impl Running {
         self.tally.counts()
     }
 
-    pub(crate) async fn wait(&self, what: &str, there: impl Fn(Counts) -> bool) -> Result<()> {
-        eventually(what, LIMIT, async || Ok(there(self.counts()).then_some(()))).await
+    pub(crate) async fn wait(&self, what: &str, condition: impl Fn(Counts) -> bool) -> Result<()> {
+        eventually(what, LIMIT, async || Ok(condition(self.counts()).then_some(()))).await
     }
 
-    /// Stops it as a signal would.
+    /// Shuts the consumer down gracefully and returns its final counts.
     pub(crate) async fn stop(mut self) -> Result<Counts> {
         let _ = self.stop.send(());
         let ended = timeout(LIMIT, self.tasks.join_next()).await.context("stop the consumer in time")?;
@@ -125,7 +129,7 @@ impl Running {
     }
 }
 
-/// A message of this id and type, without an aggregate.
+/// A message without an aggregate.
 pub(crate) fn message(id: &str, kind: &str) -> Parcel {
     Parcel {
         properties: Properties {
@@ -139,8 +143,8 @@ pub(crate) fn message(id: &str, kind: &str) -> Parcel {
     }
 }
 
-/// Number `seq` of an aggregate.
-pub(crate) fn numbered(aggregate: &str, seq: i64, kind: &str) -> Parcel {
+/// A message with an aggregate and a sequence number.
+pub(crate) fn sequenced(aggregate: &str, seq: i64, kind: &str) -> Parcel {
     let mut parcel = message(&format!("{aggregate}-{seq}"), kind);
     parcel.headers = vec![
         ("aggregate_type".to_owned(), Value::Text("order".to_owned())),
@@ -148,4 +152,42 @@ pub(crate) fn numbered(aggregate: &str, seq: i64, kind: &str) -> Parcel {
         ("aggregate_seq".to_owned(), Value::Long(seq)),
     ];
     parcel
+}
+
+/// Records each message in the table `handled`. The event type selects a simulated failure.
+#[derive(Default)]
+pub(crate) struct TestHandler {
+    pub(crate) attempts: Mutex<HashMap<String, u32>>,
+    pub(crate) delay: Duration,
+}
+
+impl Handle for TestHandler {
+    async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        let write = "insert into handled (id, aggregate, seq) values ($1, $2, $3)";
+        let row: [&(dyn tokio_postgres::types::ToSql + Sync); 3] =
+            [&event.message_id, &event.aggregate_id, &event.aggregate_seq];
+        transaction.execute(write, &row).await?;
+        tokio::time::sleep(self.delay).await;
+        let attempts = {
+            let mut attempts = self.attempts.lock().expect("the mutex is not poisoned");
+            let attempts = attempts.entry(event.message_id.clone()).or_default();
+            *attempts += 1;
+            *attempts
+        };
+        match event.event_type.as_str() {
+            "poison" => Err(HandleError::poison("it cannot be read")),
+            "never" => Err(HandleError::transient("no paper")),
+            "twice" if attempts <= 2 => Err(HandleError::transient("no paper")),
+            "panic" if attempts <= 1 => panic!("the handler's own bug"),
+            "unique" => {
+                transaction.execute("insert into once values ('taken')", &[]).await?;
+                Ok(())
+            }
+            "slow" if attempts <= 1 => {
+                tokio::time::sleep(LIMIT).await;
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
 }

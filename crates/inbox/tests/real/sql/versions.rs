@@ -1,15 +1,13 @@
-//! The same functions on the oldest and the newest PostgreSQL that is supported.
-
-use std::path::PathBuf;
+//! The inbox functions work on the oldest and newest supported PostgreSQL versions.
 
 use anyhow::Result;
 use postrider_inbox::{Begun, INBOX_SQL, Inbox, Message, TwoPhase, Verdict};
-use testenv::{Postgres, PostgresOptions, install};
+use testenv::{Postgres, PostgresOptions};
 
-use crate::place::{LIMIT, deliver};
+use super::fixture::{LIMIT, deliver};
 
-async fn check(bin: PathBuf) -> Result<()> {
-    let options = PostgresOptions { bin: Some(bin), fsync: false, ..PostgresOptions::default() };
+async fn check(version: u32) -> Result<()> {
+    let options = PostgresOptions { fsync: false, ..PostgresOptions::version(version)? };
     let server = Postgres::start(options).await?;
     let mut sql = server.connect("postgres").await?;
     sql.batch_execute(INBOX_SQL).await?;
@@ -25,7 +23,9 @@ async fn check(bin: PathBuf) -> Result<()> {
     assert_eq!(deliver(&mut sql, &inbox, later, "").await?, Verdict::Process);
     assert!(inbox.record_failure(&sql, Message::new("E-45"), "no paper").await?.is_some());
     let two = TwoPhase::new(Inbox::new("mailer"), LIMIT);
-    let Begun::Process(fence) = two.begin(&sql, message).await? else { anyhow::bail!("it is new") };
+    let Begun::Process(fence) = two.begin(&sql, message).await? else {
+        anyhow::bail!("expected to process a new message")
+    };
     two.extend(&sql, &fence).await?;
     two.complete(&sql, &fence, Some("sent")).await?;
     assert_eq!(two.begin(&sql, message).await?, Begun::Duplicate);
@@ -33,12 +33,16 @@ async fn check(bin: PathBuf) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn it_works_on_postgresql_14() -> Result<()> {
-    check(install::postgres_14()?).await
-}
+mod extended {
+    use super::*;
 
-#[tokio::test]
-async fn it_works_on_postgresql_18() -> Result<()> {
-    check(install::postgres_18()?).await
+    #[tokio::test]
+    async fn inbox_works_on_postgresql_14() -> Result<()> {
+        check(14).await
+    }
+
+    #[tokio::test]
+    async fn inbox_works_on_postgresql_18() -> Result<()> {
+        check(18).await
+    }
 }

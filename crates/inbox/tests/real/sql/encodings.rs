@@ -1,4 +1,4 @@
-//! A database that cannot hold every character: a failure is counted there whatever its error says.
+//! A failure is recorded even if the database encoding cannot represent its error text.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use postrider_inbox::{Begun, INBOX_SQL, Inbox, Message, TwoPhase};
 use testenv::{Scope, Sql};
 
 const ERROR: &str = "no paper \u{2192} no\0report";
-const HELD: &str = "no paper ? no report";
+const STORED: &str = "no paper ? no report";
 
-/// The URL of a database in Latin-1 with an inbox.
+/// Creates a LATIN1 database with an inbox and returns its URL.
 async fn latin(test: &str) -> Result<String> {
     let scope = Scope::shared(test).await?;
     let name = scope.named("latin");
@@ -22,34 +22,36 @@ async fn latin(test: &str) -> Result<String> {
     Ok(url)
 }
 
-async fn held(sql: &Sql) -> Result<String> {
+async fn stored_error(sql: &Sql) -> Result<String> {
     Ok(sql.query_one("select last_error from postrider.inbox", &[]).await?.get(0))
 }
 
 #[tokio::test]
-async fn a_failure_of_either_kind_is_counted() -> Result<()> {
+async fn single_phase_and_two_phase_failures_are_recorded() -> Result<()> {
     let sql = Sql::connect(&latin("latin").await?).await?;
     let failed = Inbox::new("worker").record_failure(&sql, Message::new("E-1"), ERROR).await?;
     assert_eq!(failed.map(|failed| failed.attempts), Some(1));
-    assert_eq!(held(&sql).await?, HELD);
+    assert_eq!(stored_error(&sql).await?, STORED);
     sql.batch_execute("delete from postrider.inbox").await?;
 
     let mailer = TwoPhase::new(Inbox::new("mailer"), Duration::from_secs(3600));
-    let Begun::Process(fence) = mailer.begin(&sql, Message::new("E-1")).await? else { bail!("it is new") };
+    let Begun::Process(fence) = mailer.begin(&sql, Message::new("E-1")).await? else {
+        bail!("expected to process a new message")
+    };
     assert_eq!(mailer.fail(&sql, &fence, ERROR).await?, 1);
-    assert_eq!(held(&sql).await?, HELD);
+    assert_eq!(stored_error(&sql).await?, STORED);
     Ok(())
 }
 
 #[cfg(feature = "sqlx")]
 #[tokio::test]
-async fn a_failure_by_sqlx_is_counted() -> Result<()> {
+async fn sqlx_failure_is_recorded() -> Result<()> {
     let url = latin("latin sqlx").await?;
     let pool = sqlx::PgPool::connect(&url).await?;
     let mut connection = pool.acquire().await?;
     let inbox = Inbox::new("worker");
     let failed = inbox.record_failure_sqlx(&mut connection, Message::new("E-1"), ERROR).await?;
     assert_eq!(failed.map(|failed| failed.attempts), Some(1));
-    assert_eq!(held(&Sql::connect(&url).await?).await?, HELD);
+    assert_eq!(stored_error(&Sql::connect(&url).await?).await?, STORED);
     Ok(())
 }

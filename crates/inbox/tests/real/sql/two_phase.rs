@@ -1,4 +1,4 @@
-//! Effects outside the database: the outbox of mails here is a table only because a test has to look at it.
+//! Two-phase handling for effects outside the database. A table stands in for the external mail system.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use anyhow::{Result, bail};
 use postrider_inbox::{Begun, Error, Fence, Inbox, Message, TwoPhase, Verdict};
 use testenv::{Sql, eventually};
 
-use crate::place::{LIMIT, Place, deliver};
+use super::fixture::{InboxDatabase, LIMIT, deliver};
 
-/// Never runs out during a test.
+/// A lease that outlasts every test.
 const LONG: Duration = Duration::from_secs(3600);
-/// Has run out when it is looked at again.
+/// A lease that expires almost immediately.
 const SHORT: Duration = Duration::from_millis(1);
 
 fn mailer(lease: Duration) -> TwoPhase {
@@ -37,20 +37,20 @@ async fn reconciled(sql: &Sql, inbox: &TwoPhase) -> Result<Fence> {
 
 #[tokio::test]
 async fn a_mail_sent_before_a_crash_is_reconciled_and_not_sent_again() -> Result<()> {
-    let place = Place::new("mail", "create table mail (id text)").await?;
-    let sql = place.connect().await?;
+    let db = InboxDatabase::new("mail", "create table mail (id text)").await?;
+    let sql = db.connect().await?;
     let mail = "insert into mail values ('E-42')";
     {
         started(&sql, &mailer(SHORT)).await?;
         sql.batch_execute(mail).await?;
-        // The crash: nobody completes it.
+        // The worker crashes here without completing the message.
     }
     let fence = reconciled(&sql, &mailer(LONG)).await?;
-    let sent = place.number("select count(*) from mail where id = 'E-42'").await?;
+    let sent = db.number("select count(*) from mail where id = 'E-42'").await?;
     assert_eq!(sent, 1, "the other system knows its id");
     mailer(LONG).complete(&sql, &fence, Some("sent by a worker that was lost")).await?;
     assert_eq!(mailer(LONG).begin(&sql, MAIL).await?, Begun::Duplicate);
-    assert_eq!(place.number("select count(*) from mail").await?, 1);
+    assert_eq!(db.number("select count(*) from mail").await?, 1);
     let row =
         sql.query_one("select status, attempts, outcome, lease_until from postrider.inbox", &[]).await?;
     let seen: (&str, i32, &str) = (row.get(0), row.get(1), row.get(2));
@@ -60,15 +60,15 @@ async fn a_mail_sent_before_a_crash_is_reconciled_and_not_sent_again() -> Result
 }
 
 #[tokio::test]
-async fn one_worker_has_it_at_a_time() -> Result<()> {
-    let place = Place::new("in progress", "").await?;
-    let sql = place.connect().await?;
+async fn lease_is_exclusive() -> Result<()> {
+    let db = InboxDatabase::new("in progress", "").await?;
+    let sql = db.connect().await?;
     let inbox = mailer(LONG);
     let fence = started(&sql, &inbox).await?;
     assert_eq!(inbox.begin(&sql, MAIL).await?, Begun::InProgress);
     assert_eq!(inbox.begin(&sql, MAIL.content(b"one")).await?, Begun::InProgress);
     inbox.complete(&sql, &fence, None).await?;
-    // The answer was lost: the same again is no harm.
+    // Completing is idempotent, in case the reply was lost.
     inbox.complete(&sql, &fence, None).await?;
     assert_eq!(inbox.begin(&sql, MAIL).await?, Begun::Duplicate);
     Ok(())
@@ -76,13 +76,13 @@ async fn one_worker_has_it_at_a_time() -> Result<()> {
 
 #[tokio::test]
 async fn a_stale_fence_is_refused() -> Result<()> {
-    let place = Place::new("fence", "").await?;
-    let sql = place.connect().await?;
+    let db = InboxDatabase::new("fence", "").await?;
+    let sql = db.connect().await?;
     let (old, inbox) = (mailer(SHORT), mailer(LONG));
     let stale = started(&sql, &old).await?;
     let fence = reconciled(&sql, &inbox).await?;
     assert!(fence.number() > stale.number());
-    // Two who reconcile do not meet.
+    // Reconciliation takes a new exclusive lease.
     assert_eq!(inbox.begin(&sql, MAIL).await?, Begun::InProgress);
     for refused in [
         old.complete(&sql, &stale, None).await,
@@ -101,9 +101,9 @@ async fn a_stale_fence_is_refused() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_lease_that_ran_out_does_not_stop_its_worker_while_nobody_else_came() -> Result<()> {
-    let place = Place::new("slow worker", "").await?;
-    let sql = place.connect().await?;
+async fn expired_lease_can_complete_until_it_is_taken_over() -> Result<()> {
+    let db = InboxDatabase::new("slow worker", "").await?;
+    let sql = db.connect().await?;
     let inbox = mailer(SHORT);
     let fence = started(&sql, &inbox).await?;
     sql.batch_execute("select pg_sleep(0.01)").await?;
@@ -113,9 +113,9 @@ async fn a_lease_that_ran_out_does_not_stop_its_worker_while_nobody_else_came() 
 }
 
 #[tokio::test]
-async fn a_failure_hands_it_out_again_and_an_extension_keeps_it() -> Result<()> {
-    let place = Place::new("two-phase failure", "").await?;
-    let sql = place.connect().await?;
+async fn failure_releases_the_lease_and_extension_keeps_it() -> Result<()> {
+    let db = InboxDatabase::new("two-phase failure", "").await?;
+    let sql = db.connect().await?;
     let inbox = mailer(LONG);
     for attempt in 1..=3 {
         let fence = started(&sql, &inbox).await?;
@@ -132,9 +132,9 @@ async fn a_failure_hands_it_out_again_and_an_extension_keeps_it() -> Result<()> 
 }
 
 #[tokio::test]
-async fn other_content_is_a_mismatch_also_while_it_is_handled() -> Result<()> {
-    let place = Place::new("two-phase mismatch", "").await?;
-    let sql = place.connect().await?;
+async fn mismatch_is_detected_during_and_after_handling() -> Result<()> {
+    let db = InboxDatabase::new("two-phase mismatch", "").await?;
+    let sql = db.connect().await?;
     let inbox = mailer(LONG);
     let Begun::Process(fence) = inbox.begin(&sql, MAIL.content(b"one")).await? else {
         bail!("a new message is to be processed");
@@ -147,9 +147,9 @@ async fn other_content_is_a_mismatch_also_while_it_is_handled() -> Result<()> {
 }
 
 #[tokio::test]
-async fn one_phase_and_two_do_not_mix_in_silence() -> Result<()> {
-    let place = Place::new("mixed phases", "").await?;
-    let mut sql = place.connect().await?;
+async fn mixing_single_phase_and_two_phase_calls_is_an_error() -> Result<()> {
+    let db = InboxDatabase::new("mixed phases", "").await?;
+    let mut sql = db.connect().await?;
     let (two, one) = (mailer(LONG), Inbox::new("mailer"));
     let fence = started(&sql, &two).await?;
     let transaction = sql.transaction().await?;

@@ -1,46 +1,44 @@
-//! What the consumer counts is in the program's metrics, under the names of the manual.
+//! The consumer exports its counters through the `metrics` crate, under the documented names.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
-use crate::messages::Work;
-use crate::station::{Station, message, numbered};
+use super::fixture::{TestEnv, TestHandler, message, numbered};
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
 
 #[tokio::test]
-async fn what_is_counted_is_in_the_metrics_of_the_program() -> Result<()> {
-    let mut station = Station::new("loop metrics").await?;
-    station.settings.attempts = 3;
-    station.settings.check_sequence = true;
+async fn metrics_match_the_counts_and_the_documentation() -> Result<()> {
+    let mut env = TestEnv::new("loop metrics").await?;
+    env.settings.attempts = 3;
+    env.settings.check_sequence = true;
     let mut other = message("E-1", "good");
     other.body = b"another body".to_vec();
-    station
-        .publish(vec![
-            message("E-1", "good"),
-            message("E-1", "good"),
-            other,
-            message("E-2", "twice"),
-            message("E-3", "unique"),
-            numbered("o", 2, "good"),
-        ])
-        .await?;
-    let mut stale = numbered("o", 1, "good");
+    env.publish(vec![
+        message("E-1", "good"),
+        message("E-1", "good"),
+        other,
+        message("E-2", "twice"),
+        message("E-3", "unique"),
+        sequenced("o", 2, "good"),
+    ])
+    .await?;
+    let mut stale = sequenced("o", 1, "good");
     stale.properties.message_id = Some("late".to_owned());
 
     let recorder = PrometheusBuilder::new().set_buckets(&[1.0])?.build_recorder();
-    let running = metrics::with_local_recorder(&recorder, || station.run(Work::default()));
+    let running = metrics::with_local_recorder(&recorder, || env.run(TestHandler::default()));
     let zero = recorder.handle().render();
     running.wait("two to be parked", |counts| counts.parked == 2 && counts.handled == 3).await?;
-    station.publish(vec![stale, numbered("o", 4, "good")]).await?;
+    env.publish(vec![stale, sequenced("o", 4, "good")]).await?;
     running.wait("an early and a stale one", |counts| counts.stale == 1 && counts.early > 0).await?;
-    let at_work = recorder.handle().render();
+    let while_running = recorder.handle().render();
     let counts = running.stop().await?;
 
     let page = recorder.handle().render();
-    let labels = format!("{{consumer=\"worker\",queue=\"{}\"}}", station.queue.name());
+    let labels = format!("{{consumer=\"worker\",queue=\"{}\"}}", env.queue.name());
     for (name, expected) in [
         ("handled_total", 3),
         ("duplicates_total", 1),
@@ -57,14 +55,14 @@ async fn what_is_counted_is_in_the_metrics_of_the_program() -> Result<()> {
         let line = format!("postrider_inbox_{name}{labels} {expected}");
         assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
     }
-    assert!(at_work.contains(&format!("postrider_inbox_connected{labels} 1\n")), "{at_work}");
-    // A rate has a zero to start from.
+    assert!(while_running.contains(&format!("postrider_inbox_connected{labels} 1\n")), "{while_running}");
+    // Counters must exist from the start, or `rate()` would miss the first increase.
     assert!(zero.contains(&format!("postrider_inbox_parked_total{labels} 0")), "{zero}");
-    assert_eq!(rows_of_the_manual()?, rows(&page), "README.md of this crate has to have these rows");
+    assert_eq!(rows_of_the_manual()?, rows(&page), "the documented metrics are out of date");
     Ok(())
 }
 
-/// The page's metrics, as rows of the manual.
+/// Formats the exported metrics as rows of the table in the documentation.
 fn rows(page: &str) -> BTreeSet<String> {
     let mut help = "";
     let mut rows = BTreeSet::new();

@@ -1,17 +1,17 @@
-//! The claim in transactions of sqlx: the same verdicts, the same errors.
+//! The sqlx API gives the same verdicts and errors as the tokio-postgres API.
 
 use anyhow::{Context as _, Result};
 use postrider_inbox::{Error, Inbox, Message, Verdict};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 
-use crate::place::Place;
+use super::fixture::InboxDatabase;
 
 const REPORT: &str = "create table report as select 6::bigint as counter";
 const WORK: &str = "update report set counter = counter + 1";
 
-async fn pool(place: &Place) -> Result<PgPool> {
-    PgPoolOptions::new().max_connections(2).connect(&place.scope.admin_url()).await.context("connect by sqlx")
+async fn pool(db: &InboxDatabase) -> Result<PgPool> {
+    PgPoolOptions::new().max_connections(2).connect(&db.scope.admin_url()).await.context("connect with sqlx")
 }
 
 async fn deliver(pool: &PgPool, inbox: &Inbox, message: Message<'_>, crash: bool) -> Result<Verdict> {
@@ -28,28 +28,28 @@ async fn deliver(pool: &PgPool, inbox: &Inbox, message: Message<'_>, crash: bool
 
 #[tokio::test]
 async fn a_message_counts_once() -> Result<()> {
-    let place = Place::new("sqlx once", REPORT).await?;
-    let (pool, inbox) = (pool(&place).await?, Inbox::new("report-worker"));
+    let db = InboxDatabase::new("sqlx once", REPORT).await?;
+    let (pool, inbox) = (pool(&db).await?, Inbox::new("report-worker"));
     let message = Message::new("E-42").content(b"body");
     for (crash, expected, counter) in
         [(true, Verdict::Process, 6), (false, Verdict::Process, 7), (false, Verdict::Duplicate, 7)]
     {
         assert_eq!(deliver(&pool, &inbox, message, crash).await?, expected);
-        assert_eq!(place.number("select counter from report").await?, counter);
+        assert_eq!(db.number("select counter from report").await?, counter);
     }
     let other = Message::new("E-42").content(b"another body");
     assert_eq!(deliver(&pool, &inbox, other, false).await?, Verdict::Mismatch);
-    // What one client has claimed is a duplicate for the other.
-    let mut sql = place.connect().await?;
+    // A message that sqlx has claimed is a duplicate for tokio-postgres.
+    let mut sql = db.connect().await?;
     let transaction = sql.transaction().await?;
     assert_eq!(inbox.claim(&transaction, message).await?, Verdict::Duplicate);
     Ok(())
 }
 
 #[tokio::test]
-async fn numbers_and_failures_are_the_same() -> Result<()> {
-    let place = Place::new("sqlx numbers", REPORT).await?;
-    let (pool, inbox) = (pool(&place).await?, Inbox::new("worker").start_at_one());
+async fn sequences_and_failure_counts_work() -> Result<()> {
+    let db = InboxDatabase::new("sqlx numbers", REPORT).await?;
+    let (pool, inbox) = (pool(&db).await?, Inbox::new("worker").start_at_one());
     for (seq, expected) in
         [(2, Verdict::Early), (1, Verdict::Process), (2, Verdict::Process), (4, Verdict::Early)]
     {
@@ -62,13 +62,17 @@ async fn numbers_and_failures_are_the_same() -> Result<()> {
 
     let failing = Message::new("E-3");
     let mut connection = pool.acquire().await?;
-    let first =
-        inbox.record_failure_sqlx(&mut connection, failing, "no\0paper").await?.context("count it")?;
-    let second =
-        inbox.record_failure_sqlx(&mut connection, failing, "no paper").await?.context("count it")?;
+    let first = inbox
+        .record_failure_sqlx(&mut connection, failing, "no\0paper")
+        .await?
+        .context("record the failure")?;
+    let second = inbox
+        .record_failure_sqlx(&mut connection, failing, "no paper")
+        .await?
+        .context("record the failure")?;
     assert_eq!((first.attempts, second.attempts), (1, 2));
-    let sql = place.connect().await?;
-    let third = inbox.record_failure(&sql, failing, "no paper").await?.context("count it")?;
+    let sql = db.connect().await?;
+    let third = inbox.record_failure(&sql, failing, "no paper").await?.context("record the failure")?;
     let apart = third.first_at.duration_since(second.first_at).unwrap_or_else(|error| error.duration());
     assert!(apart.as_micros() <= 1, "{apart:?}");
     let late = inbox.record_failure_sqlx(&mut connection, Message::new("E-1"), "late").await?;
@@ -77,21 +81,24 @@ async fn numbers_and_failures_are_the_same() -> Result<()> {
 }
 
 #[tokio::test]
-async fn errors_are_told_apart() -> Result<()> {
-    let place = Place::new("sqlx errors", REPORT).await?;
-    let (pool, inbox) = (pool(&place).await?, Inbox::new("worker"));
+async fn errors_have_distinct_variants() -> Result<()> {
+    let db = InboxDatabase::new("sqlx errors", REPORT).await?;
+    let (pool, inbox) = (pool(&db).await?, Inbox::new("worker"));
     for id in ["", "a\0b"] {
-        let error = deliver(&pool, &inbox, Message::new(id), false).await.expect_err("no such id");
+        let error = deliver(&pool, &inbox, Message::new(id), false).await.expect_err("the id is invalid");
         let error = error.downcast_ref();
         assert!(matches!(error, Some(Error::Argument(_))), "{id:?}: {error:?}");
     }
     let mut transaction = pool.begin().await?;
     sqlx::query("set transaction isolation level repeatable read").execute(&mut *transaction).await?;
-    let error = inbox.claim_sqlx(&mut transaction, Message::new("E-1")).await.expect_err("not so");
+    let error = inbox
+        .claim_sqlx(&mut transaction, Message::new("E-1"))
+        .await
+        .expect_err("the isolation level is unsupported");
     assert!(matches!(&error, Error::NotReadCommitted(text) if text.contains("; begin it with")), "{error:?}");
     drop(transaction);
 
-    // Work that keeps an error of its transaction to itself.
+    // Simulate a handler that ignores an error which aborted its transaction.
     let mut transaction = pool.begin().await?;
     assert_eq!(inbox.claim_sqlx(&mut transaction, Message::new("E-1")).await?, Verdict::Process);
     sqlx::query("select 1 / 0").execute(&mut *transaction).await.expect_err("divide by zero");
@@ -99,7 +106,7 @@ async fn errors_are_told_apart() -> Result<()> {
     let code = error.as_database_error().and_then(|error| error.code().map(String::from));
     assert_eq!(code.as_deref(), Some("25P02"));
 
-    let sql = place.connect().await?;
+    let sql = db.connect().await?;
     sql.batch_execute("drop schema postrider cascade").await?;
     let error = deliver(&pool, &inbox, Message::new("E-1"), false).await.expect_err("no inbox");
     assert!(matches!(error.downcast_ref(), Some(Error::NotInstalled(_))), "{error:?}");

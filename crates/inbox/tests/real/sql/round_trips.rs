@@ -1,4 +1,4 @@
-//! A claim is one round trip, also the first of a connection.
+//! A claim takes one round trip, even on a new connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -7,16 +7,17 @@ use anyhow::Result;
 use postrider_inbox::{Inbox, Message, Verdict};
 use testenv::{Direction, Link, Protocol, Sql};
 
-use crate::place::Place;
+use super::fixture::InboxDatabase;
 
 #[tokio::test]
 async fn a_claim_is_one_round_trip() -> Result<()> {
-    let place = Place::new("trips", "").await?;
-    let link = Link::start(place.scope.addresses().postgres_port, Protocol::Postgres)?;
-    let mut sql = Sql::connect(&link.through(&place.scope.admin_url())).await?;
-    // Every question of a client ends with a Sync or is a simple query. Nothing is cut: no frame is wanted.
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked);
+    let db = InboxDatabase::new("trips", "").await?;
+    let link = Link::start(db.scope.addresses().postgres_port, Protocol::Postgres)?;
+    let mut sql = Sql::connect(&link.through(&db.scope.admin_url())).await?;
+    // Each round trip ends with a Sync or a simple Query. The filter only counts frames and never cuts the
+    // connection.
+    let round_trips = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&round_trips);
     let _armed = link.cut_inside_frame(Direction::ToServer, move |frame| {
         count.fetch_add(usize::from(matches!(frame.kind, b'S' | b'Q')), Relaxed);
         false
@@ -25,11 +26,11 @@ async fn a_claim_is_one_round_trip() -> Result<()> {
     let message = Message::new("E-42").content(b"body").sequence("order/1", 1);
     for expected in [Verdict::Process, Verdict::Duplicate] {
         let transaction = sql.transaction().await?;
-        let before = asked.load(Relaxed);
+        let before = round_trips.load(Relaxed);
         assert_eq!(inbox.claim(&transaction, message).await?, expected);
-        assert_eq!(asked.load(Relaxed) - before, 1, "{expected:?}");
+        assert_eq!(round_trips.load(Relaxed) - before, 1, "{expected:?}");
         transaction.commit().await?;
     }
-    assert_eq!(asked.load(Relaxed), 6, "BEGIN, claim and COMMIT, twice");
+    assert_eq!(round_trips.load(Relaxed), 6, "BEGIN, claim and COMMIT, twice");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A database with an inbox in it, and what the tests ask of it.
+//! A fresh database with the inbox installed.
 
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::{INBOX_SQL, Inbox, Message, Verdict};
@@ -6,12 +6,12 @@ use testenv::{Scope, Sql, eventually};
 
 pub(crate) use testenv::LIMIT;
 
-pub(crate) struct Place {
+pub(crate) struct InboxDatabase {
     pub(crate) scope: Scope,
 }
 
-impl Place {
-    /// A fresh database with the inbox, and the tables that the test's work writes to.
+impl InboxDatabase {
+    /// Creates the database, installs the inbox and runs the DDL in `tables`.
     pub(crate) async fn new(test: &str, tables: &str) -> Result<Self> {
         let scope = Scope::shared(test).await?;
         let sql = scope.connect().await?;
@@ -24,26 +24,26 @@ impl Place {
         self.scope.connect().await
     }
 
-    /// One number that the database answers.
+    /// Runs a query that returns a single `bigint`.
     pub(crate) async fn number(&self, query: &str) -> Result<i64> {
         let row = self.connect().await?.query_one(query, &[]).await;
-        Ok(row.with_context(|| format!("ask {query}"))?.get(0))
+        Ok(row.with_context(|| format!("run {query}"))?.get(0))
     }
 
-    /// Ends a session as a crash of its client would: nothing of its transaction stays.
+    /// Terminates a session, which rolls back its transaction as a client crash would.
     pub(crate) async fn kill(&self, pid: i32) -> Result<()> {
         let sql = self.connect().await?;
         let killed: bool = sql.query_one("select pg_terminate_backend($1)", &[&pid]).await?.get(0);
         ensure!(killed, "session {pid} was not there");
         eventually(format!("session {pid} to end"), LIMIT, async || {
-            let there = sql.query_opt("select from pg_stat_activity where pid = $1", &[&pid]).await?;
-            Ok(there.is_none().then_some(()))
+            let session = sql.query_opt("select from pg_stat_activity where pid = $1", &[&pid]).await?;
+            Ok(session.is_none().then_some(()))
         })
         .await
     }
 
-    /// Waits until a session waits for another transaction.
-    pub(crate) async fn blocked(&self, pid: i32) -> Result<()> {
+    /// Waits until a session is blocked by a lock.
+    pub(crate) async fn wait_blocked(&self, pid: i32) -> Result<()> {
         let sql = self.connect().await?;
         eventually(format!("session {pid} to wait"), LIMIT, async || {
             let row = sql.query_one("select cardinality(pg_blocking_pids($1))", &[&pid]).await?;
@@ -53,12 +53,12 @@ impl Place {
     }
 }
 
-/// The server's process for this session.
+/// The session's backend process id.
 pub(crate) async fn pid(sql: &Sql) -> Result<i32> {
     Ok(sql.query_one("select pg_backend_pid()", &[]).await?.get(0))
 }
 
-/// What a consumer does with each delivery: claim, work if told to, commit.
+/// Claims a message, runs the SQL in `work` if the verdict is `Process`, and commits.
 pub(crate) async fn deliver(
     sql: &mut Sql,
     inbox: &Inbox,

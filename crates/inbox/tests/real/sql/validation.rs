@@ -1,4 +1,4 @@
-//! Who may do what, and in which transactions; what is wrong is told by name.
+//! Installation, privileges, isolation levels and argument validation of the inbox functions.
 
 use anyhow::Result;
 use postrider_inbox::{Error, INBOX_SQL, Inbox, Message, Verdict};
@@ -6,12 +6,12 @@ use testenv::Sql;
 use tokio_postgres::IsolationLevel;
 use tokio_postgres::error::SqlState;
 
-use crate::place::{Place, deliver};
+use super::fixture::{InboxDatabase, deliver};
 
 #[tokio::test]
-async fn it_can_be_installed_again_and_again() -> Result<()> {
-    let place = Place::new("twice", "create table t ()").await?;
-    let mut sql = place.connect().await?;
+async fn installation_is_idempotent() -> Result<()> {
+    let db = InboxDatabase::new("twice", "create table t ()").await?;
+    let mut sql = db.connect().await?;
     assert_eq!(deliver(&mut sql, &Inbox::new("w"), Message::new("E-42"), "").await?, Verdict::Process);
     sql.batch_execute(INBOX_SQL).await?;
     assert_eq!(deliver(&mut sql, &Inbox::new("w"), Message::new("E-42"), "").await?, Verdict::Duplicate);
@@ -20,15 +20,15 @@ async fn it_can_be_installed_again_and_again() -> Result<()> {
 
 #[tokio::test]
 async fn a_consumer_can_call_the_functions_and_do_nothing_else() -> Result<()> {
-    let place = Place::new("consumer rights", "").await?;
-    let (consumer, stranger) = (place.scope.named("c"), place.scope.named("s"));
-    let admin = place.connect().await?;
-    for role in [&consumer, &stranger] {
+    let db = InboxDatabase::new("consumer rights", "").await?;
+    let (consumer, unprivileged) = (db.scope.named("c"), db.scope.named("s"));
+    let admin = db.connect().await?;
+    for role in [&consumer, &unprivileged] {
         admin.batch_execute(&format!("create role \"{role}\" login password 'secret'")).await?;
     }
     admin.batch_execute(&format!("grant postrider_consumer to \"{consumer}\"")).await?;
 
-    let mut sql = Sql::connect(&place.scope.postgres_url(&consumer, "secret")).await?;
+    let mut sql = Sql::connect(&db.scope.postgres_url(&consumer, "secret")).await?;
     let message = Message::new("E-42").sequence("order 1", 1);
     assert_eq!(deliver(&mut sql, &Inbox::new("w"), message, "").await?, Verdict::Process);
     sql.batch_execute(
@@ -54,14 +54,14 @@ async fn a_consumer_can_call_the_functions_and_do_nothing_else() -> Result<()> {
         check_refused(&sql, statement).await;
     }
 
-    let sql = Sql::connect(&place.scope.postgres_url(&stranger, "secret")).await?;
-    admin.batch_execute(&format!("grant usage on schema postrider to \"{stranger}\"")).await?;
+    let sql = Sql::connect(&db.scope.postgres_url(&unprivileged, "secret")).await?;
+    admin.batch_execute(&format!("grant usage on schema postrider to \"{unprivileged}\"")).await?;
     let functions = admin
         .query(
             "select p.oid::regprocedure::text, has_function_privilege($1, p.oid, 'execute'),
                  prosecdef and proconfig = array['search_path=pg_catalog, pg_temp']
              from pg_proc p where pronamespace = 'postrider'::regnamespace",
-            &[&stranger],
+            &[&unprivileged],
         )
         .await?;
     assert!(functions.len() >= 9, "{}", functions.len());
@@ -79,9 +79,9 @@ async fn check_refused(sql: &Sql, statement: &str) {
 }
 
 #[tokio::test]
-async fn a_stranger_and_a_database_without_inbox_are_told_so() -> Result<()> {
-    let place = Place::new("not installed", "").await?;
-    let mut sql = place.connect().await?;
+async fn missing_inbox_is_reported_as_not_installed() -> Result<()> {
+    let db = InboxDatabase::new("not installed", "").await?;
+    let mut sql = db.connect().await?;
     sql.batch_execute("drop schema postrider cascade").await?;
     let transaction = sql.transaction().await?;
     let error = Inbox::new("w").claim(&transaction, Message::new("E-42")).await.expect_err("no inbox");
@@ -90,9 +90,9 @@ async fn a_stranger_and_a_database_without_inbox_are_told_so() -> Result<()> {
 }
 
 #[tokio::test]
-async fn only_read_committed_will_do() -> Result<()> {
-    let place = Place::new("isolation", "").await?;
-    let mut sql = place.connect().await?;
+async fn claim_requires_read_committed() -> Result<()> {
+    let db = InboxDatabase::new("isolation", "").await?;
+    let mut sql = db.connect().await?;
     for (level, works) in [
         (IsolationLevel::ReadCommitted, true),
         (IsolationLevel::RepeatableRead, false),
@@ -113,9 +113,9 @@ async fn only_read_committed_will_do() -> Result<()> {
 }
 
 #[tokio::test]
-async fn what_cannot_be_a_message_is_refused_by_name() -> Result<()> {
-    let place = Place::new("arguments", "").await?;
-    let sql = place.connect().await?;
+async fn invalid_arguments_raise_a_dedicated_sqlstate() -> Result<()> {
+    let db = InboxDatabase::new("arguments", "").await?;
+    let sql = db.connect().await?;
     let long = "x".repeat(256);
     let refused = async |call: String| {
         let error = sql.batch_execute(&format!("select postrider.{call}")).await.expect_err(&call);

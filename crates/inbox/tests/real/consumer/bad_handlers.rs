@@ -1,0 +1,153 @@
+//! Misbehaving handlers and unstorable values must neither lose a message nor block it forever.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::Result;
+use postrider_inbox::Inbox;
+use postrider_inbox::consumer::{Event, Gap, GapAnswer, Handle, HandleError};
+use testenv::{Sql, eventually};
+use tokio::sync::Notify;
+use tokio_postgres::Transaction;
+
+use super::fixture::{LIMIT, TestEnv, TestHandler, message, numbered};
+
+/// Runs a statement that never finishes.
+struct Endless;
+
+impl Handle for Endless {
+    async fn handle(&self, _: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        transaction.execute("select pg_sleep(100000)", &[]).await?;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn handler_timeout_cancels_the_statement_and_counts_as_an_attempt() -> Result<()> {
+    let mut env = TestEnv::new("loop endless").await?;
+    env.settings.handle_limit = Duration::from_secs(1);
+    env.settings.attempts = 3;
+    env.publish(vec![message("E-1", "good")]).await?;
+    let running = env.run(Endless);
+    let parked = env.parked().await?;
+    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
+    assert_eq!(parked.text("inbox_parked_error"), Some("it was not handled within 1s"));
+    running.stop().await?;
+    let sleeping = "select count(*) from pg_stat_activity where datname = current_database()
+        and query like '%pg_sleep(100000)' and state = 'active'";
+    env.wait_number(sleeping, 0).await?;
+    assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+/// Ignores a failed statement and reports success.
+struct IgnoresError;
+
+impl Handle for IgnoresError {
+    async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        transaction.execute("insert into handled values (default, $1)", &[&event.message_id]).await?;
+        let _ = transaction.execute("insert into once values ('taken')", &[]).await;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn ignored_sql_error_counts_as_a_failure() -> Result<()> {
+    let mut env = TestEnv::new("loop hidden").await?;
+    env.settings.attempts = 2;
+    env.publish(vec![message("E-1", "good")]).await?;
+    let running = env.run(IgnoresError);
+    let parked = env.parked().await?;
+    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
+    let error = parked.text("inbox_parked_error").unwrap_or_default();
+    assert!(error.contains("current transaction is aborted"), "{error}");
+    let counts = running.stop().await?;
+    assert_eq!((counts.handled, counts.retries, counts.parked), (0, 1, 1));
+    assert_eq!(env.number("select count(*) from handled").await?, 0);
+    assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn id_with_nul_is_parked() -> Result<()> {
+    let env = TestEnv::new("loop nul").await?;
+    env.publish(vec![message("E\0one", "good"), message("E-2", "good")]).await?;
+    let running = env.run(TestHandler::default());
+    let parked = env.parked().await?;
+    assert_eq!((parked.message_id(), parked.text("inbox_parked_reason")), ("E\0one", Some("poison")));
+    let counts = running.stop().await?;
+    assert_eq!((counts.parked, counts.handled), (1, 1));
+    assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+/// Keeps handling a message until the gap hook has panicked, and counts its calls.
+struct Panics {
+    calls: Arc<AtomicU32>,
+    panicked: Arc<Notify>,
+}
+
+impl Handle for Panics {
+    async fn handle(&self, _: &Event, _: &Transaction<'_>) -> Result<(), HandleError> {
+        self.calls.fetch_add(1, Relaxed);
+        self.panicked.notified().await;
+        Ok(())
+    }
+
+    async fn gap(&self, _: &Gap) -> GapAnswer {
+        self.panicked.notify_one();
+        panic!("the hook's own bug")
+    }
+}
+
+#[tokio::test]
+async fn panic_in_the_gap_hook_does_not_interrupt_handlers() -> Result<()> {
+    let mut env = TestEnv::new("loop gap panic").await?;
+    env.settings.check_sequence = true;
+    env.settings.early_wait = Duration::from_millis(200);
+    env.publish(vec![message("E-1", "good")]).await?;
+    let (calls, panicked) = (Arc::default(), Arc::default());
+    let hook = Panics { calls: Arc::clone(&calls), panicked };
+    let running = env.run_as(Inbox::new("worker").start_at_one(), env.urls.clone(), hook);
+    eventually("the work to begin", LIMIT, async || Ok((calls.load(Relaxed) == 1).then_some(()))).await?;
+    env.publish(vec![sequenced("o1", 2, "good")]).await?;
+    running.wait("the work to be done", |counts| counts.handled == 1).await?;
+    running.wait("the gap to stay", |counts| counts.early >= 3).await?;
+    running.stop().await?;
+    assert_eq!(calls.load(Relaxed), 1);
+    assert_eq!(env.queue.left().await?, 1);
+    Ok(())
+}
+
+/// Fails with text that LATIN1 cannot represent.
+struct NonLatinError;
+
+impl Handle for NonLatinError {
+    async fn handle(&self, _: &Event, _: &Transaction<'_>) -> Result<(), HandleError> {
+        Err(HandleError::transient("no paper \u{2192} no report"))
+    }
+}
+
+#[tokio::test]
+async fn unencodable_error_text_counts_as_an_attempt() -> Result<()> {
+    let mut env = TestEnv::new("loop latin").await?;
+    let name = env.scope.named("latin");
+    let create = format!(
+        "create database \"{name}\" encoding 'LATIN1' lc_collate 'C' lc_ctype 'C' template template0"
+    );
+    env.sql.batch_execute(&create).await?;
+    env.urls.database = env.scope.addresses().admin_url(&name);
+    let latin = Sql::connect(&env.urls.database).await?;
+    latin.batch_execute(postrider_inbox::INBOX_SQL).await?;
+    env.settings.attempts = 3;
+    env.publish(vec![message("E-1", "good")]).await?;
+    let running = env.run(NonLatinError);
+    let parked = env.parked().await?;
+    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
+    assert_eq!(parked.text("inbox_parked_error"), Some("no paper \u{2192} no report"));
+    running.stop().await?;
+    let row = latin.query_one("select attempts, last_error from postrider.inbox", &[]).await?;
+    assert_eq!((row.get::<_, i32>(0), row.get::<_, &str>(1)), (3, "no paper ? no report"));
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Deduplication, ordering and graceful shutdown of the consumer.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use postrider_inbox::consumer::{Event, Handle, HandleError};
+use tokio_postgres::Transaction;
+
+use super::fixture::{TestEnv, TestHandler, message, numbered};
+
+#[tokio::test]
+async fn a_message_that_comes_twice_is_handled_once() -> Result<()> {
+    let env = TestEnv::new("loop twice").await?;
+    env.sql.batch_execute("create table report as select 6::bigint as counter").await?;
+    env.publish(vec![message("E-42", "good"), message("E-42", "good")]).await?;
+    let running = env.run(Report);
+    running.wait("both to be acknowledged", |counts| counts.handled + counts.duplicates == 2).await?;
+    let counts = running.stop().await?;
+    assert_eq!((counts.handled, counts.duplicates, counts.parked), (1, 1, 0));
+    assert_eq!(env.number("select counter from report").await?, 7);
+    assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+struct Report;
+
+impl Handle for Report {
+    async fn handle(&self, _: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        transaction.execute("update report set counter = counter + 1", &[]).await?;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn aggregates_stay_in_order_while_some_of_their_messages_fail() -> Result<()> {
+    let env = TestEnv::new("loop order").await?;
+    let (aggregates, numbers) = (10, 15);
+    let mut parcels = Vec::new();
+    for seq in 1..=numbers {
+        for aggregate in 0..aggregates {
+            let kind = if (seq + aggregate) % 7 == 0 { "twice" } else { "good" };
+            parcels.push(sequenced(&format!("o{aggregate}"), seq, kind));
+        }
+    }
+    env.publish(parcels).await?;
+    let running = env.run(TestHandler::default());
+    env.wait_number("select count(*) from handled", aggregates * numbers).await?;
+    let counts = running.stop().await?;
+    for aggregate in 0..aggregates {
+        let handled = env.handled(&format!("o{aggregate}")).await?;
+        assert_eq!(handled, (1..=numbers).collect::<Vec<_>>(), "o{aggregate}");
+    }
+    assert!(counts.retries > 0 && counts.parked == 0, "{counts:?}");
+    assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn shutdown_finishes_running_handlers_and_requeues_the_rest() -> Result<()> {
+    let mut env = TestEnv::new("loop stop").await?;
+    env.settings.workers = 2;
+    env.publish((0..20).map(|n| message(&format!("E-{n}"), "good")).collect()).await?;
+    let running = env.run(TestHandler { delay: Duration::from_millis(300), ..TestHandler::default() });
+    running.wait("two handlers to start", |counts| counts.in_progress == 2).await?;
+    let counts = running.stop().await?;
+    assert!(counts.handled >= 2 && counts.handled < 20, "{counts:?}");
+    assert_eq!(env.number("select count(*) from handled").await?, i64::try_from(counts.handled)?);
+    // Every committed message was acknowledged, so the next consumer sees no duplicates.
+    let running = env.run(TestHandler::default());
+    env.wait_number("select count(*) from handled", 20).await?;
+    assert_eq!(running.stop().await?.duplicates, 0);
+    Ok(())
+}

@@ -1,0 +1,253 @@
+//! Extreme settings, oversized headers and database outages must not hang the consumer or lose messages.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use postrider_inbox::Inbox;
+use postrider_inbox::consumer::{
+    BoxError, Connect, Database, Event, Handle, HandleError, Retry, Settings, Urls,
+};
+use testenv::consumer::{Queue, QueueKind, Value};
+use testenv::eventually;
+use tokio_postgres::Transaction;
+
+use super::fixture::{LIMIT, TestEnv, TestHandler, message};
+
+#[tokio::test]
+async fn single_worker_keeps_the_delivery_order() -> Result<()> {
+    let mut env = TestEnv::new("loop fair").await?;
+    env.settings.workers = 1;
+    env.settings.prefetch = 32;
+    let ids: Vec<String> = (0..200).map(|n| format!("E-{n}")).collect();
+    env.publish(ids.iter().map(|id| message(id, "good")).collect()).await?;
+    let running = env.run(TestHandler::default());
+    env.wait_number("select count(*) from handled", 200).await?;
+    running.stop().await?;
+    let handled = env.sql.query("select id from handled order by ordinal", &[]).await?;
+    assert_eq!(handled.iter().map(|row| row.get(0)).collect::<Vec<String>>(), ids);
+    Ok(())
+}
+
+#[tokio::test]
+async fn role_settings_have_no_effect() -> Result<()> {
+    let mut env = TestEnv::new("loop role").await?;
+    let role = env.scope.named("r");
+    let create = format!(
+        "create role {role} login password 'secret' in role postrider_consumer; grant all on handled to {role}"
+    );
+    env.sql.batch_execute(&create).await?;
+    for setting in [
+        "default_transaction_read_only = on",
+        "default_transaction_isolation = serializable",
+        "default_transaction_deferrable = on",
+        "lock_timeout = '1ms'",
+    ] {
+        env.sql.batch_execute(&format!("alter role {role} set {setting}")).await?;
+    }
+    env.urls.database = env.scope.postgres_url(&role, "secret");
+    env.publish(vec![message("E-1", "good"), message("E-2", "poison")]).await?;
+    let running = env.run(TestHandler::default());
+    assert_eq!(env.parked().await?.message_id(), "E-2");
+    env.wait_number("select count(*) from handled", 1).await?;
+    env.wait_number("select count(*) from postrider.inbox where status = 'failed'", 1).await?;
+    running.stop().await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn requeue_does_not_cancel_a_running_handler() -> Result<()> {
+    let mut env = TestEnv::new("loop hold work").await?;
+    env.settings.workers = 1;
+    env.settings.hold_limit = Duration::from_secs(1);
+    env.settings.drain_limit = Duration::from_millis(100);
+    env.publish((0..2).map(|n| message(&format!("E-{n}"), "good")).collect()).await?;
+    let running = env.run(TestHandler { delay: Duration::from_secs(3), ..TestHandler::default() });
+    env.wait_number("select count(*) from handled", 2).await?;
+    running.stop().await?;
+    assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn shutdown_during_a_requeue_respects_the_drain_limit() -> Result<()> {
+    let mut env = TestEnv::new("loop hold stop").await?;
+    env.settings.workers = 1;
+    env.settings.hold_limit = Duration::from_secs(1);
+    env.settings.handle_limit = Duration::from_secs(3600);
+    env.settings.drain_limit = Duration::from_millis(100);
+    env.publish((0..2).map(|n| message(&format!("E-{n}"), "slow")).collect()).await?;
+    let running = env.run(TestHandler { delay: Duration::from_secs(3600), ..TestHandler::default() });
+    running.wait("a handler to start", |counts| counts.in_progress == 1).await?;
+    // After the hold limit, the consumer waits for that handler before it requeues the other message.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    running.stop().await?;
+    assert_eq!(env.queue.left().await?, 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn zero_and_maximum_settings_work() -> Result<()> {
+    let mut env = TestEnv::new("loop extremes").await?;
+    for (round, duration) in [(0, Duration::ZERO), (1, Duration::MAX)] {
+        env.settings = Settings {
+            prefetch: 0,
+            workers: 0,
+            attempts: 0,
+            retry: Retry { first: duration, max: duration, jitter: f64::INFINITY },
+            check_sequence: true,
+            early_wait: duration,
+            handle_limit: Duration::MAX,
+            hold_limit: duration,
+            drain_limit: duration,
+            ..env.settings
+        };
+        let id = format!("E-{round}");
+        env.publish(vec![message(&id, "twice"), message(&format!("{id}-good"), "good")]).await?;
+        let running = env.run(TestHandler::default());
+        assert_eq!(env.parked().await?.message_id(), id);
+        env.wait_number("select count(*) from handled", round + 1).await?;
+        running.stop().await?;
+        assert_eq!(env.queue.left().await?, 0);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn empty_consumer_name_parks_nothing() -> Result<()> {
+    let env = TestEnv::new("loop no name").await?;
+    env.publish(vec![message("E-1", "good")]).await?;
+    let running = env.run_as(Inbox::new(""), env.urls.clone(), TestHandler::default());
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(running.stop().await?.parked, 0);
+    assert_eq!(env.queue.left().await?, 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn message_with_full_headers_is_parked_without_a_reason() -> Result<()> {
+    let env = TestEnv::new("loop large headers").await?;
+    // The maximum frame size is 131,072 bytes.
+    for (bytes, reason) in [(131_000, None), (130_000, Some("poison"))] {
+        let mut parcel = message("E-1", "poison");
+        parcel.headers = vec![("large".to_owned(), Value::Text("x".repeat(bytes)))];
+        env.publish(vec![parcel]).await?;
+        let running = env.run(TestHandler::default());
+        let parked = env.parked().await?;
+        assert_eq!((parked.message_id(), parked.text("large").map(str::len)), ("E-1", Some(bytes)));
+        assert_eq!(parked.text("inbox_parked_reason"), reason);
+        running.stop().await?;
+        assert_eq!(env.queue.left().await?, 0);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn frozen_startup_probe_does_not_block_other_consumers() -> Result<()> {
+    let env = TestEnv::new("loop frozen look").await?;
+    env.publish(vec![message("E-1", "good")]).await?;
+    // At startup a consumer makes a probe claim and rolls it back. This trigger freezes it between the two.
+    let trigger = "create function freeze_probe() returns trigger language plpgsql as
+            $$ begin perform pg_advisory_xact_lock_shared(7); return new; end $$;
+        create trigger freeze_probe after insert on postrider.inbox for each row
+            when (new.message_id like 'postrider-inbox:%') execute function freeze_probe()";
+    env.sql.batch_execute(trigger).await?;
+    env.sql.batch_execute("begin; select pg_advisory_xact_lock(7)").await?;
+    let frozen = env.run(TestHandler::default());
+    let waits = "select count(*) from pg_locks where locktype = 'advisory' and not granted
+        and database = (select oid from pg_database where datname = current_database())";
+    let observer = env.scope.connect().await?;
+    eventually("the first probe to block", LIMIT, async || {
+        Ok((observer.query_one(waits, &[]).await?.get::<_, i64>(0) == 1).then_some(()))
+    })
+    .await?;
+    let other = env.run(TestHandler::default());
+    eventually("the second probe to reach the trigger", LIMIT, async || {
+        Ok((observer.query_one(waits, &[]).await?.get::<_, i64>(0) == 2).then_some(()))
+    })
+    .await?;
+    env.sql.batch_execute("commit").await?;
+    other.wait("it to be handled", |counts| counts.handled + frozen.counts().handled == 1).await?;
+    frozen.stop().await?;
+    other.stop().await?;
+    Ok(())
+}
+
+/// Refuses database connections until `available` is set.
+struct SwitchableDatabase {
+    urls: Urls,
+    available: Arc<AtomicBool>,
+    sessions: Arc<AtomicU32>,
+    refused: Arc<AtomicU32>,
+}
+
+impl Connect for SwitchableDatabase {
+    async fn broker(&self) -> Result<lapin::Connection, BoxError> {
+        self.sessions.fetch_add(1, Relaxed);
+        self.urls.broker().await
+    }
+
+    async fn database(&self) -> Result<Database, BoxError> {
+        if self.available.load(Relaxed) {
+            return self.urls.database().await;
+        }
+        self.refused.fetch_add(1, Relaxed);
+        Err("the database is unreachable".into())
+    }
+}
+
+/// Ends the consumer's transaction from inside the handler.
+struct EndsTransaction(&'static str);
+
+impl Handle for EndsTransaction {
+    async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        transaction.batch_execute(self.0).await?;
+        transaction.execute("insert into handled values (default, $1)", &[&event.message_id]).await?;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn rollback_in_the_handler_counts_as_a_failure() -> Result<()> {
+    let mut env = TestEnv::new("loop own rollback").await?;
+    env.settings.attempts = 2;
+    env.publish(vec![message("E-1", "good")]).await?;
+    let running = env.run(EndsTransaction("rollback"));
+    let parked = env.parked().await?;
+    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
+    assert_eq!(running.stop().await?.handled, 0);
+    assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+mod versioned {
+    use super::*;
+
+    #[tokio::test]
+    async fn database_outage_does_not_exhaust_the_delivery_limit() -> Result<()> {
+        let mut env = TestEnv::new("loop deliveries").await?;
+        let name = env.scope.named("limited");
+        let limit = [("x-delivery-limit", Value::Long(2))];
+        let queue = Queue::declare(env.queue.url(), &name, QueueKind::Quorum, &limit).await?;
+        env.settings.queue = name;
+        env.settings.hold_limit = Duration::from_secs(1);
+        env.queue = queue;
+        env.publish(vec![message("E-1", "good")]).await?;
+        let (available, sessions, refused) = (Arc::default(), Arc::default(), Arc::default());
+        let connect = SwitchableDatabase {
+            urls: env.urls.clone(),
+            available: Arc::clone(&available),
+            sessions: Arc::clone(&sessions),
+            refused: Arc::clone(&refused),
+        };
+        let _running = env.run_as(Inbox::new("worker"), connect, TestHandler::default());
+        eventually("several connection attempts", LIMIT, async || {
+            let (sessions, refused) = (sessions.load(Relaxed), refused.load(Relaxed));
+            Ok((sessions > 3 || sessions == 0 && refused > 4).then_some(()))
+        })
+        .await?;
+        available.store(true, Relaxed);
+        env.wait_number("select count(*) from handled", 1).await.context("handle it after the outage")
+    }
+}

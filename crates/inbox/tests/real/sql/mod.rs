@@ -1,0 +1,15 @@
+//! The SQL functions of the inbox and their Rust wrappers.
+
+mod concurrent_claims;
+mod deduplication;
+mod encodings;
+mod fixture;
+mod prune;
+mod round_trips;
+mod sequence;
+mod stress;
+mod two_phase;
+mod validation;
+mod versions;
+#[cfg(feature = "sqlx")]
+mod with_sqlx;
