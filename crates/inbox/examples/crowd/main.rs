@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use postrider_inbox::INBOX_SQL;
-use testenv::consumer::{Parcel, Properties, Queue, QueueKind, publish};
+use testenv::consumer::{Message, Properties, Queue, QueueKind, publish};
 use testenv::{Pair, PostgresOptions, RabbitMqOptions, Sql, eventually};
 use tokio::time::sleep;
 
@@ -59,7 +59,7 @@ async fn run(messages: u32, seed: u64) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(seed);
     let deliveries = deliveries(&mut random, messages);
     for some in deliveries.chunks(PUBLISHED_AT_ONCE) {
-        publish(&url, "", QUEUE, some.iter().map(|number| parcel(*number)).collect()).await?;
+        publish(&url, "", QUEUE, some.iter().map(|number| test_message(*number)).collect()).await?;
     }
     let mut crowd = Crowd { pair, random, members: Vec::new(), killed: 0, crashes: 0 };
     for _ in 0..CONSUMERS {
@@ -96,14 +96,14 @@ fn deliveries(random: &mut fastrand::Rng, messages: u32) -> Vec<u32> {
     all
 }
 
-fn parcel(number: u32) -> Parcel {
+fn test_message(number: u32) -> Message {
     let properties = Properties {
         message_id: Some(format!("E-{number}")),
         message_type: Some("sale".to_owned()),
         delivery_mode: Some(2),
         ..Properties::default()
     };
-    Parcel { properties, body: number.to_string().into_bytes(), ..Parcel::default() }
+    Message { properties, body: number.to_string().into_bytes(), ..Message::default() }
 }
 
 /// The consumer processes and their servers.

@@ -11,7 +11,7 @@ use testenv::{Sql, eventually};
 use tokio::sync::Notify;
 use tokio_postgres::Transaction;
 
-use super::fixture::{LIMIT, TestEnv, TestHandler, message, numbered};
+use super::fixture::{LIMIT, TestEnv, TestHandler, message, sequenced};
 
 /// Runs a statement that never finishes.
 struct Endless;

@@ -9,7 +9,7 @@ use postrider_inbox::consumer::Urls;
 use testenv::{Link, Protocol};
 use tokio::time::sleep;
 
-use super::fixture::{TestEnv, TestHandler, numbered};
+use super::fixture::{TestEnv, TestHandler, sequenced};
 
 const AGGREGATES: i64 = 8;
 const NUMBERS: i64 = 60;
@@ -21,17 +21,17 @@ mod versioned {
     async fn messages_are_handled_once_despite_faults() -> Result<()> {
         let env = TestEnv::new("loop crashes").await?;
         let mut rng = Rng::with_seed(5);
-        let mut parcels = Vec::new();
+        let mut messages = Vec::new();
         for seq in 1..=NUMBERS {
             for aggregate in 0..AGGREGATES {
-                let parcel = sequenced(&format!("o{aggregate}"), seq, "good");
+                let outgoing = sequenced(&format!("o{aggregate}"), seq, "good");
                 if rng.u32(..10) < 3 {
-                    parcels.push(parcel.clone());
+                    messages.push(outgoing.clone());
                 }
-                parcels.push(parcel);
+                messages.push(outgoing);
             }
         }
-        env.publish(parcels).await?;
+        env.publish(messages).await?;
         let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
         let urls = Urls { broker: broker.through(&env.urls.broker), ..env.urls.clone() };
         let run = || {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use postrider_inbox::consumer::{Event, Handle, HandleError};
 use tokio_postgres::Transaction;
 
-use super::fixture::{TestEnv, TestHandler, message, numbered};
+use super::fixture::{TestEnv, TestHandler, message, sequenced};
 
 #[tokio::test]
 async fn a_message_that_comes_twice_is_handled_once() -> Result<()> {
@@ -35,14 +35,14 @@ impl Handle for Report {
 async fn aggregates_stay_in_order_while_some_of_their_messages_fail() -> Result<()> {
     let env = TestEnv::new("loop order").await?;
     let (aggregates, numbers) = (10, 15);
-    let mut parcels = Vec::new();
+    let mut messages = Vec::new();
     for seq in 1..=numbers {
         for aggregate in 0..aggregates {
             let kind = if (seq + aggregate) % 7 == 0 { "twice" } else { "good" };
-            parcels.push(sequenced(&format!("o{aggregate}"), seq, kind));
+            messages.push(sequenced(&format!("o{aggregate}"), seq, kind));
         }
     }
-    env.publish(parcels).await?;
+    env.publish(messages).await?;
     let running = env.run(TestHandler::default());
     env.wait_number("select count(*) from handled", aggregates * numbers).await?;
     let counts = running.stop().await?;

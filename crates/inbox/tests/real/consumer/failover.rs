@@ -8,7 +8,7 @@ use postrider_inbox::consumer::Urls;
 use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::{Link, Protocol, eventually};
 
-use super::fixture::{LIMIT, Running, TestEnv, TestHandler, numbered};
+use super::fixture::{LIMIT, Running, TestEnv, TestHandler, sequenced};
 
 const AGGREGATES: i64 = 8;
 const NUMBERS: i64 = 60;
@@ -57,11 +57,12 @@ mod versioned {
         env.queue = Queue::declare(env.queue.url(), &name, QueueKind::Quorum, &single).await?;
         env.settings.queue = name;
         let mut processes = vec![Process::start(&env)?, Process::start(&env)?];
-        let mut parcels = Vec::new();
+        let mut messages = Vec::new();
         for seq in 1..=NUMBERS {
-            parcels.extend((0..AGGREGATES).map(|aggregate| sequenced(&format!("o{aggregate}"), seq, "good")));
+            messages
+                .extend((0..AGGREGATES).map(|aggregate| sequenced(&format!("o{aggregate}"), seq, "good")));
         }
-        env.publish(parcels).await?;
+        env.publish(messages).await?;
         let total = AGGREGATES * NUMBERS;
         for kill in 1..=KILLS {
             handled(&env, total * kill / (KILLS + 1)).await?;

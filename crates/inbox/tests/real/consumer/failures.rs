@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use postrider_inbox::consumer::Retry;
 use testenv::consumer::{Delivery, Value};
 
-use super::fixture::{TestEnv, TestHandler, message, numbered};
+use super::fixture::{TestEnv, TestHandler, message, sequenced};
 
 const FAILED: &str = "select coalesce(
     (select attempts from postrider.inbox where status = 'failed' and message_id = 'E-1'), 0)::bigint";
@@ -26,9 +26,9 @@ fn check_parked(parked: &Delivery, reason: &str, error: &str, attempts: i32) -> 
 #[tokio::test]
 async fn poison_message_is_parked_immediately() -> Result<()> {
     let env = TestEnv::new("loop poison").await?;
-    let mut parcels = vec![message("E-1", "poison")];
-    parcels.extend((2..30).map(|n| message(&format!("E-{n}"), "good")));
-    env.publish(parcels).await?;
+    let mut messages = vec![message("E-1", "poison")];
+    messages.extend((2..30).map(|n| message(&format!("E-{n}"), "good")));
+    env.publish(messages).await?;
     let running = env.run(TestHandler::default());
     let parked = env.parked().await?;
     check_parked(&parked, "poison", "it cannot be read", 1)?;
@@ -46,9 +46,9 @@ async fn poison_message_is_parked_immediately() -> Result<()> {
 #[tokio::test]
 async fn a_message_without_an_id_is_parked() -> Result<()> {
     let env = TestEnv::new("loop no id").await?;
-    let mut parcel = message("E-1", "good");
-    parcel.properties.message_id = None;
-    env.publish(vec![parcel]).await?;
+    let mut outgoing = message("E-1", "good");
+    outgoing.properties.message_id = None;
+    env.publish(vec![outgoing]).await?;
     let running = env.run(TestHandler::default());
     let parked = env.parked().await?;
     assert_eq!(parked.text("inbox_parked_reason"), Some("poison"));

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use postrider_inbox::consumer::{
-    Connect, Consumer, Counts, Event, Handle, HandleError, Retry, Settings, Tally, Urls,
+    Connect, Consumer, ConsumerMetrics, Counts, Event, Handle, HandleError, Retry, Settings, Urls,
 };
 use postrider_inbox::{INBOX_SQL, Inbox};
-use testenv::consumer::{Delivery, Parcel, Properties, Queue, QueueKind, Value, publish};
+use testenv::consumer::{Delivery, Message, Properties, Queue, QueueKind, Value, publish};
 use testenv::{Scope, Sql, eventually};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -59,8 +59,8 @@ impl TestEnv {
         Queue::declare(self.queue.url(), &self.settings.parking_key, QueueKind::Classic, &[]).await
     }
 
-    pub(crate) async fn publish(&self, parcels: Vec<Parcel>) -> Result<()> {
-        publish(self.queue.url(), "", self.queue.name(), parcels).await
+    pub(crate) async fn publish(&self, messages: Vec<Message>) -> Result<()> {
+        publish(self.queue.url(), "", self.queue.name(), messages).await
     }
 
     pub(crate) fn run(&self, handler: impl Handle) -> Running {
@@ -69,11 +69,11 @@ impl TestEnv {
 
     pub(crate) fn run_as(&self, inbox: Inbox, connect: impl Connect, handler: impl Handle) -> Running {
         let consumer = Consumer::new(self.settings.clone(), inbox, connect, handler);
-        let tally = consumer.tally();
+        let metrics = consumer.metrics();
         let (stop, stopped) = oneshot::channel();
         let mut tasks = JoinSet::new();
         tasks.spawn(consumer.run(async move { drop(stopped.await) }));
-        Running { tally, stop, tasks }
+        Running { metrics, stop, tasks }
     }
 
     /// Takes a parked message.
@@ -106,14 +106,14 @@ impl TestEnv {
 
 /// A running consumer. Dropping it aborts the consumer, like a crash.
 pub(crate) struct Running {
-    tally: Arc<Tally>,
+    metrics: Arc<ConsumerMetrics>,
     stop: oneshot::Sender<()>,
     tasks: JoinSet<()>,
 }
 
 impl Running {
     pub(crate) fn counts(&self) -> Counts {
-        self.tally.counts()
+        self.metrics.counts()
     }
 
     pub(crate) async fn wait(&self, what: &str, condition: impl Fn(Counts) -> bool) -> Result<()> {
@@ -125,13 +125,13 @@ impl Running {
         let _ = self.stop.send(());
         let ended = timeout(LIMIT, self.tasks.join_next()).await.context("stop the consumer in time")?;
         ended.context("there is a consumer")?.context("run the consumer")?;
-        Ok(self.tally.counts())
+        Ok(self.metrics.counts())
     }
 }
 
 /// A message without an aggregate.
-pub(crate) fn message(id: &str, kind: &str) -> Parcel {
-    Parcel {
+pub(crate) fn message(id: &str, kind: &str) -> Message {
+    Message {
         properties: Properties {
             message_id: Some(id.to_owned()),
             message_type: Some(kind.to_owned()),
@@ -144,14 +144,14 @@ pub(crate) fn message(id: &str, kind: &str) -> Parcel {
 }
 
 /// A message with an aggregate and a sequence number.
-pub(crate) fn sequenced(aggregate: &str, seq: i64, kind: &str) -> Parcel {
-    let mut parcel = message(&format!("{aggregate}-{seq}"), kind);
-    parcel.headers = vec![
+pub(crate) fn sequenced(aggregate: &str, seq: i64, kind: &str) -> Message {
+    let mut outgoing = message(&format!("{aggregate}-{seq}"), kind);
+    outgoing.headers = vec![
         ("aggregate_type".to_owned(), Value::Text("order".to_owned())),
         ("aggregate_id".to_owned(), Value::Text(aggregate.to_owned())),
         ("aggregate_seq".to_owned(), Value::Long(seq)),
     ];
-    parcel
+    outgoing
 }
 
 /// Records each message in the table `handled`. The event type selects a simulated failure.

@@ -8,7 +8,7 @@ use postrider_inbox::Inbox;
 use postrider_inbox::consumer::{Event, Gap, GapAnswer, Handle, HandleError};
 use tokio_postgres::Transaction;
 
-use super::fixture::{LIMIT, TestEnv, TestHandler, numbered};
+use super::fixture::{LIMIT, TestEnv, TestHandler, sequenced};
 
 async fn setup(test: &str, early_wait: Duration) -> Result<TestEnv> {
     let mut env = TestEnv::new(test).await?;

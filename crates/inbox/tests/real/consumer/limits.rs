@@ -130,9 +130,9 @@ async fn message_with_full_headers_is_parked_without_a_reason() -> Result<()> {
     let env = TestEnv::new("loop large headers").await?;
     // The maximum frame size is 131,072 bytes.
     for (bytes, reason) in [(131_000, None), (130_000, Some("poison"))] {
-        let mut parcel = message("E-1", "poison");
-        parcel.headers = vec![("large".to_owned(), Value::Text("x".repeat(bytes)))];
-        env.publish(vec![parcel]).await?;
+        let mut outgoing = message("E-1", "poison");
+        outgoing.headers = vec![("large".to_owned(), Value::Text("x".repeat(bytes)))];
+        env.publish(vec![outgoing]).await?;
         let running = env.run(TestHandler::default());
         let parked = env.parked().await?;
         assert_eq!((parked.message_id(), parked.text("large").map(str::len)), ("E-1", Some(bytes)));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
-use super::fixture::{TestEnv, TestHandler, message, numbered};
+use super::fixture::{TestEnv, TestHandler, message, sequenced};
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
 

@@ -108,7 +108,7 @@ mod extended {
             ensure!(found.contains("set rabbitmq.lanes = 3"), "expected the fix: {found}");
             let fixed = scenario.program.clone().set("rabbitmq.lanes", "3");
             let found = fixed.output(&["doctor"]).await?.stdout;
-            ensure!(!found.contains("channels a connection"), "the finding remains: {found}");
+            ensure!(!found.contains("channels per connection"), "the finding remains: {found}");
             let log = scenario.relay().log_text();
             ensure!(log.contains("fewer channels than rabbitmq.lanes"), "expected a warning in the log");
             Ok(())

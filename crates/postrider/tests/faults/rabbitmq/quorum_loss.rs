@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use testenv::Cluster;
 use testenv::consumer::{Consumer, Queue, QueueKind, drain};
-use testenv::oracle::{Kept, State, judge};
+use testenv::oracle::{QuarantineRow, State, judge};
 use testenv::relay::Program;
 use testenv::{Ctl, eventually};
 use tokio::time::sleep;
@@ -110,7 +110,7 @@ mod extended {
             cluster.lose_majority().await?;
             scenario.write_events(101, 200).await?;
             expect_progress(&healthy, cluster.node().ctl(), 10).await?;
-            let tried = |row: &&Kept| row.reason == "unconfirmed" && row.attempts == 2;
+            let tried = |row: &&QuarantineRow| row.reason == "unconfirmed" && row.attempts == 2;
             let found = scenario
                 .wait_quarantine("200 events in quarantine", |found| found.rows().len() >= 200)
                 .await?;

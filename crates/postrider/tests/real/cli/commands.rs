@@ -117,7 +117,7 @@ async fn status_shows_slot_relay_and_errors() -> Result<()> {
     let (admin, name) = (&env.admin, env.name());
     // The slot is shown even when no relay is running.
     let (printed, _) = expect(admin, "status", 0).await?;
-    assert!(printed.contains(name) && printed.contains("nobody reads it"), "{printed}");
+    assert!(printed.contains(name) && printed.contains("(inactive;"), "{printed}");
     let mut relay = env.start_relay().await?;
     let listen = relay.http_address().await?;
     let program = admin.clone().set("http.listen", listen);

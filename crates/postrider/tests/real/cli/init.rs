@@ -111,15 +111,14 @@ async fn init_reports_blocking_transactions_and_times_out_cleanly() -> Result<()
     let pid: i32 = writer.query_one("select pg_backend_pid()", &[]).await?.get(0);
 
     let (printed, stderr) = expect(&env.admin, "init --wait 2", 1).await?;
-    assert!(stderr.contains("waiting for 1 s until these end: pid "), "{stderr}");
+    assert!(stderr.contains("waiting for 1 s so far, blocked by: pid "), "{stderr}");
     let named = format!("pid {pid} (role postgres, month_end, open for ");
     assert!(stderr.matches(&named).count() >= 2, "{stderr}");
     assert!(
-        stderr.contains("was not created") && stderr.contains("nothing is left of the attempt"),
+        stderr.contains("was not created") && stderr.contains("the attempt left nothing behind"),
         "{stderr}"
     );
-    let fixes: Vec<&str> =
-        stderr.expected_output().filter_map(|line| line.strip_prefix("  cure: ")).collect();
+    let fixes: Vec<&str> = stderr.lines().filter_map(|line| line.strip_prefix("  cure: ")).collect();
     assert_eq!(fixes, [&format!("select pg_terminate_backend({pid})"), "postrider slot create"]);
     assert!(printed.ends_with(&format!("publication {}: created\n", env.name())), "{printed}");
     let left = "select (select count(*) from pg_replication_slots) + (select count(*) from postrider.relay)

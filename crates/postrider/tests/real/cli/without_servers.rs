@@ -96,7 +96,7 @@ fn invalid_configuration_exits_with_2_and_suggests_a_fix() {
     );
     check(&[], "--config /nonexistent config", 2, &["/nonexistent"]);
     check(&[], "--set postgres.password=hunter2 run", 2, &["postgres.password_file"]);
-    check(&[], "--set postgres.url=postgres://a:hunter2@h/d run", 2, &["from --set: it holds a password"]);
+    check(&[], "--set postgres.url=postgres://a:hunter2@h/d run", 2, &["from --set: it contains a password"]);
     check(&[rabbitmq], "run", 2, &["POSTRIDER_POSTGRES_URL"]);
     check(&[postgres], "run", 2, &["POSTRIDER_RABBITMQ_URL"]);
     check(&[rabbitmq], "slot list", 2, &["POSTRIDER_POSTGRES_URL"]);

@@ -17,7 +17,7 @@ mod extended {
             let url = env.relay_url().replace(&format!(":{port}/"), &format!(":{}/", pooler.port()));
             let program = env.program.clone().set("postgres.url", url);
             let phrases = [
-                "a pooler such as pgbouncer stands before the server",
+                "the connection goes through a pooler such as pgbouncer",
                 "the host and port of the server itself",
             ];
             let log = RelayProcess::start(&program)?.expect_exit(1).await?;

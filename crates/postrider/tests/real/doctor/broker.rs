@@ -1,7 +1,7 @@
 //! `doctor` findings about RabbitMQ, on a private node with the management plugin.
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::authority::Life;
+use testenv::authority::Validity;
 use testenv::consumer::{Queue, QueueKind};
 use testenv::{Addresses, RabbitMq, RabbitMqOptions, Scope};
 
@@ -116,12 +116,12 @@ async fn certificates_and_clocks(doctor: &mut Doctor, broker: &RabbitMq) -> Resu
     doctor.step("set rabbitmq.url = {tls}").await?;
     doctor.wait_resolved(&["PR-007", "PR-008", "PR-009"]).await?;
     let renewal = Renewal::new(files)?;
-    renewal.install(Life::Short)?;
+    renewal.install(Validity::Short)?;
     broker.ctl().eval("ssl:clear_pem_cache().").await?;
     // The relay uses the same file as its client certificate.
     doctor.find("PR-008").await?;
     let finding = doctor.find("PR-007").await?;
-    renewal.install(Life::Long)?;
+    renewal.install(Validity::Long)?;
     for fix in fixes(&finding) {
         doctor.step(&fix).await?;
     }

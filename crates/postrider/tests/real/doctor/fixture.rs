@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use testenv::authority::{Authority, KeyKind, Life, Wanted};
+use testenv::authority::{Authority, CertificateSpec, KeyKind, Validity};
 use testenv::relay::Program;
 use testenv::{Certificates, Ctl};
 
@@ -210,10 +210,10 @@ impl<'a> Renewal<'a> {
         Ok(Self { files, authority })
     }
 
-    pub(crate) fn install(&self, life: Life) -> Result<()> {
+    pub(crate) fn install(&self, life: Validity) -> Result<()> {
         let names = &["localhost", "127.0.0.1"];
-        let wanted = Wanted { common_name: "localhost", names, life, key: KeyKind::P256 };
-        self.files.replace(&self.authority.issue(&wanted)?)
+        let spec = CertificateSpec { common_name: "localhost", names, life, key: KeyKind::P256 };
+        self.files.replace(&self.authority.issue(&spec)?)
     }
 }
 

@@ -28,7 +28,7 @@ fn numbers(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn every_documented_finding_is_tested() -> Result<()> {
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/doctor.md");
     let manual = std::fs::read_to_string(manual).context("read the manual")?;
     let tested = TEST_SOURCES.iter().copied().flat_map(numbers).collect();
     let listed = numbers(&manual);

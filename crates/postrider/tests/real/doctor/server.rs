@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use testenv::authority::Life;
+use testenv::authority::Validity;
 use testenv::{Postgres, PostgresOptions, Stop, Tls, install};
 
 use super::fixture::{Case, Doctor, Renewal, fixes};
@@ -117,11 +117,11 @@ async fn check_certificate_expiry(doctor: &mut Doctor, server: &Postgres) -> Res
     doctor.step(&format!("set postgres.url = {url}?sslmode=require")).await?;
     doctor.wait_resolved(&["PR-007"]).await?;
     let renewal = Renewal::new(server.certificates().context("it has certificates")?)?;
-    renewal.install(Life::Short)?;
+    renewal.install(Validity::Short)?;
     doctor.step("{reload}").await?;
     let finding = doctor.find("PR-007").await?;
     ensure!(finding["side"] == "postgres", "{finding}");
-    renewal.install(Life::Long)?;
+    renewal.install(Validity::Long)?;
     for fix in fixes(&finding) {
         doctor.step(&fix).await?;
     }

@@ -32,14 +32,14 @@ async fn failed_rows_are_deleted_by_id_or_age() -> Result<()> {
         Ok(rows.iter().map(|row| row.get(0)).collect())
     };
     let unconfirmed = call(&program, "inbox discard --consumer worker --id E-1", 2).await?;
-    for part in ["failed, 1 attempts, last error: no paper", "nothing was deleted, do it with --yes"] {
+    for part in ["failed, 1 attempts, last error: no paper", "nothing was deleted, add --yes to confirm"] {
         ensure!(unconfirmed.stderr.contains(part), "{unconfirmed}");
     }
     let unconfirmed = call(&program, "inbox discard --consumer mailer --id E-3", 2).await?;
-    ensure!(unconfirmed.stderr.contains("its effect outside may have taken place"), "{unconfirmed}");
+    ensure!(unconfirmed.stderr.contains("its external effect may already have happened"), "{unconfirmed}");
     for (line, why) in [
         ("inbox discard --consumer worker --id E-2 --yes", "protects from duplicates"),
-        ("inbox discard --consumer mailer --id E-4 --yes", "a worker has until 2"),
+        ("inbox discard --consumer mailer --id E-4 --yes", "a worker has leased until 2"),
         ("inbox discard --consumer other --id E-1 --yes", "find such a message"),
     ] {
         let refused = call(&program, line, 1).await?;
@@ -121,7 +121,7 @@ async fn inbox_rows_can_be_listed_retried_and_pruned() -> Result<()> {
     who.sort_unstable();
     ensure!(who.iter().map(|(who, _)| *who).eq(["archive\t", "worker\t", "worker\tshop"]), "{listed}");
     let several = call(&program, "inbox show --consumer worker --id E-5", 1).await?;
-    ensure!(several.stderr.contains("say --source with one of \"\", \"shop\""), "{several:?}");
+    ensure!(several.stderr.contains("give --source with one of \"\", \"shop\""), "{several:?}");
     let page = call(&program, "inbox show --consumer worker --id E-5 --source=", 0).await?.stdout;
     let hash = "content sha256 ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad\n";
     ensure!(page.contains(hash) && page.contains("status         completed\n"), "{page}");

@@ -2,7 +2,7 @@
 //! must be booked once, even when processes are killed.
 
 use anyhow::{Context as _, Result, ensure};
-use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Settings, Tally, Urls};
+use postrider_inbox::consumer::{Consumer, ConsumerMetrics, Event, Handle, HandleError, Settings, Urls};
 use postrider_inbox::{INBOX_SQL, Inbox};
 use testenv::consumer::{Queue, QueueKind};
 use testenv::{Link, Pair, PostgresOptions, Protocol, RabbitMqOptions, Rig, Scope, Sql, eventually};
@@ -33,7 +33,7 @@ struct Booking {
     link: Link,
     stop: oneshot::Sender<()>,
     tasks: JoinSet<()>,
-    tally: std::sync::Arc<Tally>,
+    metrics: std::sync::Arc<ConsumerMetrics>,
 }
 
 impl Booking {
@@ -42,10 +42,10 @@ impl Booking {
         let urls = Urls { broker: link.through(&broker.amqp_url()), database: books.admin_url() };
         let settings = Settings { parking_key: broker.named("parked"), ..Settings::new(queue.name()) };
         let consumer = Consumer::new(settings, Inbox::new("book-keeper"), urls, Book);
-        let (tally, mut tasks) = (consumer.tally(), JoinSet::new());
+        let (metrics, mut tasks) = (consumer.metrics(), JoinSet::new());
         let (stop, stopped) = oneshot::channel();
         tasks.spawn(consumer.run(async move { drop(stopped.await) }));
-        Ok(Self { link, stop, tasks, tally })
+        Ok(Self { link, stop, tasks, metrics })
     }
 
     /// Simulates SIGKILL by resetting the connections without finishing open transactions.
@@ -127,7 +127,11 @@ async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     let distinct = sum(&ledger, "select count(distinct sale), count(distinct amount) from booked").await?;
     ensure!(distinct == (sold.0, sold.0), "{distinct:?} of {sold:?}");
     let left = (rig.queue.depth().await?, parked.depth().await?);
-    ensure!(left == (0, 0) && booking.tally.counts().parked == 0, "{left:?}: {:?}", booking.tally.counts());
+    ensure!(
+        left == (0, 0) && booking.metrics.counts().parked == 0,
+        "{left:?}: {:?}",
+        booking.metrics.counts()
+    );
     Ok(())
 }
 

@@ -6,10 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Retry, Settings, Tally, Urls};
+use postrider_inbox::consumer::{
+    Consumer, ConsumerMetrics, Event, Handle, HandleError, Retry, Settings, Urls,
+};
 use postrider_inbox::{INBOX_SQL, Inbox};
 use serde_json::Value as Json;
-use testenv::consumer::{Parcel, Properties, Queue, QueueKind, Value, publish};
+use testenv::consumer::{Message, Properties, Queue, QueueKind, Value, publish};
 use testenv::relay::{Output, Program};
 use testenv::{Scope, Sql, eventually};
 use tokio::sync::oneshot;
@@ -45,7 +47,7 @@ pub(crate) struct ParkingConsumer {
     pub(crate) queue: Queue,
     pub(crate) parking: Queue,
     pub(crate) handler: Handler,
-    pub(crate) tally: Arc<Tally>,
+    pub(crate) metrics: Arc<ConsumerMetrics>,
     stop: oneshot::Sender<()>,
     tasks: JoinSet<()>,
     pub(crate) program: Program,
@@ -69,19 +71,20 @@ impl ParkingConsumer {
         let urls = Urls { broker: url.clone(), database: scope.admin_url() };
         let handler = Handler::default();
         let consumer = Consumer::new(settings, Inbox::new("worker"), urls, handler.clone());
-        let (tally, mut tasks) = (consumer.tally(), JoinSet::new());
+        let (metrics, mut tasks) = (consumer.metrics(), JoinSet::new());
         let (stop, stopped) = oneshot::channel();
         tasks.spawn(consumer.run(async move { drop(stopped.await) }));
         let program = Program::new(BINARY).set("postgres.url", scope.admin_url()).set("rabbitmq.url", url);
-        Ok(Self { scope, sql, queue, parking, handler, tally, stop, tasks, program })
+        Ok(Self { scope, sql, queue, parking, handler, metrics, stop, tasks, program })
     }
 
     /// Publishes messages with these ids and waits until they are parked.
     pub(crate) async fn park(&self, ids: &[&str]) -> Result<()> {
-        let before = self.tally.counts().parked;
-        publish(self.queue.url(), "", self.queue.name(), ids.iter().map(|id| parcel(id)).collect()).await?;
+        let before = self.metrics.counts().parked;
+        publish(self.queue.url(), "", self.queue.name(), ids.iter().map(|id| test_message(id)).collect())
+            .await?;
         self.wait("the messages to be parked", || {
-            self.tally.counts().parked == before + u64::try_from(ids.len()).expect("few")
+            self.metrics.counts().parked == before + u64::try_from(ids.len()).expect("few")
         })
         .await
     }
@@ -137,8 +140,8 @@ impl ParkingConsumer {
     }
 }
 
-pub(crate) fn parcel(id: &str) -> Parcel {
-    Parcel {
+pub(crate) fn test_message(id: &str) -> Message {
+    Message {
         properties: Properties {
             content_type: Some("application/json".to_owned()),
             content_encoding: Some("none".to_owned()),

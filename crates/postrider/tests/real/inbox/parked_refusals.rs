@@ -7,29 +7,29 @@ use std::sync::atomic::Ordering::SeqCst;
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::INBOX_SQL;
 use serde_json::Value as Json;
-use testenv::consumer::{Parcel, QueueKind, Value, publish};
+use testenv::consumer::{Message, QueueKind, Value, publish};
 use testenv::relay::Program;
 use testenv::{Sql, languages};
 
-use super::fixture::{ParkingConsumer, parcel};
+use super::fixture::{ParkingConsumer, test_message};
 use crate::support::BINARY;
 
 /// A message parked by another program, for which the inbox has no row.
-fn parked(consumer: &ParkingConsumer, id: &str) -> Parcel {
+fn parked(consumer: &ParkingConsumer, id: &str) -> Message {
     let queue = Value::Text(consumer.queue.name().to_owned());
-    Parcel { headers: vec![("inbox_parked_queue".to_owned(), queue)], ..parcel(id) }
+    Message { headers: vec![("inbox_parked_queue".to_owned(), queue)], ..test_message(id) }
 }
 
 #[tokio::test]
 async fn unroutable_retry_stays_parked() -> Result<()> {
     let consumer = ParkingConsumer::new("parked stays", QueueKind::Quorum).await?;
-    let lost = Parcel {
+    let lost = Message {
         headers: vec![
             ("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned())),
             ("inbox_parked_exchange".to_owned(), Value::Text(consumer.scope.named("nowhere"))),
             ("inbox_parked_routing_key".to_owned(), Value::Text("k".to_owned())),
         ],
-        ..parcel("E-0")
+        ..test_message("E-0")
     };
     publish(consumer.parking.url(), "", consumer.parking.name(), vec![lost]).await?;
     consumer.park(&["E-1"]).await?;
@@ -39,7 +39,7 @@ async fn unroutable_retry_stays_parked() -> Result<()> {
     ensure!(unrouted.stderr.contains(why) && unrouted.stdout.is_empty(), "{unrouted}");
     ensure!(consumer.listed().await? == ["E-0", "E-1"]);
     let unknown = consumer.call("retry --id E-0", 1).await?;
-    ensure!(unknown.stderr.contains("say --to-queue"), "{unknown}");
+    ensure!(unknown.stderr.contains("give --to-queue"), "{unknown}");
 
     // The first message makes the broker close the channel. The second must still be sent.
     consumer.handler.fixed.store(true, SeqCst);
@@ -61,8 +61,8 @@ async fn unroutable_retry_stays_parked() -> Result<()> {
     ensure!(gone == "discarded E-0\n" && consumer.listed().await?.is_empty(), "{gone}");
 
     // An id that PostgreSQL cannot store does not affect other messages.
-    let parcels = ["E\0", "E-2"].map(|id| parked(&consumer, id));
-    publish(consumer.parking.url(), "", consumer.parking.name(), parcels.to_vec()).await?;
+    let messages = ["E\0", "E-2"].map(|id| parked(&consumer, id));
+    publish(consumer.parking.url(), "", consumer.parking.name(), messages.to_vec()).await?;
     let nul = consumer.call("retry --all", 1).await?;
     ensure!(nul.stderr.contains("stays parked: its id has a NUL"), "{nul}");
     ensure!(nul.stdout.starts_with("sent E-2 to queue"), "{nul}");
@@ -73,19 +73,19 @@ async fn unroutable_retry_stays_parked() -> Result<()> {
 }
 
 /// A message that a consumer parked because it has no id.
-fn without_id(consumer: &ParkingConsumer) -> Parcel {
-    let mut parcel = parked(consumer, "");
-    parcel.properties.message_id = None;
-    parcel.headers.push(("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned())));
-    parcel
+fn without_id(consumer: &ParkingConsumer) -> Message {
+    let mut outgoing = parked(consumer, "");
+    outgoing.properties.message_id = None;
+    outgoing.headers.push(("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned())));
+    outgoing
 }
 
 #[tokio::test]
 async fn message_without_id_stays_parked() -> Result<()> {
     let mut consumer = ParkingConsumer::new("parked nameless", QueueKind::Classic).await?;
     consumer.handler.fixed.store(true, SeqCst);
-    let parcels = vec![without_id(&consumer), parked(&consumer, ""), parked(&consumer, "E-1")];
-    publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
+    let messages = vec![without_id(&consumer), parked(&consumer, ""), parked(&consumer, "E-1")];
+    publish(consumer.parking.url(), "", consumer.parking.name(), messages).await?;
     let some = consumer.call("retry --all --consumer worker", 1).await?;
     ensure!(some.stderr.matches("stays parked: it has no id").count() == 2, "{some}");
     ensure!(some.stdout == format!("sent E-1 to queue {:?}\n", consumer.queue.name()), "{some}");
@@ -124,7 +124,8 @@ async fn mistyped_consumer_name_leaves_known_messages_parked() -> Result<()> {
     publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
     consumer.handler.fixed.store(true, SeqCst);
     let mistyped = consumer.call("retry --all --consumer wroker", 1).await?;
-    let why = "E-1 stays parked: the inbox has no row of consumer wroker, but of this message rows of worker";
+    let why =
+        "E-1 stays parked: the inbox has no rows for consumer wroker, but this message was seen by worker";
     ensure!(mistyped.stderr.contains(why), "{mistyped}");
     ensure!(mistyped.stdout.starts_with("sent E-2 to queue"), "{mistyped}");
     consumer.wait_handled(&["E-2"]).await?;
@@ -143,13 +144,13 @@ async fn unencodable_id_does_not_affect_other_messages() -> Result<()> {
     Sql::connect(&url).await?.batch_execute(INBOX_SQL).await?;
     consumer.program = consumer.program.set("postgres.url", url);
 
-    let parcels = ["E-1", "E-\u{65e5}", "E-3"].map(|id| parked(&consumer, id));
-    publish(consumer.parking.url(), "", consumer.parking.name(), parcels.to_vec()).await?;
+    let messages = ["E-1", "E-\u{65e5}", "E-3"].map(|id| parked(&consumer, id));
+    publish(consumer.parking.url(), "", consumer.parking.name(), messages.to_vec()).await?;
     consumer.handler.fixed.store(true, SeqCst);
     for args in ["retry --all", "retry --all --consumer worker"] {
         let some = consumer.call(args, 1).await?;
-        ensure!(some.stderr.contains("E-\u{65e5} stays parked: failed to look into the inbox"), "{some}");
-        ensure!(some.stderr.contains("22P05") && some.stderr.contains("cannot take its id"), "{some}");
+        ensure!(some.stderr.contains("E-\u{65e5} stays parked: failed to read the inbox"), "{some}");
+        ensure!(some.stderr.contains("22P05") && some.stderr.contains("cannot store its id"), "{some}");
         consumer.wait_handled(&["E-1", "E-3"]).await?;
         ensure!(consumer.listed().await? == ["E-\u{65e5}"]);
     }
@@ -184,9 +185,9 @@ async fn suggested_command_is_quoted_for_the_shell() -> Result<()> {
 async fn discard_keeps_messages_without_a_parking_header() -> Result<()> {
     let consumer = ParkingConsumer::new("parked mistyped", QueueKind::Quorum).await?;
     let mark = ("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned()));
-    let marked = Parcel { headers: vec![mark], ..parcel("E-2") };
-    let parcels = vec![parcel("E-1"), marked, parcel("E-3")];
-    publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
+    let marked = Message { headers: vec![mark], ..test_message("E-2") };
+    let messages = vec![test_message("E-1"), marked, test_message("E-3")];
+    publish(consumer.parking.url(), "", consumer.parking.name(), messages).await?;
     let unconfirmed = consumer.call("discard --all", 2).await?;
     for part in ["loses 1 parked messages (5 B)", "does not touch 2 messages (10 B)", "--unmarked and --yes"]
     {
@@ -241,7 +242,7 @@ mod extended {
         ensure!(shown[0]["headers"]["postrider_not_utf8"] == "message_id 452dff, type e9", "{shown}");
         let some = consumer.call("retry --all", 1).await?;
         ensure!(some.stdout.starts_with("sent E-2 to queue"), "{some}");
-        for part in ["E-? stays parked", "message_id 452dff", "by another client, or discard it"] {
+        for part in ["E-? stays parked", "message_id 452dff", "with another client, or discard it"] {
             ensure!(some.stderr.contains(part), "{some}");
         }
         consumer.wait_handled(&["E-2"]).await?;

@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 use testenv::consumer::{QueueKind, publish};
 use testenv::{Direction, Link, Protocol};
 
-use super::fixture::{LIMIT, ParkingConsumer, parcel};
+use super::fixture::{LIMIT, ParkingConsumer, test_message};
 use crate::support::BINARY;
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn retry_killed_after_the_confirm_causes_only_a_duplicate() -> Result<()> 
     ensure!(consumer.parking.left().await? == 1 && consumer.listed().await? == ["E-1"]);
     let sent = consumer.call("retry --all", 0).await?;
     ensure!(sent.stdout.starts_with("sent E-1 "), "{sent}");
-    consumer.wait("the second copy to be a duplicate", || consumer.tally.counts().duplicates == 1).await?;
+    consumer.wait("the second copy to be a duplicate", || consumer.metrics.counts().duplicates == 1).await?;
     ensure!(consumer.parking.left().await? == 0 && consumer.handled().await? == ["E-1"]);
     consumer.shut_down().await
 }
@@ -114,8 +114,8 @@ mod versioned {
     async fn listing_keeps_the_order_and_warns_about_the_delivery_limit() -> Result<()> {
         let consumer = ParkingConsumer::new("parked looks", QueueKind::Quorum).await?;
         let ids: Vec<String> = (0..40).map(|number| format!("E-{number}")).collect();
-        let parcels = ids.iter().map(|id| parcel(id)).collect();
-        publish(consumer.parking.url(), "", consumer.parking.name(), parcels).await?;
+        let messages = ids.iter().map(|id| test_message(id)).collect();
+        publish(consumer.parking.url(), "", consumer.parking.name(), messages).await?;
         for _ in 0..10 {
             let some = consumer.call("list --limit 15", 0).await?;
             ensure!(some.stdout.lines().count() == 16, "{some}");
@@ -123,7 +123,7 @@ mod versioned {
             ensure!(!some.stderr.contains("x-delivery-limit"), "{some}");
         }
         let warned = consumer.call("list --limit 15", 0).await?;
-        ensure!(warned.stderr.contains("handed a message out 10 times"), "{warned}");
+        ensure!(warned.stderr.contains("has been delivered 10 times"), "{warned}");
         ensure!(consumer.listed().await? == ids);
         // Discarding from the middle of the queue keeps the order of the remaining messages.
         consumer.call("discard --id E-7 --id E-20 --unmarked --yes", 0).await?;

@@ -244,7 +244,7 @@ async fn logical_message_with_the_configured_prefix_is_an_event() -> Result<()> 
     env.execute(&emit(true, "outbox", &event(6))).await?;
     let delivery = env.next_message().await?;
     assert_eq!(delivery.body, b"{ \"n\":  6 }");
-    relay.wait_log("the logical message is no JSON object", LIMIT).await?;
+    relay.wait_log("the logical message is not a JSON object", LIMIT).await?;
     env.expect_empty_queue().await?;
     relay.expect_drain().await
 }

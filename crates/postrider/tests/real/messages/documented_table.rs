@@ -8,14 +8,14 @@ use crate::support::{Section, TestEnv, command, expect};
 #[tokio::test]
 async fn documented_custom_table_example_works() -> Result<()> {
     let mut env = TestEnv::uninitialized(Scope::shared("manual outbox").await?).await?;
-    let section = Section::of_manual("The outbox you have")?;
+    let section = Section::find("existing-tables.md", "Mapping a table")?;
     let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
     std::fs::write(&file, section.code_block("toml")?).context("write the configuration")?;
     env.admin = env.admin.clone().env("POSTRIDER_CONFIG", &file);
     env.program = env.program.clone().env("POSTRIDER_CONFIG", &file);
     env.execute(section.code_block("sql")?).await?;
     expect(&env.admin, "init", 0).await?;
-    let functions = "select count(*)::text from pg_proc where pronamespace = 'postrider'::regnamespace";
+    let functions = "select count(*)::text from pg_proc where proname = 'emit'";
     assert_eq!(env.text(functions).await?, "0", "postrider.emit is not created for a custom table");
     env.grant().await?;
 

@@ -119,7 +119,7 @@ mod extended {
         let env = TestEnv::new("emit languages").await?;
         let url = env.scope.admin_url();
         let mut relay = env.start_relay().await?;
-        let manual = Section::of_manual("Writing events")?;
+        let manual = Section::find("writing-events.md", "From application code")?;
 
         for lines in manual.code_blocks("rust")? {
             let code = lines.lines().skip(1).flat_map(str::split_whitespace).collect::<String>();

@@ -11,7 +11,7 @@ const MASSTRANSIT: &str = "application/vnd.masstransit+json";
 async fn event_is_delivered_or_quarantined_with_all_its_messages() -> Result<()> {
     let mut env = TestEnv::new("further").await?;
     let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
-    let section = Section::of_manual("Several messages for an event")?;
+    let section = Section::find("messages.md", "Several messages for an event")?;
     std::fs::write(&file, section.code_block("toml")?).context("write the configuration")?;
     for program in [&mut env.base.admin, &mut env.base.program] {
         *program = program.clone().env("POSTRIDER_CONFIG", &file).set("retry.attempts", "1");

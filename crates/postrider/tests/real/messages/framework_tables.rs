@@ -331,7 +331,7 @@ async fn events_are_quarantined_while_the_filter_column_is_missing() -> Result<(
     env.execute("alter table postrider.outbox rename live to alive").await?;
     let id = env.write_event().await?;
     relay.wait_metric("postrider_quarantine_events", &[], 1.0).await?;
-    relay.wait_log("has these columns no more", LIMIT).await?;
+    relay.wait_log("no longer has these columns", LIMIT).await?;
     env.execute("alter table postrider.outbox rename alive to live").await?;
     expect(&env.admin, "quarantine retry --all", 0).await?;
     env.wait_message(&id).await?;

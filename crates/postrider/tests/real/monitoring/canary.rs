@@ -64,7 +64,7 @@ async fn canary_without_broker_permissions_warns_and_does_not_block_events() -> 
     let url = env.scope.amqp_url_for(&user, "br0ker-secret");
     env.program = env.program.clone().set("rabbitmq.url", url);
     let mut relay = env.start_relay().await?;
-    let line = relay.wait_log("no test event goes round", LIMIT).await?;
+    let line = relay.wait_log("the canary cannot send test events", LIMIT).await?;
     for part in [&format!("postrider.canary.{name}"), "ACCESS_REFUSED", "rabbitmqctl set_permissions"] {
         ensure!(line.contains(part), "{part:?} is not in {line:?}");
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use testenv::browser::{Browser, ENTER, Look, TAB};
+use testenv::browser::{Browser, ENTER, TAB, Viewport};
 use testenv::eventually;
 
 use crate::support::{LIMIT, MARKER, RelayProcess, SECRETS, TestEnv};
@@ -76,8 +76,8 @@ impl StatusPage {
     /// each.
     async fn expect_readable(&self, width: u32) -> Result<()> {
         for dark in [false, true] {
-            let mut look = Look { width, height: 800, dark };
-            self.browser.look(look).await?;
+            let mut viewport = Viewport { width, height: 800, dark };
+            self.browser.look(viewport).await?;
             let sizes = self
                 .browser
                 .run("const e = document.documentElement; return [e.scrollWidth, e.scrollHeight]")
@@ -85,8 +85,8 @@ impl StatusPage {
             ensure!(sizes[0] == width, "fit {width} pixels: the page is {sizes} wide and high");
             let faint = self.browser.run(LOW_CONTRAST).await?;
             ensure!(faint == json!([]), "low contrast (dark: {dark}): {faint}");
-            look.height = u32::try_from(sizes[1].as_u64().context("read the height")?)?;
-            self.browser.look(look).await?;
+            viewport.height = u32::try_from(sizes[1].as_u64().context("read the height")?)?;
+            self.browser.look(viewport).await?;
             let name = format!("{width}-{}.png", if dark { "dark" } else { "light" });
             std::fs::write(self.screenshots.join(name), self.browser.picture("png").await?)
                 .context("write a picture")?;

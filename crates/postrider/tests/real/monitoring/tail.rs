@@ -142,7 +142,12 @@ async fn tail_prints_events_and_reconnects_after_a_restart() -> Result<()> {
     let seen = tail.log().len();
     let mut relay = RelayProcess::start(&at(&env.program))?;
     relay.wait_ready(LIMIT).await?;
-    tail.wait_log_after(seen, "the relay answers again; what passed in between is not shown", LIMIT).await?;
+    tail.wait_log_after(
+        seen,
+        "the relay answers again; events published in the meantime are not shown",
+        LIMIT,
+    )
+    .await?;
     write_until(&env, &tail, tail.log().len(), "\tdelivered\t").await?;
     ensure!(!tail.log_text().contains(MARKER), "{}", tail.log_text());
     tail.signal(Signal::SIGINT)?;

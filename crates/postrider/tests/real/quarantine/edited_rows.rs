@@ -56,7 +56,7 @@ async fn repaired_rows_are_delivered_and_invalid_rows_are_parked_again() -> Resu
         assert!(printed.contains(part), "expected {part:?} in {printed}");
     }
     assert!(printed.ends_with("3 delivered, 3 parked again\n"), "{printed}");
-    assert!(stderr.contains("mend the cause, then retry"), "{stderr}");
+    assert!(stderr.contains("fix the cause, then retry"), "{stderr}");
 
     let mut delivered = BTreeMap::new();
     for _ in 0..3 {

@@ -67,7 +67,7 @@ async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> 
     relay.expect_drain().await?;
     let (_, stderr) =
         expect(&env.operator(), &format!("quarantine discard --id {poison} --yes --wait 1"), 1).await?;
-    assert!(stderr.contains("it stands in the log"), "{stderr}");
+    assert!(stderr.contains("it is stored and will be executed"), "{stderr}");
     let mut relay = RelayProcess::start(&env.program)?;
     env.wait_parked(1).await.with_context(|| relay.log_text())?;
     let (printed, _) = expect(&env.operator(), "quarantine retry --all", 0).await?;

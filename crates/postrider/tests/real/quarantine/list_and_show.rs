@@ -49,7 +49,7 @@ async fn filters_select_the_expected_rows() -> Result<()> {
         assert_eq!(env.listed_indexes(args).await?, expected, "{args}");
     }
     let (_, stderr) = env.operator_json("quarantine list --limit 5", 0).await?;
-    assert_eq!(stderr, "postrider: these are the first 5 events; more with --limit\n");
+    assert_eq!(stderr, "postrider: these are the first 5 events; raise --limit to see more\n");
     let (_, stderr) = env.operator_json("quarantine list --limit 6", 0).await?;
     assert_eq!(stderr, "");
     let (_, stderr) = env.operator_json("quarantine list --id m-6", 0).await?;
@@ -119,7 +119,7 @@ async fn large_list_is_streamed_in_bounded_memory() -> Result<()> {
     park_many(&env, ROWS).await?;
     let (list, stderr) = env.operator_json("quarantine list", 0).await?;
     assert_eq!(list.as_array().map(Vec::len), Some(1000));
-    assert!(stderr.contains("more with --limit"), "{stderr}");
+    assert!(stderr.contains("raise --limit to see more"), "{stderr}");
 
     let mut command = Command::new(BINARY);
     command.env("POSTRIDER_POSTGRES_URL", env.operator_url()).env("POSTRIDER_POSTGRES_SLOT", env.name());

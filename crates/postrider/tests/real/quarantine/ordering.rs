@@ -126,12 +126,12 @@ async fn full_queue(env: &TestEnv, routing_key: &str) -> Result<Queue> {
     let name = env.scope.named("full");
     let queue = Queue::declare(&env.scope.amqp_url(), &name, QueueKind::Classic, &arguments).await?;
     queue.bind(env.name(), routing_key).await?;
-    let parcel = testenv::consumer::Parcel {
+    let outgoing = testenv::consumer::Message {
         properties: Properties::default(),
         headers: Vec::new(),
         body: b"in the way".to_vec(),
     };
-    testenv::consumer::publish(&env.scope.amqp_url(), "", &name, vec![parcel]).await?;
+    testenv::consumer::publish(&env.scope.amqp_url(), "", &name, vec![outgoing]).await?;
     Ok(queue)
 }
 

@@ -131,7 +131,7 @@ async fn unread_request_remains_pending() -> Result<()> {
     let (printed, stderr) = expect(&env.operator(), "quarantine retry --all --wait 1", 1).await?;
     assert!(printed.ends_with("\n5 not read yet\n"), "{printed}");
     assert!(
-        stderr.contains("the relay has not read the request within 1 s: it stands in the log"),
+        stderr.contains("the relay has not read the request within 1 s: it is stored and will be executed"),
         "{stderr}"
     );
     let (printed, _) = expect(&env.operator(), "quarantine retry --id m-3 --id m-4 --no-wait", 0).await?;
@@ -208,7 +208,7 @@ async fn park_cancels_a_retry() -> Result<()> {
         .await?;
     let (printed, stderr) = expect(&env.operator(), "quarantine park --all --wait 1", 1).await?;
     assert!(
-        printed.ends_with("\n1 not read yet\n") && stderr.contains("it stands in the log"),
+        printed.ends_with("\n1 not read yet\n") && stderr.contains("it is stored and will be executed"),
         "{printed}{stderr}"
     );
     Ok(())

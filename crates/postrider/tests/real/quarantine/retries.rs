@@ -160,7 +160,7 @@ async fn finished_rows_are_deleted_after_the_retention_period() -> Result<()> {
     let mut relay = RelayProcess::start(&env.program.clone().set("quarantine.retention_days", "2"))?;
     let left = env.wait_rows("the old ones deleted", |rows| rows.len() == 2).await?;
     assert_eq!((&left[0]["index"], &left[1]["index"]), (&json!(2), &json!(3)));
-    relay.wait_log("longer ago than quarantine.retention_days", LIMIT).await?;
+    relay.wait_log("older than quarantine.retention_days", LIMIT).await?;
     relay.expect_drain().await
 }
 

@@ -23,7 +23,7 @@ async fn missing_quarantine_privilege_is_fatal() -> Result<()> {
     let error = wait_fatal_error(&mut relay, &["quarantine"]).await?;
     // The INSERT reports the error, unless the periodic check happens to run first.
     let stored = error.text.contains("SQLSTATE 42501") && error.text.contains("store in the quarantine");
-    assert!(stored || error.text.contains("lacks a right on postrider.quarantine"), "{}", error.text);
+    assert!(stored || error.text.contains("lacks a privilege on postrider.quarantine"), "{}", error.text);
     let grant = "grant select, insert, update, delete on postrider.quarantine to postrider_relay";
     assert!(error.fixes.iter().any(|fix| fix == grant), "{:?}", error.fixes);
     env.wait_slot_free().await?;
@@ -36,7 +36,7 @@ async fn missing_quarantine_privilege_is_fatal() -> Result<()> {
     // Without SELECT the relay cannot tell which aggregates are parked, so it does not start.
     env.execute("revoke select on postrider.quarantine from postrider_relay").await?;
     let mut relay = RelayProcess::start(&env.program)?;
-    let error = wait_fatal_error(&mut relay, &["lacks a right on postrider.quarantine"]).await?;
+    let error = wait_fatal_error(&mut relay, &["lacks a privilege on postrider.quarantine"]).await?;
     env.wait_slot_free().await?;
     env.apply_fixes(&error).await?;
     env.expect_delivery().await

@@ -31,7 +31,7 @@ const fn bad(
 
 const INVALID_ROWS: [InvalidRow; 9] = [
     bad("bad_header", "headers", r#"'{"a": {"p4yl04d": 1}}'"#, "the header \"a\" is nested"),
-    bad("bad_header", "headers", r#"'["p4yl04d"]'"#, "no JSON object"),
+    bad("bad_header", "headers", r#"'["p4yl04d"]'"#, "not a JSON object"),
     bad(
         "bad_header",
         "headers",
@@ -39,19 +39,19 @@ const INVALID_ROWS: [InvalidRow; 9] = [
         "the header CC would make the broker route copies",
     ),
     bad("null_column", "payload, event_type", "'\"p4yl04d\"', null", "the column event_type is NULL"),
-    bad("short_string", "routing_key", "repeat('r', 256)", "the routing key has 256 bytes, at most 255"),
+    bad("short_string", "routing_key", "repeat('r', 256)", "the routing key has 256 bytes, the limit is 255"),
     bad(
         "short_string",
         "correlation_id",
         "repeat('é', 128)",
-        "the correlation id has 256 bytes, at most 255",
+        "the correlation id has 256 bytes, the limit is 255",
     ),
     bad("short_string", "content_type", "repeat('p4yl04d', 37)", "the content type has 259 bytes"),
     bad(
         "message_too_large",
         "payload",
         "to_json(repeat('p4yl04d!', 125))",
-        "the body has 1002 bytes, at most 1000",
+        "the body has 1002 bytes, the limit is 1000",
     ),
     bad(
         "header_too_large",
@@ -343,7 +343,7 @@ async fn logical_message_with_nul_is_quarantined() -> Result<()> {
     for row in &rows {
         assert_eq!((&row["reason"], &row["body"]), (&json!("bad_value"), &json!(hex("1"))), "{row}");
         assert!(
-            row["detail"].as_str().is_some_and(|detail| detail.ends_with("holds a NUL character")),
+            row["detail"].as_str().is_some_and(|detail| detail.ends_with("contains a NUL character")),
             "{row}"
         );
     }

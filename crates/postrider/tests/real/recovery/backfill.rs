@@ -94,13 +94,13 @@ async fn interrupted_backfill_must_finish_before_the_relay_runs() -> Result<()> 
     env.execute(&write(40, "")).await?;
     let (_, stderr) = expect(&env.program, "run", 1).await?;
     ensure!(
-        stderr.contains("rows of before the slot")
+        stderr.contains("rows older than the slot")
             && stderr.contains("cure: postrider init --existing publish"),
         "{stderr}"
     );
     expect(&env.admin, "init", 1).await?;
     let (examined, _) = expect(&env.admin, "doctor", 1).await?;
-    ensure!(examined.contains("rows of before the slot"), "{examined}");
+    ensure!(examined.contains("rows older than the slot"), "{examined}");
     expect(&env.admin, "init --existing publish", 0).await?;
     let mut relay = env.start_relay().await?;
     consumer.wait_distinct(12_040, LIMIT).await.with_context(|| relay.log_text())?;
@@ -141,7 +141,7 @@ async fn interrupted_backfill_can_be_skipped() -> Result<()> {
     backfill.kill().await?;
     drop(consumer);
     let (printed, _) = expect(&env.admin, "init --existing skip", 0).await?;
-    ensure!(printed.contains("given up: "), "{printed}");
+    ensure!(printed.contains("backfill abandoned: "), "{printed}");
     assert_eq!(env.text("select count(*)::text from postrider.existing").await?, "0");
     env.queue.purge().await?;
     env.grant().await?;

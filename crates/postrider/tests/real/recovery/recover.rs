@@ -142,7 +142,7 @@ async fn recover_uses_timestamps_on_another_server() -> Result<()> {
     env.execute(&elsewhere).await?;
     let id = env.write_event().await?;
     let (printed, _) = expect(&env.admin, "recover --margin 1h", 0).await?;
-    ensure!(printed.contains("in the outbox: 301 events, 1 of them not shown to be delivered"), "{printed}");
+    ensure!(printed.contains("in the outbox: 301 events, 1 of them not known to be delivered"), "{printed}");
     consumer.wait_distinct(BEFORE + 1, LIMIT).await?;
     let after: Vec<_> = consumer.since(BEFORE).iter().map(|it| it.message_id().to_owned()).collect();
     assert_eq!(after, [id]);

@@ -41,7 +41,7 @@ async fn replayed_messages_equal_the_originals() -> Result<()> {
         let (printed, _) = expect(&env.admin, &args, 0).await?;
         let plural = if expected.len() == 1 { "" } else { "s" };
         let asked = format!("asked the relay to send {} event{plural} again\n", expected.len());
-        assert_eq!(printed, asked + "each is delivered\n", "{args}");
+        assert_eq!(printed, asked + "all events were delivered\n", "{args}");
         let mut arrived = Vec::new();
         for _ in expected {
             arrived.push(env.next_message().await?);

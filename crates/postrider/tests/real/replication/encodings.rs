@@ -111,7 +111,7 @@ async fn quarantine_preserves_characters_outside_the_database_encoding() -> Resu
     assert_eq!(rows.iter().map(is_message).collect::<Vec<_>>(), [true; 4], "{rows:?}");
     let detail = rows[0]["detail"].as_str().unwrap_or_default();
     assert!(
-        detail.ends_with("; ? is what the database's encoding has not, and is sent as it was"),
+        detail.ends_with("; ? marks characters outside the database's encoding, which are sent unchanged"),
         "{detail}"
     );
     let repair =
@@ -158,7 +158,7 @@ async fn invalid_utf8_is_quarantined() -> Result<()> {
     let details: Vec<_> = rows.iter().map(|row| row["detail"].as_str().unwrap_or_default()).collect();
     assert_eq!(
         details,
-        ["payload", "aggregate_id"].map(|name| format!("the column {name} holds text that is no UTF-8"))
+        ["payload", "aggregate_id"].map(|name| format!("the column {name} is not valid UTF-8"))
     );
     assert_eq!(rows[0]["body"], r"\x22ff22", "the original bytes are stored");
     expect(&env.admin, "quarantine list", 0).await?;

@@ -10,7 +10,7 @@ async fn missing_publication_is_fatal() -> Result<()> {
     let env = TestEnv::new("no publication").await?;
     env.execute(&format!("drop publication {}", env.name())).await?;
     let phrases = format!("the publication {} does not exist", env.name());
-    let error = env.expect_error_and_fix(&[&phrases, "it must be older than the slot"]).await?;
+    let error = env.expect_error_and_fix(&[&phrases, "must be older than the slot"]).await?;
     assert_eq!(error.fixes, ["postrider recover"]);
     Ok(())
 }
@@ -57,13 +57,13 @@ async fn printed_fixes_set_up_an_empty_database() -> Result<()> {
     env.grant().await?;
     env.execute("drop schema postrider cascade").await?;
 
-    let first = expect_fatal_error(&env.program, &["the schema postrider is not complete"]).await?;
+    let first = expect_fatal_error(&env.program, &["the schema postrider is incomplete"]).await?;
     assert_eq!(first.fixes, ["postrider init"]);
     let (printed, _) = expect(&env.admin, "init", 0).await?;
     assert!(printed.contains(": created") && !printed.contains(": present"), "{printed}");
     // The role has no privileges on the new schema, so the relay prints the necessary grants.
     let error =
-        env.expect_error_and_fix(&["SQLSTATE 42501", "lacks a right in the schema postrider"]).await?;
+        env.expect_error_and_fix(&["SQLSTATE 42501", "lacks a privilege in the schema postrider"]).await?;
     assert_eq!(error.fixes[0], "grant usage on schema postrider to postrider_relay");
     Ok(())
 }

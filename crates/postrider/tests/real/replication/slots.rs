@@ -13,7 +13,7 @@ async fn missing_slot_is_fatal_and_is_not_created() -> Result<()> {
     env.expect_delivery().await?;
     env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
     let phrase = format!("the slot {} does not exist", env.name());
-    let error = expect_fatal_error(&env.program, &[&phrase, "a relay never creates a slot"]).await?;
+    let error = expect_fatal_error(&env.program, &[&phrase, "the relay does not recreate it"]).await?;
     let query = format!("select count(*)::text from pg_replication_slots where slot_name = '{}'", env.name());
     assert_eq!(env.text(&query).await?, "0");
     assert_eq!(error.fixes, ["postrider recover"]);

@@ -31,8 +31,7 @@ async fn relay_waits_at_an_unsendable_row_without_resending_earlier_rows() -> Re
     env.execute(&mixed).await?;
     write(&env, "'2'", "'2'", "null").await?;
     let mut relay = RelayProcess::start(&env.program)?;
-    let error =
-        wait_blocking_error(&mut relay, &["SQLSTATE 22P05", "has a character that UTF-8 has not"]).await?;
+    let error = wait_blocking_error(&mut relay, &["SQLSTATE 22P05", "has no UTF-8 form"]).await?;
     assert_eq!(bodies::<2>(&env).await?, ["0", "1"]);
     // Wait longer than a service manager's restart delay. A restart would resend the first row.
     observe_for(Duration::from_secs(7)).await;
@@ -46,7 +45,7 @@ async fn relay_waits_at_an_unsendable_row_without_resending_earlier_rows() -> Re
     expect(&env.admin, "init --existing publish", 0).await?;
     assert_eq!(bodies::<3>(&env).await?, ["0", "1", "2"]);
     let rows = env.wait_states(&[("1", "parked")]).await?;
-    assert_eq!(rows[0]["detail"], "the column payload holds text that is no UTF-8");
+    assert_eq!(rows[0]["detail"], "the column payload is not valid UTF-8");
     env.expect_delivery().await
 }
 
@@ -70,7 +69,7 @@ async fn fix_is_printed_only_after_earlier_events_are_complete() -> Result<()> {
     let program = env.program.clone().set("retry.attempts", "2").set("retry.first_ms", "1000");
     let mut relay = RelayProcess::start(&program)?;
     let error =
-        wait_blocking_error(&mut relay, &["SQLSTATE 22P05", "all that came before is settled first"]).await?;
+        wait_blocking_error(&mut relay, &["SQLSTATE 22P05", "delivering all earlier events first"]).await?;
     env.wait_states(&[("0", "parked"), ("1", "parked")]).await?;
     env.queue.bind(env.name(), "#").await?;
     env.apply_fixes(&error).await?;
@@ -130,11 +129,11 @@ async fn second_relay_stays_on_standby_while_the_first_waits() -> Result<()> {
 async fn slot_advance_is_refused_while_earlier_events_are_outstanding() -> Result<()> {
     let env = unroutable_before_unsendable("early").await?;
     let mut relay = RelayProcess::start(&env.program.clone().set("retry.first_ms", "5000"))?;
-    relay.wait_log("all that came before is settled first", LIMIT).await?;
+    relay.wait_log("delivering all earlier events first", LIMIT).await?;
     let (found, _) = expect(&env.program, "doctor", 1).await?;
     ensure!(found.contains("PR-082") && !found.contains("slot advance"), "{found}");
     let (_, refused) = expect(&env.admin, "slot advance --to end --yes", 1).await?;
-    ensure!(refused.contains("wait until its log has the cure"), "{refused}");
+    ensure!(refused.contains("wait until the relay logs the command"), "{refused}");
     let moved = format!("select pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.name());
     env.execute(&moved).await?;
     write(&env, "'1'", "'2'", "null").await?;

@@ -6,9 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 pub(crate) struct Section(String);
 
 impl Section {
-    /// Finds a section by its heading.
-    pub(crate) fn of_manual(heading: &str) -> Result<Self> {
-        let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
+    /// Finds a section of a page in `docs/` by its heading.
+    pub(crate) fn find(page: &str, heading: &str) -> Result<Self> {
+        let manual = format!("{}/../../docs/{page}", env!("CARGO_MANIFEST_DIR"));
         let manual = std::fs::read_to_string(manual).context("read the manual")?;
         let title = format!("{heading}\n");
         let section = manual.split("\n## ").find(|section| section.starts_with(&title));

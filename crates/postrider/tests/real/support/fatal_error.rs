@@ -34,7 +34,7 @@ pub(crate) async fn wait_blocking_error(relay: &mut RelayProcess, phrases: &[&st
     relay.wait_log("  cure: ", LIMIT).await?;
     let error = parse(relay, relay.log_text(), phrases)?;
     ensure!(
-        error.text.contains("the relay waits, and goes on once the cure is carried out"),
+        error.text.contains("the relay waits, and continues once you run the command below"),
         "{}",
         error.text
     );
