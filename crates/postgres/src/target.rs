@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use postrider_relay::Template;
+
 /// The slot, the publication and the outbox tables of one relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayTarget {
@@ -16,6 +18,8 @@ pub struct RelayTarget {
     layout: Option<String>,
     filters: Vec<String>,
     payload: String,
+    id_column: String,
+    message_ids: Vec<Template>,
 }
 
 /// The requirement that message ids are UUIDs.
@@ -67,6 +71,8 @@ impl RelayTarget {
             layout: None,
             filters: Vec::new(),
             payload: String::new(),
+            id_column: String::new(),
+            message_ids: Vec::new(),
         })
     }
 
@@ -125,6 +131,16 @@ impl RelayTarget {
     #[must_use]
     pub fn with_payload(self, column: &str) -> RelayTarget {
         RelayTarget { payload: column.to_owned(), ..self }
+    }
+
+    /// Sets the id column and the `message.id` templates: that of the default message, then one per extra route.
+    #[must_use]
+    pub fn with_message_ids(self, column: &str, templates: Vec<Template>) -> RelayTarget {
+        RelayTarget { id_column: column.to_owned(), message_ids: templates, ..self }
+    }
+
+    pub(crate) fn message_ids(&self) -> (&str, &[Template]) {
+        (&self.id_column, &self.message_ids)
     }
 
     pub(crate) fn payload(&self) -> &String {

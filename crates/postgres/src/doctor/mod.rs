@@ -1,6 +1,7 @@
 //! The PostgreSQL checks of `postrider doctor`: problems that stop the relay, and risks for the future.
 
 mod hosts;
+mod message_ids;
 mod privileges;
 mod server_facts;
 mod settings;
@@ -99,6 +100,8 @@ pub enum FindingCode {
     SlotFilling,
     /// The slot retains more WAL than `max_slot_wal_keep_size`.
     SlotOverLimit,
+    /// Events of different outbox tables can get the same message id.
+    MessageIdCollision,
 }
 
 impl Admin {
@@ -146,6 +149,7 @@ impl Admin {
         }
         findings.extend(self.replication(target, &facts).await);
         findings.extend(facts.tables(target));
+        findings.extend(self.check_message_ids(target).await?);
         findings.extend(facts.settings());
         findings.extend(facts.transactions());
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

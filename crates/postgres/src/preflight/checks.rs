@@ -269,11 +269,13 @@ impl Inspection {
             ));
         }
         if !publication.insert {
+            // Other subscribers may rely on the operations that are already published.
+            let operations = [&["insert".to_owned()], &*publication.other_operations].concat().join(", ");
             return Err(fatal_problem(
                 Reason::PublicationWithoutInsert,
                 format!("the publication {name} does not publish inserts"),
                 "rows inserted in the meantime are not sent, even after the fix; insert them again",
-                vec![format!("alter publication {name} set (publish = 'insert')")],
+                vec![format!("alter publication {name} set (publish = '{operations}')")],
             ));
         }
         for (table, facts) in target.tables().iter().zip(&self.tables) {

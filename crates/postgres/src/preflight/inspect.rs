@@ -116,6 +116,9 @@ pub struct PublicationFacts {
     pub xmin_age: i64,
     /// It publishes inserts.
     pub insert: bool,
+    /// The other operations that it publishes: any of `update`, `delete` and `truncate`.
+    #[serde(default)]
+    pub other_operations: Vec<String>,
     /// It publishes the changes of partitions as those of their root.
     pub via_root: bool,
     /// It publishes stored generated columns; None before PostgreSQL 18, which is the first that can.
@@ -270,6 +273,8 @@ select jsonb_build_object(
     where s.slot_name = {slot}),
   'publication', (
     select jsonb_build_object('oid', p.oid::bigint, 'xmin_age', age(p.xmin),
+      'other_operations', array_remove(array[case when p.pubupdate then 'update' end,
+        case when p.pubdelete then 'delete' end, case when p.pubtruncate then 'truncate' end], null),
       'insert', p.pubinsert, 'via_root', p.pubviaroot, 'generated', to_jsonb(p) ->> 'pubgencols' = 's')
     from pg_publication p where p.pubname = {publication}),
   'tables', (

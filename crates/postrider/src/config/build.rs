@@ -8,8 +8,6 @@ use postrider_relay as relay;
 
 use crate::config::{Config, ConfigError, ExtraRoute, Message, MessageFormat, TableRoute, split_type_name};
 
-pub(crate) use target as subject;
-
 /// Returns the PostgreSQL connection settings.
 pub(crate) fn server(config: &Config) -> Result<Server, ConfigError> {
     let url =
@@ -29,6 +27,9 @@ pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let target = target.with_columns(mapping(config).required_columns());
     let target = target.with_uuids(uuids(config)).with_filters(config.outbox.filtered());
     let target = target.with_layout(config.outbox.layout.clone()).with_payload(&config.outbox.names.payload);
+    let routes = std::iter::once(config).chain(config.routes.iter().map(|route| &route.config));
+    let message_ids = routes.map(|route| route.message.id.clone()).collect();
+    let target = target.with_message_ids(&config.outbox.names.id, message_ids);
     Ok(if config.routes.is_empty() { target } else { target.with_further() })
 }
 
@@ -90,10 +91,9 @@ pub(crate) fn publisher(config: &Config) -> Result<postrider_rabbitmq::Settings,
 }
 
 /// Returns the settings of the relay's state machine.
-#[expect(clippy::unnecessary_wraps, reason = "the main loop builds all its settings with `?`")]
-pub(crate) fn relay(config: &Config) -> Result<relay::Settings, ConfigError> {
+pub(crate) fn relay(config: &Config) -> relay::Settings {
     let (rabbitmq, limits, retry) = (&config.rabbitmq, &config.limits, &config.retry);
-    Ok(relay::Settings {
+    relay::Settings {
         mapping: mapping(config),
         lanes: rabbitmq.lanes,
         window_events: rabbitmq.window_events,
@@ -110,7 +110,7 @@ pub(crate) fn relay(config: &Config) -> Result<relay::Settings, ConfigError> {
         retention: config.quarantine.retention,
         report_every: config.postgres.report_every,
         seed: fastrand::u64(..),
-    })
+    }
 }
 
 /// Returns the settings that map outbox rows to messages.

@@ -100,10 +100,10 @@ impl<S: EventSource> MainLoop<S> {
         health_state: Arc<HealthState>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, ConfigError> {
-        let (server, target) = (build::server(config)?, build::subject(config)?);
+        let (server, target) = (build::server(config)?, build::target(config)?);
         let publisher = build::publisher(config)?;
         Ok(Self {
-            relay: Relay::new(build::relay(config)?),
+            relay: Relay::new(build::relay(config)),
             source,
             session: SessionState::Starting,
             origin: Origin::default(),

@@ -108,7 +108,7 @@ findings! {
 19 NoReplicaIdentity "replica_identity" "warning" [FindingCode::NoReplicaIdentity]
     "A publication includes updates or deletes of an outbox table without a primary key, so PostgreSQL \
      rejects those statements."
-    "`alter publication … set (publish = 'insert')`, or a primary key"
+    "Add a primary key, or `alter table … replica identity full`"
 20 FullReplicaIdentity "replica_identity_full" "note" [FindingCode::FullReplicaIdentity]
     "An outbox table has an unnecessary `REPLICA IDENTITY FULL`, which writes every deleted row to the WAL \
      in full."
@@ -128,7 +128,7 @@ findings! {
     "`alter publication … add table`"
 25 PublicationWithoutInsert "publication_without_insert" "error" [FindingCode::Stop(Reason::PublicationWithoutInsert)]
     "The publication does not send inserts."
-    "`alter publication … set (publish = 'insert')`"
+    "Add `insert` to the publication's `publish` option."
 26 PublicationNarrowed "publication_narrowed" "error" [FindingCode::Stop(Reason::PublicationNarrowed)]
     "The publication has a row filter or a column list on an outbox table."
     "`alter publication … drop table`, `add table`"
@@ -211,6 +211,9 @@ findings! {
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
     "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
     "set up slot synchronization, and drop a former primary's own slot"
+59 MessageIdCollision "message_id_collision" "warning" [FindingCode::MessageIdCollision]
+    "Several outbox tables have independent numeric ids, so different events get the same `message_id`."
+    "`message.id = \"{schema}.{table}/{id}\"`, a shared sequence, or a `uuid` column"
 60 BrokerUnreachable "broker_unreachable" "error"
     "The broker is unreachable or closes the connection."
     "Start the broker, or correct the host in `rabbitmq.url`."

@@ -116,7 +116,7 @@ impl Replication {
         Ok(Self {
             session_server: server.clone(),
             server,
-            target: build::subject(config)?,
+            target: build::target(config)?,
             report_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,
             hold_only: false,

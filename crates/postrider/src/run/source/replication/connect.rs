@@ -62,6 +62,9 @@ impl Attempt {
         // A missing column is fatal only at startup. Later, the events that need it are quarantined.
         if !self.has_connected {
             inspection.check_columns(target)?;
+            for finding in admin.check_message_ids(target).await? {
+                warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
+            }
         }
         let holder = match inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
             Some(pid) => Some(pid),

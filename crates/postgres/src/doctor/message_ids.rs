@@ -1,0 +1,69 @@
+//! Detects outbox tables whose events can get the same message id, which an inbox would treat as duplicates.
+
+use std::collections::BTreeSet;
+
+use postrider_relay::Template;
+
+use super::{Finding, FindingCode, warning};
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::target::{RelayTarget, TableName};
+
+/// If column $3 of table $1.$2 is numeric, returns the source of its values: the `nextval` default, which several
+/// tables can share, or else the table itself.
+const ID_SOURCE: &str = "
+select coalesce(substring(pg_get_expr(d.adbin, d.adrelid) from '^nextval.*'), c.oid::text)
+from pg_class c
+join pg_namespace n on n.oid = c.relnamespace
+join pg_attribute a on a.attrelid = c.oid
+join pg_type t on t.oid = a.atttypid
+left join pg_attrdef d on d.adrelid = c.oid and d.adnum = a.attnum
+where n.nspname = $1 and c.relname = $2 and a.attname = $3 and t.typcategory = 'N'";
+
+impl Admin {
+    /// Returns a warning for each `message.id` template that can give rows of different tables the same id.
+    pub async fn check_message_ids(&self, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
+        if target.tables().len() < 2 {
+            return Ok(Vec::new());
+        }
+        let (column, templates) = target.message_ids();
+        let mut sources: Vec<(&TableName, String)> = Vec::new();
+        for table in target.tables() {
+            let parameters = [&*table.schema, &table.table, column];
+            let rows = self.query("inspect the id column", Operation::Relay, ID_SOURCE, &parameters).await?;
+            sources.extend(rows.first().map(|row| (table, row.get(0))));
+        }
+        let findings = templates.iter().enumerate().filter_map(|(route, template)| {
+            let tables = colliding_tables(&sources, template);
+            (!tables.is_empty()).then(|| finding(&Vec::from_iter(tables).join(", "), route, template))
+        });
+        Ok(findings.collect())
+    }
+}
+
+fn colliding_tables(sources: &[(&TableName, String)], template: &Template) -> BTreeSet<String> {
+    if !template.uses("id") || template.uses("position") {
+        return BTreeSet::new();
+    }
+    let distinguishes = |a: &TableName, b: &TableName| {
+        (template.uses("schema") && a.schema != b.schema) || (template.uses("table") && a.table != b.table)
+    };
+    let colliding = sources.iter().filter(|(table, source)| {
+        sources.iter().any(|(other, other_source)| source != other_source && !distinguishes(table, other))
+    });
+    colliding.map(|(table, _)| table.to_string()).collect()
+}
+
+/// `route` counts the `[[route]]` sections from 1. The default message is 0.
+fn finding(tables: &str, route: usize, template: &Template) -> Finding {
+    let scope = if route == 0 { String::new() } else { format!(" in [[route]] number {route}") };
+    let what =
+        format!("the tables {tables} number their rows independently, so their message ids collide{scope}");
+    let why =
+        "an inbox drops or parks the second event with an id; a shared sequence or a uuid column avoids this";
+    // A table prefix would break consumers that need a UUID.
+    let fix = (!template.to_string().contains("|uuid"))
+        .then(|| format!("set message.id = \"{{schema}}.{{table}}/{template}\"{scope}"));
+    warning(FindingCode::MessageIdCollision, what, why, fix.into_iter().collect())
+}
