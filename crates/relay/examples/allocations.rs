@@ -1,43 +1,43 @@
-//! How often memory is allocated for an event on its way through the core: from the row to the confirm.
+//! Counts the state machine's allocations per event, from the row to the confirm. It also shows how to drive [`Relay`].
 //!
 //! `cargo run --release -p postrider-relay --example allocations`
 
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use postrider_relay::quarantine::{Done, PositionPage, Work};
+use postrider_relay::quarantine::{Job, JobResult, PositionPage};
 use postrider_relay::{
-    Answer, Backoff, Broker, BrokerLimits, Checked, Effect, Frame, Lsn, MappingSettings, Now,
+    Backoff, Broker, BrokerLimits, CheckOutcome, Effect, Frame, Lsn, MappingSettings, Now, PublishResult,
     QuarantineScope, Relay, Settings, Unrouted, Verdict, WindowEnd,
 };
 
-/// Events that are measured, after as many that are not, and how many aggregates they belong to.
+/// The number of events in the warm-up and in each measurement.
 const EVENTS: u64 = 100_000;
 const AGGREGATES: u64 = 10_000;
 
 fn main() {
     let mut relay = Relay::new(settings());
-    relay.session(now(0));
-    relay.broker(now(0), Broker::Ready(BrokerLimits { frame_max: 131_072 }));
-    turn(&mut relay, 0);
-    relay.ingest(now(0), Frame::Change(relation())).expect("the table is described");
+    relay.on_session_start(now(0));
+    relay.on_broker_state(now(0), Broker::Ready(BrokerLimits { frame_max: 131_072 }));
+    run_effects(&mut relay, 0);
+    relay.on_frame(now(0), Frame::Change(relation())).expect("the table is described");
     let rows: Vec<Bytes> = (0..AGGREGATES).map(row).collect();
-    carry(&mut relay, &rows, 0);
-    report("", || carry(&mut relay, &rows, EVENTS));
-    relay.watch(true);
-    report(" while somebody watches events pass", || carry(&mut relay, &rows, 2 * EVENTS));
+    relay_events(&mut relay, &rows, 0);
+    report("", || relay_events(&mut relay, &rows, EVENTS));
+    relay.report_outcomes(true);
+    report(" with outcomes enabled", || relay_events(&mut relay, &rows, 2 * EVENTS));
 }
 
-fn report(when: &str, carry: impl FnOnce()) {
-    let counted = allocation_counter::measure(carry);
-    #[expect(clippy::cast_precision_loss, reason = "they are few")]
+fn report(when: &str, relay_events: impl FnOnce()) {
+    let counted = allocation_counter::measure(relay_events);
+    #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
     let (count, bytes) =
         (counted.count_total as f64 / EVENTS as f64, counted.bytes_total as f64 / EVENTS as f64);
-    println!("{count:.1} allocations an event, {bytes:.0} bytes{when}");
+    println!("{count:.1} allocations per event, {bytes:.0} bytes{when}");
 }
 
-/// Transactions of one row each, published and confirmed in windows as they come.
-fn carry(relay: &mut Relay, rows: &[Bytes], from: u64) {
+/// Feeds single-row transactions to the relay and publishes them in windows of 128.
+fn relay_events(relay: &mut Relay, rows: &[Bytes], from: u64) {
     for number in from..from + EVENTS {
         let (lsn, at) = (Lsn((number + 1) * 100), now(number));
         let row = &rows[usize::try_from(number % AGGREGATES).expect("an index")];
@@ -47,44 +47,44 @@ fn carry(relay: &mut Relay, rows: &[Bytes], from: u64) {
             Frame::Commit { commit_lsn: lsn, end_lsn: Lsn(lsn.0 + 1) },
         ];
         for frame in frames {
-            relay.ingest(at, frame).expect("the stream is in order");
+            relay.on_frame(at, frame).expect("the stream is in order");
         }
         if number % 128 == 127 {
-            turn(relay, number);
+            run_effects(relay, number);
         }
     }
-    turn(relay, from + EVENTS);
+    run_effects(relay, from + EVENTS);
 }
 
-/// Does what the relay wants done, and the broker confirms everything.
-fn turn(relay: &mut Relay, number: u64) {
+/// Executes all effects, acting as a broker that confirms everything.
+fn run_effects(relay: &mut Relay, number: u64) {
     let at = now(number);
     while let Some(effect) = relay.poll(at) {
         match effect {
             Effect::Publish(window) => {
                 let verdicts = vec![Verdict::Confirmed; window.messages.len()];
-                let answer =
-                    Answer { window: window.id, verdicts, end: WindowEnd::Complete, took: Duration::ZERO };
-                relay.answer(at, &answer);
+                let answer = PublishResult {
+                    window: window.id,
+                    verdicts,
+                    end: WindowEnd::Complete,
+                    took: Duration::ZERO,
+                };
+                relay.on_publish_result(at, &answer);
             }
-            Effect::Quarantine(id, work) => relay.quarantined(at, id, Some(done(&work))),
-            Effect::Check(id) => relay.checked(at, id, Checked::Sound),
-            Effect::Report(_)
-            | Effect::LeavePostgres
-            | Effect::Delivered(_)
-            | Effect::Outcomes(_)
-            | Effect::Notice(_) => {}
+            Effect::Quarantine(id, job) => relay.on_job_result(at, id, Some(job_result(&job))),
+            Effect::Check(id) => relay.on_slot_check(at, id, CheckOutcome::Sound),
+            _ => {}
         }
     }
 }
 
-fn done(work: &Work) -> Done {
-    match work {
-        Work::Open { .. } => {
+fn job_result(job: &Job) -> JobResult {
+    match job {
+        Job::Open { .. } => {
             let page = PositionPage { positions: Vec::new(), complete: true };
-            Done::Opened { parked: Vec::new(), undelivered: 0, released: false, page }
+            JobResult::Opened { parked: Vec::new(), undelivered: 0, released: false, page }
         }
-        Work::Prune { .. } => Done::Pruned { rows: 0, requests: 0, next: None },
+        Job::Prune { .. } => JobResult::Pruned { rows: 0, requests: 0, next: None },
         other => panic!("nothing is undeliverable: {other:?}"),
     }
 }
@@ -145,7 +145,7 @@ fn row(number: u64) -> Bytes {
     out.freeze()
 }
 
-/// Those of the configuration.
+/// The default configuration.
 fn settings() -> Settings {
     Settings {
         mapping: MappingSettings::default(),

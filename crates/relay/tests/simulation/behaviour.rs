@@ -1,13 +1,13 @@
-//! Single rules, each shown with a handful of frames and answers.
+//! Scripted tests of individual rules.
 
 mod canary;
+mod cancel_retry;
 mod channel;
 mod drain;
-mod further;
+mod env;
+mod extra_routes;
 mod hold;
 mod limits;
 mod order;
 mod quarantine;
-mod recall;
 mod routes;
-mod scene;

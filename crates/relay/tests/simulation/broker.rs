@@ -1,37 +1,37 @@
-//! The RabbitMQ of the simulation: windows on their way, what resolves of them, and what arrives too late.
+//! A simulated RabbitMQ that confirms, rejects, delays and loses messages at random.
 //!
-//! It knows nothing of the promise: what it stores and says is handed out, in its order, as [`Outcome`]s.
+//! It reports what it does as [`Outcome`]s, and leaves checking the guarantees to the oracle.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use postrider_relay::{
-    Answer, Broker as State, BrokerLimits, Message, Position, Verdict, Window, WindowEnd, WindowId,
+    Broker as State, BrokerLimits, Message, Position, PublishResult, Verdict, Window, WindowEnd, WindowId,
 };
 
-use crate::fate::Fate;
+use crate::faults::Faults;
 use crate::settings::COPIES;
-use crate::shop::aggregate;
 use crate::wal::{Event, ROUTES, event, route};
+use crate::workload::aggregate;
 
 pub(crate) const READY: State = State::Ready(BrokerLimits { frame_max: 131_072 });
 
-/// What others see of the broker.
+/// An observable action of the broker.
 pub(crate) enum Outcome {
     /// A message is in the queue.
     Stored(Event),
-    /// A message had nowhere to go.
+    /// A message was unroutable.
     Returned(Event),
-    /// The same of an event's first message, which another follows: it was stored, or had nowhere to go.
+    /// The first of an event's two messages was stored or returned.
     First(Event),
-    /// An answer, and the events that it confirms.
-    Answer(Answer, Vec<Event>),
-    /// How it is from now on.
+    /// A publish result and the events that it confirms.
+    PublishResult(PublishResult, Vec<Event>),
+    /// The connection changed its state.
     State(State),
 }
 
 /// A window at the broker.
-struct Flight {
+struct InFlight {
     window: Window,
     verdicts: Vec<Verdict>,
     stalled: bool,
@@ -39,9 +39,9 @@ struct Flight {
 
 pub(crate) struct Broker {
     state: State,
-    flights: Vec<Flight>,
-    /// Windows whose answer nobody waits for, whose messages may still arrive.
-    ghosts: Vec<Window>,
+    flights: Vec<InFlight>,
+    /// Windows that the relay has given up on. Their messages may still reach a queue.
+    abandoned: Vec<Window>,
     unrouted: BTreeSet<u32>,
     /// The aggregate whose messages close their channel.
     channel_killer: Option<u32>,
@@ -51,17 +51,24 @@ pub(crate) struct Broker {
 
 impl Broker {
     pub(crate) fn new(copies: bool) -> Self {
-        let (flights, ghosts) = (Vec::new(), Vec::new());
-        Self { state: State::Down, flights, ghosts, unrouted: BTreeSet::new(), channel_killer: None, copies }
+        let (flights, abandoned) = (Vec::new(), Vec::new());
+        Self {
+            state: State::Down,
+            flights,
+            abandoned,
+            unrouted: BTreeSet::new(),
+            channel_killer: None,
+            copies,
+        }
     }
 
-    /// Whether its event is settled with it.
+    /// Whether this is its event's last message.
     fn is_last(&self, message: &Message) -> bool {
         !self.copies || &*message.exchange == COPIES
     }
 
-    /// What this says of a message's event.
-    fn of(&self, message: &Message, outcome: impl FnOnce(Event) -> Outcome) -> Outcome {
+    /// Returns `outcome` for an event's last message, and [`Outcome::First`] otherwise.
+    fn outcome_for(&self, message: &Message, outcome: impl FnOnce(Event) -> Outcome) -> Outcome {
         let event = event(message.message_id());
         if self.is_last(message) { outcome(event) } else { Outcome::First(event) }
     }
@@ -69,7 +76,7 @@ impl Broker {
     pub(crate) fn take(&mut self, window: Window) {
         assert!(matches!(self.state, State::Ready(_)), "published to a broker that is not ready");
         let verdicts = vec![Verdict::Unanswered; window.messages.len()];
-        self.flights.push(Flight { window, verdicts, stalled: false });
+        self.flights.push(InFlight { window, verdicts, stalled: false });
         assert!(self.flights.iter().filter(|flight| !flight.stalled).count() <= 3, "more windows than lanes");
     }
 
@@ -77,23 +84,23 @@ impl Broker {
         !self.flights.is_empty()
     }
 
-    /// What has no answer yet: its window and its position.
+    /// The messages whose verdict the relay has not received.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (WindowId, Position)> {
-        self.flights.iter().flat_map(|Flight { window, verdicts, stalled }| {
-            // What a stalled window has resolved was told.
+        self.flights.iter().flat_map(|InFlight { window, verdicts, stalled }| {
+            // A stalled window has already reported the verdicts that it had.
             let awaited = move |verdict: &Verdict| !stalled || *verdict == Verdict::Unanswered;
             let messages = window.messages.iter().zip(verdicts);
             messages.filter(move |(_, v)| awaited(v)).map(|(message, _)| (window.id, message.position))
         })
     }
 
-    /// Works on one window at random.
-    pub(crate) fn work(&mut self, fate: &mut Fate) -> Vec<Outcome> {
+    /// Makes progress on one random window.
+    pub(crate) fn step(&mut self, faults: &mut Faults) -> Vec<Outcome> {
         let mut outcomes = Vec::new();
         if self.flights.is_empty() || !matches!(self.state, State::Ready(_)) {
             return outcomes;
         }
-        let at = fate.random.usize(..self.flights.len());
+        let at = faults.random.usize(..self.flights.len());
         let mut flight = self.flights.swap_remove(at);
         for at in 0..flight.window.messages.len() {
             if flight.verdicts[at] != Verdict::Unanswered {
@@ -101,134 +108,134 @@ impl Broker {
             }
             let message = &flight.window.messages[at];
             let event = event(message.message_id());
-            if self.channel_killer == Some(event.aggregate) && fate.faults {
-                self.close(fate, flight, &mut outcomes);
+            if self.channel_killer == Some(event.aggregate) && faults.enabled {
+                self.close(faults, flight, &mut outcomes);
                 return outcomes;
             }
-            match fate.random.u32(..if fate.faults { 40 } else { 1 }) {
-                // Its confirm is still to come.
-                1 => outcomes.push(self.of(message, Outcome::Stored)),
+            match faults.random.u32(..if faults.enabled { 40 } else { 1 }) {
+                // Stored, but not confirmed yet.
+                1 => outcomes.push(self.outcome_for(message, Outcome::Stored)),
                 2 => {
-                    fate.count("nack");
+                    faults.count("nack");
                     flight.verdicts[at] = Verdict::Nacked;
                 }
                 3 => {}
                 _ if self.unrouted.contains(&route(event)) => {
-                    fate.count("message returned");
-                    outcomes.push(self.of(message, Outcome::Returned));
+                    faults.count("message returned");
+                    outcomes.push(self.outcome_for(message, Outcome::Returned));
                     flight.verdicts[at] = Verdict::Returned { code: 312 };
                 }
                 _ => {
-                    outcomes.push(self.of(message, Outcome::Stored));
+                    outcomes.push(self.outcome_for(message, Outcome::Stored));
                     flight.verdicts[at] = Verdict::Confirmed;
                 }
             }
         }
-        outcomes.extend(self.settle(fate, flight));
+        outcomes.extend(self.maybe_answer(faults, flight));
         outcomes
     }
 
-    /// A message has closed its channel, or the connection with every window.
-    fn close(&mut self, fate: &mut Fate, flight: Flight, outcomes: &mut Vec<Outcome>) {
+    /// Closes the window's channel, or the whole connection.
+    fn close(&mut self, faults: &mut Faults, flight: InFlight, outcomes: &mut Vec<Outcome>) {
         let text = "no exchange".to_owned();
-        if fate.random.u32(..4) > 0 {
-            fate.count("channel closed");
+        if faults.random.u32(..4) > 0 {
+            faults.count("channel closed");
             let end = WindowEnd::ChannelClosed { code: 404, text };
             outcomes.push(self.answer(&flight.window, flight.verdicts, end));
             return;
         }
-        fate.count("connection closed by a message");
+        faults.count("connection closed by a message");
         let end = WindowEnd::ConnectionClosed { code: 501, text };
         outcomes.push(self.answer(&flight.window, flight.verdicts, end.clone()));
-        self.lose_connection(fate, outcomes, &end);
-        self.become_state(State::Down, outcomes);
+        self.lose_connection(faults, outcomes, &end);
+        self.set_state(State::Down, outcomes);
     }
 
-    fn settle(&mut self, fate: &mut Fate, mut flight: Flight) -> Option<Outcome> {
+    fn maybe_answer(&mut self, faults: &mut Faults, mut flight: InFlight) -> Option<Outcome> {
         if !flight.verdicts.contains(&Verdict::Unanswered) {
             return Some(self.answer(&flight.window, flight.verdicts, WindowEnd::Complete));
         }
-        if !flight.stalled && fate.random.bool() {
-            fate.count("window stalled");
+        if !flight.stalled && faults.random.bool() {
+            faults.count("window stalled");
             flight.stalled = true;
             let stalled = self.answer(&flight.window, flight.verdicts.clone(), WindowEnd::Stalled);
             self.flights.push(flight);
             return Some(stalled);
         }
-        if fate.random.u32(..4) == 0 {
-            fate.count("confirm overdue");
+        if faults.random.u32(..4) == 0 {
+            faults.count("confirm overdue");
             let overdue = self.answer(&flight.window, flight.verdicts, WindowEnd::Overdue);
-            self.ghosts.push(flight.window);
+            self.abandoned.push(flight.window);
             return Some(overdue);
         }
         self.flights.push(flight);
         None
     }
 
-    pub(crate) fn toggle(&mut self, fate: &mut Fate) -> Vec<Outcome> {
+    pub(crate) fn toggle(&mut self, faults: &mut Faults) -> Vec<Outcome> {
         let mut outcomes = Vec::new();
-        let state = match (self.state, fate.random.u32(..3)) {
+        let state = match (self.state, faults.random.u32(..3)) {
             (State::Ready(_) | State::Blocked, 0) => {
-                fate.count("broker down");
-                self.lose_connection(fate, &mut outcomes, &WindowEnd::Disconnected);
+                faults.count("broker down");
+                self.lose_connection(faults, &mut outcomes, &WindowEnd::Disconnected);
                 State::Down
             }
             (State::Ready(_), 1) => {
-                fate.count("broker blocked");
+                faults.count("broker blocked");
                 State::Blocked
             }
             _ => READY,
         };
-        self.become_state(state, &mut outcomes);
+        self.set_state(state, &mut outcomes);
         outcomes
     }
 
-    fn become_state(&mut self, state: State, outcomes: &mut Vec<Outcome>) {
+    fn set_state(&mut self, state: State, outcomes: &mut Vec<Outcome>) {
         self.state = state;
         outcomes.push(Outcome::State(state));
     }
 
-    /// Every window ends: what had resolved is told, or the answer is lost on the way.
-    fn lose_connection(&mut self, fate: &mut Fate, outcomes: &mut Vec<Outcome>, end: &WindowEnd) {
+    /// Ends all windows. Each result is either reported or lost.
+    fn lose_connection(&mut self, faults: &mut Faults, outcomes: &mut Vec<Outcome>, end: &WindowEnd) {
         for flight in std::mem::take(&mut self.flights) {
-            if fate.random.bool() {
+            if faults.random.bool() {
                 outcomes.push(self.answer(&flight.window, flight.verdicts, end.clone()));
             }
-            self.ghosts.push(flight.window);
+            self.abandoned.push(flight.window);
         }
     }
 
-    /// The relay is gone, and its connection with it.
+    /// Drops the connection because the relay crashed.
     pub(crate) fn lose_relay(&mut self) {
         self.state = State::Down;
-        self.ghosts.extend(std::mem::take(&mut self.flights).into_iter().map(|flight| flight.window));
+        self.abandoned.extend(std::mem::take(&mut self.flights).into_iter().map(|flight| flight.window));
     }
 
-    /// A message of a lost connection or a given-up window arrives after all.
-    pub(crate) fn ghost_arrives(&mut self, fate: &mut Fate) -> Vec<Outcome> {
-        if self.ghosts.is_empty() {
+    /// Delivers the messages of an abandoned window late.
+    pub(crate) fn deliver_abandoned(&mut self, faults: &mut Faults) -> Vec<Outcome> {
+        if self.abandoned.is_empty() {
             return Vec::new();
         }
-        let at = fate.random.usize(..self.ghosts.len());
-        let window = self.ghosts.swap_remove(at);
+        let at = faults.random.usize(..self.abandoned.len());
+        let window = self.abandoned.swap_remove(at);
         let routed = |message: &&Message| !self.unrouted.contains(&route(event(message.message_id())));
         let messages = window.messages.iter().filter(routed);
-        messages.map(|message| self.of(message, Outcome::Stored)).collect()
+        messages.map(|message| self.outcome_for(message, Outcome::Stored)).collect()
     }
 
-    pub(crate) fn rebind(&mut self, fate: &mut Fate) {
-        let route = fate.random.u32(..ROUTES);
+    pub(crate) fn rebind(&mut self, faults: &mut Faults) {
+        let route = faults.random.u32(..ROUTES);
         if !self.unrouted.remove(&route) {
             self.unrouted.insert(route);
         }
     }
 
-    pub(crate) fn choose_killer(&mut self, fate: &mut Fate) {
-        self.channel_killer = fate.random.bool().then(|| aggregate(&mut fate.random));
+    pub(crate) fn choose_killer(&mut self, faults: &mut Faults) {
+        self.channel_killer = faults.random.bool().then(|| aggregate(&mut faults.random));
     }
 
-    /// Every route has a queue, and no message closes anything.
-    pub(crate) fn mend(&mut self) {
+    /// Binds every route and stops closing channels.
+    pub(crate) fn repair(&mut self) {
         self.channel_killer = None;
         self.unrouted.clear();
     }
@@ -243,7 +250,7 @@ impl Broker {
         let confirmed =
             answered.filter(|(message, verdict)| **verdict == Verdict::Confirmed && self.is_last(message));
         let confirmed = confirmed.map(|(message, _)| event(message.message_id())).collect();
-        let answer = Answer { window: window.id, verdicts, end, took: Duration::from_millis(1) };
-        Outcome::Answer(answer, confirmed)
+        let answer = PublishResult { window: window.id, verdicts, end, took: Duration::from_millis(1) };
+        Outcome::PublishResult(answer, confirmed)
     }
 }

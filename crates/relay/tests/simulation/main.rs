@@ -1,37 +1,38 @@
-//! The whole relay against a simulated Postgres and a simulated broker, with seeded faults.
+//! Tests of the whole state machine: scripted cases (`behaviour`), corrupted input (`fuzz`), and a
+//! deterministic simulation of PostgreSQL and RabbitMQ with random faults.
 //!
-//! Every seed is one world. A failing seed is printed; `SIMULATION_SEED=n` replays that one alone, and
-//! `SIMULATION_SEEDS=n` runs another number of worlds.
+//! `SIMULATION_SEED=n` replays one seed of the simulation, and `SIMULATION_SEEDS=n` sets the number of seeds.
 
 mod behaviour;
 mod broker;
-mod fate;
-mod judge;
+mod faults;
+mod fuzz;
+mod oracle;
 mod quarantine;
 mod settings;
-mod shop;
 mod table;
 mod wal;
 mod watcher;
+mod workload;
 mod world;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 
-use fate::FAULTS;
+use faults::FAULTS;
 use world::World;
 
 const SEEDS: u64 = 4000;
 
-fn setting(name: &str) -> Option<u64> {
-    #[expect(clippy::disallowed_methods, reason = "this is the test's own setting, not the core's")]
+fn env_number(name: &str) -> Option<u64> {
+    #[expect(clippy::disallowed_methods, reason = "configures the test, not the state machine")]
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
 #[test]
-fn no_seeded_world_loses_reorders_or_repeats() {
-    let only = setting("SIMULATION_SEED");
-    let seeds = only.map_or(0..setting("SIMULATION_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+fn guarantees_hold_under_random_faults() {
+    let only = env_number("SIMULATION_SEED");
+    let seeds = only.map_or(0..env_number("SIMULATION_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
     let mut totals = BTreeMap::from_iter(FAULTS.map(|fault| (fault, 0u64)));
     for seed in seeds {
         let run = std::panic::catch_unwind(AssertUnwindSafe(|| World::new(seed).run()));
@@ -50,10 +51,10 @@ fn no_seeded_world_loses_reorders_or_repeats() {
     }
 }
 
-/// A failing seed is worth something only if it fails again.
+/// A failing seed can be debugged only if it is reproducible.
 #[test]
-fn a_seed_is_one_world() {
-    for seed in 0..SEEDS / 2 {
+fn the_simulation_is_deterministic() {
+    for seed in 0..env_number("SIMULATION_SEEDS").unwrap_or(SEEDS) / 2 {
         assert_eq!(World::new(seed).run(), World::new(seed).run(), "seed {seed}");
     }
 }

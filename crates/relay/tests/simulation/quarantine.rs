@@ -1,83 +1,83 @@
-//! The quarantine of the simulation: its table, the work under way on it, and the operator.
+//! Runs quarantine jobs over an unreliable connection, and simulates an operator.
 
 use std::sync::Arc;
 
-use postrider_relay::quarantine::{Done, Work, WorkId};
+use postrider_relay::quarantine::{Job, JobId, JobResult};
 use postrider_relay::{Lsn, Position};
 
-use crate::fate::Fate;
-use crate::judge::Judge;
+use crate::faults::Faults;
+use crate::oracle::Oracle;
 use crate::table::{State, Table};
 use crate::wal::{Command, Wal};
 
-/// The table, and one piece of work at a time.
+/// The table and the running job.
 #[derive(Default)]
 pub(crate) struct Quarantine {
     pub(crate) table: Table,
-    work: Option<(WorkId, Arc<Work>)>,
+    job: Option<(JobId, Arc<Job>)>,
 }
 
 impl Quarantine {
-    pub(crate) fn take(&mut self, id: WorkId, work: Arc<Work>) {
-        assert!(self.work.is_none(), "two pieces of work at once");
-        self.work = Some((id, work));
+    pub(crate) fn take(&mut self, id: JobId, job: Arc<Job>) {
+        assert!(self.job.is_none(), "two jobs run at once");
+        self.job = Some((id, job));
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.work.is_some()
+        self.job.is_some()
     }
 
-    /// The work under way comes to its end, or its connection does: then nobody is told.
-    pub(crate) fn end_work(
+    /// Ends the running job. The connection may fail before or after the commit.
+    pub(crate) fn finish_job(
         &mut self,
-        fate: &mut Fate,
-        judge: &Judge,
+        faults: &mut Faults,
+        oracle: &Oracle,
         slot: [Lsn; 2],
-    ) -> Option<(WorkId, Option<Done>)> {
-        let (id, work) = self.work.take()?;
-        let end = if fate.faults { fate.random.u32(..6) } else { 9 };
+    ) -> Option<(JobId, Option<JobResult>)> {
+        let (id, job) = self.job.take()?;
+        let end = if faults.enabled { faults.random.u32(..6) } else { 9 };
         if end == 0 {
-            fate.count("quarantine: work lost");
+            faults.count("quarantine: job failed");
             return Some((id, None));
         }
-        let done = self.perform(&work, fate, judge, slot);
+        let job_result = self.perform(&job, faults, oracle, slot);
         if end == 1 {
-            fate.count("quarantine: work done, and nobody told");
+            faults.count("quarantine: job committed, result lost");
             return Some((id, None));
         }
-        Some((id, Some(done)))
+        Some((id, Some(job_result)))
     }
 
-    /// Its connection ends with the session, before or after the commit.
-    pub(crate) fn end_session(&mut self, fate: &mut Fate, judge: &Judge, slot: [Lsn; 2]) {
-        if let Some((_, work)) = self.work.take()
-            && fate.random.bool()
+    /// Closes the connection. The running job may or may not have committed.
+    pub(crate) fn end_session(&mut self, faults: &mut Faults, oracle: &Oracle, slot: [Lsn; 2]) {
+        if let Some((_, job)) = self.job.take()
+            && faults.random.bool()
         {
-            self.perform(&work, fate, judge, slot);
+            self.perform(&job, faults, oracle, slot);
         }
     }
 
-    fn perform(&mut self, work: &Work, fate: &mut Fate, judge: &Judge, slot: [Lsn; 2]) -> Done {
-        match work {
-            Work::Delivered(positions) => {
+    fn perform(&mut self, job: &Job, faults: &mut Faults, oracle: &Oracle, slot: [Lsn; 2]) -> JobResult {
+        match job {
+            Job::Delivered(positions) => {
                 for at in positions {
-                    judge.marked_delivered(self.table.rows[at].event);
+                    oracle.marked_delivered(self.table.rows[at].event);
                 }
-                fate.count("quarantine: row delivered");
+                faults.count("quarantine: row delivered");
             }
-            Work::Positions { .. } => fate.count("quarantine: position page turned"),
+            Job::Positions { .. } => faults.count("quarantine: next position page"),
             _ => {}
         }
-        // Small pages, so that they are turned.
-        let small = |most: usize| most.min(5);
-        let work = match work {
-            Work::Open { positions } => Work::Open { positions: small(*positions) },
-            Work::Positions { after, positions } => {
-                Work::Positions { after: *after, positions: small(*positions) }
+        // Small pages exercise the paging.
+        let small = |max: usize| max.min(5);
+        let job = match job {
+            Job::Open { positions } => Job::Open { positions: small(*positions) },
+            Job::Positions { after, positions } => {
+                Job::Positions { after: *after, positions: small(*positions) }
             }
-            Work::Page { busy, busy_rows, rows, bytes } => {
+            Job::Page { busy, busy_rows, rows, bytes } => {
                 let (busy, busy_rows) = (busy.clone(), busy_rows.clone());
-                Work::Page { busy, busy_rows, rows: small(*rows), bytes: *bytes }
+                Job::Page { busy, busy_rows, rows: small(*rows), bytes: *bytes }
             }
             other => other.clone(),
         };
@@ -86,58 +86,58 @@ impl Quarantine {
             rows.map(|(at, _)| *at).collect()
         };
         let before = released(&self.table);
-        let done = self.table.perform(&work, slot);
-        if matches!(work, Work::Park(_) | Work::Discard(_)) {
+        let job_result = self.table.perform(&job, slot);
+        if matches!(job, Job::Park(_) | Job::Discard(_)) {
             let after = released(&self.table);
             for at in before.iter().filter(|at| !after.contains(at)) {
-                fate.count("quarantine: row taken back");
-                judge.taken_back(self.table.rows[at].event);
+                faults.count("quarantine: retry cancelled");
+                oracle.retry_cancelled(self.table.rows[at].event);
             }
         }
-        if matches!(done, Done::Pruned { rows: 1.., .. }) {
-            fate.count("quarantine: row deleted");
+        if matches!(job_result, JobResult::Pruned { rows: 1.., .. }) {
+            faults.count("quarantine: row deleted");
         }
-        done
+        job_result
     }
 }
 
-/// Asks for rows, through the log.
+/// Submits requests through the WAL.
 #[derive(Default)]
 pub(crate) struct Operator {
     requests: u32,
 }
 
 impl Operator {
-    /// Asks for a row, or for all.
-    pub(crate) fn ask(&mut self, fate: &mut Fate, table: &Table, wal: &mut Wal) {
+    /// Submits a random request for one row or for all.
+    pub(crate) fn ask(&mut self, faults: &mut Faults, table: &Table, wal: &mut Wal) {
         let of = |state: State| -> Vec<Position> {
             let rows = table.rows.iter().filter(|(_, row)| row.state == state);
             rows.map(|(at, _)| *at).collect()
         };
-        // They are not released for long.
+        // Released rows are rare, so they take priority.
         let released = of(State::Released);
         let state = if released.is_empty() { State::Parked } else { State::Released };
         let rows = if released.is_empty() { of(State::Parked) } else { released };
         if rows.is_empty() {
             return;
         }
-        let all = fate.random.bool();
-        let one = rows[fate.random.usize(..rows.len())];
+        let all = faults.random.bool();
+        let one = rows[faults.random.usize(..rows.len())];
         let positions = if all { rows } else { vec![one] };
-        let verb = match (state, fate.random.u32(..4)) {
+        let verb = match (state, faults.random.u32(..4)) {
             (State::Released, 0..2) => {
-                fate.count("quarantine: discard of what is being sent");
+                faults.count("quarantine: discard during a retry");
                 "discard"
             }
             (State::Released, _) => "park",
             (_, 0) => "discard",
             _ => "retry",
         };
-        self.request(verb, &positions, fate, wal);
+        self.request(verb, &positions, faults, wal);
     }
 
-    /// Gives up what can never be sent, and then has the rest sent again.
-    pub(crate) fn clear(&mut self, fate: &mut Fate, table: &Table, wal: &mut Wal) {
+    /// Discards the unmappable rows or, if there are none, retries the rest.
+    pub(crate) fn clear(&mut self, faults: &mut Faults, table: &Table, wal: &mut Wal) {
         let parked = |refused: bool| {
             let rows = table.rows.iter();
             let rows = rows.filter(|(_, row)| row.state == State::Parked && row.refused == refused);
@@ -145,17 +145,17 @@ impl Operator {
         };
         let (refused, parked) = (parked(true), parked(false));
         if !refused.is_empty() {
-            self.request("discard", &refused, fate, wal);
+            self.request("discard", &refused, faults, wal);
         } else if !parked.is_empty() {
-            self.request("retry", &parked, fate, wal);
+            self.request("retry", &parked, faults, wal);
         }
     }
 
-    fn request(&mut self, verb: &'static str, positions: &[Position], fate: &mut Fate, wal: &mut Wal) {
-        fate.count(match verb {
-            "retry" => "quarantine: retry asked",
-            "park" => "quarantine: park asked",
-            _ => "quarantine: discard asked",
+    fn request(&mut self, verb: &'static str, positions: &[Position], faults: &mut Faults, wal: &mut Wal) {
+        faults.count(match verb {
+            "retry" => "quarantine: retry requested",
+            "park" => "quarantine: park requested",
+            _ => "quarantine: discard requested",
         });
         self.requests += 1;
         wal.commit_with(Vec::new(), Some(Command::new(self.requests, verb, positions)));

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use postrider_relay::{Backoff, Further, MappingSettings, QuarantineScope, Settings, Unrouted};
+use postrider_relay::{Backoff, ExtraRoute, MappingSettings, QuarantineScope, Settings, Unrouted};
 
-/// Where events go as well, in some worlds.
+/// The exchange of the extra route that some runs use.
 pub(crate) const COPIES: &str = "copies";
 
 pub(crate) fn settings(seed: u64) -> Settings {
@@ -29,7 +29,7 @@ pub(crate) fn settings(seed: u64) -> Settings {
     }
 }
 
-/// Those of one world.
+/// Random settings for one run.
 pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
     let scopes = [QuarantineScope::Key, QuarantineScope::Key, QuarantineScope::Event, QuarantineScope::Halt];
     let unrouted = [Unrouted::Key, Unrouted::Key, Unrouted::Event, Unrouted::Accept];
@@ -45,9 +45,9 @@ pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
     }
 }
 
-/// A further route for every event.
-pub(crate) fn copies() -> Further {
+/// An extra route that matches every event.
+pub(crate) fn copies() -> ExtraRoute {
     let exchange = COPIES.parse().expect("a name is a template");
     let mapping = MappingSettings { exchange, ..MappingSettings::default() };
-    Further { events: Vec::new(), instead: false, mapping }
+    ExtraRoute { events: Vec::new(), instead: false, mapping }
 }

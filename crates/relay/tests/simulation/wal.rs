@@ -1,4 +1,4 @@
-//! The Postgres of the simulation: a log of transactions, a slot, and a walsender.
+//! A simulated PostgreSQL: a WAL of transactions, a slot and a walsender.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use postrider_relay::{Frame, Lsn, Position};
@@ -18,13 +18,13 @@ pub(crate) struct Transaction {
     pub(crate) end_lsn: Lsn,
     /// `None` is a row of another kind: an UPDATE, or an INSERT into another table.
     pub(crate) rows: Vec<Option<Event>>,
-    /// Behind its rows, an operator's request.
+    /// An operator's request that follows the rows.
     pub(crate) command: Option<Command>,
     /// Committed while the publication did not cover the table: the server skips it.
     pub(crate) skipped: bool,
 }
 
-/// A row of the table of commands.
+/// A row of `postrider.command`.
 #[derive(Clone, Debug)]
 pub(crate) struct Command {
     pub(crate) id: u32,
@@ -33,7 +33,6 @@ pub(crate) struct Command {
 }
 
 impl Command {
-    /// Asks for these rows.
     pub(crate) fn new(id: u32, verb: &'static str, positions: &[Position]) -> Self {
         let positions: Vec<_> = positions.iter().map(|at| format!("\"{at}\"")).collect();
         let argument = format!("{{\"slot\": \"postrider\", \"positions\": [{}]}}", positions.join(", "));
@@ -41,14 +40,14 @@ impl Command {
     }
 }
 
-/// The log and the slot on it.
+/// The WAL and the slot's position in it.
 #[derive(Debug, Default)]
 pub(crate) struct Wal {
     pub(crate) transactions: Vec<Transaction>,
     pub(crate) end: u64,
-    /// What the server has been told.
+    /// The acknowledged position.
     pub(crate) reported: Lsn,
-    /// What of it survives a crash of the server.
+    /// The position that survives a server crash.
     pub(crate) persisted: Lsn,
     pub(crate) covered: bool,
 }
@@ -58,7 +57,7 @@ impl Wal {
         Self { end: 100, covered: true, ..Self::default() }
     }
 
-    /// Something else is written.
+    /// Writes WAL that is unrelated to the outbox.
     pub(crate) fn noise(&mut self, bytes: u64) {
         self.end += bytes;
     }
@@ -80,11 +79,11 @@ impl Wal {
         });
     }
 
-    /// Covers the table from now on; the events skipped until then are forgotten, and returned.
+    /// Adds the outbox to the publication again. Removes and returns the events that were skipped meanwhile.
     pub(crate) fn cover_again(&mut self) -> Vec<Event> {
         let mut skipped = Vec::new();
         for transaction in self.transactions.iter_mut().filter(|transaction| transaction.skipped) {
-            assert!(transaction.commit_lsn >= self.reported, "a skipped event was passed over");
+            assert!(transaction.commit_lsn >= self.reported, "a skipped event was acknowledged");
             skipped.extend(std::mem::take(&mut transaction.rows).into_iter().flatten());
             transaction.command = None;
             transaction.skipped = false;
@@ -93,14 +92,14 @@ impl Wal {
         skipped
     }
 
-    /// The event at this position, without its poison.
+    /// The event at this position, with `poison` cleared.
     pub(crate) fn event_at(&self, position: Position) -> Option<Event> {
         let transaction = self.transactions.iter().find(|one| one.commit_lsn == position.commit_lsn)?;
         let event = transaction.rows.get(position.index as usize)?.as_ref()?;
         Some(Event { poison: false, ..*event })
     }
 
-    /// Which transactions a session that starts now is sent.
+    /// The index of the first transaction that a new session receives.
     pub(crate) fn first_unreported(&self) -> usize {
         self.transactions.iter().take_while(|transaction| transaction.end_lsn <= self.reported).count()
     }
@@ -110,7 +109,7 @@ impl Wal {
 #[derive(Debug)]
 pub(crate) struct Walsender {
     transaction: usize,
-    /// 0: its begin is next; n: its row n - 1; behind the last row: its commit.
+    /// The next frame of the transaction: 0 is its begin, then come its rows, then its commit.
     step: usize,
     described: bool,
     commands: bool,
@@ -245,7 +244,7 @@ fn row(relation: u32, columns: &[Option<String>]) -> Bytes {
     frame.freeze()
 }
 
-/// From this aggregate on rows name an exchange of their own.
+/// Aggregates with this id or higher override the exchange.
 pub(crate) const ELSEWHERE: u32 = 90_000;
 
 /// Several aggregates share a route.

@@ -1,36 +1,36 @@
-//! One seeded world: its parts, the step, and the time.
+//! One simulation run: a relay and its simulated peers, advanced by random steps on a virtual clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_relay::{
-    CheckId, Checked, Effect, Frame, Lsn, Notice, Now, QuarantineScope, Relay, Settings, Window,
+    CheckId, CheckOutcome, Effect, Frame, Lsn, Notice, Now, QuarantineScope, Relay, Settings, Window,
 };
 
 use crate::broker::{Broker, Outcome};
-use crate::fate::Fate;
-use crate::judge::Judge;
+use crate::faults::Faults;
+use crate::oracle::Oracle;
 use crate::quarantine::{Operator, Quarantine};
 use crate::settings::seeded;
-use crate::shop::Shop;
 use crate::table::Row;
 use crate::wal::{Wal, Walsender};
 use crate::watcher::Watcher;
+use crate::workload::Workload;
 
 pub(crate) struct World {
-    fate: Fate,
+    faults: Faults,
     now: Duration,
     settings: Settings,
     relay: Relay,
-    shop: Shop,
+    workload: Workload,
     wal: Wal,
     walsender: Option<Walsender>,
-    /// A check under way, and whether it has found the publication sound.
+    /// The running slot check, and whether the publication covered the outbox when it started.
     check: Option<(CheckId, bool)>,
     broker: Broker,
     quarantine: Quarantine,
     operator: Operator,
-    judge: Judge,
+    oracle: Oracle,
     watcher: Watcher,
 }
 
@@ -38,69 +38,70 @@ impl World {
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let settings = seeded(&mut random);
-        // What can never be sent holds a relay that halts for ever.
-        let shop = Shop::new(&mut random, settings.scope != QuarantineScope::Halt);
+        // Under `halt`, an unmappable row would stop the relay forever.
+        let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
         Self {
-            fate: Fate::new(random),
+            faults: Faults::new(random),
             now: Duration::ZERO,
             relay: watched(settings.clone()),
-            shop,
+            workload,
             wal: Wal::new(),
             walsender: None,
             check: None,
             broker: Broker::new(!settings.mapping.further.is_empty()),
             quarantine: Quarantine::default(),
             operator: Operator::default(),
-            judge: Judge::new(seed, settings.clone()),
+            oracle: Oracle::new(seed, settings.clone()),
             watcher: Watcher::default(),
             settings,
         }
     }
 
-    /// Lives through the faults, then without them until nothing is owed; what happened is returned.
+    /// Runs with faults, then without them until all events are complete. Returns how often each fault
+    /// occurred.
     pub(crate) fn run(mut self) -> BTreeMap<&'static str, u64> {
-        for _ in 0..self.fate.random.usize(50..600) {
+        for _ in 0..self.faults.random.usize(50..600) {
             self.step();
-            self.act();
+            self.run_effects();
         }
-        self.calm();
+        self.run_without_faults();
         self.prune();
         let end = self.relay.snapshot(self.now());
-        self.judge.end(&end, &self.wal, &self.quarantine.table);
+        self.oracle.end(&end, &self.wal, &self.quarantine.table);
         self.watcher.end(&end.counters);
         if end.counters.stored_before > 0 {
-            self.fate.count("quarantine: event read again, paid by its row");
+            self.faults.count("quarantine: event read again and found stored");
         }
-        self.fate.counts
+        self.faults.counts
     }
 
     fn step(&mut self) {
-        self.now += Duration::from_micros(self.fate.random.u64(..2000));
-        match self.fate.random.u32(..1000) {
-            0..250 if self.shop.is_quiet && self.fate.random.u32(..8) > 0 => {}
+        self.now += Duration::from_micros(self.faults.random.u64(..2000));
+        match self.faults.random.u32(..1000) {
+            0..250 if self.workload.is_quiet && self.faults.random.u32(..8) > 0 => {}
             0..250 => self.write(),
             250..600 => self.stream(),
-            600..850 => self.broker_works(),
-            850..875 => self.check_ends(),
-            875..900 => self.work_ends(),
+            600..850 => self.step_broker(),
+            850..875 => self.finish_check(),
+            875..900 => self.finish_job(),
             900..925 => self.keepalive(),
             925..935 => self.wal.noise(500),
             935..950 => {
-                let outcomes = self.broker.toggle(&mut self.fate);
-                self.hear(outcomes);
+                let outcomes = self.broker.toggle(&mut self.faults);
+                self.on_broker_outcomes(outcomes);
             }
             950..960 => self.cut(),
             960..967 => self.crash(),
             967..975 => self.server_checkpoints(),
-            975..980 => self.broker.rebind(&mut self.fate),
+            975..980 => self.broker.rebind(&mut self.faults),
             980..984 => self.alter_publication(),
             984..988 => {
-                let outcomes = self.broker.ghost_arrives(&mut self.fate);
-                self.hear(outcomes);
+                let outcomes = self.broker.deliver_abandoned(&mut self.faults);
+                self.on_broker_outcomes(outcomes);
             }
-            988..990 => self.broker.choose_killer(&mut self.fate),
-            990..996 => self.operator.ask(&mut self.fate, &self.quarantine.table, &mut self.wal),
-            _ => self.now += Duration::from_millis(self.fate.random.u64(..40_000)),
+            988..990 => self.broker.choose_killer(&mut self.faults),
+            990..996 => self.operator.ask(&mut self.faults, &self.quarantine.table, &mut self.wal),
+            _ => self.now += Duration::from_millis(self.faults.random.u64(..40_000)),
         }
     }
 
@@ -108,66 +109,67 @@ impl World {
         Now { mono: self.now, unix_us: i64::try_from(self.now.as_micros()).unwrap() }
     }
 
-    /// Does what the relay wants done.
-    fn act(&mut self) {
+    /// Executes the relay's effects.
+    fn run_effects(&mut self) {
         while let Some(effect) = self.relay.poll(self.now()) {
             match effect {
                 Effect::Publish(window) => self.publish(window),
                 Effect::Check(id) => self.check = Some((id, self.wal.covered)),
                 Effect::Report(watermark) => self.report(watermark.lsn()),
                 Effect::LeavePostgres => self.end_session(),
-                // Without a session there is no connection to do it on.
+                // The quarantine connection exists only during a session.
                 Effect::Quarantine(..) if self.walsender.is_none() => {}
-                Effect::Quarantine(id, work) => self.quarantine.take(id, work),
-                Effect::Notice(Notice::Held { .. }) => self.fate.count("poison held"),
+                Effect::Quarantine(id, job) => self.quarantine.take(id, job),
+                Effect::Notice(Notice::Held { .. }) => self.faults.count("poison held"),
                 Effect::Notice(Notice::Quarantined { position, .. }) => {
-                    self.fate.count("poison quarantined");
-                    self.judge.condemned(self.wal.event_at(position));
+                    self.faults.count("poison quarantined");
+                    self.oracle.quarantined(self.wal.event_at(position));
                 }
                 Effect::Notice(Notice::PutBack { reason, .. }) => {
-                    self.fate.count("quarantine: row put back");
+                    self.faults.count("quarantine: row put back");
                     *self.watcher.put_back.entry(reason).or_default() += 1;
                 }
-                Effect::Outcomes(outcomes) => self.watcher.see(&outcomes),
+                Effect::Outcomes(outcomes) => self.watcher.record(&outcomes),
                 Effect::Delivered(_) | Effect::Notice(_) => {}
             }
         }
     }
 
     fn publish(&mut self, window: Window) {
-        self.judge.published(&window, &self.quarantine.table);
+        self.oracle.published(&window, &self.quarantine.table);
         self.broker.take(window);
     }
 
     fn report(&mut self, position: Lsn) {
-        self.judge.reported(position, &self.wal, &self.quarantine.table);
+        self.oracle.reported(position, &self.wal, &self.quarantine.table);
         self.wal.reported = self.wal.reported.max(position);
     }
 
     fn write(&mut self) {
-        let rows = self.shop.rows(&mut self.fate.random);
+        let rows = self.workload.rows(&mut self.faults.random);
         self.wal.commit(rows);
     }
 
     fn stream(&mut self) {
         if self.walsender.is_none() {
             self.walsender = Some(Walsender::start(&self.wal));
-            self.judge.new_session();
-            self.relay.session(self.now());
+            self.oracle.new_session();
+            self.relay.on_session_start(self.now());
         }
-        for _ in 0..self.fate.random.usize(1..40) {
+        for _ in 0..self.faults.random.usize(1..40) {
             if !self.relay.accepting() {
-                self.fate.count("limit full");
-                // It may wait for the quarantine to be read, without which little would ever happen.
-                if self.fate.random.bool() {
-                    self.work_ends();
+                self.faults.count("limit full");
+                // The relay may be waiting for its quarantine index. Without this, most runs would make
+                // little progress.
+                if self.faults.random.bool() {
+                    self.finish_job();
                 }
                 return;
             }
             let Some(frame) = self.walsender.as_mut().and_then(|walsender| walsender.next(&self.wal)) else {
                 return;
             };
-            self.relay.ingest(self.now(), frame).expect("the stream is in order");
+            self.relay.on_frame(self.now(), frame).expect("the stream is in order");
             let events = self.relay.snapshot(self.now()).in_flight_events;
             assert!(events <= self.settings.in_flight_events, "{events} in flight are over the limit");
         }
@@ -176,74 +178,78 @@ impl World {
     fn keepalive(&mut self) {
         let Some(walsender) = &self.walsender else { return };
         let (wal_end, fault) = if walsender.inside() {
-            // Adversarial: it names the end of what is only half sent.
+            // The worst case: the keepalive names the end of a half-sent transaction.
             (walsender.sending(&self.wal), Some("keepalive inside a transaction"))
-        } else if self.fate.random.u32(..4) == 0 {
-            (Lsn(self.fate.random.u64(..=walsender.sent(&self.wal).0)), Some("stale keepalive"))
+        } else if self.faults.random.u32(..4) == 0 {
+            (Lsn(self.faults.random.u64(..=walsender.sent(&self.wal).0)), Some("stale keepalive"))
         } else {
-            let owing = self.relay.snapshot(self.now()).oldest.is_some();
-            (walsender.sent(&self.wal), owing.then_some("keepalive while owing"))
+            let has_pending = self.relay.snapshot(self.now()).oldest.is_some();
+            (walsender.sent(&self.wal), has_pending.then_some("keepalive with outstanding events"))
         };
         if let Some(fault) = fault {
-            self.fate.count(fault);
+            self.faults.count(fault);
         }
         let keepalive = Frame::Keepalive { wal_end, reply_requested: false };
-        self.relay.ingest(self.now(), keepalive).expect("a keepalive fits anywhere");
+        self.relay.on_frame(self.now(), keepalive).expect("a keepalive fits anywhere");
     }
 
-    fn broker_works(&mut self) {
-        let outcomes = self.broker.work(&mut self.fate);
-        self.hear(outcomes);
+    fn step_broker(&mut self) {
+        let outcomes = self.broker.step(&mut self.faults);
+        self.on_broker_outcomes(outcomes);
     }
 
-    /// The judge sees what is stored, and the relay hears what is said.
-    fn hear(&mut self, outcomes: impl IntoIterator<Item = Outcome>) {
+    /// Reports what the broker stored to the oracle, and its responses to the relay.
+    fn on_broker_outcomes(&mut self, outcomes: impl IntoIterator<Item = Outcome>) {
         for outcome in outcomes {
             match outcome {
                 Outcome::Stored(event) => {
-                    self.judge.stored(event, &self.quarantine.table, &mut self.fate);
+                    self.oracle.stored(event, &self.quarantine.table, &mut self.faults);
                 }
-                Outcome::Returned(event) => self.judge.returned(event),
-                Outcome::First(event) => self.judge.first(event),
-                Outcome::State(state) => self.relay.broker(self.now(), state),
-                Outcome::Answer(answer, confirmed) => {
+                Outcome::Returned(event) => self.oracle.returned(event),
+                Outcome::First(event) => self.oracle.first(event),
+                Outcome::State(state) => self.relay.on_broker_state(self.now(), state),
+                Outcome::PublishResult(answer, confirmed) => {
                     let before = self.relay.snapshot(self.now()).counters;
-                    self.relay.answer(self.now(), &answer);
+                    self.relay.on_publish_result(self.now(), &answer);
                     let after = self.relay.snapshot(self.now()).counters;
                     if after.unrouted > before.unrouted {
-                        self.fate.count("message returned and accepted");
+                        self.faults.count("message returned and accepted");
                     }
                     if after.dead_answers > before.dead_answers {
-                        self.fate.count("answer after its window was void");
+                        self.faults.count("result from an earlier session");
                     } else {
-                        self.judge.confirmed(confirmed);
+                        self.oracle.confirmed(confirmed);
                     }
                 }
             }
         }
     }
 
-    fn work_ends(&mut self) {
+    fn finish_job(&mut self) {
         let slot = self.slot();
-        let end = self.quarantine.end_work(&mut self.fate, &self.judge, slot);
-        self.judge.awaited(self.broker.awaited(), &self.quarantine.table);
-        if let Some((id, done)) = end {
-            self.relay.quarantined(self.now(), id, done);
+        let end = self.quarantine.finish_job(&mut self.faults, &self.oracle, slot);
+        self.oracle.awaited(self.broker.awaited(), &self.quarantine.table);
+        if let Some((id, job_result)) = end {
+            self.relay.on_job_result(self.now(), id, job_result);
         }
     }
 
-    fn check_ends(&mut self) {
+    fn finish_check(&mut self) {
         let Some((id, covered)) = self.check.take() else { return };
         if !covered {
-            // The shell stops the relay; the operator mends the publication and starts again.
-            self.mend_publication();
+            // The main loop exits, and an operator fixes the publication and restarts the relay.
+            self.fix_publication();
             return;
         }
-        let unreachable = self.fate.faults && self.fate.random.u32(..8) == 0;
+        let unreachable = self.faults.enabled && self.faults.random.u32(..8) == 0;
         if unreachable {
-            self.fate.count("check unreachable");
+            self.faults.count("check unreachable");
         }
-        self.relay.checked(self.now(), id, if unreachable { Checked::Unreachable } else { Checked::Sound });
+        self.relay.on_slot_check(
+            self.now(),
+            id,
+            if unreachable { CheckOutcome::Unreachable } else { CheckOutcome::Sound },
+        );
     }
 
     fn alter_publication(&mut self) {
@@ -251,121 +257,121 @@ impl World {
             return;
         }
         self.wal.covered = false;
-        self.fate.count("publication altered, events skipped");
+        self.faults.count("publication altered, events skipped");
         self.write();
-        // With a check still under way that has seen nothing of it.
+        // A check that started before the change may still be running.
         self.stream();
         self.keepalive();
     }
 
-    /// Events skipped are not in the promise once the operator knows.
-    fn mend_publication(&mut self) {
+    /// The operator now knows about the skipped events, so the oracle no longer expects them.
+    fn fix_publication(&mut self) {
         for event in self.wal.cover_again() {
-            self.judge.skipped(event);
+            self.oracle.skipped(event);
         }
         self.crash();
     }
 
     fn server_checkpoints(&mut self) {
-        if self.fate.random.bool() {
+        if self.faults.random.bool() {
             self.wal.persisted = self.wal.reported;
             return;
         }
-        self.fate.count("crash of the server, slot position lost");
+        self.faults.count("crash of the server, slot position lost");
         self.end_session();
         self.wal.reported = self.wal.persisted;
     }
 
     fn cut(&mut self) {
         if self.walsender.is_some() {
-            self.fate.count("rolled over by a new session");
+            self.faults.count("session restarted");
             self.end_session();
         }
     }
 
-    /// What is settled is deleted once the slot cannot come back to it, and none of it is sent again.
+    /// Checks that finished quarantine rows are pruned once the slot has passed them, and are not sent again.
     fn prune(&mut self) {
         self.wal.persisted = self.wal.reported;
         self.end_session();
         self.stream();
-        self.act();
+        self.run_effects();
         while self.quarantine.is_busy() {
-            self.work_ends();
-            self.act();
+            self.finish_job();
+            self.run_effects();
         }
         let left = self.quarantine.table.rows.iter().find(|(_, row)| !row.deleted);
-        assert!(left.is_none(), "{left:?} is kept for ever");
+        assert!(left.is_none(), "{left:?} was never pruned");
         self.wal.reported = self.wal.persisted;
         self.cut();
         self.stream();
-        self.act();
+        self.run_effects();
     }
 
     fn end_session(&mut self) {
         self.walsender = None;
         self.check = None;
         let slot = self.slot();
-        self.quarantine.end_session(&mut self.fate, &self.judge, slot);
+        self.quarantine.end_session(&mut self.faults, &self.oracle, slot);
     }
 
-    /// Where it stands, and where a crash of the server puts it.
+    /// The slot's current position, and the persisted one to which a server crash resets it.
     fn slot(&self) -> [Lsn; 2] {
         [self.wal.reported, self.wal.persisted]
     }
 
     fn crash(&mut self) {
-        self.fate.count("crash of the relay");
+        self.faults.count("crash of the relay");
         self.end_session();
-        self.settings.seed = self.fate.random.u64(..);
+        self.settings.seed = self.faults.random.u64(..);
         self.relay = watched(self.settings.clone());
         self.watcher = Watcher::default();
         self.broker.lose_relay();
-        self.judge.new_session();
+        self.oracle.new_session();
     }
 
-    /// Everything works again, for as long as it takes; what is in quarantine is sent again, or given up.
-    fn calm(&mut self) {
-        self.fate.faults = false;
-        self.broker.mend();
+    /// Stops all faults, and runs until every event is delivered or discarded.
+    fn run_without_faults(&mut self) {
+        self.faults.enabled = false;
+        self.broker.repair();
         if !self.wal.covered {
-            self.mend_publication();
+            self.fix_publication();
         }
-        // An event that closed connections goes alone for the rest of its session.
+        // A restart clears the flags of events that closed connections.
         self.crash();
         for round in 0..3000 {
             self.now += Duration::from_millis(100);
             let recovered = self.broker.recover();
-            self.hear([recovered]);
+            self.on_broker_outcomes([recovered]);
             self.stream();
-            self.act();
+            self.run_effects();
             while self.broker.has_windows() {
-                self.broker_works();
-                self.act();
+                self.step_broker();
+                self.run_effects();
             }
             self.keepalive();
-            self.act();
-            self.check_ends();
-            self.act();
+            self.run_effects();
+            self.finish_check();
+            self.run_effects();
             while self.quarantine.is_busy() {
-                self.work_ends();
-                self.act();
+                self.finish_job();
+                self.run_effects();
             }
             let undelivered = self.quarantine.table.rows.values().any(Row::is_undelivered);
             if !undelivered && self.wal.reported.0 == self.wal.end {
                 return;
             }
             if round % 30 == 29 {
-                self.operator.clear(&mut self.fate, &self.quarantine.table, &mut self.wal);
-                // A relay that holds after a burst waits for a success.
+                self.operator.clear(&mut self.faults, &self.quarantine.table, &mut self.wal);
+                // A hold ends only with a successful delivery.
                 self.write();
             }
         }
     }
 }
 
-/// A relay that tells what becomes of each event.
+/// A relay that reports per-event outcomes.
 fn watched(settings: Settings) -> Relay {
     let mut relay = Relay::new(settings);
-    relay.watch(true);
+    relay.report_outcomes(true);
     relay
 }

@@ -1,71 +1,71 @@
-//! A drain: it goes to the end of what is out in part, and no further.
+//! A drain finishes a partly published transaction and starts no other.
 
 use std::time::Duration;
 
 use postrider_relay::{Broker, Verdict, WindowEnd};
 
-use super::scene::Scene;
+use super::env::TestEnv;
 use crate::wal::Event;
 
 #[test]
 fn a_drain_publishes_what_is_committed_and_not_the_open_transaction() {
-    let mut scene = Scene::new(|settings| settings.lanes = 1);
-    scene.commit(1, 1);
-    let out = scene.windows().remove(0);
-    scene.commit(2, 1);
+    let mut env = TestEnv::new(|settings| settings.lanes = 1);
+    env.commit(1, 1);
+    let out = env.windows().remove(0);
+    env.commit(2, 1);
     let rows = (1..=5).map(|seq| Some(Event { aggregate: 3, seq, poison: false })).collect();
-    scene.wal.commit(rows);
+    env.wal.commit(rows);
     for _ in 0..3 {
-        let frame = scene.walsender.next(&scene.wal).unwrap();
-        scene.relay.ingest(scene.now(), frame).unwrap();
+        let frame = env.walsender.next(&env.wal).unwrap();
+        env.relay.on_frame(env.now(), frame).unwrap();
     }
-    scene.relay.drain();
-    assert!(!scene.relay.accepting() && !scene.relay.drained());
-    scene.answer(&out, |_| Verdict::Confirmed, WindowEnd::Complete);
-    let drained = scene.settle(|_| Verdict::Confirmed);
+    env.relay.drain();
+    assert!(!env.relay.accepting() && !env.relay.drained());
+    env.answer(&out, |_| Verdict::Confirmed, WindowEnd::Complete);
+    let drained = env.answer_all(|_| Verdict::Confirmed);
     assert_eq!(drained.iter().map(|event| event.aggregate).collect::<Vec<_>>(), [2]);
-    scene.later(Duration::from_millis(20));
-    scene.windows();
-    assert!(scene.relay.drained());
-    assert_eq!(scene.reported, Some(scene.wal.transactions[1].end_lsn));
+    env.advance(Duration::from_millis(20));
+    env.windows();
+    assert!(env.relay.drained());
+    assert_eq!(env.reported, Some(env.wal.transactions[1].end_lsn));
 }
 
 #[test]
-fn a_drain_follows_a_transaction_that_is_out_in_part_to_its_end() {
-    let mut scene = Scene::new(|_| {});
-    scene.wal.commit((1..=5).map(|seq| Some(Event { aggregate: seq, seq: 1, poison: false })).collect());
+fn a_drain_finishes_a_partly_published_transaction() {
+    let mut env = TestEnv::new(|_| {});
+    env.wal.commit((1..=5).map(|seq| Some(Event { aggregate: seq, seq: 1, poison: false })).collect());
     for _ in 0..4 {
-        let frame = scene.walsender.next(&scene.wal).unwrap();
-        scene.relay.ingest(scene.now(), frame).unwrap();
+        let frame = env.walsender.next(&env.wal).unwrap();
+        env.relay.on_frame(env.now(), frame).unwrap();
     }
-    let out = scene.windows().remove(0);
+    let out = env.windows().remove(0);
     assert!(out.messages.len() < 5);
-    scene.commit_unread(9, 1);
-    scene.relay.drain();
-    scene.answer(&out, |_| Verdict::Confirmed, WindowEnd::Complete);
-    assert!(scene.relay.accepting() && !scene.relay.drained());
-    while scene.relay.accepting() {
-        let frame = scene.walsender.next(&scene.wal).unwrap();
-        scene.relay.ingest(scene.now(), frame).unwrap();
+    env.commit_unread(9, 1);
+    env.relay.drain();
+    env.answer(&out, |_| Verdict::Confirmed, WindowEnd::Complete);
+    assert!(env.relay.accepting() && !env.relay.drained());
+    while env.relay.accepting() {
+        let frame = env.walsender.next(&env.wal).unwrap();
+        env.relay.on_frame(env.now(), frame).unwrap();
     }
-    assert_eq!(out.messages.len() + scene.settle(|_| Verdict::Confirmed).len(), 5);
-    scene.later(Duration::from_millis(20));
-    scene.windows();
-    assert!(scene.relay.drained());
-    assert_eq!(scene.reported, Some(scene.wal.transactions[0].end_lsn));
-    assert_eq!(scene.relay.snapshot(scene.now()).unreported_events, 0);
+    assert_eq!(out.messages.len() + env.answer_all(|_| Verdict::Confirmed).len(), 5);
+    env.advance(Duration::from_millis(20));
+    env.windows();
+    assert!(env.relay.drained());
+    assert_eq!(env.reported, Some(env.wal.transactions[0].end_lsn));
+    assert_eq!(env.relay.snapshot(env.now()).unreported_events, 0);
 }
 
 #[test]
-fn a_drain_follows_no_transaction_without_a_broker() {
-    let mut scene = Scene::new(|_| {});
-    scene.wal.commit((1..=5).map(|seq| Some(Event { aggregate: seq, seq: 1, poison: false })).collect());
+fn a_drain_ends_at_once_when_the_broker_is_down() {
+    let mut env = TestEnv::new(|_| {});
+    env.wal.commit((1..=5).map(|seq| Some(Event { aggregate: seq, seq: 1, poison: false })).collect());
     for _ in 0..4 {
-        let frame = scene.walsender.next(&scene.wal).unwrap();
-        scene.relay.ingest(scene.now(), frame).unwrap();
+        let frame = env.walsender.next(&env.wal).unwrap();
+        env.relay.on_frame(env.now(), frame).unwrap();
     }
-    assert_eq!(scene.windows().len(), 1);
-    scene.relay.drain();
-    scene.relay.broker(scene.now(), Broker::Down);
-    assert!(!scene.relay.accepting() && scene.relay.drained());
+    assert_eq!(env.windows().len(), 1);
+    env.relay.drain();
+    env.relay.on_broker_state(env.now(), Broker::Down);
+    assert!(!env.relay.accepting() && env.relay.drained());
 }

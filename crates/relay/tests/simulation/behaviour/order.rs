@@ -1,47 +1,47 @@
-//! The order of an aggregate's events, with one of them out and with several.
+//! The order of an aggregate's events, with one or several of them in flight.
 
 use std::time::Duration;
 
 use postrider_relay::{Verdict, WindowEnd};
 
-use super::scene::{Scene, events};
+use super::env::{TestEnv, events};
 use crate::wal::Event;
 
 #[test]
-fn an_aggregate_has_one_event_out_and_retries_do_not_meet_fresh_ones() {
-    let mut scene = Scene::new(|_| {});
+fn an_aggregate_has_one_event_in_flight_and_retries_get_their_own_windows() {
+    let mut env = TestEnv::new(|_| {});
     for seq in 1..=3 {
-        scene.commit(1, seq);
+        env.commit(1, seq);
     }
-    let first = scene.windows();
+    let first = env.windows();
     assert_eq!(first.iter().map(events).collect::<Vec<_>>(), [[(1, 1)]]);
-    scene.answer(&first[0], |_| Verdict::Nacked, WindowEnd::Complete);
-    scene.commit(2, 1);
-    assert_eq!(scene.windows().iter().map(events).collect::<Vec<_>>(), [[(2, 1)]], "aggregate 1 waits");
-    scene.later(Duration::from_millis(130));
-    scene.commit(3, 1);
-    let windows = scene.windows();
+    env.answer(&first[0], |_| Verdict::Nacked, WindowEnd::Complete);
+    env.commit(2, 1);
+    assert_eq!(env.windows().iter().map(events).collect::<Vec<_>>(), [[(2, 1)]], "aggregate 1 waits");
+    env.advance(Duration::from_millis(130));
+    env.commit(3, 1);
+    let windows = env.windows();
     assert!(
         windows.iter().all(|window| window.messages.len() == 1),
-        "a retry shares no window with a fresh event"
+        "a retry shares no window with a new event"
     );
     assert_eq!(windows.len(), 2);
 }
 
 #[test]
-fn with_more_events_of_a_key_out_nothing_is_lost() {
-    let mut scene = Scene::new(|settings| settings.events_per_key = 10);
+fn nothing_is_lost_with_several_events_per_key() {
+    let mut env = TestEnv::new(|settings| settings.events_per_key = 10);
     for seq in 1..=25 {
-        scene.commit(1, seq);
+        env.commit(1, seq);
     }
-    let first = scene.windows().remove(0);
+    let first = env.windows().remove(0);
     assert_eq!(first.messages.len(), 10);
     let some = |event: Event| if event.seq.is_multiple_of(3) { Verdict::Nacked } else { Verdict::Confirmed };
-    scene.answer(&first, some, WindowEnd::Complete);
-    scene.later(Duration::from_secs(1));
-    let mut rest: Vec<_> = scene.settle(|_| Verdict::Confirmed).iter().map(|event| event.seq).collect();
-    assert_eq!(rest[..3], [3, 6, 9], "what was rejected goes first, in order");
+    env.answer(&first, some, WindowEnd::Complete);
+    env.advance(Duration::from_secs(1));
+    let mut rest: Vec<_> = env.answer_all(|_| Verdict::Confirmed).iter().map(|event| event.seq).collect();
+    assert_eq!(rest[..3], [3, 6, 9], "rejected events go first, in order");
     rest.sort_unstable();
     assert_eq!(rest.len(), 18);
-    assert_eq!(scene.relay.snapshot(scene.now()).in_flight_events, 0);
+    assert_eq!(env.relay.snapshot(env.now()).in_flight_events, 0);
 }

@@ -1,10 +1,10 @@
-//! What a seed decides, and a count of what came of it.
+//! The simulation's source of randomness, and a count of the faults that it injected.
 
 use std::collections::BTreeMap;
 
-/// Everything that must have happened somewhere in a run of many seeds.
+/// Each of these must occur at least once over all seeds.
 pub(crate) const FAULTS: [&str; 34] = [
-    "answer after its window was void",
+    "result from an earlier session",
     "broker blocked",
     "broker down",
     "channel closed",
@@ -15,7 +15,7 @@ pub(crate) const FAULTS: [&str; 34] = [
     "crash of the server, slot position lost",
     "duplicate delivered",
     "keepalive inside a transaction",
-    "keepalive while owing",
+    "keepalive with outstanding events",
     "limit full",
     "message returned",
     "message returned and accepted",
@@ -23,34 +23,34 @@ pub(crate) const FAULTS: [&str; 34] = [
     "poison held",
     "poison quarantined",
     "publication altered, events skipped",
-    "quarantine: discard asked",
-    "quarantine: discard of what is being sent",
-    "quarantine: event read again, paid by its row",
-    "quarantine: park asked",
-    "quarantine: position page turned",
-    "quarantine: retry asked",
+    "quarantine: discard requested",
+    "quarantine: discard during a retry",
+    "quarantine: event read again and found stored",
+    "quarantine: park requested",
+    "quarantine: next position page",
+    "quarantine: retry requested",
     "quarantine: row put back",
-    "quarantine: row taken back",
+    "quarantine: retry cancelled",
     "quarantine: row deleted",
     "quarantine: row delivered",
-    "quarantine: work done, and nobody told",
-    "quarantine: work lost",
-    "rolled over by a new session",
+    "quarantine: job committed, result lost",
+    "quarantine: job failed",
+    "session restarted",
     "stale keepalive",
     "window stalled",
 ];
 
-/// Every draw of a world is made here, in one order: a seed is one world.
-pub(crate) struct Fate {
+/// All random choices of a run come from this one generator, which makes the run reproducible.
+pub(crate) struct Faults {
     pub(crate) random: fastrand::Rng,
-    /// Whether anything goes wrong at all.
-    pub(crate) faults: bool,
+    /// Whether faults are being injected.
+    pub(crate) enabled: bool,
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
 
-impl Fate {
+impl Faults {
     pub(crate) fn new(random: fastrand::Rng) -> Self {
-        Self { random, faults: true, counts: BTreeMap::new() }
+        Self { random, enabled: true, counts: BTreeMap::new() }
     }
 
     pub(crate) fn count(&mut self, fault: &'static str) {

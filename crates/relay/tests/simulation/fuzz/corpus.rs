@@ -1,26 +1,25 @@
-//! The recordings, and the names of the tables in them that are outboxes.
+//! Loads the recorded streams that the fuzzer mutates.
 
 use postrider_relay::RelationName;
 
-use crate::wire;
+use super::wire;
 
-/// What a real Postgres sent.
 pub(crate) struct Corpus {
-    /// Each a list of messages.
+    /// Each recording is a list of pgoutput messages.
     pub(crate) recordings: Vec<Vec<Vec<u8>>>,
-    /// The default outbox, and every table of one recording.
+    /// The default outbox and every table of `types.bin`.
     pub(crate) outboxes: Vec<RelationName>,
 }
 
 impl Corpus {
     pub(crate) fn read() -> Self {
-        let types = include_bytes!("../../corpus/types.bin");
+        let types = include_bytes!("../../../corpus/types.bin");
         let recordings: [&[u8]; 5] = [
             types,
-            include_bytes!("../../corpus/default.bin"),
-            include_bytes!("../../corpus/transactions.bin"),
-            include_bytes!("../../corpus/ddl.bin"),
-            include_bytes!("../../corpus/partitions.bin"),
+            include_bytes!("../../../corpus/default.bin"),
+            include_bytes!("../../../corpus/transactions.bin"),
+            include_bytes!("../../../corpus/ddl.bin"),
+            include_bytes!("../../../corpus/partitions.bin"),
         ];
         let mut recordings: Vec<_> = recordings.into_iter().map(messages).collect();
         let mut outboxes = vec![RelationName::new("postrider", "outbox")];
@@ -32,14 +31,13 @@ impl Corpus {
         Self { recordings, outboxes }
     }
 
-    /// Whether a table of this name, in bytes, is an outbox.
-    pub(crate) fn has(&self, schema: &[u8], name: &[u8]) -> bool {
+    pub(crate) fn is_outbox(&self, schema: &[u8], name: &[u8]) -> bool {
         let is = |table: &RelationName| table.schema.as_bytes() == schema && table.name.as_bytes() == name;
         self.outboxes.iter().any(is)
     }
 }
 
-/// The messages of a recording, each behind its length.
+/// Splits a recording into its length-prefixed messages.
 fn messages(mut recording: &[u8]) -> Vec<Vec<u8>> {
     let mut messages = Vec::new();
     while let Some((length, rest)) = recording.split_first_chunk() {
@@ -50,7 +48,7 @@ fn messages(mut recording: &[u8]) -> Vec<Vec<u8>> {
     messages
 }
 
-/// What operators ask in two transactions, in the form of a recording: the scripts of the corpus ask nothing.
+/// A synthetic recording of two operator requests, because the real recordings contain none.
 fn requests() -> Vec<Vec<u8>> {
     const COLUMNS: [&str; 4] = ["id", "verb", "argument", "requested_by"];
     const ID: &[u8] = &77_u32.to_be_bytes();

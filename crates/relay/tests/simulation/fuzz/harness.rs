@@ -1,43 +1,34 @@
-//! One input given to the mapper and to a whole relay, and judged.
+//! Runs one fuzz input through the mapper and the state machine, and checks the results.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_relay::quarantine::{Done, PositionPage, Work};
+use postrider_relay::quarantine::{Job, JobResult, PositionPage};
 use postrider_relay::{
-    Answer, Backoff, Broker, BrokerLimits, Change, Checked, Effect, Frame, Lsn, Mapper, MappingSettings,
-    Message, Now, Position, ProtocolError, QuarantineScope, Relay, Settings, Unrouted, Verdict, Window,
-    WindowEnd,
+    Broker, BrokerLimits, Change, CheckOutcome, Effect, Frame, Lsn, Mapper, MappingSettings, Message, Now,
+    Position, ProtocolError, PublishResult, Relay, Settings, Verdict, Window, WindowEnd,
 };
 
-use crate::corpus::Corpus;
-use crate::mutation::Step;
-use crate::wire;
+use super::corpus::Corpus;
+use super::mutation::Step;
+use super::wire;
 
 const FRAME_MAX: u32 = 8192;
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
 const EPOCH_US: i64 = 946_684_800_000_000;
 
-/// Every setting of a relay under trial, in this one place.
+/// Settings under which the relay never holds and never pauses reading.
 fn settings(corpus: &Corpus) -> Settings {
     Settings {
         mapping: mapping(corpus),
-        lanes: 3,
         window_events: 16,
-        events_per_key: 1,
         in_flight_events: 1 << 20,
         in_flight_bytes: 1 << 30,
-        events_per_second: 0,
-        slot: "postrider".to_owned(),
-        attempts: 12,
-        scope: QuarantineScope::Key,
-        unrouted: Unrouted::Key,
         burst_events: 0,
         retention: None,
-        backoff: Backoff { first: Duration::from_millis(100), max: Duration::from_secs(30), jitter: 0.2 },
         report_every: Duration::from_secs(1),
-        seed: 0,
+        ..crate::settings::settings(0)
     }
 }
 
@@ -49,16 +40,16 @@ fn mapping(corpus: &Corpus) -> MappingSettings {
     }
 }
 
-/// Tries one input; returns what came of its messages.
+/// Runs one input and returns the kinds of outcome that it produced.
 pub(crate) fn run(corpus: &Corpus, input: &[Step]) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     map(corpus, input, &mut seen);
-    Trial::new(corpus).run(input, &mut seen);
+    Harness::new(corpus).run(input, &mut seen);
     seen
 }
 
-/// What a good run has seen: the input is damaged neither too much nor too little.
-pub(crate) fn all_seen(outcomes: &BTreeMap<String, u64>) {
+/// Checks that the mutations reached all the main outcomes, so they are neither too strong nor too weak.
+pub(crate) fn assert_coverage(outcomes: &BTreeMap<String, u64>) {
     for start in [
         "event",
         "refused: bad_header",
@@ -70,10 +61,10 @@ pub(crate) fn all_seen(outcomes: &BTreeMap<String, u64>) {
         "ignored: other_table",
         "ignored: unknown",
         "session ends: begin",
-        "an unreadable row is owed",
+        "an unreadable row is outstanding",
         "published",
         "stored",
-        "a request followed",
+        "request executed",
     ] {
         assert!(
             outcomes.keys().any(|outcome| outcome.starts_with(start)),
@@ -82,7 +73,7 @@ pub(crate) fn all_seen(outcomes: &BTreeMap<String, u64>) {
     }
 }
 
-/// The mapper alone, with whatever position.
+/// Runs the mapper alone.
 fn map(corpus: &Corpus, input: &[Step], seen: &mut BTreeSet<String>) {
     let mut mapper = Mapper::new(mapping(corpus));
     for step in input {
@@ -105,61 +96,61 @@ fn map(corpus: &Corpus, input: &[Step], seen: &mut BTreeSet<String>) {
     }
 }
 
-/// A whole relay, and what must be true of it.
-struct Trial<'a> {
+/// A relay and a model of what it may acknowledge.
+struct Harness<'a> {
     corpus: &'a Corpus,
     relay: Relay,
     now: Now,
-    /// In this session: the tables that were described, and whether they are outboxes.
+    /// The tables described in this session, and whether each is an outbox.
     described: HashMap<u32, bool>,
     /// The commit position of the transaction that is open.
     open: Option<u64>,
-    /// Rows that were read in this session and are owed.
+    /// The outstanding rows of this session.
     rows: usize,
-    /// The highest position that may be reported as long as nothing is paid.
-    payable: u64,
+    /// The highest position that may be reported while no event has completed.
+    safe_position: u64,
 }
 
-impl<'a> Trial<'a> {
+impl<'a> Harness<'a> {
     fn new(corpus: &'a Corpus) -> Self {
         let now = Now { mono: Duration::ZERO, unix_us: EPOCH_US };
         let mut relay = Relay::new(settings(corpus));
-        relay.session(now);
-        Self { corpus, relay, now, described: HashMap::new(), open: None, rows: 0, payable: 0 }
+        relay.on_session_start(now);
+        Self { corpus, relay, now, described: HashMap::new(), open: None, rows: 0, safe_position: 0 }
     }
 
-    /// First without a broker, so that nothing is ever paid; then it comes and takes all.
+    /// Reads the input with the broker down, so that no event completes, and then delivers everything.
     fn run(mut self, input: &[Step], seen: &mut BTreeSet<String>) {
         for step in input {
             match step {
                 Step::Message(message) => self.message(message, seen),
                 Step::Keepalive(wal_end) => {
                     if self.open.is_none() && self.rows == 0 {
-                        self.payable = self.payable.max(*wal_end);
+                        self.safe_position = self.safe_position.max(*wal_end);
                     }
                     self.ingest(Frame::Keepalive { wal_end: Lsn(*wal_end), reply_requested: true })
-                        .expect("it is sound");
+                        .expect("a keepalive is always valid");
                 }
                 Step::Session => self.session(),
             }
-            self.act();
+            self.run_effects();
         }
         self.deliver(seen);
     }
 
     fn session(&mut self) {
-        self.relay.session(self.now);
+        self.relay.on_session_start(self.now);
         self.described.clear();
-        (self.open, self.rows, self.payable) = (None, 0, 0);
+        (self.open, self.rows, self.safe_position) = (None, 0, 0);
     }
 
     fn message(&mut self, message: &[u8], seen: &mut BTreeSet<String>) {
         let frame = frame(message);
         let row = message.first() == Some(&b'I') && self.open.is_some();
-        let owed = self.owed();
+        let outstanding = self.outstanding();
         if let Err(error) = self.ingest(frame.clone()) {
             assert!(!row, "a row ended the session: {error}");
-            // The shell gives the session up, and nothing of it is acknowledged.
+            // The main loop restarts the session after a protocol error.
             let why = match error {
                 ProtocolError::Nested(_) => "begin inside a transaction".to_owned(),
                 ProtocolError::Outside(what) => format!("{what} outside of a transaction"),
@@ -176,53 +167,60 @@ impl<'a> Trial<'a> {
             Frame::Commit { end_lsn, .. } => {
                 self.open = None;
                 if self.rows == 0 {
-                    self.payable = self.payable.max(end_lsn.0);
+                    self.safe_position = self.safe_position.max(end_lsn.0);
                 }
             }
             Frame::Change(_) => {
                 if let Some(table) = wire::described(message) {
-                    self.described.insert(table.id, self.corpus.has(table.schema, table.name));
+                    self.described.insert(table.id, self.corpus.is_outbox(table.schema, table.name));
                 }
             }
             Frame::Message { .. } | Frame::Keepalive { .. } | Frame::Skip(_) => {}
         }
         let other = wire::relation_of(message).and_then(|id| self.described.get(&id)) == Some(&false);
         if row && !other {
-            assert_eq!(self.owed(), owed + 1, "a row of an outbox is passed over: {message:?}");
+            assert_eq!(self.outstanding(), outstanding + 1, "an outbox row was skipped: {message:?}");
             self.rows += 1;
             if wire::relation_of(message).is_none_or(|id| !self.described.contains_key(&id)) {
-                seen.insert("an unreadable row is owed".to_owned());
+                seen.insert("an unreadable row is outstanding".to_owned());
             }
         } else if row {
-            let more = self.owed() - owed;
-            assert!(more <= 1, "a row is owed {more} times");
+            let more = self.outstanding() - outstanding;
+            assert!(more <= 1, "a row was counted {more} times");
             self.rows += more;
         } else {
-            assert_eq!(self.owed(), owed, "what is no row is owed: {message:?}");
+            assert_eq!(
+                self.outstanding(),
+                outstanding,
+                "a message that is not a row became outstanding: {message:?}"
+            );
         }
     }
 
     fn ingest(&mut self, frame: Frame) -> Result<(), ProtocolError> {
         self.now.mono += Duration::from_millis(50);
-        self.relay.ingest(self.now, frame)
+        self.relay.on_frame(self.now, frame)
     }
 
-    fn owed(&self) -> usize {
+    fn outstanding(&self) -> usize {
         self.relay.snapshot(self.now).in_flight_events
     }
 
-    /// Does what the relay asks for, without a broker, and with a quarantine that takes nothing.
-    fn act(&mut self) {
+    /// Executes effects while the broker is down and every write to the quarantine fails.
+    fn run_effects(&mut self) {
         while let Some(effect) = self.relay.poll(self.now) {
             match effect {
-                Effect::Check(id) => self.relay.checked(self.now, id, Checked::Sound),
+                Effect::Check(id) => self.relay.on_slot_check(self.now, id, CheckOutcome::Sound),
                 Effect::Report(watermark) => {
-                    let (Lsn(position), payable) = (watermark.lsn(), self.payable);
-                    assert!(position <= payable, "{position} was reported, and only {payable} is paid");
+                    let (Lsn(position), safe_position) = (watermark.lsn(), self.safe_position);
+                    assert!(
+                        position <= safe_position,
+                        "{position} was reported, but only {safe_position} is safe"
+                    );
                 }
-                Effect::Quarantine(id, work) => {
-                    let known = matches!(&*work, Work::Open { .. } | Work::Positions { .. });
-                    self.relay.quarantined(self.now, id, known.then(|| done(&work)));
+                Effect::Quarantine(id, job) => {
+                    let known = matches!(&*job, Job::Open { .. } | Job::Positions { .. });
+                    self.relay.on_job_result(self.now, id, known.then(|| job_result(&job)));
                 }
                 Effect::Publish(_) => panic!("something was published without a broker"),
                 Effect::LeavePostgres | Effect::Delivered(_) | Effect::Outcomes(_) | Effect::Notice(_) => {}
@@ -230,40 +228,40 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// The broker takes everything that can be published, and the quarantine all else: then nothing is owed.
+    /// Lets every publish and every job succeed, and checks that all events complete.
     fn deliver(&mut self, seen: &mut BTreeSet<String>) {
-        let owed = self.owed();
-        self.relay.broker(self.now, Broker::Ready(BrokerLimits { frame_max: FRAME_MAX }));
+        let outstanding = self.outstanding();
+        self.relay.on_broker_state(self.now, Broker::Ready(BrokerLimits { frame_max: FRAME_MAX }));
         let (mut published, mut stored, mut requests) = (0, 0, 0);
-        // Whatever waits between two tries has waited long enough after some of these.
+        // Ten minutes outlast every backoff.
         for _ in 0..10 {
             self.now.mono += Duration::from_secs(60);
             while let Some(effect) = self.relay.poll(self.now) {
                 match effect {
-                    Effect::Check(id) => self.relay.checked(self.now, id, Checked::Unreachable),
-                    Effect::Quarantine(id, work) => {
-                        match &*work {
-                            Work::Store(rows) => stored += rows.len(),
-                            Work::Release(_) | Work::Discard(_) | Work::Park(_) => requests += 1,
+                    Effect::Check(id) => self.relay.on_slot_check(self.now, id, CheckOutcome::Unreachable),
+                    Effect::Quarantine(id, job) => {
+                        match &*job {
+                            Job::Store(rows) => stored += rows.len(),
+                            Job::Release(_) | Job::Discard(_) | Job::Park(_) => requests += 1,
                             _ => {}
                         }
-                        self.relay.quarantined(self.now, id, Some(done(&work)));
+                        self.relay.on_job_result(self.now, id, Some(job_result(&job)));
                     }
                     Effect::Publish(window) => {
                         published += window.messages.len();
                         self.confirm(&window);
                     }
-                    Effect::Report(_)
-                    | Effect::LeavePostgres
-                    | Effect::Delivered(_)
-                    | Effect::Outcomes(_)
-                    | Effect::Notice(_) => {}
+                    _ => {}
                 }
             }
         }
-        assert_eq!(self.owed(), 0, "nothing is owed in the end");
-        assert_eq!(published + stored + requests, owed, "what was owed was published, stored or followed");
-        let outcomes = [(published, "published"), (stored, "stored"), (requests, "a request followed")];
+        assert_eq!(self.outstanding(), 0, "all events complete in the end");
+        assert_eq!(
+            published + stored + requests,
+            outstanding,
+            "every outstanding row was published, stored or executed"
+        );
+        let outcomes = [(published, "published"), (stored, "stored"), (requests, "request executed")];
         seen.extend(outcomes.into_iter().filter(|(count, _)| *count > 0).map(|(_, word)| word.to_owned()));
     }
 
@@ -274,28 +272,28 @@ impl<'a> Trial<'a> {
         }
         let verdicts = vec![Verdict::Confirmed; window.messages.len()];
         let (window, end, took) = (window.id, WindowEnd::Complete, Duration::ZERO);
-        self.relay.answer(self.now, &Answer { window, verdicts, end, took });
+        self.relay.on_publish_result(self.now, &PublishResult { window, verdicts, end, took });
     }
 }
 
-/// What a table answers in which nothing was parked before, and of which nobody is interested in a row.
-fn done(work: &Work) -> Done {
+/// The result of a job on an empty quarantine table.
+fn job_result(job: &Job) -> JobResult {
     let page = PositionPage { positions: Vec::new(), complete: true };
-    match work {
-        Work::Open { .. } => Done::Opened { parked: Vec::new(), undelivered: 0, released: false, page },
-        Work::Positions { .. } => Done::Positions(page),
-        Work::Store(rows) => Done::Stored { new: rows.len() as u64 },
-        Work::Release(_) => Done::Released { rows: 0, aggregates: Vec::new() },
-        Work::Discard(_) => Done::Discarded { rows: 0, free: Vec::new() },
-        Work::Park(_) => Done::Parked { rows: 0, aggregates: Vec::new() },
-        Work::Page { .. } => Done::Page { rows: Vec::new(), more: false },
-        Work::Delivered(_) => Done::Delivered { rows: 0, free: Vec::new() },
-        Work::PutBack(_) => Done::PutBack,
-        Work::Prune { .. } => Done::Pruned { rows: 0, requests: 0, next: None },
+    match job {
+        Job::Open { .. } => JobResult::Opened { parked: Vec::new(), undelivered: 0, released: false, page },
+        Job::Positions { .. } => JobResult::Positions(page),
+        Job::Store(rows) => JobResult::Stored { new: rows.len() as u64 },
+        Job::Release(_) => JobResult::Released { rows: 0, aggregates: Vec::new() },
+        Job::Discard(_) => JobResult::Discarded { rows: 0, free: Vec::new() },
+        Job::Park(_) => JobResult::Parked { rows: 0, aggregates: Vec::new() },
+        Job::Page { .. } => JobResult::Page { rows: Vec::new(), more: false },
+        Job::Delivered(_) => JobResult::Delivered { rows: 0, free: Vec::new() },
+        Job::PutBack(_) => JobResult::PutBack,
+        Job::Prune { .. } => JobResult::Pruned { rows: 0, requests: 0, next: None },
     }
 }
 
-/// What the replication client makes of a message: it reads begin, commit and logical messages itself.
+/// Imitates the replication client, which decodes begin, commit and logical messages itself.
 fn frame(message: &[u8]) -> Frame {
     match (message.first(), message.len()) {
         (Some(b'B'), 21) => Frame::Begin {
@@ -315,7 +313,7 @@ fn frame(message: &[u8]) -> Frame {
     }
 }
 
-/// A message that the broker would not close the channel or the connection over (AMQP 0-9-1, section 4.2.5.3).
+/// Checks that the message is within AMQP's limits and has no reserved or duplicate header.
 fn check(message: &Message) {
     let texts = [
         &*message.exchange,

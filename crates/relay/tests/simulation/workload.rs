@@ -1,17 +1,17 @@
-//! Who writes the outbox: numbered events of a few aggregates, poison among them.
+//! Generates numbered events for a few aggregates, including some unmappable rows.
 
 use std::collections::BTreeMap;
 
 use crate::wal::{ELSEWHERE, Event};
 
-pub(crate) struct Shop {
+pub(crate) struct Workload {
     next_seq: BTreeMap<u32, u32>,
     poison_left: u32,
-    /// Little is written, so that often nothing is owed.
+    /// Write rarely, so that the relay is often idle.
     pub(crate) is_quiet: bool,
 }
 
-impl Shop {
+impl Workload {
     pub(crate) fn new(random: &mut fastrand::Rng, may_poison: bool) -> Self {
         let poison_left = if !may_poison || random.bool() { 0 } else { random.u32(1..4) };
         Self { next_seq: BTreeMap::new(), poison_left, is_quiet: random.u32(..4) == 0 }

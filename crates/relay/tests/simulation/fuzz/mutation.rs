@@ -1,20 +1,20 @@
-//! One damaged input, drawn from a seed.
+//! Derives a corrupted input from the corpus and a seed.
 
-use crate::corpus::Corpus;
-use crate::wire;
+use super::corpus::Corpus;
+use super::wire;
 
-/// What reaches the relay.
+/// One input to the relay.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     /// A message of pgoutput.
     Message(Vec<u8>),
-    /// The server says how far it has sent.
+    /// A keepalive with this WAL position.
     Keepalive(u64),
     /// Another session begins.
     Session,
 }
 
-/// An eighth of the inputs damage nothing but the order of transactions: they must come through whole.
+/// Builds one input. An eighth of them have no corrupted message, so that complete runs are exercised too.
 pub(crate) fn input(corpus: &Corpus, random: &mut fastrand::Rng) -> Vec<Step> {
     let mut messages = random.choice(&corpus.recordings).expect("there are recordings").clone();
     if random.bool() {
@@ -23,9 +23,9 @@ pub(crate) fn input(corpus: &Corpus, random: &mut fastrand::Rng) -> Vec<Step> {
     if random.u32(..4) == 0 {
         shuffle_transactions(&mut messages, random);
     }
-    let wounds = if random.u32(..8) == 0 { 0 } else { random.usize(1..12) };
-    for _ in 0..wounds {
-        wound(&mut messages, corpus, random);
+    let mutations = if random.u32(..8) == 0 { 0 } else { random.usize(1..12) };
+    for _ in 0..mutations {
+        mutate_stream(&mut messages, corpus, random);
     }
     let mut steps: Vec<_> = messages.into_iter().map(Step::Message).collect();
     for _ in 0..random.usize(..4) {
@@ -39,7 +39,7 @@ fn position(random: &mut fastrand::Rng) -> u64 {
     random.u64(..) >> random.u32(..64)
 }
 
-/// Whole transactions change places; what stands between two of them stays with the first.
+/// Shuffles whole transactions. Messages between two transactions stay with the earlier one.
 fn shuffle_transactions(messages: &mut Vec<Vec<u8>>, random: &mut fastrand::Rng) {
     let mut transactions: Vec<Vec<Vec<u8>>> = Vec::new();
     for message in messages.drain(..) {
@@ -52,8 +52,8 @@ fn shuffle_transactions(messages: &mut Vec<Vec<u8>>, random: &mut fastrand::Rng)
     messages.extend(transactions.into_iter().flatten());
 }
 
-/// Damages the list of messages, or one of them.
-fn wound(messages: &mut Vec<Vec<u8>>, corpus: &Corpus, random: &mut fastrand::Rng) {
+/// Applies one random mutation to the stream.
+fn mutate_stream(messages: &mut Vec<Vec<u8>>, corpus: &Corpus, random: &mut fastrand::Rng) {
     if messages.is_empty() {
         return;
     }
@@ -65,15 +65,15 @@ fn wound(messages: &mut Vec<Vec<u8>>, corpus: &Corpus, random: &mut fastrand::Rn
             let other = random.usize(..messages.len());
             messages.swap(at, other);
         }
-        // What describes a table is left out, comes again, or comes from another recording under an id of this one.
+        // Drop, repeat or replace relation and type messages.
         3 => {
-            let letter = *random.choice(b"RY").expect("two letters");
-            messages.retain(|message| message.first() != Some(&letter) || random.bool());
+            let type_byte = *random.choice(b"RY").expect("two letters");
+            messages.retain(|message| message.first() != Some(&type_byte) || random.bool());
         }
         4 => {
             let descriptions = corpus.recordings.iter().flatten().filter(|m| wire::described(m).is_some());
             let mut relation =
-                random.choice(descriptions.collect::<Vec<_>>()).expect("there are some").clone();
+                random.choice(descriptions.collect::<Vec<_>>()).expect("the list is not empty").clone();
             if let Some(id) = messages[at].get(1..5).filter(|_| random.bool()) {
                 relation[1..5].copy_from_slice(id);
             }
@@ -90,12 +90,12 @@ fn wound(messages: &mut Vec<Vec<u8>>, corpus: &Corpus, random: &mut fastrand::Rn
             let bytes = (0..random.usize(..40)).map(|_| random.u8(..));
             messages.insert(at, bytes.collect());
         }
-        _ => spoil(&mut messages[at], random),
+        _ => mutate_message(&mut messages[at], random),
     }
 }
 
-/// Damages one message.
-fn spoil(message: &mut Vec<u8>, random: &mut fastrand::Rng) {
+/// Applies one random mutation to a message.
+fn mutate_message(message: &mut Vec<u8>, random: &mut fastrand::Rng) {
     if message.is_empty() {
         return;
     }
@@ -110,24 +110,24 @@ fn spoil(message: &mut Vec<u8>, random: &mut fastrand::Rng) {
             let was = message[field.clone()].iter().fold(0, |all, byte| all << 8 | u32::from(*byte));
             let claims =
                 [0, 1, was.wrapping_add(1), was.wrapping_sub(1), 0x7FFF_FFFF, 0x8000_0000, u32::MAX, 0xFFFF];
-            let claim = random.choice(claims).expect("there are some").to_be_bytes();
+            let claim = random.choice(claims).expect("the list is not empty").to_be_bytes();
             message[field.clone()].copy_from_slice(&claim[4 - field.len()..]);
         }
         6 => {
             let Some(cell) = random.choice(wire::cells(message)) else { return };
-            message[cell.letter] = *random.choice(b"nutbx").expect("letters");
+            message[cell.type_byte] = *random.choice(b"nutbx").expect("letters");
         }
         _ => {
             let Some(cell) = random.choice(wire::cells(message)) else { return };
             let value = value(random);
             let length = u32::try_from(value.len()).expect("values are short");
             let cell_bytes = [b"t", &length.to_be_bytes()[..], &value].concat();
-            message.splice(cell.letter..cell.end, cell_bytes);
+            message.splice(cell.type_byte..cell.end, cell_bytes);
         }
     }
 }
 
-/// Something that a column may not hold, or may just hold.
+/// An invalid or borderline column value.
 fn value(random: &mut fastrand::Rng) -> Vec<u8> {
     const VALUES: [&str; 27] = [
         "",
@@ -168,6 +168,6 @@ fn value(random: &mut fastrand::Rng) -> Vec<u8> {
             "b".repeat(random.usize(..9000))
         )
         .into(),
-        _ => random.choice(VALUES).expect("there are some").into(),
+        _ => random.choice(VALUES).expect("the list is not empty").into(),
     }
 }

@@ -1,45 +1,45 @@
-//! A relay with its log and its quarantine table, and a test in the place of the broker.
+//! A relay with a simulated WAL and quarantine table. The test plays the broker.
 
 use std::time::Duration;
 
 use postrider_relay::{
-    Answer, Broker, BrokerLimits, Checked, Effect, Lsn, Notice, Now, Position, Relay, Settings, Verdict,
-    Window, WindowEnd,
+    Broker, BrokerLimits, CheckOutcome, Effect, Lsn, Notice, Now, Position, PublishResult, Relay, Settings,
+    Verdict, Window, WindowEnd,
 };
 
 use crate::settings::settings;
 use crate::table::Table;
 use crate::wal::{Command, Event, Wal, Walsender, event, route};
 
-pub(super) struct Scene {
+pub(super) struct TestEnv {
     pub(super) relay: Relay,
     pub(super) now: Duration,
     pub(super) wal: Wal,
     pub(super) walsender: Walsender,
     pub(super) notices: Vec<Notice>,
     pub(super) reported: Option<Lsn>,
-    pub(super) left: bool,
+    pub(super) disconnected: bool,
     pub(super) table: Table,
-    /// Where a crash of the server would put the slot.
+    /// The position to which a server crash would reset the slot.
     pub(super) persisted: Lsn,
 }
 
-impl Scene {
+impl TestEnv {
     pub(super) fn new(change: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = Settings { lanes: 8, window_events: 128, ..settings(1) };
         settings.in_flight_events = 16_384;
         change(&mut settings);
         let wal = Wal::new();
         let walsender = Walsender::start(&wal);
-        let (notices, reported, left) = (Vec::new(), None, false);
+        let (notices, reported, disconnected) = (Vec::new(), None, false);
         let mut relay = Relay::new(settings);
         let now = Duration::from_secs(1);
-        relay.session(Now { mono: now, unix_us: 0 });
-        relay.broker(Now { mono: now, unix_us: 0 }, READY);
+        relay.on_session_start(Now { mono: now, unix_us: 0 });
+        relay.on_broker_state(Now { mono: now, unix_us: 0 }, READY);
         let (table, persisted) = (Table::default(), Lsn(0));
-        let mut scene = Self { relay, now, wal, walsender, notices, reported, left, table, persisted };
-        scene.windows();
-        scene
+        let mut env = Self { relay, now, wal, walsender, notices, reported, disconnected, table, persisted };
+        env.windows();
+        env
     }
 
     pub(super) fn now(&self) -> Now {
@@ -52,12 +52,12 @@ impl Scene {
         self.stream();
     }
 
-    /// The same, not yet streamed.
+    /// Commits an event without streaming it.
     pub(super) fn commit_unread(&mut self, aggregate: u32, seq: u32) {
         self.wal.commit(vec![Some(Event { aggregate, seq, poison: false })]);
     }
 
-    /// An operator asks for these rows.
+    /// Commits and streams an operator's request.
     pub(super) fn request(&mut self, verb: &'static str, positions: &[Position]) {
         self.wal.commit_with(Vec::new(), Some(Command::new(1, verb, positions)));
         self.stream();
@@ -65,25 +65,25 @@ impl Scene {
 
     pub(super) fn stream(&mut self) {
         while let Some(frame) = self.walsender.next(&self.wal) {
-            self.relay.ingest(self.now(), frame).unwrap();
+            self.relay.on_frame(self.now(), frame).unwrap();
         }
     }
 
-    /// The windows that the relay hands out now; checks are answered, reports taken.
+    /// Executes all effects except publishing, and returns the windows to publish.
     pub(super) fn windows(&mut self) -> Vec<Window> {
         let mut windows = Vec::new();
         while let Some(effect) = self.relay.poll(self.now()) {
             match effect {
                 Effect::Publish(window) => windows.push(window),
-                Effect::Check(id) => self.relay.checked(self.now(), id, Checked::Sound),
+                Effect::Check(id) => self.relay.on_slot_check(self.now(), id, CheckOutcome::Sound),
                 Effect::Report(watermark) => self.reported = Some(watermark.lsn()),
                 Effect::Notice(notice) => self.notices.push(notice),
-                Effect::Quarantine(id, work) => {
-                    let done = self.table.perform(&work, [Lsn(0), self.persisted]);
-                    self.relay.quarantined(self.now(), id, Some(done));
+                Effect::Quarantine(id, job) => {
+                    let job_result = self.table.perform(&job, [Lsn(0), self.persisted]);
+                    self.relay.on_job_result(self.now(), id, Some(job_result));
                 }
                 Effect::Delivered(_) | Effect::Outcomes(_) => {}
-                Effect::LeavePostgres => self.left = true,
+                Effect::LeavePostgres => self.disconnected = true,
             }
         }
         windows
@@ -91,12 +91,12 @@ impl Scene {
 
     pub(super) fn answer(&mut self, window: &Window, verdict: impl Fn(Event) -> Verdict, end: WindowEnd) {
         let verdicts = window.messages.iter().map(|message| verdict(event(message.message_id()))).collect();
-        let answer = Answer { window: window.id, verdicts, end, took: Duration::ZERO };
-        self.relay.answer(self.now(), &answer);
+        let answer = PublishResult { window: window.id, verdicts, end, took: Duration::ZERO };
+        self.relay.on_publish_result(self.now(), &answer);
     }
 
-    /// Answers every window until none comes any more; what went out is returned.
-    pub(super) fn settle(&mut self, verdict: impl Fn(Event) -> Verdict) -> Vec<Event> {
+    /// Answers windows until there are no more, and returns the published events.
+    pub(super) fn answer_all(&mut self, verdict: impl Fn(Event) -> Verdict) -> Vec<Event> {
         let mut out = Vec::new();
         loop {
             let windows = self.windows();
@@ -110,7 +110,7 @@ impl Scene {
         }
     }
 
-    pub(super) fn later(&mut self, by: Duration) {
+    pub(super) fn advance(&mut self, by: Duration) {
         self.now += by;
     }
 }

@@ -1,24 +1,24 @@
-//! Where pgoutput's messages hold lengths, counts and values: this test's own reading of the manual's "Logical
-//! Replication Message Formats", for undamaged messages.
+//! Locates lengths, counts and values in pgoutput messages, so that mutations can target them. It is
+//! independent of the decoder under test.
 
 use std::ops::Range;
 
-/// A value of a row: where its letter, its length (if it has one) and its bytes stand.
+/// The offsets of one value in a row.
 pub(crate) struct Cell {
-    pub(crate) letter: usize,
+    pub(crate) type_byte: usize,
     pub(crate) length: Option<Range<usize>>,
     pub(crate) end: usize,
 }
 
-/// The cells of a new row (`I`), as far as the message is sound.
+/// The values of an insert message, up to the first malformed one.
 pub(crate) fn cells(message: &[u8]) -> Vec<Cell> {
     let mut cells = Vec::new();
     if message.first() != Some(&b'I') || message.len() < 8 {
         return cells;
     }
     let mut at = 8;
-    while let Some(letter) = message.get(at) {
-        let (length, end) = match letter {
+    while let Some(type_byte) = message.get(at) {
+        let (length, end) = match type_byte {
             b't' | b'b' => {
                 let Some(bytes) = message.get(at + 1..at + 5) else { break };
                 let bytes = u32::from_be_bytes(bytes.try_into().expect("four bytes"));
@@ -29,13 +29,13 @@ pub(crate) fn cells(message: &[u8]) -> Vec<Cell> {
         if end > message.len() {
             break;
         }
-        cells.push(Cell { letter: at, length, end });
+        cells.push(Cell { type_byte: at, length, end });
         at = end;
     }
     cells
 }
 
-/// The fields that say how much follows.
+/// The length and count fields of a message.
 pub(crate) fn counts(message: &[u8]) -> Vec<Range<usize>> {
     let field = match message.first() {
         Some(b'I') => Some(6..8),
@@ -47,16 +47,15 @@ pub(crate) fn counts(message: &[u8]) -> Vec<Range<usize>> {
     field.into_iter().chain(lengths).filter(|field| field.end <= message.len()).collect()
 }
 
-/// What a relation message (`R`) says.
+/// The start of a relation message.
 pub(crate) struct Described<'a> {
     pub(crate) id: u32,
     pub(crate) schema: &'a [u8],
     pub(crate) name: &'a [u8],
-    /// Where the number of columns stands.
+    /// The location of the column count.
     pub(crate) columns: Range<usize>,
 }
 
-/// Reads a relation message's beginning.
 pub(crate) fn described(message: &[u8]) -> Option<Described<'_>> {
     let rest = message.strip_prefix(b"R")?;
     let (id, rest) = rest.split_first_chunk()?;

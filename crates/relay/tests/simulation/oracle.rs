@@ -1,36 +1,37 @@
-//! What must hold in a world: after every publish, delivery and report, and at the end.
+//! Checks the delivery guarantees after every publish, delivery and report, and at the end of a run.
 //!
-//! No event is acknowledged unpaid, none overtakes an elder of its aggregate, none goes out after its confirm or
-//! while the quarantine holds it, and at the end each has been delivered or was given up by an operator.
+//! No event is acknowledged before it is complete, overtakes an earlier event of its aggregate, or is
+//! published after its confirm or while it is parked. In the end, each one is delivered or was discarded by
+//! an operator.
 
 use std::collections::BTreeSet;
 
 use postrider_relay::quarantine::Scope;
 use postrider_relay::{Lsn, Position, QuarantineScope, Settings, Snapshot, Unrouted, Window, WindowId};
 
-use crate::fate::Fate;
+use crate::faults::Faults;
 use crate::table::{Row, State, Table};
 use crate::wal::{Event, Wal, event};
 
-pub(crate) struct Judge {
+pub(crate) struct Oracle {
     seed: u64,
     settings: Settings,
     delivered: BTreeSet<Event>,
-    /// Returned, and not expected to be delivered.
+    /// Returned under `unrouted = "accept"`, so not expected in a queue.
     accepted: BTreeSet<Event>,
-    /// Found poisonous.
-    condemned: BTreeSet<Event>,
-    /// What the broker has confirmed to this relay, by the session in which it did.
+    /// Reported as quarantined.
+    quarantined: BTreeSet<Event>,
+    /// Events whose confirm has reached the relay.
     confirmed: BTreeSet<Event>,
     confirmed_in_session: BTreeSet<Event>,
     windows_of_session: BTreeSet<WindowId>,
-    /// Their first message is done with, where they have two.
+    /// Events with two messages whose first one was stored or returned.
     first: BTreeSet<Event>,
 }
 
-impl Judge {
+impl Oracle {
     pub(crate) fn new(seed: u64, settings: Settings) -> Self {
-        let (delivered, accepted, condemned) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let (delivered, accepted, quarantined) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let (confirmed, confirmed_in_session) = (BTreeSet::new(), BTreeSet::new());
         let windows_of_session = BTreeSet::new();
         Self {
@@ -38,7 +39,7 @@ impl Judge {
             settings,
             delivered,
             accepted,
-            condemned,
+            quarantined,
             confirmed,
             confirmed_in_session,
             windows_of_session,
@@ -68,7 +69,7 @@ impl Judge {
         self.confirmed_in_session.extend(events);
     }
 
-    /// The relay knows no more what was confirmed to it.
+    /// A new session may publish confirmed events again.
     pub(crate) fn new_session(&mut self) {
         self.confirmed_in_session.clear();
         self.windows_of_session.clear();
@@ -80,11 +81,11 @@ impl Judge {
         }
     }
 
-    pub(crate) fn condemned(&mut self, event: Option<Event>) {
-        self.condemned.extend(event);
+    pub(crate) fn quarantined(&mut self, event: Option<Event>) {
+        self.quarantined.extend(event);
     }
 
-    /// The server has skipped it, and the operator knows: its number is not missed.
+    /// Stops expecting an event that the server skipped and that the operator knows about.
     pub(crate) fn skipped(&mut self, event: Event) {
         self.delivered.insert(Event { poison: false, ..event });
     }
@@ -93,12 +94,12 @@ impl Judge {
         assert!(self.confirmed.contains(&event), "{event:?} is marked delivered unconfirmed");
     }
 
-    /// It is parked or discarded, and was released.
-    pub(crate) fn taken_back(&self, event: Event) {
-        assert!(!self.confirmed_in_session.contains(&event), "{event:?} is taken back after its confirm");
+    /// Checks a released row that was parked or discarded.
+    pub(crate) fn retry_cancelled(&self, event: Event) {
+        assert!(!self.confirmed_in_session.contains(&event), "{event:?} is cancelled after its confirm");
     }
 
-    /// What this session awaits at the broker is in no row, or is being sent from it.
+    /// Checks that each message in flight has either no quarantine row or a released one.
     pub(crate) fn awaited(&self, messages: impl Iterator<Item = (WindowId, Position)>, table: &Table) {
         let ours = messages.filter(|(window, _)| self.windows_of_session.contains(window));
         for row in ours.filter_map(|(_, position)| table.rows.get(&position)) {
@@ -106,60 +107,65 @@ impl Judge {
         }
     }
 
-    pub(crate) fn stored(&mut self, event: Event, table: &Table, fate: &mut Fate) {
+    pub(crate) fn stored(&mut self, event: Event, table: &Table, faults: &mut Faults) {
         let in_turn = self.settings.mapping.further.is_empty() || self.first.contains(&event);
         assert!(in_turn, "the second message of {event:?} has overtaken the first");
         if !self.delivered.insert(event) {
-            fate.count("duplicate delivered");
+            faults.count("duplicate delivered");
             return;
         }
-        let elders = (1..event.seq).map(|seq| Event { seq, ..event });
-        let missing: Vec<_> = elders.filter(|elder| !self.delivered.contains(elder)).collect();
+        let earlier_events = (1..event.seq).map(|seq| Event { seq, ..event });
+        let missing: Vec<_> = earlier_events.filter(|earlier| !self.delivered.contains(earlier)).collect();
         if missing.is_empty() {
             return;
         }
-        let excused = self.excused(event.aggregate, table);
-        if let Some(elder) = missing.iter().find(|elder| !excused.contains(elder)) {
+        let may_be_overtaken = self.may_be_overtaken(event.aggregate, table);
+        if let Some(earlier) = missing.iter().find(|earlier| !may_be_overtaken.contains(earlier)) {
             let row = table
                 .rows
                 .iter()
-                .find(|(_, row)| row.event.aggregate == elder.aggregate && row.event.seq == elder.seq);
-            panic!("{event:?} overtook {elder:?}, of which the quarantine has {row:?}; {:?}", self.settings);
+                .find(|(_, row)| row.event.aggregate == earlier.aggregate && row.event.seq == earlier.seq);
+            panic!(
+                "{event:?} overtook {earlier:?}, of which the quarantine has {row:?}; {:?}",
+                self.settings
+            );
         }
     }
 
-    /// What is given up, or was quarantined alone, is not waited for.
-    fn excused(&self, aggregate: u32, table: &Table) -> BTreeSet<Event> {
-        // Its row may not be there yet.
+    /// The events that may be overtaken: those that were discarded, accepted as unrouted, or quarantined
+    /// alone.
+    fn may_be_overtaken(&self, aggregate: u32, table: &Table) -> BTreeSet<Event> {
+        // Such an event can be overtaken before its row is stored.
         let alone =
             self.settings.scope == QuarantineScope::Event || self.settings.unrouted == Unrouted::Event;
-        let excused = |row: &Row| row.state == State::Discarded || row.scope == Scope::Event;
-        let rows = table.rows.values().filter(|row| row.event.aggregate == aggregate && excused(row));
+        let may_be_overtaken = |row: &Row| row.state == State::Discarded || row.scope == Scope::Event;
+        let rows =
+            table.rows.values().filter(|row| row.event.aggregate == aggregate && may_be_overtaken(row));
         rows.map(|row| Event { poison: false, ..row.event })
             .chain(self.accepted.iter().copied())
-            .chain(self.condemned.iter().copied().filter(|_| alone))
+            .chain(self.quarantined.iter().copied().filter(|_| alone))
             .collect()
     }
 
     pub(crate) fn reported(&self, position: Lsn, wal: &Wal, table: &Table) {
         assert!(position.0 <= wal.end, "reported a position that was never written");
         for transaction in wal.transactions.iter().filter(|transaction| transaction.commit_lsn < position) {
-            assert!(!transaction.skipped, "a skipped event at {} was passed over", transaction.commit_lsn);
-            // A stale keepalive names any old position.
+            assert!(!transaction.skipped, "a skipped event at {} was acknowledged", transaction.commit_lsn);
+            // A stale keepalive can name any old position.
             let whole = transaction.end_lsn <= position || position <= wal.reported;
             assert!(whole, "a position inside a transaction was reported");
             for (index, event) in (0..).zip(&transaction.rows) {
                 let Some(event) = event else { continue };
                 let at = Position { commit_lsn: transaction.commit_lsn, index };
-                let paid = self.confirmed.contains(event)
+                let is_complete = self.confirmed.contains(event)
                     || table.rows.contains_key(&at)
                     || self.accepted.contains(event);
-                assert!(paid, "{event:?} was acknowledged unpaid at {position}");
+                assert!(is_complete, "{event:?} was acknowledged while incomplete at {position}");
             }
         }
     }
 
-    /// Nothing is owed any more, and nothing was lost.
+    /// Checks that no event is outstanding or lost.
     pub(crate) fn end(&self, snapshot: &Snapshot, wal: &Wal, table: &Table) {
         let seed = self.seed;
         for transaction in &wal.transactions {
