@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::consumer::{Consumer, ConsumerMetrics, Event, Handle, HandleError, Settings, Urls};
 use postrider_inbox::{INBOX_SQL, Inbox};
 use testenv::consumer::{Queue, QueueKind};
-use testenv::{Link, Pair, PostgresOptions, Protocol, RabbitMqOptions, Rig, Scope, Sql, eventually};
+use testenv::{Link, Pair, PostgresOptions, Protocol, RabbitMqOptions, Scope, Sql, TestEnv, eventually};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio_postgres::Transaction;
@@ -71,17 +71,17 @@ fn last_lines(log: &str) -> String {
 /// Runs the workload. It depends on timing and not on a seed, so the caller attaches server logs to a
 /// failure.
 async fn sell_and_book(pair: &mut Pair) -> Result<()> {
-    let rig = Rig::new(pair.scope("shop").await?, BINARY).await?;
+    let env = TestEnv::new(pair.scope("shop").await?, BINARY).await?;
     let books = pair.scope("books").await?;
-    let parked = Queue::declare(rig.queue.url(), &rig.scope.named("parked"), QueueKind::Classic, &[]).await?;
+    let parked = Queue::declare(env.queue.url(), &env.scope.named("parked"), QueueKind::Classic, &[]).await?;
     let ledger = books.connect().await?;
     ledger.batch_execute(INBOX_SQL).await.context("install the inbox")?;
     ledger.batch_execute("create table booked (sale text not null, amount bigint not null)").await?;
-    let shop = rig.sql().await?;
+    let shop = env.sql().await?;
     shop.batch_execute("create table sold (amount bigint not null)").await?;
 
-    let mut relay = rig.program.run()?;
-    let mut booking = Booking::start(&rig.scope, &books, &rig.queue)?;
+    let mut relay = env.program.run()?;
+    let mut booking = Booking::start(&env.scope, &books, &env.queue)?;
     for sale in 1..=SALES {
         // Every ninth sale is rolled back and must never be booked.
         let end = if sale % 9 == 0 { "rollback" } else { "commit" };
@@ -95,11 +95,11 @@ async fn sell_and_book(pair: &mut Pair) -> Result<()> {
         match sale {
             300 | 700 | 1100 => {
                 relay.kill().await?;
-                relay = rig.program.run()?;
+                relay = env.program.run()?;
             }
             500 | 900 => {
                 booking.kill().await?;
-                booking = Booking::start(&rig.scope, &books, &rig.queue)?;
+                booking = Booking::start(&env.scope, &books, &env.queue)?;
             }
             1300 => {
                 pair.rabbitmq.remember_queues().await?;
@@ -117,7 +117,7 @@ async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     });
     arrived.await.with_context(|| format!("{booked:?} of {sold:?}; the relay:\n{}", relay.log_text()))?;
     relay.terminate(LIMIT).await?;
-    eventually("the queue to be empty", LIMIT, async || Ok((rig.queue.depth().await? == 0).then_some(())))
+    eventually("the queue to be empty", LIMIT, async || Ok((env.queue.depth().await? == 0).then_some(())))
         .await?;
     let _ = booking.stop.send(());
     booking.tasks.join_all().await;
@@ -126,7 +126,7 @@ async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     ensure!(booked == sold, "{booked:?} of {sold:?}");
     let distinct = sum(&ledger, "select count(distinct sale), count(distinct amount) from booked").await?;
     ensure!(distinct == (sold.0, sold.0), "{distinct:?} of {sold:?}");
-    let left = (rig.queue.depth().await?, parked.depth().await?);
+    let left = (env.queue.depth().await?, parked.depth().await?);
     ensure!(
         left == (0, 0) && booking.metrics.counts().parked == 0,
         "{left:?}: {:?}",
