@@ -163,7 +163,7 @@ mod extended {
         doctor.define("{port}", broker.port().to_string());
         doctor.define("{guest}", broker.guest_url());
         doctor.define("{url}", broker.url("user", PASSWORD, ""));
-        doctor.define("=QUEUE", format!("={}", doctor.env.name()));
+        doctor.define("\"QUEUE\"", format!("{:?}", doctor.env.name()));
         doctor.define(" PASSWORD", format!(" {PASSWORD}"));
         for case in &CASES {
             doctor.check_case(case).await?;

@@ -5,6 +5,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use testenv::authority::{Authority, CertificateSpec, KeyKind, Validity};
+use testenv::process::{Account, WorkDir};
 use testenv::relay::Program;
 use testenv::{Certificates, Ctl};
 
@@ -167,6 +168,7 @@ impl Doctor {
                 let args: Vec<_> = args.iter().map(String::as_str).collect();
                 self.ctl.run_program(first, &args).await.map(drop)
             }
+            "printf" => self.import_definitions(&split_arguments(rest)[1]).await,
             "rabbitmqadmin" => {
                 let port = self.management_port.as_deref().context("reach the management API")?;
                 shell(&format!("rabbitmqadmin --port={port} {rest}"), &[])
@@ -181,6 +183,14 @@ impl Doctor {
             _ => self.env.execute(&step).await,
         };
         result.with_context(|| format!("run the step {step:?}"))
+    }
+
+    /// Runs `printf %s JSON | rabbitmqctl import_definitions`. The JSON goes through a file, because [`Ctl`] does not
+    /// connect stdin.
+    async fn import_definitions(&self, json: &str) -> Result<()> {
+        let directory = WorkDir::create("definitions", Account::find("rabbitmq")?)?;
+        let file = directory.write("definitions.json", json)?;
+        self.ctl.run(&["import_definitions", &file.to_string_lossy()]).await.map(drop)
     }
 
     fn set_clock(&mut self, day: &str) -> Result<()> {

@@ -3,8 +3,10 @@
 mod broker;
 mod database;
 mod fixture;
+mod message_ids;
 mod privileges;
 mod server;
+mod shared_objects;
 
 use std::collections::BTreeSet;
 
@@ -16,6 +18,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../replication/unsendable_rows.rs"),
     include_str!("broker.rs"),
     include_str!("database.rs"),
+    include_str!("message_ids.rs"),
     include_str!("privileges.rs"),
     include_str!("server.rs"),
     include_str!("../../faults/rabbitmq/quorum_loss.rs"),

@@ -58,7 +58,7 @@ async fn server() -> Result<Postgres> {
     .await
 }
 
-/// Causes several findings and pipes the output of `doctor --fix` into psql.
+/// Causes several findings and pipes the output of `doctor --fix` into psql, with all statements uncommented.
 async fn check_fix_script(doctor: &mut Doctor) -> Result<()> {
     for step in [
         "alter system set fsync = off",
@@ -89,6 +89,8 @@ async fn check_fix_script(doctor: &mut Doctor) -> Result<()> {
         commands.extend(fixes(finding).into_iter().filter(|fix| fix.starts_with("psql ")));
     }
     let (script, _) = expect(&doctor.program, "doctor --fix", 0).await?;
+    ensure!(!script.contains("\nalter system"), "server settings must need a decision: {script}");
+    let script = script.replace("-- decide, then run: ", "");
     let mut psql = Command::new("psql")
         .args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", &doctor.env.scope.admin_url()])
         .stdin(Stdio::piped())

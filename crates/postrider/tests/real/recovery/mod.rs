@@ -4,4 +4,5 @@ mod backfill;
 mod prune;
 mod recover;
 mod replay;
+mod replay_filter;
 mod server_moves;
