@@ -60,7 +60,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
         }
         verdict.deliveries += 1;
         let Some(event) = truth.event(delivery.message_id()) else {
-            verdict.ghosts.push(Violation::ghost(delivery));
+            verdict.ghosts.push(Violation::uncommitted(delivery));
             continue;
         };
         verdict.altered.extend(event.differences(delivery));

@@ -104,7 +104,7 @@ fn check(deliveries: &[Delivery], faults: &[Fault], expected: &str) {
 const ALL: [&str; 5] = ["a1", "a2", "a3", "a4", "b1"];
 
 #[test]
-fn what_arrives_once_and_in_order_is_clean() {
+fn single_ordered_deliveries_are_clean() {
     check(&deliveries(&ALL), &[], "");
     check(&deliveries(&["b1", "a1", "a2", "a3", "a4"]), &[], "");
     let verdict = judge(&truth(), &deliveries(&ALL), &[]);

@@ -124,7 +124,7 @@ impl Violation {
         }
     }
 
-    pub(super) fn ghost(delivery: &Delivery) -> Self {
+    pub(super) fn uncommitted(delivery: &Delivery) -> Self {
         let name = ["aggregate_type", "aggregate_id"].map(|name| delivery.text(name).unwrap_or("?"));
         Self {
             event: name.join("/"),

@@ -74,7 +74,7 @@ async fn a_private_pair_breaks_and_comes_back() -> Result<()> {
 
     let connection = amqp(port).await?;
     pair.rabbitmq.ctl().close_all_connections("a test asks").await?;
-    assert!(timeout(LIMIT, gone(&connection)).await.is_ok(), "the client is told");
+    assert!(timeout(LIMIT, gone(&connection)).await.is_ok(), "the client was not disconnected");
 
     println!("RabbitMQ: stop {:?}", pair.rabbitmq.stop().await?);
     amqp(port).await.err().context("a stopped broker refuses")?;

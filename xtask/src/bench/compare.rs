@@ -41,7 +41,7 @@ pub(super) async fn debezium(env: &BenchEnv, events: u32, runs: u32) -> Result<(
     let comparison = speed::Comparison { env, debezium: debezium.as_ref(), sql, database: "speed", events };
     println!("\n{comparison}");
     let (relay, other) = comparison.run(runs).await?;
-    table::beside(&relay, &other);
+    table::print_comparison(&relay, &other);
     env.remove("speed").await
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Run {
     /// The bare publisher, from publish to confirm, with nothing else on the machine.
     pub(super) alone: Latency,
     /// The bare publisher while a writer commits at the same rate, as it does when the relay is measured.
-    pub(super) beside: Latency,
+    pub(super) with_writer: Latency,
     /// The relay.
     pub(super) relay: Relayed,
 }
@@ -60,11 +60,11 @@ impl Steady {
         let mut all = Vec::new();
         for run in 1..=runs {
             let alone = self.publisher(env, None).await.context("measure the bare publisher")?;
-            let beside = self.publisher(env, Some(&url)).await;
-            let beside = beside.context("measure the bare publisher beside a writer")?;
+            let with_writer = self.publisher(env, Some(&url)).await;
+            let with_writer = with_writer.context("measure the bare publisher with a writer")?;
             let program = env.relay(DATABASE, &format!("{DATABASE}{run}")).await?;
             let relay = self.relay(env, &program, &url).await.context("measure the relay")?;
-            all.push(Run { alone, beside, relay });
+            all.push(Run { alone, with_writer, relay });
             eprintln!("run {run} of {runs}: done");
         }
         env.remove(DATABASE).await?;

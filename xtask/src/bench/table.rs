@@ -36,7 +36,7 @@ pub(super) fn drain(runs: &[Run]) {
 }
 
 /// Prints the comparison with Debezium.
-pub(super) fn beside(relay: &[Reading], debezium: &[Reading]) {
+pub(super) fn print_comparison(relay: &[Reading], debezium: &[Reading]) {
     heading(relay.len());
     for (name, runs) in
         [("Postrider", relay), ("Debezium", debezium)].into_iter().filter(|(_, runs)| !runs.is_empty())
@@ -95,7 +95,7 @@ pub(super) fn steady(plan: Steady, runs: &[steady::Run]) {
         one(&format!("{:<44} p99.9", ""), &|latency| latency.p999);
     };
     lines("publisher alone: publish → confirm", &|run| run.alone);
-    lines("publisher with the writer: the same", &|run| run.beside);
+    lines("publisher with the writer: the same", &|run| run.with_writer);
     lines("relay: commit → confirm, its own histogram", &|run| run.relay.delivery);
     lines("relay: publish → confirm, its own histogram", &|run| run.relay.publish);
     lines("relay: insert answered → at the consumer", &|run| run.relay.answered);
@@ -105,7 +105,7 @@ pub(super) fn steady(plan: Steady, runs: &[steady::Run]) {
         line(name, 2, &all);
     };
     ratio("relay / publisher alone, p99", |run| run.alone);
-    ratio("relay / publisher with the writer, p99", |run| run.beside);
+    ratio("relay / publisher with the writer, p99", |run| run.with_writer);
 }
 
 fn heading(runs: usize) {

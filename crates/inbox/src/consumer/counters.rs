@@ -40,7 +40,7 @@ pub struct Counts {
     pub retries: u64,
     /// Messages parked.
     pub parked: u64,
-    /// Failures of the handler by a unique constraint: often a duplicate under another id.
+    /// Handler failures caused by a unique constraint, which often indicate a duplicate with a different id.
     pub unique_violations: u64,
     /// Messages being handled now.
     pub in_progress: u64,
@@ -99,7 +99,7 @@ impl ConsumerMetrics {
             parked: counter("postrider_inbox_parked_total", "Messages parked."),
             unique_violations: counter(
                 "postrider_inbox_unique_violations_total",
-                "Failures of the handler by a unique constraint: often a duplicate under another id.",
+                "Handler failures caused by a unique constraint, which often indicate a duplicate with a different id.",
             ),
             in_progress: AtomicU64::new(0),
             in_progress_metric: gauge(in_progress),

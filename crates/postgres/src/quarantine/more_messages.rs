@@ -106,7 +106,7 @@ pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut digits, byte| {
-        write!(digits, "{byte:02x}").expect("text takes text");
+        write!(digits, "{byte:02x}").expect("writing to a String cannot fail");
         digits
     })
 }

@@ -123,7 +123,7 @@ async fn make_inbox(env: &TestEnv, server: &Postgres, role: &str) -> Result<Vec<
 #[tokio::test(flavor = "multi_thread")]
 async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<()> {
     let server = start(options()).await?;
-    let cures = |problems: &[FatalProblem]| {
+    let fixes = |problems: &[FatalProblem]| {
         problems.iter().flat_map(|problem| problem.cure.clone()).collect::<Vec<_>>()
     };
 
@@ -131,7 +131,7 @@ async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<(
     let env = TestEnv::empty_on(&server, "of_owner").await?;
     env.execute("create role dbo login; alter database of_owner owner to dbo").await?;
     let problems = make_inbox(&env, &server, "dbo").await?;
-    assert_eq!(cures(&problems), ["create role postrider_consumer nologin"]);
+    assert_eq!(fixes(&problems), ["create role postrider_consumer nologin"]);
     assert!(problems[0].why.contains("CREATEROLE"), "{}", problems[0]);
     env.execute("create role worker login in role postrider_consumer").await?;
     let claim = "set role worker; select postrider.inbox_claim('worker', 'E-42')";
@@ -140,7 +140,7 @@ async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<(
     let env = TestEnv::empty_on(&server, "of_nobody").await?;
     env.execute("create role guest login").await?;
     let problems = make_inbox(&env, &server, "guest").await?;
-    assert_eq!(cures(&problems), ["grant create on database of_nobody to guest"]);
+    assert_eq!(fixes(&problems), ["grant create on database of_nobody to guest"]);
     env.execute(claim).await?;
 
     // Another role owns the schema, first without and then with USAGE for the installer.
@@ -154,7 +154,7 @@ async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<(
         env.execute(grant).await?;
         env.execute(&format!("grant create on database {database} to guest")).await?;
         let problems = make_inbox(&env, &server, "guest").await?;
-        assert_eq!(cures(&problems), ["postrider init --inbox"]);
+        assert_eq!(fixes(&problems), ["postrider init --inbox"]);
         assert!(problems[0].why.contains("the schema postrider"), "{}", problems[0]);
         env.execute(claim).await?;
     }

@@ -145,7 +145,7 @@ impl TestEnv {
     pub(crate) async fn apply(&self, problem: &FatalProblem) -> Result<()> {
         let text = problem.to_string();
         let lines: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("  cure: ")).collect();
-        assert!(!lines.is_empty(), "no cure in {text}");
+        assert!(!lines.is_empty(), "no fix in {text}");
         for line in lines {
             match line {
                 "postrider init" => self.init().await?,
@@ -181,17 +181,17 @@ impl TestEnv {
 
     pub(crate) async fn fix_and_stream(&self, mut problem: FatalProblem) -> Result<()> {
         for _ in 0..4 {
-            self.apply(&problem).await.with_context(|| format!("cure {problem}"))?;
+            self.apply(&problem).await.with_context(|| format!("fix {problem}"))?;
             match self.run().await {
                 Ok((_admin, mut stream)) => {
                     self.insert("fixed").await?;
                     return receives(&mut stream, "fixed").await;
                 }
                 Err(Error::Stop(next)) => problem = *next,
-                Err(e) => bail!("run after the cure: {e}"),
+                Err(e) => bail!("run after the fix: {e}"),
             }
         }
-        bail!("still stopped after four cures: {problem}")
+        bail!("still stopped after four fixes: {problem}")
     }
 }
 

@@ -1,4 +1,4 @@
-//! TLS to a real server, by both clients.
+//! TLS connections of the SQL client and the replication client to a real server.
 
 use anyhow::Result;
 use postrider_postgres::{Error, Reason, Server, UrlError};

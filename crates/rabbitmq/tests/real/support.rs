@@ -169,7 +169,7 @@ impl TestClient {
                 ids.push(id(&next.context("receive what is left")??.properties)?);
             }
             self.channel.basic_cancel("rest".into(), BasicCancelOptions::default()).await?;
-            ensure!(consumer.next().await.is_none(), "find as many messages in {queue} as it said");
+            ensure!(consumer.next().await.is_none(), "{queue} has more messages than it reported");
         }
         Ok(ids)
     }

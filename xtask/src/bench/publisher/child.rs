@@ -34,7 +34,7 @@ impl Child {
         let stdout = process.stdout.take().context("read from the bare publisher")?;
         let mut child = Self { process, stdin, lines: BufReader::new(stdout).lines() };
         let line = child.line().await?;
-        ensure!(line == "ready", "prepare the bare publisher: it said {line:?}");
+        ensure!(line == "ready", "prepare the bare publisher: it printed {line:?}");
         Ok(child)
     }
 

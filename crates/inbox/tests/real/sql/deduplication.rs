@@ -170,7 +170,8 @@ async fn a_failed_message_is_claimed_again_and_its_attempts_are_counted() -> Res
         assert_eq!(inbox.claim(&transaction, message).await?, Verdict::Process);
         transaction.batch_execute(COUNT).await?;
         transaction.rollback().await?;
-        let failed = inbox.record_failure(&sql, message, "no\0 paper").await?.context("it has failed")?;
+        let failed =
+            inbox.record_failure(&sql, message, "no\0 paper").await?.context("record the failure")?;
         assert_eq!(failed.attempts, attempt);
         assert_eq!(*first.get_or_insert(failed.first_at), failed.first_at);
     }

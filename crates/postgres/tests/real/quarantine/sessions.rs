@@ -82,7 +82,7 @@ pub(super) async fn blocker(database: &str, lock: &str) -> Result<Sql> {
 async fn waiting(env: &TestEnv, count: i64) -> Result<()> {
     let waiting = "select count(*) from pg_stat_activity
                    where datname = current_database() and wait_event_type = 'Lock'";
-    eventually("somebody to wait for a lock", LIMIT, async || {
+    eventually("a session to wait for a lock", LIMIT, async || {
         let found: i64 = env.sql.query_one(waiting, &[]).await?.get(0);
         Ok((found == count).then_some(()))
     })
@@ -99,7 +99,7 @@ async fn losing_the_slot_during_a_lock_wait_writes_nothing() -> Result<()> {
         waiting(env, 1).await?;
         env.execute(&format!("select pg_terminate_backend({})", stream.walsender_pid())).await?;
         env.slot_is_free().await?;
-        blocker.batch_execute("commit").await.context("let the store go on")
+        blocker.batch_execute("commit").await.context("release the lock")
     };
     let (stored, lost) = tokio::join!(quarantine.perform(&store), losing);
     lost?;
@@ -126,7 +126,7 @@ async fn a_new_session_waits_for_the_previous_sessions_write() -> Result<()> {
         let open = Job::Open { positions: 10 };
         let end = async {
             waiting(env, 2).await?;
-            blocker.batch_execute("commit").await.context("let the store go on")
+            blocker.batch_execute("commit").await.context("release the lock")
         };
         let (opened, ended) = tokio::join!(successor.perform(&open), end);
         ended?;

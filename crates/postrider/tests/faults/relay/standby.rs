@@ -71,7 +71,7 @@ async fn relay_frozen_in_a_quarantine_transaction_does_not_block_failover() -> R
         scenario.relays[0].signal(Signal::SIGSTOP)?;
         scenario.env.mark().await?;
         lock.batch_execute("commit").await?;
-        let frozen = session("its transaction to stand still", "state = 'idle in transaction'").await?;
+        let frozen = session("its transaction to become idle", "state = 'idle in transaction'").await?;
         ensure!(frozen == storing, "expected the same session: {frozen}, and not {storing}");
         scenario.relay().wait_ready(LIMIT).await?;
         // The server has ended the session of a relay that is still frozen.

@@ -131,7 +131,7 @@ async fn status_watch_redraws_in_place_and_restores_the_terminal() -> Result<()>
     terminal.wait("the terminal to be free", |screen| !screen.alternate_screen()).await?;
     assert_eq!(terminal.text().trim_end(), "$ ls\nnotes.txt\n$");
     kill(Pid::from_raw(terminal.child.id().cast_signed()), Signal::SIGCONT)?;
-    terminal.wait("it to go on", shows("the command to resume")).await?;
+    terminal.wait("the command to resume", shows("published  1 events")).await?;
 
     terminal.press(CTRL_C)?;
     assert_eq!(terminal.wait_exit().await?.code(), Some(0));

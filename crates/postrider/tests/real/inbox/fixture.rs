@@ -84,7 +84,7 @@ impl ParkingConsumer {
         publish(self.queue.url(), "", self.queue.name(), ids.iter().map(|id| test_message(id)).collect())
             .await?;
         self.wait("the messages to be parked", || {
-            self.metrics.counts().parked == before + u64::try_from(ids.len()).expect("few")
+            self.metrics.counts().parked == before + u64::try_from(ids.len()).expect("the count fits")
         })
         .await
     }

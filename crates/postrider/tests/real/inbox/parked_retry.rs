@@ -93,7 +93,7 @@ async fn retry_killed_after_the_confirm_causes_only_a_duplicate() -> Result<()> 
     command.args(["parked", "retry", "--queue", consumer.parking.name(), "--all", "--consumer", "worker"]);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn()?;
     let pid = child.id().context("the process is running")?;
-    victim.set(Pid::from_raw(pid.cast_signed())).expect("it is set once");
+    victim.set(Pid::from_raw(pid.cast_signed())).expect("the pid is set only once");
     cut.fired(LIMIT).await?;
     let status = child.wait().await?;
     ensure!(std::os::unix::process::ExitStatusExt::signal(&status) == Some(9), "{status}");

@@ -201,8 +201,7 @@ mod extended {
         eventually("the whole page", LIMIT, async || published("0").await).await?;
         page.expect_no_secrets().await?;
         env.write_event().await?;
-        eventually("the page to be loaded anew", LIMIT, async || published("the page to reload").await)
-            .await?;
+        eventually("the page to reload", LIMIT, async || published("1").await).await?;
         relay.expect_drain().await
     }
 }
