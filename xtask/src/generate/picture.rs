@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::demo::{Fixture, start};
 
-const PICTURE: &str = "crates/postrider/dist/page.webp";
+const PICTURE: &str = "docs/status-page.webp";
 /// Longer than the window over which the page computes its event rate.
 const WORK: Duration = Duration::from_secs(12);
 
