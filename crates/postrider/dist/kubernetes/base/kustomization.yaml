@@ -1,4 +1,4 @@
-# Two relays, one of which streams while the other stands by. See "Install" in the operator's manual.
+# Two relays, one of which streams while the other stands by. See docs/deployment.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
