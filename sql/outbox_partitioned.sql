@@ -57,8 +57,8 @@ end
 $$;
 
 -- Drops the oldest partition whose last moment is older than that, and says how many events it had; null if there is
--- none. One a call, because its locks last until the transaction ends. Never one with an event that the slot has not
--- passed, or that waits in quarantine.
+-- none. One a call, because its locks last until the transaction ends. A partition is kept while one of its rows is
+-- not delivered by every relay, may be in a gap, or has an undelivered event in quarantine.
 --
 -- To drop a partition takes ACCESS EXCLUSIVE on the outbox, for a moment. (To detach it concurrently takes less, and is
 -- refused where there is a default partition.) Inserts queue behind who waits for that lock, so it gives up after 50 ms:
@@ -70,6 +70,7 @@ create or replace function postrider.drop_outbox_partition(
 language plpgsql security definer
 set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms' as $$
 declare
+    delivered jsonb;
     settled bigint;
     old regclass;
     look text;
@@ -78,14 +79,12 @@ begin
     if current_setting('transaction_isolation') <> 'read committed' then
         raise exception 'drop_outbox_partition has to see what is new: call it at isolation level read committed';
     end if;
-    -- All transactions below the slot's catalog_xmin had ended before its confirmed position. The ids are told apart
-    -- over 2^32 transactions, as the rows' below.
-    select x.next - ((x.next - s.catalog_xmin::text::bigint) & 4294967295) into settled
-    from pg_replication_slots s, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next) x
-    where s.slot_name = slot and s.database = current_database() and s.wal_status <> 'lost';
-    if settled is null then
+    if not exists (select from pg_replication_slots s
+            where s.slot_name = slot and s.database = current_database() and s.wal_status <> 'lost') then
         raise exception 'the slot "%" does not exist in this database, or is lost: nothing is dropped', slot;
     end if;
+    select jsonb_object_agg(l.relation, l.below) into delivered from (
+        select d.relation, min(d.below) as below from postrider.delivered_below(slot, '{postrider.outbox}') d group by 1) l;
     for old in
         select p.partition from (
             select c.oid::regclass as partition,
@@ -94,15 +93,18 @@ begin
             where i.inhparent = 'postrider.outbox'::regclass) p
         where p.ends <= clock - older_than order by p.ends
     loop
+        select min(coalesce((delivered ->> p.relid::oid::text)::bigint, 0)) into settled from pg_partition_tree(old) p;
         look := format($look$
             select count(*), count(*) filter (where
                 x.next - ((x.next - t.xmin::text::bigint) & 4294967295) >= $1
                 or exists (select from postrider.quarantine q
-                    where q.message_id = t.id::text and q.state in ('parked', 'released')))
-            from only %s t, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next) x$look$, old);
+                    where q.outbox_id = t.id::text and q.state in ('parked', 'released'))
+                or (t.aggregate_type, t.aggregate_id) in (select q.aggregate_type, q.aggregate_id
+                    from postrider.quarantine q where q.outbox_id is null and q.state in ('parked', 'released')))
+            from %s t, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next) x$look$, old);
         execute look into events, kept using settled;
         continue when kept > 0;
-        execute format('lock table only %s in share mode', old);
+        execute format('lock table %s in share mode', old);
         execute look into events, kept using settled;
         continue when kept > 0;
         dropped := old::text;

@@ -53,8 +53,10 @@ create table if not exists postrider.relay (
     existing_rows     bigint,               -- rows of before the slot that are sent first (postrider.existing),
     existing_sent     bigint,               -- and how many of them are
     existing_lsn      pg_lsn,               -- their place in the log
-    gap_from          xid8,                 -- an earlier slot of this name ended here, and this one begins there: what was
-    gap_to            xid8                  -- committed between may not be delivered (`postrider recover`)
+    coverage          jsonb,                -- the last checked state of the outbox tables (coverage.sql)
+    gap_details       jsonb,                -- the table, cause and range of each gap
+    gap_from          xid8,                 -- the transactions that span all open gaps: their rows may not
+    gap_to            xid8                  -- have been delivered (`postrider recover`)
 );
 
 -- Of a table that an earlier version made.
@@ -65,6 +67,8 @@ alter table postrider.relay
     add column if not exists existing_rows bigint,
     add column if not exists existing_sent bigint,
     add column if not exists existing_lsn pg_lsn,
+    add column if not exists coverage jsonb,
+    add column if not exists gap_details jsonb,
     add column if not exists gap_from xid8,
     add column if not exists gap_to xid8;
 
@@ -101,12 +105,14 @@ create table if not exists postrider.quarantine (
     command_index  bigint,
     command_id     bigint,
     changed_by     text,
+    outbox_id      text,                    -- the id of the outbox row, which prune keeps
     primary key (slot, commit_lsn, index)
 );
 
 -- Of a table that an earlier version made.
 alter table postrider.quarantine
-    add column if not exists further json;
+    add column if not exists further json,
+    add column if not exists outbox_id text;
 
 -- Copies of rows of the outbox that no slot will stream, in the order in which they are sent before anything else: those
 -- that were there before the slot (`init --existing publish`), or that a lost one had not delivered (`recover`). Empty
@@ -130,6 +136,8 @@ create index if not exists quarantine_released on postrider.quarantine
 
 -- By id, of any length.
 create index if not exists quarantine_message_id on postrider.quarantine using hash (message_id);
+
+create index if not exists quarantine_outbox_id on postrider.quarantine using hash (outbox_id);
 
 -- Writes an event in the caller's transaction, with the caller's rights on the table, and returns its id. The
 -- arguments are the table's columns, with the same types and defaults; name those after the payload.

@@ -21,6 +21,7 @@ mod delivery;
 pub mod install;
 pub mod link;
 pub mod logins;
+pub mod maintenance;
 pub mod oracle;
 pub mod process;
 pub mod relay;

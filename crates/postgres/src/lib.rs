@@ -10,6 +10,7 @@
 //! | folder | purpose |
 //! | --- | --- |
 //! | `connect` | connection strings, TLS, login and error classification |
+//! | `coverage` | the proof that the stream misses no rows, and gaps |
 //! | `preflight` | checks of the server, publication and slot |
 //! | `stream` | the replication protocol |
 //! | `failover` | continuing with a slot after a promotion or an upgrade |
@@ -24,6 +25,7 @@ mod backfill;
 mod checkpoint;
 mod compat;
 mod connect;
+mod coverage;
 mod doctor;
 mod error;
 mod failover;
@@ -46,6 +48,8 @@ pub use connect::certificates::Certificates;
 pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
 pub use connect::url::UrlError;
+pub use coverage::Coverage;
+pub use coverage::gap::{Gap, GapCause};
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
 pub use failover::adopt::Continuity;
@@ -62,12 +66,14 @@ pub use preflight::inspect::{
     Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,
 };
 pub use preflight::standbys::StandbyFacts;
+pub use prune::delivered::DeliveredXid;
 pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
-pub use prune::outbox::{DeliveredXid, Pruned};
+pub use prune::outbox::Pruned;
 pub use quarantine::Quarantine;
 pub use schema::{ROLES_SQL, SCHEMA_SQL, SQL_FILES};
 pub use setup::plan::Planned;
+pub use setup::recover::{Recovery, SlotRepair};
 pub use setup::slot::{AdvanceTo, Slot};
 pub use stream::create_slot::SlotOptions;
 pub use stream::progress::{Blocker, Progress};

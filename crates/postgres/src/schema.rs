@@ -8,15 +8,17 @@ pub const SCHEMA_SQL: &str = include_str!("../../../sql/schema.sql");
 /// The roles and their grants.
 pub const ROLES_SQL: &str = include_str!("../../../sql/roles.sql");
 
+const COVERAGE_SQL: &str = include_str!("../../../sql/coverage.sql");
 pub(crate) const INBOX_SQL: &str = include_str!("../../../sql/inbox.sql");
 pub(crate) const PARTITIONED_SQL: &str = include_str!("../../../sql/outbox_partitioned.sql");
 
 /// The scripts that `postrider init` always installs, in order.
-pub(crate) const RELAY_SCRIPTS: &[&str] = &[SCHEMA_SQL];
+pub(crate) const RELAY_SCRIPTS: &[&str] = &[SCHEMA_SQL, COVERAGE_SQL];
 
 /// Every file of `sql/`: its name without the extension, and its content. All of them are idempotent.
 pub const SQL_FILES: &[(&str, &str)] = &[
     ("schema", SCHEMA_SQL),
+    ("coverage", COVERAGE_SQL),
     ("roles", ROLES_SQL),
     ("inbox", INBOX_SQL),
     ("outbox_partitioned", PARTITIONED_SQL),

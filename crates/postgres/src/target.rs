@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use postrider_relay::Columns;
+
 use postrider_relay::Template;
 
 /// The slot, the publication and the outbox tables of one relay.
@@ -18,6 +20,7 @@ pub struct RelayTarget {
     layout: Option<String>,
     filters: Vec<String>,
     payload: String,
+    mapping: Box<Columns>,
     id_column: String,
     message_ids: Vec<Template>,
 }
@@ -71,6 +74,7 @@ impl RelayTarget {
             layout: None,
             filters: Vec::new(),
             payload: String::new(),
+            mapping: Box::default(),
             id_column: String::new(),
             message_ids: Vec::new(),
         })
@@ -125,6 +129,20 @@ impl RelayTarget {
     #[must_use]
     pub fn with_filters<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
         RelayTarget { filters: columns.into_iter().map(str::to_owned).collect(), ..self }
+    }
+
+    /// Sets the column mapping, by which `prune` finds the rows of quarantined events.
+    #[must_use]
+    pub fn with_mapping(self, mapping: Columns) -> RelayTarget {
+        RelayTarget { mapping: Box::new(mapping), ..self }
+    }
+
+    pub(crate) fn mapping(&self) -> &Columns {
+        &self.mapping
+    }
+
+    pub(crate) fn with_tables(&self, tables: Vec<TableName>) -> RelayTarget {
+        RelayTarget { tables, ..self.clone() }
     }
 
     /// Names the payload column.

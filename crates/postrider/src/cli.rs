@@ -208,6 +208,14 @@ pub(crate) enum Slot {
         #[command(flatten)]
         output: Output,
     },
+    /// Delete the record of a dropped slot, so that prune stops keeping rows for it
+    Forget {
+        /// The slot name (default: `postgres.slot`)
+        name: Option<String>,
+        /// Confirm that the events it has not delivered will not be recovered
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// The argument of `slot advance --to`.

@@ -3,6 +3,8 @@
 //!
 //! Afterwards the quarantine is retried and the queue is drained. The oracle then checks for lost,
 //! uncommitted, reordered, altered and wrongly duplicated events.
+//!
+//! A second phase runs [`testenv::maintenance`] in its own database, because gaps do not preserve order.
 
 mod duplicates;
 mod fault;
@@ -51,6 +53,10 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
         let logs = fixture.save_logs(seed)?;
         bail!("{error:#}\nreplay it with --seed {seed}; the logs are in {}", logs.display());
     }
+    let env = testenv::TestEnv::new(fixture.pair.scope("maintenance").await?, &binary).await?;
+    let rounds = usize::try_from(arguments.minutes.div_ceil(10))?;
+    let events = testenv::maintenance::run(&env, seed, rounds).await?;
+    println!("migrations, pruning and recovery: {rounds} rounds, all {events} events delivered");
     Ok(())
 }
 

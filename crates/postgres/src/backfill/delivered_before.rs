@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::backfill::outbox_table::Outbox;
+use crate::coverage::full_xid;
 use crate::preflight::inspect::Inspection;
 use crate::target::literal;
 
@@ -65,12 +66,7 @@ impl DeliveredBefore {
     }
 }
 
-/// An SQL condition that holds if `xid` or a later transaction wrote the row `o`. `age()` has only 32 bits,
-/// so every row matches once `xid` is two billion transactions old.
+/// An SQL condition that holds if `xid` or a later transaction wrote the row `o`.
 fn since(xid: &str) -> String {
-    let xid = literal(xid);
-    format!(
-        "(age(o.xmin) <= age({xid}::xid8::xid)
-          or pg_snapshot_xmax(pg_current_snapshot())::text::numeric - {xid}::numeric > 2000000000)"
-    )
+    format!("({} >= {}::numeric)", full_xid("o.xmin"), literal(xid))
 }

@@ -1,5 +1,5 @@
-//! Backfill: sends outbox rows that the slot will never stream, because they are older than the slot or a
-//! lost slot had not delivered them.
+//! Backfill: sends outbox rows that the slot will never stream, because they are older than the slot or in a
+//! gap. A gap stays open until its backfill has finished.
 //!
 //! The rows are copied into `postrider.existing` in the snapshot that the new slot exports, so each row is
 //! either copied or streamed, never both, and later changes to the outbox do not affect the copy. Nothing
@@ -12,15 +12,15 @@ pub(crate) mod delivered_before;
 mod frames;
 pub(crate) mod outbox_table;
 mod reader;
+mod selection;
 
 use std::time::Duration;
-
-use postrider_relay::Columns;
 
 use crate::backfill::delivered_before::DeliveredBefore;
 use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
+use crate::coverage::gap::update_gaps;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
@@ -30,14 +30,8 @@ use crate::target::{RelayTarget, literal};
 
 pub use reader::BackfillReader;
 
-/// Selects the rows to backfill.
-#[derive(Clone, Debug)]
-pub struct Backfill {
-    /// The outbox column mapping, which determines the order of the rows.
-    pub columns: Columns,
-    /// Skips rows that are known to be delivered. `None` selects every row.
-    pub delivered: Option<DeliveredBefore>,
-}
+pub use selection::Backfill;
+use selection::Selection;
 
 /// The size of a backfill and how much of it is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,12 +52,6 @@ impl BackfillProgress {
 /// Long enough to scan a large outbox.
 const COPY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
-impl Backfill {
-    fn condition(&self, outbox: &Outbox) -> String {
-        self.delivered.as_ref().map_or_else(|| "true".to_owned(), |proof| proof.is_missing(outbox))
-    }
-}
-
 impl Inspection {
     /// The progress of the slot's backfill, if it has one.
     pub fn backfill(&self) -> Option<BackfillProgress> {
@@ -72,25 +60,12 @@ impl Inspection {
         Some(BackfillProgress { rows: number(record.existing_rows?), sent: number(record.existing_sent?) })
     }
 
-    /// The range of transactions that an earlier slot of this name may not have delivered.
+    /// The range of transactions that spans all of [`Self::gaps`].
     pub fn gap(&self) -> Option<DeliveredBefore> {
-        let record = self.record.as_ref()?;
-        Some(DeliveredBefore::Gap(record.gap_from.clone()?, record.gap_to.clone()?))
-    }
-
-    /// Fails if a gap is recorded. A gap does not prevent the relay from running.
-    pub fn check_no_gap(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        match self.gap() {
-            None => Ok(()),
-            Some(_) => Err(FatalProblem {
-                reason: Reason::ExistingRows,
-                what: format!("an earlier slot {} may not have delivered its last events", target.slot()),
-                why: "the current slot starts after the earlier one ended; events from that gap can be \
-                    sent if they are still in the outbox"
-                    .to_owned(),
-                cure: vec!["postrider recover".to_owned()],
-            }),
-        }
+        let gaps = self.gaps();
+        let from = gaps.iter().map(|gap| gap.from).min()?;
+        let to = gaps.iter().map(|gap| gap.to.unwrap_or(u64::MAX)).max()?;
+        Some(DeliveredBefore::Gap(from.to_string(), to.to_string()))
     }
 
     /// Fails if a backfill is unfinished, because its rows must be sent before the slot is read.
@@ -130,12 +105,12 @@ impl Admin {
         target: &RelayTarget,
         backfill: &Backfill,
     ) -> Result<BackfillProgress, Error> {
-        let outboxes = self.outboxes(target, &backfill.columns).await?;
+        let selection = self.select_rows(target, backfill).await?;
         let (mut rows, mut all) = (0, 0);
-        for outbox in &outboxes {
+        for outbox in &selection.outboxes {
             let statement = format!(
                 "select count(*) filter (where {})::text, count(*)::text from {} o",
-                backfill.condition(outbox),
+                selection.condition(outbox),
                 outbox.from()
             );
             self.create_helper_functions("count the outbox", &statement).await?;
@@ -158,8 +133,8 @@ impl Admin {
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
         // EXPLAIN reveals missing privileges before the slot is created.
-        let outboxes = self.outboxes(target, &backfill.columns).await?;
-        let copy_statement = self.copy_statement(target, backfill, &outboxes);
+        let selection = self.select_rows(target, backfill).await?;
+        let copy_statement = self.copy_statement(target, &selection);
         self.create_helper_functions("copy the outbox rows", &copy_statement).await?;
         self.batch("copy the outbox rows", Operation::Backfill, &format!("explain {copy_statement}")).await?;
         // If the process dies before the slot is recorded, this marker shows that the backfill is incomplete.
@@ -175,48 +150,68 @@ impl Admin {
             format!("begin isolation level repeatable read; set transaction snapshot {}", literal(&snapshot));
         connection.batch("import the slot's snapshot", Operation::Backfill, &begin).await?;
         drop(exporter);
-        let rows = connection.copy_rows(target, backfill).await?;
-        let names = [target.slot(), target.publication()];
-        connection.query("record the slot", Operation::Backfill, relay_row::WRITE, &names).await?;
-        // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
-        let proven = backfill.delivered.as_ref().and_then(DeliveredBefore::transaction);
-        let proven = proven.map_or_else(|| "null".to_owned(), literal);
-        let commit = format!(
-            "update postrider.relay set existing_rows = {rows}, existing_sent = 0, existing_lsn = slot_lsn - 1,
-               gap_from = null, gap_to = null, confirmed_xid = {proven},
-               confirmed_at = case when {proven} is null then null else confirmed_at end
-             where slot = {};
-             commit",
-            literal(target.slot())
-        );
-        connection.batch("record the backfill", Operation::Backfill, &commit).await?;
+        let rows = connection.commit_backfill(target, backfill, true, "slot_lsn - 1").await?;
         on_progress(Progress::Object { object: format!("list of {rows} existing rows"), created: true });
         Ok(())
     }
 
     /// Copies the rows of a recorded gap for a slot that already exists. Returns their number.
     pub async fn backfill_gap(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
+        self.backfill_slot(target, backfill, false).await
+    }
+
+    /// Copies rows for a slot that already exists, and also records the slot if `record_slot` is set.
+    pub(crate) async fn backfill_slot(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+        record_slot: bool,
+    ) -> Result<u64, Error> {
         let connection = self.second_connection().await?;
         connection
             .batch("copy the outbox rows", Operation::Backfill, "begin isolation level repeatable read")
             .await?;
-        let rows = connection.copy_rows(target, backfill).await?;
-        // The backfill's position is unique, because no commit record starts one byte before the end of the
-        // WAL.
-        let commit = format!(
-            "update postrider.relay set existing_rows = {rows}, existing_sent = 0,
-               existing_lsn = pg_current_wal_insert_lsn() - 1, gap_from = null, gap_to = null
-             where slot = {};
-             commit",
-            literal(target.slot())
-        );
-        connection.batch("record the backfill", Operation::Backfill, &commit).await?;
+        // The position is unique, because no commit record starts one byte before the end of the WAL.
+        connection.commit_backfill(target, backfill, record_slot, "pg_current_wal_insert_lsn() - 1").await
+    }
+
+    /// Copies the rows, records the backfill at the SQL expression `position`, and commits.
+    ///
+    /// The open transaction is REPEATABLE READ, so it fails if another session records a gap in the meantime.
+    async fn commit_backfill(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+        record_slot: bool,
+        position: &str,
+    ) -> Result<u64, Error> {
+        let selection = self.select_rows(target, backfill).await?;
+        let rows = self.copy_rows(target, &selection).await?;
+        let update = |columns: &str| {
+            format!("update postrider.relay set {columns} where slot = {}", literal(target.slot()))
+        };
+        let mut statements =
+            vec![update(&format!("existing_rows = {rows}, existing_sent = 0, existing_lsn = {position}"))];
+        if record_slot {
+            let names = [target.slot(), target.publication()];
+            self.query("record the slot", Operation::Backfill, relay_row::WRITE, &names).await?;
+            // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
+            statements.push(match backfill.delivered.as_ref().and_then(DeliveredBefore::transaction) {
+                Some(xid) => update(&format!("confirmed_xid = {}", literal(xid))),
+                None => update("confirmed_xid = null, confirmed_at = null"),
+            });
+        }
+        statements.push(if selection.has_coverage {
+            update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true")
+        } else {
+            update("gap_from = null, gap_to = null")
+        });
+        self.batch("record the backfill", Operation::Backfill, &(statements.join("; ") + "; commit")).await?;
         Ok(rows)
     }
 
     /// Stores each table's column list and copies the rows in order, using the open transaction's snapshot.
-    async fn copy_rows(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
-        let outboxes = self.outboxes(target, &backfill.columns).await?;
+    async fn copy_rows(&self, target: &RelayTarget, selection: &Selection) -> Result<u64, Error> {
         let slot = literal(target.slot());
         let text = |text: &str| format!("convert_to({}, 'UTF8')", literal(text));
         let describe = |(number, outbox): (usize, &Outbox)| {
@@ -233,17 +228,17 @@ impl Admin {
         };
         let delete = format!("delete from postrider.existing where slot = {slot}");
         let statements: Vec<String> =
-            [delete].into_iter().chain(outboxes.iter().enumerate().map(describe)).collect();
+            [delete].into_iter().chain(selection.outboxes.iter().enumerate().map(describe)).collect();
         let statements = statements.join("; ");
         self.batch("describe the outbox", Operation::Backfill, &statements).await?;
-        let statement = self.copy_statement(target, backfill, &outboxes);
+        let statement = self.copy_statement(target, selection);
         self.create_helper_functions("copy the outbox rows", &statement).await?;
         let rows = self.0.client.execute_typed(&statement, &[]);
         self.with_timeout("copy the outbox rows", Operation::Backfill, COPY_TIMEOUT, rows).await
     }
 
     /// The statement that copies the rows.
-    fn copy_statement(&self, target: &RelayTarget, backfill: &Backfill, outboxes: &[Outbox]) -> String {
+    fn copy_statement(&self, target: &RelayTarget, selection: &Selection) -> String {
         let slot = literal(target.slot());
         let copy = |outbox: &Outbox| {
             format!(
@@ -254,11 +249,11 @@ impl Admin {
                 outbox.oid
             )
         };
-        let copies: Vec<String> = outboxes.iter().map(copy).collect();
+        let copies: Vec<String> = selection.outboxes.iter().map(copy).collect();
         format!(
             "with e as materialized ({})
              insert into postrider.existing (slot, number, outbox, cells) {}",
-            outbox_table::in_order(outboxes, |outbox| backfill.condition(outbox)),
+            outbox_table::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
             copies.join(" union all ")
         )
     }
@@ -290,13 +285,19 @@ impl Admin {
         .await
     }
 
-    /// Completes or abandons the backfill by deleting its copied rows. Returns the progress it had made.
+    /// Completes or abandons the backfill by deleting its copied rows and closing their gaps. Returns the
+    /// progress it had made.
     pub async fn finish_backfill(&self, target: &RelayTarget) -> Result<Option<BackfillProgress>, Error> {
         let inspection = self.inspect(target).await?;
         let Some(sent) = inspection.backfill() else { return Ok(None) };
         let slot = literal(target.slot());
+        let close_gaps = inspection
+            .has_coverage
+            .then(|| update_gaps(target.slot(), "g", r#"not g @> '{"copied": true}'"#));
+        let close_gaps = close_gaps.unwrap_or_default();
         let statements = format!(
             "begin;
+             {close_gaps};
              update postrider.relay set existing_rows = existing_sent where slot = {slot};
              delete from postrider.existing where slot = {slot};
              commit"

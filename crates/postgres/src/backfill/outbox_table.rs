@@ -7,6 +7,7 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
 use crate::connect::sqlstate::Operation;
+use crate::coverage::full_xid;
 use crate::error::{Error, Reason};
 use crate::target::{RelayTarget, TableName, double_quoted, literal, quoted};
 
@@ -54,7 +55,8 @@ end $$";
 pub(crate) struct Outbox {
     pub(crate) name: TableName,
     pub(crate) oid: u32,
-    partitioned: bool,
+    /// The FROM item that reads the table's rows.
+    from: String,
     /// The columns that a slot streams, in table order.
     pub(crate) columns: Vec<Column>,
     sources: Columns,
@@ -91,19 +93,23 @@ impl Admin {
     ) -> Result<Vec<Outbox>, Error> {
         let mut outboxes = Vec::new();
         for name in target.tables() {
-            let names = [name.schema.as_str(), name.table.as_str()];
-            let rows = self.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
-            let Some(first) = rows.first() else { continue };
-            let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
-            outboxes.push(Outbox {
-                name: name.clone(),
-                oid: first.get(0),
-                partitioned: first.get(3),
-                columns: rows.iter().map(column).collect(),
-                sources: sources.clone(),
-            });
+            outboxes.extend(self.outbox(name, sources).await?);
         }
         Ok(outboxes)
+    }
+
+    /// Describes one table, if it exists.
+    pub(crate) async fn outbox(&self, name: &TableName, sources: &Columns) -> Result<Option<Outbox>, Error> {
+        let names = [name.schema.as_str(), name.table.as_str()];
+        let rows = self.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
+        let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
+        Ok(rows.first().map(|first| Outbox {
+            name: name.clone(),
+            oid: first.get(0),
+            from: if first.get(3) { name.to_string() } else { format!("only {name}") },
+            columns: rows.iter().map(column).collect(),
+            sources: sources.clone(),
+        }))
     }
 
     /// Creates [`FUNCTIONS`] only if `statement` uses them, because some databases revoke the TEMPORARY
@@ -131,12 +137,17 @@ impl Admin {
 impl Outbox {
     #[cfg(test)]
     pub(crate) fn new(name: TableName, oid: u32, columns: Vec<Column>) -> Outbox {
-        Outbox { name, oid, partitioned: false, columns, sources: Columns::default() }
+        Outbox { from: name.to_string(), name, oid, columns, sources: Columns::default() }
     }
 
     /// A FROM item with the rows that the slot sees: including partitions, excluding inheritance children.
-    pub(crate) fn from(&self) -> String {
-        if self.partitioned { self.name.to_string() } else { format!("only {}", self.name) }
+    pub(crate) fn from(&self) -> &str {
+        &self.from
+    }
+
+    /// Reads this table without its partitions, and maps its rows as rows of the outbox table `name`.
+    pub(crate) fn sent_as(self, name: &TableName) -> Outbox {
+        Outbox { from: format!("only {}", self.name), name: name.clone(), ..self }
     }
 
     /// The column mapped to `role`, if the table has it.
@@ -276,7 +287,8 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
            select r.*, max(r.at) over aggregate as reached, row_number() over aggregate as nth
            from ({}) r
            window aggregate as (partition by r.type, r.id
-             order by r.seq nulls first, r.nr, r.at nulls first, age(r.xid) desc, r.relation, r.place)) r",
-        tables.join(" union all ")
+             order by r.seq nulls first, r.nr, r.at nulls first, {}, r.relation, r.place)) r",
+        tables.join(" union all "),
+        full_xid("r.xid")
     )
 }

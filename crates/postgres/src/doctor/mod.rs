@@ -52,7 +52,7 @@ pub enum Severity {
 pub enum FindingCode {
     /// A relay would stop for this reason.
     Stop(Reason),
-    /// An earlier slot may not have delivered its last events.
+    /// Some rows may be missing from the stream.
     Gap,
     /// The role may not replicate.
     Replication,
@@ -125,7 +125,9 @@ impl Admin {
                 {
                     findings.push(Finding { severity: Severity::Warning, ..fatal_finding(*problem) });
                 }
-                if let Err(problem) = inspection.check_no_gap(target) {
+                let children =
+                    inspection.coverage.as_ref().and_then(|coverage| coverage.check_no_children().err());
+                for problem in inspection.check_no_gap(target).err().into_iter().chain(children) {
                     findings.push(Finding {
                         cause: FindingCode::Gap,
                         severity: Severity::Warning,

@@ -4,6 +4,7 @@
 //! problem reported is the first to fix.
 
 use crate::connect::privileges;
+use crate::coverage::Coverage;
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::cloud;
 use crate::preflight::inspect::{Inspection, SlotFacts, TableFacts};
@@ -13,6 +14,9 @@ use crate::target::{RelayTarget, TableName, Uuids, quoted};
 pub(crate) const INIT: &str = "postrider init";
 pub(crate) const SLOT_CREATE: &str = "postrider slot create";
 pub(crate) const RECOVER: &str = "postrider recover";
+
+const NOT_STREAMED: &str =
+    "rows inserted in the meantime are missing from the stream; after the fix, postrider recover sends them";
 
 impl Inspection {
     /// Checks that a relay may read the slot. Retrying does not resolve an error.
@@ -30,6 +34,7 @@ impl Inspection {
         }
         self.check_tables(target)?;
         self.check_publication(target)?;
+        self.coverage.as_ref().map_or(Ok(()), Coverage::check)?;
         let slot = self.check_slot(target)?;
         self.check_slot_identity(target, slot)
     }
@@ -176,7 +181,29 @@ impl Inspection {
         ))
     }
 
+    /// The target with the current names of its tables, if any of them has been renamed.
+    pub(crate) fn renamed_target(&self, target: &RelayTarget) -> Option<RelayTarget> {
+        let coverage = self.coverage.as_ref()?;
+        let current = |name: &TableName| coverage.renamed(name).unwrap_or_else(|| name.clone());
+        let tables: Vec<TableName> = target.tables().iter().map(current).collect();
+        (tables != target.tables()).then(|| target.with_tables(tables))
+    }
+
+    pub(crate) fn check_not_renamed(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+        let Some(renamed) = self.renamed_target(target) else { return Ok(()) };
+        let pairs = target.tables().iter().zip(renamed.tables()).filter(|(old, new)| old != new);
+        let changes: Vec<String> =
+            pairs.map(|(old, new)| format!("the table {old} was renamed to {new}")).collect();
+        Err(fatal_problem(
+            Reason::NoTable,
+            changes.join(", and "),
+            "no event is lost, but the relay cannot connect again until you update outbox.table or undo the rename",
+            vec![set_tables(renamed.tables().iter().map(TableName::to_string))],
+        ))
+    }
+
     pub(crate) fn check_tables(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+        self.check_not_renamed(target)?;
         let mut tables = target.tables().iter().zip(&self.tables);
         tables.try_for_each(|(name, table)| self.check_table(target, name, table))
     }
@@ -187,7 +214,11 @@ impl Inspection {
         name: &TableName,
         table: &TableFacts,
     ) -> Result<(), FatalProblem> {
-        if let (false, Some(similar)) = (table.exists, &table.similar) {
+        let is_configured =
+            |similar: &str| similar.parse().is_ok_and(|similar| target.tables().contains(&similar));
+        if let Some(similar) = table.similar.as_ref().filter(|similar| !is_configured(similar)) {
+            let corrected =
+                |other: &TableName| if other == name { similar.clone() } else { other.to_string() };
             return Err(fatal_problem(
                 Reason::NoTable,
                 format!("the table {name} does not exist"),
@@ -195,7 +226,17 @@ impl Inspection {
                     "did you mean {similar}? As in SQL, a name is folded to lower case unless it is in \
                      double quotes, and the default schema is public"
                 ),
-                vec![format!("set outbox.table = '{similar}'")],
+                vec![set_tables(target.tables().iter().map(corrected))],
+            ));
+        }
+        let existing = || target.tables().iter().zip(&self.tables).filter(|(_, table)| table.exists);
+        if !table.exists && self.record.is_some() && existing().next().is_some() {
+            return Err(fatal_problem(
+                Reason::NoTable,
+                format!("the table {name} does not exist"),
+                "remove it from outbox.table if it was dropped on purpose; otherwise create it and add it to \
+                 the publication",
+                vec![set_tables(existing().map(|(name, _)| name.to_string()))],
             ));
         }
         if let (false, Some(layout)) = (table.exists, target.layout()) {
@@ -214,7 +255,7 @@ impl Inspection {
             if self.publication.is_some() && !table.covered {
                 cure.push(add_table(target, name));
             }
-            let why = "if the table was dropped, its unread events are lost; a recreated table must be \
+            let why = "a recreated table must be \
                 added to the publication, and only its owner can write to it until roles.sql or your own \
                 grants are applied again";
             return Err(fatal_problem(
@@ -228,8 +269,8 @@ impl Inspection {
             return Err(fatal_problem(
                 Reason::TableNotLogged,
                 format!("the table {name} is unlogged or temporary"),
-                "its rows are not written to the WAL, so the slot cannot see them; rows that it already \
-                 holds will not be sent",
+                "its rows are not written to the WAL, so the slot cannot see them; after the fix, \
+                 postrider recover sends the rows inserted in the meantime",
                 vec![format!("alter table {name} set logged")],
             ));
         }
@@ -274,7 +315,7 @@ impl Inspection {
             return Err(fatal_problem(
                 Reason::PublicationWithoutInsert,
                 format!("the publication {name} does not publish inserts"),
-                "rows inserted in the meantime are not sent, even after the fix; insert them again",
+                NOT_STREAMED,
                 vec![format!("alter publication {name} set (publish = '{operations}')")],
             ));
         }
@@ -283,7 +324,7 @@ impl Inspection {
                 return Err(fatal_problem(
                     Reason::PublicationWithoutTable,
                     format!("the publication {name} does not cover the table {table}"),
-                    "rows inserted in the meantime are not sent, even after the fix; insert them again",
+                    NOT_STREAMED,
                     vec![add_table(target, table)],
                 ));
             }
@@ -291,7 +332,7 @@ impl Inspection {
                 return Err(fatal_problem(
                     Reason::PublicationNarrowed,
                     format!("the publication {name} has a row filter or a column list on the table {table}"),
-                    "the filtered rows or columns are not sent, even after the fix; insert those rows again",
+                    NOT_STREAMED,
                     // One transaction, because events committed between the two statements would be skipped.
                     vec![format!(
                         "do $$ begin alter publication {name} drop table {table}; {}; end $$",
@@ -303,8 +344,8 @@ impl Inspection {
                 return Err(fatal_problem(
                     Reason::PublicationByPartition,
                     format!("the publication {name} publishes {table} under the names of its partitions"),
-                    "the relay recognizes only the partitioned table itself; rows inserted before the \
-                     fix are not sent",
+                    "the relay recognizes only the partitioned table itself; after the fix, \
+                     postrider recover sends the rows inserted in the meantime",
                     vec![format!("alter publication {name} set (publish_via_partition_root = true)")],
                 ));
             }
@@ -312,7 +353,7 @@ impl Inspection {
         Ok(())
     }
 
-    fn check_slot(&self, target: &RelayTarget) -> Result<&SlotFacts, FatalProblem> {
+    pub(crate) fn check_slot(&self, target: &RelayTarget) -> Result<&SlotFacts, FatalProblem> {
         let name = target.slot();
         let Some(slot) = &self.slot else {
             let (why, cure) = if self.record.is_some() {
@@ -362,16 +403,24 @@ impl Inspection {
         }
     }
 
-    /// Describes which events would be lost by replacing the slot.
+    /// Describes what `postrider recover` can and cannot restore.
     pub(crate) fn loss(&self) -> String {
         match self.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn) {
             None => "the fix loses no further events".to_owned(),
             Some(confirmed) => format!(
-                "a new slot starts at the end of the WAL and skips unsent events committed after \
-                 {confirmed}; postrider recover creates one and sends those that are still in the \
-                 outbox (postrider slot drop and postrider slot create do not)"
+                "postrider recover sends the events committed after {confirmed}, provided that the slot can \
+                 still read them or their rows are still in the outbox"
             ),
         }
+    }
+}
+
+/// The configuration change that lists these outbox tables.
+fn set_tables(tables: impl Iterator<Item = String>) -> String {
+    let toml = |name: String| if name.contains('\'') { format!("{name:?}") } else { format!("'{name}'") };
+    match &tables.map(toml).collect::<Vec<_>>()[..] {
+        [one] => format!("set outbox.table = {one}"),
+        several => format!("set outbox.table = [{}]", several.join(", ")),
     }
 }
 

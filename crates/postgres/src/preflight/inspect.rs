@@ -10,6 +10,7 @@ use postrider_relay::Lsn;
 use serde::{Deserialize, Deserializer};
 
 use crate::checkpoint::Checkpoint;
+use crate::coverage::Coverage;
 use crate::position::{lsn, lsn_or_zero};
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
@@ -57,6 +58,12 @@ pub struct Inspection {
     pub mark: Option<Checkpoint>,
     /// The cloud provider, if this is a managed server.
     pub provider: Option<Provider>,
+    /// Whether `init` has installed `sql/coverage.sql`.
+    #[serde(default)]
+    pub has_coverage: bool,
+    /// The coverage of the outbox tables, if that file is installed and the slot is recorded.
+    #[serde(skip)]
+    pub coverage: Option<Coverage>,
     /// The settings for physical standbys that affect the relay.
     #[serde(default)]
     pub standbys: StandbyFacts,
@@ -244,9 +251,10 @@ pub(crate) fn statement(version: u32, recorded: bool, target: &RelayTarget) -> S
     };
     let record = if recorded {
         format!(
-            "(select to_jsonb(r) || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
+            "(select to_jsonb(r) - 'coverage' - 'gap_details' || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
       'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
-    from postrider.relay r where r.slot = {slot}), 'schema', true"
+    from postrider.relay r where r.slot = {slot}), 'schema', true,
+  'has_coverage', to_regproc('postrider.delivered_below') is not null"
         )
     } else {
         "null, 'schema', false".to_owned()

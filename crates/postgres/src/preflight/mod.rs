@@ -2,6 +2,7 @@
 
 pub(crate) mod checks;
 pub(crate) mod cloud;
+mod gaps;
 pub(crate) mod inspect;
 pub(crate) mod relay_row;
 pub(crate) mod run;

@@ -29,7 +29,9 @@ on conflict (slot) do update set
   decoded_txns = 0, stats_epoch = excluded.stats_epoch,
   confirmed_xid = excluded.confirmed_xid, confirmed_at = excluded.confirmed_at,
   existing_rows = null, existing_sent = null, existing_lsn = null,
-  gap_from = coalesce(r.gap_from, r.confirmed_xid, '0'::xid8), gap_to = pg_snapshot_xmax(pg_current_snapshot())";
+  gap_from = case when r.system_identifier = excluded.system_identifier
+    then coalesce(r.gap_from, r.confirmed_xid, '0') else '0' end,
+  gap_to = pg_current_xact_id()";
 
 /// Clears the exact position and updates the timeline when a relay starts streaming slot $1. The slot's current
 /// position is kept as `delivered_lsn`, if the table has that column.

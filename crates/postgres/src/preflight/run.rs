@@ -5,12 +5,21 @@ use super::relay_row;
 use crate::checkpoint;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
+use crate::coverage::Mode;
 use crate::error::{Error, Reason, SESSION_OVER};
 use crate::target::RelayTarget;
 
 impl Admin {
-    /// Reads the state of the server, slot, publication and tables in one round trip. Writes nothing.
+    /// Reads the state of the server, slot, publication and tables and checks their coverage. Writes nothing.
     pub async fn inspect(&self, target: &RelayTarget) -> Result<Inspection, Error> {
+        let mut inspection = self.inspect_catalog(target).await?;
+        if inspection.has_coverage && inspection.record.is_some() {
+            inspection.coverage = self.coverage(target, Mode::Read).await?;
+        }
+        Ok(inspection)
+    }
+
+    async fn inspect_catalog(&self, target: &RelayTarget) -> Result<Inspection, Error> {
         match self.inspect_prepared(target).await {
             // If `postrider.relay` is missing, everything else can still be reported.
             Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
@@ -20,19 +29,32 @@ impl Admin {
         }
     }
 
-    /// Runs [`Self::inspect`], [`Inspection::check`] and [`Inspection::check_privileges`].
+    /// Runs [`Self::inspect`], [`Inspection::check`] and [`Inspection::check_privileges`], and records new gaps.
     ///
     /// A relay calls this before it connects (`walsender` is `None`) and periodically afterwards, with the pid
     /// of its walsender, which must still hold the slot.
     pub async fn check(&self, target: &RelayTarget, walsender: Option<i32>) -> Result<Inspection, Error> {
-        let inspection = self.inspect(target).await?;
+        let mut inspection = self.inspect(target).await?;
         if inspection.in_recovery {
             return Err(Error::Outage(format!("{} is a standby now", self.endpoint())));
         }
-        inspection.check(target)?;
+        let holder = inspection.slot.as_ref().and_then(|slot| slot.active_pid);
+        // Record first, so that the gap is stored even if its cause stops the relay.
+        if walsender.is_some() && holder == walsender {
+            self.record_coverage(target, &mut inspection, Mode::Stream).await?;
+        }
+        match &inspection.coverage {
+            // An open session follows its tables by OID, so only their coverage matters.
+            Some(coverage) if walsender.is_some() && inspection.renamed_target(target).is_some() => {
+                coverage.check()?;
+            }
+            _ => inspection.check(target)?,
+        }
         inspection.check_privileges()?;
+        if holder.is_none() || inspection.coverage.as_ref().is_some_and(|coverage| !coverage.recorded) {
+            self.record_coverage(target, &mut inspection, Mode::Record).await?;
+        }
         if let Some(ours) = walsender {
-            let holder = inspection.slot.as_ref().and_then(|slot| slot.active_pid);
             if holder != Some(ours) {
                 return Err(Error::Outage(format!(
                     "{SESSION_OVER}: the slot is {}",
@@ -55,6 +77,19 @@ impl Admin {
             self.record_checkpoint(target, &inspection, false).await?;
         }
         Ok(inspection)
+    }
+
+    /// Stores the coverage if it has changed, and updates `inspection`.
+    pub(crate) async fn record_coverage(
+        &self,
+        target: &RelayTarget,
+        inspection: &mut Inspection,
+        mode: Mode,
+    ) -> Result<(), Error> {
+        if inspection.coverage.as_ref().is_some_and(|coverage| coverage.changed) {
+            inspection.coverage = self.coverage(target, mode).await?;
+        }
+        Ok(())
     }
 
     /// Stores a checkpoint if one is due. `last` marks the final check before shutdown.

@@ -14,13 +14,13 @@ use crate::target::{TableName, quoted};
 pub struct Retention {
     /// The minimum age of a row to delete.
     pub older_than: Duration,
-    /// The column that matches `message_id` in the quarantine. Ignored if it is empty or the table lacks it.
+    /// The column with the event's id. Ignored if it is empty or the table lacks it.
     pub id: String,
     /// The timestamp column. If it is empty or the table lacks it, the commit timestamp is used.
     pub occurred_at: String,
 }
 
-/// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3 and id column $4. The size of a
+/// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3. The size of a
 /// partitioned table is that of its largest partition.
 pub(super) const FACTS: &str = "
 select
@@ -30,8 +30,6 @@ select
   (select format_type(coalesce(nullif(t.typbasetype, 0), t.oid), null)
     from pg_attribute a join pg_type t on t.oid = a.atttypid
     where a.attrelid = c.oid and a.attname = $3 and a.attnum > 0 and not a.attisdropped),
-  exists (select from pg_attribute a
-    where a.attrelid = c.oid and a.attname = $4 and a.attnum > 0 and not a.attisdropped),
   current_setting('track_commit_timestamp') = 'on',
   c.relkind = 'p' and n.nspname = 'postrider' and c.relname = 'outbox' and exists (select from pg_proc f
     where f.pronamespace = n.oid and f.proname = 'drop_outbox_partition')
@@ -41,11 +39,12 @@ where n.nspname = $1 and c.relname = $2 and c.relkind in ('r', 'p')";
 /// Blocks scanned per statement, which is a few thousand typical rows.
 const BLOCKS: i64 = 64;
 
-/// An SQL expression that extends a 32-bit transaction id to 64 bits. For a row frozen more than 2^32
-/// transactions ago the result may be too high, which only delays its deletion.
-pub(super) fn full_xid(xid: &str) -> String {
-    let next = "(select pg_snapshot_xmax(pg_current_snapshot())::text::bigint)";
-    format!("({next} - (({next} - {xid}::text::bigint) & 4294967295))")
+/// SQL conditions on the row `o`.
+#[derive(Default)]
+pub(super) struct Conditions {
+    pub(super) old: String,
+    pub(super) passed: String,
+    pub(super) quarantined: String,
 }
 
 /// The properties of a table that determine how it is pruned.
@@ -55,7 +54,6 @@ pub(super) struct Facts {
     partitions: i64,
     /// The type of the timestamp column.
     time: Option<String>,
-    has_id: bool,
     tracks_commits: bool,
     /// Whether this is the table of `sql/outbox_partitioned.sql`.
     pub(super) daily_partitions: bool,
@@ -68,9 +66,8 @@ impl Facts {
             blocks: row.get(0),
             partitions: row.get(1),
             time: row.get(2),
-            has_id: row.get(3),
-            tracks_commits: row.get(4),
-            daily_partitions: row.get(5),
+            tracks_commits: row.get(3),
+            daily_partitions: row.get(4),
         }
     }
 
@@ -82,19 +79,19 @@ impl Facts {
             .map(move |first| first..first + step)
     }
 
-    /// An SQL condition that holds if the row `t` is older than the retention period.
+    /// An SQL condition that holds if the row `o` is older than the retention period.
     pub(super) fn old(&self, table: &TableName, retention: &Retention) -> Result<String, Error> {
         let column = quoted(&retention.occurred_at);
         let cutoff = format!("now() - interval '{} seconds'", retention.older_than.as_secs());
         Ok(match self.time.as_deref() {
             // Rows are dropped together with their daily partition.
             Some("timestamp with time zone") if self.daily_partitions => {
-                format!("t.{column} < date_trunc('day', ({cutoff}) at time zone 'UTC') at time zone 'UTC'")
+                format!("o.{column} < date_trunc('day', ({cutoff}) at time zone 'UTC') at time zone 'UTC'")
             }
-            Some("timestamp with time zone") => format!("t.{column} < {cutoff}"),
-            Some("timestamp without time zone") => format!("t.{column} < ({cutoff}) at time zone 'UTC'"),
-            Some("date") => format!("t.{column} + 1 <= ({cutoff}) at time zone 'UTC'"),
-            _ if self.tracks_commits => format!("pg_xact_commit_timestamp(t.xmin) < {cutoff}"),
+            Some("timestamp with time zone") => format!("o.{column} < {cutoff}"),
+            Some("timestamp without time zone") => format!("o.{column} < ({cutoff}) at time zone 'UTC'"),
+            Some("date") => format!("o.{column} + 1 <= ({cutoff}) at time zone 'UTC'"),
+            _ if self.tracks_commits => format!("pg_xact_commit_timestamp(o.xmin) < {cutoff}"),
             _ => {
                 return Err(fatal_problem(
                     Reason::MissingColumn,
@@ -112,61 +109,48 @@ impl Facts {
         })
     }
 
-    /// A statement that deletes, or counts, the old rows in `blocks` written by transactions below
-    /// `delivered_xid`. It returns three counts: deleted, not yet passed by the slot, and quarantined. Locked
-    /// rows are skipped.
+    /// A statement that deletes, or counts, the rows in `blocks` that are old, passed and not quarantined. It
+    /// returns three counts: deleted, not passed, and quarantined. Locked rows are skipped.
     pub(super) fn statement(
         &self,
         table: &TableName,
-        retention: &Retention,
-        old: &str,
-        delivered_xid: i64,
+        conditions: &Conditions,
         blocks: &Range<i64>,
         dry_run: bool,
     ) -> String {
-        let parked = if self.has_id {
-            format!(
-                "exists (select from postrider.quarantine q
-                   where q.message_id = t.{}::text and q.state in ('parked', 'released'))",
-                quoted(&retention.id)
-            )
-        } else {
-            "false".to_owned()
-        };
+        let Conditions { old, passed, quarantined } = conditions;
         // Exclude inheritance children, in which the same ctid is a different row.
         let table = format!("{}{table}", if self.partitions == 0 { "only " } else { "" });
         let scan = format!(
             "with old as materialized (
-               select t.tableoid as home, t.ctid as place, {} < {delivered_xid} as settled, {parked} as parked
-               from {table} t where t.ctid >= '({},0)' and t.ctid < '({},0)' and {old})",
-            full_xid("t.xmin"),
-            blocks.start,
-            blocks.end
+               select o.tableoid as home, o.ctid as place, {passed} as passed, {quarantined} as parked
+               from {table} o where o.ctid >= '({},0)' and o.ctid < '({},0)' and {old})",
+            blocks.start, blocks.end
         );
-        let kept_counts = "count(*) filter (where not settled), count(*) filter (where settled and parked)";
+        let kept_counts = "count(*) filter (where not passed), count(*) filter (where passed and parked)";
         if dry_run {
             return format!(
-                "{scan} select count(*) filter (where settled and not parked), {kept_counts} from old"
+                "{scan} select count(*) filter (where passed and not parked), {kept_counts} from old"
             );
         }
-        let chosen = self.at("old where settled and not parked");
+        let chosen = self.at("old where passed and not parked");
         let free = self.at("free");
         format!(
             "{scan}, free as materialized (
-               select t.tableoid as home, t.ctid as place from {table} t where {chosen} for update skip locked),
-             gone as (delete from {table} t where {free} returning 1)
+               select o.tableoid as home, o.ctid as place from {table} o where {chosen} for update skip locked),
+             gone as (delete from {table} o where {free} returning 1)
              select (select count(*) from gone), {kept_counts} from old"
         )
     }
 
-    /// An SQL condition that matches `t` against a set of ctids. A ctid is unique only within a partition,
+    /// An SQL condition that matches `o` against a set of ctids. A ctid is unique only within a partition,
     /// but the planner needs the plain array for a TID scan.
     fn at(&self, places: &str) -> String {
-        let listed = format!("t.ctid = any (array(select place from {places}))");
+        let listed = format!("o.ctid = any (array(select place from {places}))");
         if self.partitions == 0 {
             return listed;
         }
-        format!("{listed} and (t.tableoid, t.ctid) in (select home, place from {places})")
+        format!("{listed} and (o.tableoid, o.ctid) in (select home, place from {places})")
     }
 }
 
@@ -176,14 +160,7 @@ mod tests {
 
     fn facts(time: Option<&str>) -> Facts {
         let time = time.map(str::to_owned);
-        Facts {
-            blocks: 130,
-            partitions: 0,
-            time,
-            has_id: true,
-            tracks_commits: false,
-            daily_partitions: false,
-        }
+        Facts { blocks: 130, partitions: 0, time, tracks_commits: false, daily_partitions: false }
     }
 
     fn retention() -> Retention {
@@ -206,14 +183,14 @@ mod tests {
         let old = |facts: Facts| facts.old(&table, &retention()).map_err(|error| error.to_string());
         let cutoff = "now() - interval '60 seconds'";
         for (time, expected) in [
-            ("timestamp with time zone", format!("t.\"At\" < {cutoff}")),
-            ("timestamp without time zone", format!("t.\"At\" < ({cutoff}) at time zone 'UTC'")),
-            ("date", format!("t.\"At\" + 1 <= ({cutoff}) at time zone 'UTC'")),
+            ("timestamp with time zone", format!("o.\"At\" < {cutoff}")),
+            ("timestamp without time zone", format!("o.\"At\" < ({cutoff}) at time zone 'UTC'")),
+            ("date", format!("o.\"At\" + 1 <= ({cutoff}) at time zone 'UTC'")),
         ] {
             assert_eq!(old(facts(Some(time))), Ok(expected));
         }
         let tracked = Facts { tracks_commits: true, ..facts(Some("text")) };
-        assert_eq!(old(tracked), Ok(format!("pg_xact_commit_timestamp(t.xmin) < {cutoff}")));
+        assert_eq!(old(tracked), Ok(format!("pg_xact_commit_timestamp(o.xmin) < {cutoff}")));
         let error = old(facts(None)).expect_err("no age");
         assert!(error.contains("outbox.occurred_at") && error.contains("track_commit_timestamp"), "{error}");
     }
@@ -221,8 +198,8 @@ mod tests {
     #[test]
     fn a_dry_run_locks_and_deletes_nothing() {
         let (facts, table) = (facts(None), TableName::default_outbox());
-        let statement = |dry_run| facts.statement(&table, &retention(), "true", 7, &(0..64), dry_run);
+        let statement = |dry_run| facts.statement(&table, &Conditions::default(), &(0..64), dry_run);
         assert!(!statement(true).contains("delete") && !statement(true).contains("for update"));
-        assert!(statement(false).contains("delete from only postrider.outbox t"));
+        assert!(statement(false).contains("delete from only postrider.outbox o"));
     }
 }

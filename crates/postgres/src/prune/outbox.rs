@@ -1,8 +1,7 @@
 //! Deletes old outbox rows while applications write and the relay runs.
 //!
-//! A row is deleted only after the slot has passed the commit that inserted it, and never while its event is
-//! undelivered in the quarantine. Commits are compared by transaction id ([`DeliveredXid`]), so no per-row
-//! state is needed and concurrent updates are safe.
+//! A row is deleted only if [`super::delivered`] shows that no relay needs it. Commits are compared by
+//! transaction id, so no per-row state is needed and concurrent updates are safe.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +10,12 @@ use tokio::time::sleep;
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
-use super::old_rows::{self, Facts, full_xid};
+use super::delivered::DeliveredXid;
+use super::old_rows::{self, Conditions, Facts, Retention};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, Reason};
 use crate::target::{RelayTarget, TableName, quoted};
-
-use super::old_rows::Retention;
 
 /// The result of pruning one table, or of a dry run. Serialized as an element of `prune --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -28,28 +26,14 @@ pub struct Pruned {
     pub rows: u64,
     /// Partitions dropped.
     pub partitions: Vec<String>,
-    /// Old rows that stay, because the slot has not passed them.
+    /// Old rows that stay, because a relay has not passed them or they may be in a gap.
     pub waiting: u64,
     /// Old rows that stay, because their events are in quarantine, undelivered.
     pub quarantined: u64,
+    /// The problems that keep waiting rows until an operator acts, each with its fix.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub held_by: Vec<String>,
 }
-
-/// The slot has passed every transaction below this id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeliveredXid(i64);
-
-/// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
-/// ended before that position. `pg_current_wal_lsn()` would be wrong: an asynchronous commit is visible
-/// before it is written.
-const NOW: &str =
-    "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()::text";
-
-/// Writes a commit record, because the slot may not reach the insert position until more WAL follows it.
-const WRITE_WAL: &str = "select pg_current_xact_id()";
-
-/// How long to wait for the slot to catch up before falling back to its `catalog_xmin`.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 
 /// Pruning yields to other lock holders, and it is harmless if a crash undoes a deletion.
 const SETTINGS: &str = "set lock_timeout = '1s'; set synchronous_commit = off";
@@ -65,42 +49,6 @@ const CREATE_PARTITIONS: &str = "select count(*) from postrider.create_outbox_pa
 const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
 
 impl Admin {
-    /// Returns the transaction id below which the slot has passed every commit.
-    ///
-    /// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
-    pub async fn delivered_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-        let inspection = self.inspect(target).await?;
-        inspection.check(target)?;
-        inspection.check_backfill_done(target)?;
-        inspection.check_no_gap(target)?;
-        let what = "read the slot's position";
-        let now = self.query(what, Operation::Relay, NOW, &[]).await?;
-        let (below, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
-        self.query(what, Operation::Relay, WRITE_WAL, &[]).await?;
-        // All transactions below `catalog_xmin` had ended before the position that was confirmed with it.
-        let slot = format!(
-            "select s.confirmed_flush_lsn >= $2::pg_lsn, s.active, {}
-             from pg_replication_slots s where s.slot_name = $1 and s.wal_status <> 'lost'",
-            full_xid("s.catalog_xmin")
-        );
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        loop {
-            let found = self.query(what, Operation::Relay, &slot, &[target.slot(), &end]).await?;
-            let Some(row) = found.first() else {
-                return Err(Error::Outage(format!("{what}: the slot is missing or lost")));
-            };
-            let (passed, active, before): (bool, bool, Option<i64>) = (row.get(0), row.get(1), row.get(2));
-            let before = before.unwrap_or_default();
-            if passed {
-                return Ok(DeliveredXid(below.max(before)));
-            }
-            if !active || Instant::now() >= deadline {
-                return Ok(DeliveredXid(before));
-            }
-            sleep(CATCH_UP_POLL).await;
-        }
-    }
-
     /// Deletes the old rows of one table, or only counts them if `dry_run` is set.
     ///
     /// It works on a range of blocks at a time, and pauses for as long as each range took. For the table of
@@ -129,11 +77,14 @@ impl Admin {
         dry_run: bool,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
-        let parameters = [&table.schema, &table.table, &retention.occurred_at, &retention.id];
+        let parameters = [&table.schema, &table.table, &retention.occurred_at];
         let what = "inspect the outbox";
         let found =
             self.query(what, Operation::Relay, old_rows::FACTS, &parameters.map(String::as_str)).await?;
-        let Some(facts) = found.first().map(Facts::of) else {
+        let mut columns = target.mapping().clone();
+        columns.id.column = retention.id.as_str().into();
+        let Some((facts, outbox)) = found.first().map(Facts::of).zip(self.outbox(table, &columns).await?)
+        else {
             return Err(Error::Outage(format!("{what}: there is no table {table}")));
         };
         let old = facts.old(table, retention)?;
@@ -144,10 +95,13 @@ impl Admin {
                 self.drop_partitions(target, retention, &mut pruned).await?;
             }
         }
+        let passed = self.passed_rows(target, &outbox, delivered).await?;
+        let quarantined = self.quarantined_rows(&outbox, delivered).await?;
+        let conditions = Conditions { old, passed: passed.condition, quarantined };
         let all = facts.blocks().count() as u64;
         for (done, blocks) in (1..).zip(facts.blocks()) {
             let began = Instant::now();
-            let statement = facts.statement(table, retention, &old, delivered.0, &blocks, dry_run);
+            let statement = facts.statement(table, &conditions, &blocks, dry_run);
             let counted = self.retry_while_locked("prune the outbox", &statement, &[]).await?;
             let count = |column| counted.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
             pruned.rows += count(0);
@@ -155,6 +109,9 @@ impl Admin {
             pruned.quarantined += count(2);
             on_progress(done, all);
             sleep(began.elapsed()).await;
+        }
+        if pruned.waiting > 0 {
+            pruned.held_by = passed.held_by;
         }
         Ok(pruned)
     }

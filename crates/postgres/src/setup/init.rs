@@ -56,13 +56,27 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
+        self.create_objects(target, on_progress).await?;
+        self.ensure_slot(target, options, backfill, on_progress).await
+    }
+
+    /// Installs or upgrades the schema and creates the publication.
+    pub(super) async fn create_objects(
+        &self,
+        target: &RelayTarget,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<(), Error> {
+        // Do not create an empty outbox in place of a renamed one. The steps below report any other error.
+        if let Ok(inspection) = self.inspect(target).await {
+            inspection.check_not_renamed(target)?;
+        }
         self.install(Component::Relay(target), "postrider init", on_progress).await?;
         // Custom outbox tables are never created here.
         self.inspect(target).await?.check_tables(target)?;
         let publication = self.publication(target).await?;
         self.apply(std::slice::from_ref(&publication), "postrider init").await?;
         on_progress(publication.progress());
-        self.ensure_slot(target, options, backfill, on_progress).await
+        Ok(())
     }
 
     /// Lists the steps of [`Self::init_roles`] without running them.

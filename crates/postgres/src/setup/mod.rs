@@ -3,5 +3,6 @@
 mod apply;
 pub(crate) mod init;
 pub(crate) mod plan;
+pub(crate) mod recover;
 mod script;
 pub(crate) mod slot;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use pgwire_replication::{PgWireError, ReplicationClient, ReplicationConfig};
-use postrider_relay::{Frame, Lsn, Watermark};
+use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::config::ChannelBinding;
@@ -22,6 +22,7 @@ use crate::connect::session_settings;
 use crate::connect::socket::Endpoint;
 use crate::connect::sqlstate::{self, Operation, split_sqlstate};
 use crate::connect::tls_proxy::{PORT, TlsProxy};
+use crate::coverage::{Coverage, Mode};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
@@ -42,6 +43,8 @@ pub struct SlotStream {
     /// The error that ended the session, which [`Self::next`] classifies.
     ended: Option<PgWireError>,
     silence: StreamWatchdog,
+    /// The coverage at the start of the session.
+    coverage: Option<Coverage>,
     /// The commit position of the last transaction that has begun to arrive.
     last_commit: Option<Lsn>,
 }
@@ -65,7 +68,7 @@ impl SlotStream {
         target: &RelayTarget,
         report_every: Duration,
     ) -> Result<SlotStream, Error> {
-        let inspection = admin.inspect(target).await?;
+        let mut inspection = admin.inspect(target).await?;
         let server_limit = inspection.wal_sender_timeout;
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
         let limit = admin.0.server.connect_timeout;
@@ -78,6 +81,7 @@ impl SlotStream {
         admin
             .execute("record the start", Operation::Relay, &relay_row::opened(&inspection), target.slot())
             .await?;
+        admin.record_coverage(target, &mut inspection, Mode::Stream).await?;
         Ok(SlotStream {
             client,
             proxy,
@@ -88,7 +92,21 @@ impl SlotStream {
             ended: None,
             last_commit: None,
             silence: StreamWatchdog::new(server_limit),
+            coverage: inspection.coverage,
         })
+    }
+
+    /// The tables that this session must follow by OID.
+    pub fn followed_tables(&self) -> Vec<FollowedTable> {
+        self.coverage.as_ref().map(Coverage::followed_tables).unwrap_or_default()
+    }
+
+    /// Returns an error if [`Self::followed_tables`] is out of date. The session must then end without
+    /// acknowledging, so that the next one reads the same WAL with the right tables.
+    pub fn tables_changed(&self, inspection: &Inspection) -> Option<Error> {
+        let current = inspection.coverage.as_ref()?;
+        let same = self.coverage.as_ref().is_some_and(|initial| initial.has_same_tables(current));
+        (!same).then(|| Error::Outage("the recorded outbox tables have changed".to_owned()))
     }
 
     /// The pid of this session's walsender, which is the slot's `active_pid`.
@@ -379,11 +397,11 @@ async fn classify_error(
             reason: Reason::PublicationYounger,
             what: format!("the slot {} cannot continue: {message}", target.slot()),
             why: format!(
-                "the publication {} is younger than the WAL that the slot still reads; a new slot begins at the \
-                 end of the WAL; postrider recover creates one and sends what is still in the outbox",
-                quoted(target.publication())
+                "the publication {} is younger than the WAL that the slot still reads; the relay skips that WAL \
+                 and records a gap",
+quoted(target.publication())
             ),
-            cure: vec!["postrider slot drop --yes".to_owned(), "postrider slot create".to_owned()],
+            cure: vec!["postrider recover".to_owned()],
         }
         .into(),
         _ => outage(),

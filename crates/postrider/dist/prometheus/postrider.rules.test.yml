@@ -244,3 +244,19 @@ tests:
               summary: "billing has 2 messages that it could not handle"
               description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed
+
+  - name: a gap is recorded and then recovered
+    interval: 1m
+    input_series:
+      - {series: 'postrider_gaps{slot="s"}', values: "0x5 1x5 0x5"}
+    alert_rule_test:
+      - {alertname: PostriderGap, eval_time: 4m, exp_alerts: []}
+      - alertname: PostriderGap
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, slot: s}
+            exp_annotations:
+              summary: "Slot s has a gap"
+              description: "Some events may not have been sent. Run postrider recover before their rows are deleted."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridergap
+      - {alertname: PostriderGap, eval_time: 15m, exp_alerts: []}

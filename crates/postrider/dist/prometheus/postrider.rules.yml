@@ -95,6 +95,15 @@ groups:
           description: "Only {{ $value | humanizePercentage }} of max_slot_wal_keep_size is left. Restore delivery or raise the limit."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnearlylost
 
+      - alert: PostriderGap
+        expr: max by (slot) (postrider_gaps) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Slot {{ $labels.slot }} has a gap"
+          description: "Some events may not have been sent. Run postrider recover before their rows are deleted."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridergap
+
       - alert: PostriderQuarantineGrows
         expr: sum by (slot, reason) (increase(postrider_events_quarantined_total{reason!="follower"}[15m])) > 0
         labels:

@@ -1,4 +1,4 @@
-//! Runs the main loop on a pending backfill until every row is delivered or quarantined.
+//! Runs the main loop for a command, until a backfill or the current content of the slot is delivered.
 
 use std::convert::Infallible;
 use std::process::ExitCode;
@@ -14,7 +14,9 @@ use crate::http::metrics::Metrics;
 use crate::output::progress::Progress;
 use crate::output::table::{print, print_stderr};
 use crate::run::main_loop::{Exit, MainLoop};
+use crate::run::source::EventSource;
 use crate::run::source::backfill::BackfillSource;
+use crate::run::source::replication::Replication;
 use crate::signals::Signals;
 
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
@@ -24,16 +26,9 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
     };
     let health_state = Arc::new(HealthState::new());
     if sent < rows {
-        let signals = Signals::listen().context("listen for signals")?;
-        let metrics = Arc::new(Metrics::new(&config.postgres.slot));
-        let main_loop =
-            MainLoop::new(config, BackfillSource::new(config)?, Arc::clone(&health_state), metrics)?;
-        let exit = tokio::select! {
-            exit = Box::pin(main_loop.run(signals)) => exit,
+        tokio::select! {
+            result = run_source(config, BackfillSource::new(config)?, Arc::clone(&health_state)) => result?,
             never = show_progress(&health_state, rows - sent) => match never {},
-        };
-        if let Exit::Fatal(problem) = exit {
-            return Err(postrider_postgres::Error::Stop(problem).into());
         }
     }
     match admin.inspect(target).await?.backfill() {
@@ -57,6 +52,35 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
             }
             Ok(ExitCode::SUCCESS)
         }
+    }
+}
+
+/// Delivers the events that the slot holds now. The exit code is 1 if it was interrupted.
+pub(super) async fn drain_slot(
+    config: &Config,
+    admin: &Admin,
+    target: &RelayTarget,
+) -> anyhow::Result<ExitCode> {
+    let end = admin.inspect(target).await?.wal_lsn;
+    run_source(config, Replication::new(config)?.until(end), Arc::new(HealthState::new())).await?;
+    if admin.confirmed(target).await? < Some(end) {
+        print_stderr("postrider: the slot still holds events; postrider run delivers them");
+        return Ok(ExitCode::FAILURE);
+    }
+    print(&format!("slot {}: kept, and delivered up to {end}\n", target.slot()))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn run_source(
+    config: &Config,
+    source: impl EventSource,
+    health_state: Arc<HealthState>,
+) -> anyhow::Result<()> {
+    let signals = Signals::listen().context("listen for signals")?;
+    let metrics = Arc::new(Metrics::new(&config.postgres.slot));
+    match Box::pin(MainLoop::new(config, source, health_state, metrics)?.run(signals)).await {
+        Exit::Fatal(problem) => Err(postrider_postgres::Error::Stop(problem).into()),
+        Exit::Drained { .. } => Ok(()),
     }
 }
 

@@ -4,9 +4,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, Backfill, BackfillProgress, Planned, Progress};
+use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, Progress};
 
-use super::backfill;
+use super::{backfill, recover};
 use crate::cli::{self, Init, SlotCreation};
 use crate::config::Config;
 use crate::config::build;
@@ -56,12 +56,28 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     }
     admin
         .init_with_backfill(&target, options, publishes.then_some(&rows), &mut |progress| {
-            print_progress(&progress)
+            print_progress(&progress);
         })
         .await?;
     let inspection = admin.inspect(&target).await?;
+    let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
+    let has_added_rows = inspection.gaps().iter().any(is_added_table);
     if !publishes {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
+        if has_added_rows && init.existing == Some(cli::Existing::Skip) {
+            for gap in admin.dismiss_gaps(&target, is_added_table).await? {
+                print(&format!("skipped: {gap}\n"))?;
+            }
+        } else if let Err(gap) = inspection.check_no_gap(&target) {
+            print_stderr(&format!("postrider: {}: {}", gap.what, gap.why));
+        }
+    } else if has_added_rows
+        && inspection.check_backfill_done(&target).is_ok()
+        && let Some(recovery) = inspection.recovery(&target, rows.columns, Duration::ZERO)?
+    {
+        if recover::repair(config, &admin, &target, &recovery, options).await? != ExitCode::SUCCESS {
+            return Ok(ExitCode::FAILURE);
+        }
     } else if inspection.backfill().is_none() {
         bail!(
             "determine which rows are older than the slot {}: it was created without --existing publish; \

@@ -49,7 +49,10 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
 }
 
 /// Formats the result for one table.
-fn line(Pruned { table, rows, partitions, waiting, quarantined }: &Pruned, counts_only: bool) -> String {
+fn line(
+    Pruned { table, rows, partitions, waiting, quarantined, held_by }: &Pruned,
+    counts_only: bool,
+) -> String {
     let verb = if counts_only { "would delete" } else { "deleted" };
     let mut parts = vec![format!("{}: {verb} {rows} rows", escape(table))];
     if !partitions.is_empty() {
@@ -62,6 +65,7 @@ fn line(Pruned { table, rows, partitions, waiting, quarantined }: &Pruned, count
     if *quarantined > 0 {
         parts.push(format!("kept {quarantined} old rows whose events are in quarantine"));
     }
+    parts.extend_from_slice(held_by);
     parts.join("; ")
 }
 

@@ -1,126 +1,130 @@
-//! `postrider recover`: replaces a lost slot and publishes the events that it had not delivered.
+//! `postrider recover`: repairs the slot and publishes the events that the stream has missed.
 //!
 //! Every outbox row that is not known to be delivered is published with its original id and body, before any
-//! event from the new slot.
+//! further event from the slot.
 
 use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::{
-    Admin, Backfill, BackfillProgress, DeliveredBefore, FatalProblem, Inspection, Reason, RelayTarget,
+    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotOptions, SlotRepair,
 };
 
-use super::{backfill, init};
+use super::{EXIT_USAGE, backfill, init};
 use crate::cli::Recover;
-use crate::config::Config;
-use crate::config::build;
-use crate::output::table::{print, print_stderr};
+use crate::config::{Config, build};
+use crate::output::table::{escape, print, print_stderr};
 
-/// Replaces the slot, resumes an interrupted backfill or fills a recorded gap, whichever applies.
-pub(crate) async fn recover(config: &Config, recover: &Recover) -> anyhow::Result<ExitCode> {
+/// Resumes an interrupted backfill, then repairs the slot and its gaps.
+pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
-    build::publisher(config)?;
+    if !args.dismiss {
+        build::publisher(config)?;
+    }
     let admin = Admin::connect(&build::server(config)?).await?;
-    let inspection = admin.inspect(&target).await?;
-    let Some(loss) = recoverable_problem(&inspection, &target).map_err(postrider_postgres::Error::from)?
+    let mut backfill_config = config.clone();
+    if args.include_filtered {
+        backfill_config.outbox.only.clear();
+        backfill_config.routes.iter_mut().for_each(|route| route.config.outbox.only.clear());
+    }
+    let mut inspection = admin.inspect(&target).await?;
+    let interrupted = inspection.check(&target).is_ok() && inspection.check_backfill_done(&target).is_err();
+    if interrupted {
+        if args.dry_run || args.dismiss {
+            print(
+                "found: an interrupted backfill; postrider recover resumes it, and postrider init --existing skip abandons it\n",
+            )?;
+            return Ok(if args.dismiss { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+        }
+        print("resuming an interrupted backfill\n")?;
+        if backfill::send(&backfill_config, &admin, &target).await? != ExitCode::SUCCESS {
+            return Ok(ExitCode::FAILURE);
+        }
+        inspection = admin.inspect(&target).await?;
+    }
+    let Some(recovery) =
+        inspection.recovery(&target, config.outbox.columns(), args.margin).map_err(Error::from)?
     else {
-        if inspection.check_backfill_done(&target).is_err() && !recover.dry_run {
-            print("resuming an interrupted backfill\n")?;
-            return finish(config, &admin, &target).await;
-        }
-        if let Some(gap) = inspection.gap() {
-            return fill_gap(config, &admin, &target, &inspection, gap, recover.dry_run).await;
-        }
-        print(&format!("the slot {} is healthy: there is nothing to recover\n", target.slot()))?;
+        let healthy = format!("the slot {} is healthy: there is nothing to recover\n", target.slot());
+        print(if interrupted { "next: postrider run\n" } else { &healthy })?;
         return Ok(ExitCode::SUCCESS);
     };
-    print(&format!("found: {}\n", loss.what))?;
-    let delivered_before = DeliveredBefore::of(&inspection, recover.margin);
-    let rows = Backfill { columns: config.outbox.columns(), delivered: Some(delivered_before) };
-    let BackfillProgress { rows: all, sent: delivered } = admin.count_backfill(&target, &rows).await?;
-    print(&format!(
-        "in the outbox: {all} events, {} of them not known to be delivered ({})\n",
-        all - delivered,
-        describe_selection(rows.delivered.as_ref())
-    ))?;
+    if args.dismiss && recovery.slot != SlotRepair::None {
+        return Err(Error::from(recovery.problem).into());
+    }
+    print_plan(&admin, &target, &recovery).await?;
+    if args.dismiss {
+        return dismiss(&admin, &target, args.yes).await;
+    }
     print_stderr(
-        "postrider: deleted rows and logical messages cannot be recovered, because only the lost slot had \
-         them",
+        "postrider: an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message",
     );
-    if recover.dry_run {
+    if !backfill_config.outbox.only.is_empty() {
+        print_stderr(
+            "postrider: outbox.only is applied to the rows as they are now; use --include-filtered if those columns change after the insert",
+        );
+    }
+    if args.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    if let Some(slot) = &inspection.slot {
-        if let Some(pid) = slot.active_pid {
-            bail!("replace the slot {}: server pid {pid} is using it; stop that relay first", target.slot());
-        }
-        admin.slot_drop(target.slot()).await?;
+    let mut exit = repair(&backfill_config, &admin, &target, &recovery, init::options(args.creation)).await?;
+    if exit == ExitCode::SUCCESS && recovery.slot == SlotRepair::Keep {
+        exit = backfill::drain_slot(config, &admin, &target).await?;
     }
-    let options = init::options(recover.creation);
-    admin
-        .init_with_backfill(&target, options, Some(&rows), &mut |progress| init::print_progress(&progress))
-        .await?;
-    finish(config, &admin, &target).await
+    if exit == ExitCode::SUCCESS {
+        print("next: postrider run\n")?;
+    }
+    Ok(exit)
 }
 
-/// Publishes the events committed between the loss of an earlier slot and the creation of the current one.
-async fn fill_gap(
+/// Carries out the recovery and sends its rows.
+pub(super) async fn repair(
     config: &Config,
     admin: &Admin,
     target: &RelayTarget,
-    inspection: &Inspection,
-    gap: DeliveredBefore,
-    dry_run: bool,
+    recovery: &Recovery,
+    options: SlotOptions,
 ) -> anyhow::Result<ExitCode> {
-    print(&format!("found: the slot {} was created after an earlier one was lost\n", target.slot()))?;
-    let rows = Backfill { columns: config.outbox.columns(), delivered: Some(gap) };
-    let BackfillProgress { rows: all, sent: delivered } = admin.count_backfill(target, &rows).await?;
-    print(&format!("in the outbox: {all} events, {} of them in the gap\n", all - delivered))?;
-    if dry_run {
-        return Ok(ExitCode::SUCCESS);
+    let prepared = admin
+        .prepare_recovery(target, recovery, options, &mut |progress| init::print_progress(&progress))
+        .await;
+    if let Err(Error::Standby { pid: Some(pid) }) = prepared {
+        bail!("send the rows: server pid {pid} is reading the slot {}; stop that relay first", target.slot());
     }
-    if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
-        bail!("fill the gap: server pid {pid} is reading the slot {}; stop that relay first", target.slot());
+    prepared?;
+    if recovery.slot == SlotRepair::None {
+        print_stderr("postrider: later events of the same aggregates may already have been delivered");
     }
-    print_stderr("postrider: later events of the same aggregates may already have been delivered");
-    admin.backfill_gap(target, &rows).await?;
-    finish(config, admin, target).await
+    backfill::send(config, admin, target).await
 }
 
-async fn finish(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
-    let sent = backfill::send(config, admin, target).await?;
-    if sent == ExitCode::SUCCESS {
-        print("next: postrider run\n")?;
+async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow::Result<ExitCode> {
+    if !confirmed {
+        print_stderr(
+            "postrider: these rows would never be sent, and prune could delete them; nothing was changed, add --yes to confirm",
+        );
+        return Ok(ExitCode::from(EXIT_USAGE));
     }
-    Ok(sent)
+    admin.dismiss_gaps(target, |_| true).await?;
+    print("the gap is dismissed\n")?;
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the slot's problem if a new slot would fix it. Any other problem is an error.
-fn recoverable_problem(
-    inspection: &Inspection,
-    target: &RelayTarget,
-) -> Result<Option<FatalProblem>, FatalProblem> {
-    let Err(problem) = inspection.check(target) else { return Ok(None) };
-    match problem.reason {
-        Reason::NoSlot
-        | Reason::SlotLost
-        | Reason::SlotReplaced
-        | Reason::SlotElsewhere
-        | Reason::NoPublication
-        | Reason::PublicationReplaced
-        | Reason::PublicationYounger => Ok(Some(problem)),
-        _ => Err(problem),
-    }
-}
-
-fn describe_selection(delivered_before: Option<&DeliveredBefore>) -> String {
-    match delivered_before {
-        Some(DeliveredBefore::Transaction(xid)) => format!("selected by transaction id, starting at {xid}"),
-        Some(DeliveredBefore::Time { at, margin }) => {
-            format!("selected and ordered by event time, starting {} s before {at}", margin.as_secs())
+async fn print_plan(admin: &Admin, target: &RelayTarget, recovery: &Recovery) -> anyhow::Result<()> {
+    print(&format!("found: {}\n", escape(&recovery.problem.what)))?;
+    let BackfillProgress { rows, sent } = admin.count_backfill(target, &recovery.backfill).await?;
+    let selection = match &recovery.backfill.delivered {
+        Some(DeliveredBefore::Gap(..)) => "in the gap".to_owned(),
+        Some(DeliveredBefore::Transaction(xid)) => {
+            format!("not known to be delivered (selected by transaction id, starting at {xid})")
         }
-        Some(DeliveredBefore::None | DeliveredBefore::Gap(..)) | None => {
-            "no checkpoint is recorded".to_owned()
+        Some(DeliveredBefore::Time { at, margin }) => format!(
+            "not known to be delivered (selected and ordered by event time, starting {} s before {at})",
+            margin.as_secs()
+        ),
+        Some(DeliveredBefore::None) | None => {
+            "not known to be delivered (no checkpoint is recorded)".to_owned()
         }
-    }
+    };
+    print(&format!("in the outbox: {rows} events, {} of them {selection}\n", rows - sent))
 }

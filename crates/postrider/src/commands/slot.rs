@@ -26,6 +26,9 @@ pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result
         cli::Slot::Create { name: wanted, creation, output } => {
             create(config, &name(wanted), *creation, output.json).await
         }
+        cli::Slot::Forget { name: wanted, yes } => {
+            forget(&Admin::connect(&server).await?, &name(wanted), *yes).await
+        }
         cli::Slot::Adopt { name: wanted, yes, output } => {
             let mut config = config.clone();
             config.postgres.slot = name(wanted);
@@ -254,6 +257,22 @@ fn skipped_wal(slot: &Slot, to: Target) -> String {
         (Target::Lsn(_), None) => None,
     };
     bytes.map_or_else(|| "an unknown amount".to_owned(), |bytes| format!("{} of WAL", table::bytes(bytes)))
+}
+
+async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode> {
+    if !yes {
+        table::print_stderr(&format!(
+            "postrider: prune could then delete rows that the slot {name} has not delivered; add --yes to confirm"
+        ));
+        return Ok(ExitCode::from(EXIT_USAGE));
+    }
+    if !admin.slot_forget(name).await? {
+        bail!(
+            "forget the slot {name}: it is not recorded, or it still exists (run postrider slot drop first)"
+        );
+    }
+    table::print(&format!("slot {name}: forgotten\n"))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn find(admin: &Admin, name: &str, action: &str) -> anyhow::Result<Slot> {

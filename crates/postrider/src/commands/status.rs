@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use postrider_postgres::{Admin, Error, FatalProblem, Inspection, RelayTarget, Server, Undelivered};
+use postrider_postgres::{Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Undelivered};
 use serde::Serialize;
 
 use crate::cli::Status;
@@ -27,6 +27,11 @@ struct Report {
     postgres_error: Option<String>,
     /// A problem that prevents a relay from running.
     trouble: Option<Problem>,
+    /// Ranges of transactions whose events may not have been delivered.
+    gaps: Vec<Gap>,
+    /// The same, summarized for people.
+    #[serde(skip)]
+    gap_summary: Option<Problem>,
     /// Counts of the undelivered events in quarantine, or null if they cannot be read.
     quarantine: Option<Undelivered>,
     quarantine_error: Option<String>,
@@ -111,6 +116,10 @@ impl<'a> Collector<'a> {
                 .and_then(|inspection| {
                     inspection.check(target).and_then(|()| inspection.check_backfill_done(target)).err()
                 })
+                .map(Problem::from),
+            gaps: inspection.as_ref().map(Inspection::gaps).unwrap_or_default(),
+            gap_summary: inspection
+                .and_then(|inspection| inspection.check_no_gap(target).err())
                 .map(Problem::from),
             postgres_error,
             quarantine,

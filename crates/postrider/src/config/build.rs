@@ -26,7 +26,10 @@ pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
         .map_err(|e| ConfigError(e.to_string()))?;
     let target = target.with_columns(mapping(config).required_columns());
     let target = target.with_uuids(uuids(config)).with_filters(config.outbox.filtered());
-    let target = target.with_layout(config.outbox.layout.clone()).with_payload(&config.outbox.names.payload);
+    let target = target
+        .with_layout(config.outbox.layout.clone())
+        .with_mapping(config.outbox.columns())
+        .with_payload(&config.outbox.names.payload);
     let routes = std::iter::once(config).chain(config.routes.iter().map(|route| &route.config));
     let message_ids = routes.map(|route| route.message.id.clone()).collect();
     let target = target.with_message_ids(&config.outbox.names.id, message_ids);

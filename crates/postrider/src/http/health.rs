@@ -75,6 +75,8 @@ pub(crate) struct SlotFigures {
     pub(crate) restart_lsn: Option<Lsn>,
     /// WAL that can still be written before the slot is invalidated; `None` without `max_slot_wal_keep_size`.
     pub(crate) safe_bytes: Option<i64>,
+    /// The number of open gaps.
+    pub(crate) gaps: u64,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub(crate) wal_status: Option<String>,
 }
@@ -132,6 +134,7 @@ impl SlotFigures {
             confirmed_flush_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
             restart_lsn: slot.and_then(|slot| slot.restart_lsn),
             safe_bytes: slot.and_then(|slot| slot.safe_wal_size),
+            gaps: inspection.gaps().len() as u64,
             wal_status: slot.and_then(|slot| slot.wal_status.clone()),
         }
     }

@@ -17,10 +17,10 @@ use crate::http::health::{Health, NotReady};
 mod list;
 
 use list::{
-    CANARY_AGE_SECONDS, CANARY_SECONDS, DELIVERY_SECONDS, HEADERS_DROPPED, HELD, IGNORED, IN_FLIGHT_BYTES,
-    IN_FLIGHT_EVENTS, OLDEST_UNCONFIRMED_SECONDS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED,
-    READY, RETRIED, SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS,
-    UNREPORTED_EVENTS, UNROUTED,
+    CANARY_AGE_SECONDS, CANARY_SECONDS, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD, IGNORED,
+    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, OLDEST_UNCONFIRMED_SECONDS, PUBLISH_SECONDS, PUBLISHED,
+    QUARANTINE_EVENTS, QUARANTINED, READY, RETRIED, SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES,
+    SLOT_SAFE_BYTES, SLOT_WAL_STATUS, UNREPORTED_EVENTS, UNROUTED,
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
@@ -178,6 +178,7 @@ impl Metrics {
         }
         if let Some(slot) = &health.slot {
             let figures = [
+                (&GAPS, Some(float(slot.gaps))),
                 (&SLOT_LAG_BYTES, slot.lag_bytes().map(float)),
                 (&SLOT_RETAINED_BYTES, slot.retained_bytes().map(float)),
                 (&SLOT_SAFE_BYTES, Some(slot.safe_bytes.map_or(f64::INFINITY, signed_float))),

@@ -38,6 +38,9 @@ pub(crate) struct Status {
     /// It is 0 if nothing is outstanding, and null while the relay is not streaming.
     #[serde(default)]
     pub(crate) lag_s: Option<f64>,
+    /// The number of open gaps, or null before the first check.
+    #[serde(default)]
+    pub(crate) gaps: Option<u64>,
     pub(crate) events: Events,
     #[serde(default)]
     pub(crate) versions: Versions,
@@ -179,6 +182,7 @@ impl Status {
                 retained: figures.and_then(SlotFigures::retained_bytes),
                 safe: figures.and_then(|slot| slot.safe_bytes),
             },
+            gaps: figures.map(|slot| slot.gaps),
             lag_s: health.lag().map(|lag| lag.as_secs_f64()),
             versions: Versions { postgres: peers.postgres, rabbitmq: peers.rabbitmq },
             events: relay.map_or_else(Events::default, |relay| Events {

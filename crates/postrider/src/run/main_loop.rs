@@ -200,6 +200,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.quarantine.on_session_start(&session);
                 self.quarantine_counts.on_session_start(&session.server);
                 self.pruner.on_session_start(&session.server);
+                self.relay.follow_tables(session.tables);
                 self.origin = Origin {
                     system_identifier: session.system_identifier,
                     history: session.history,

@@ -73,7 +73,10 @@ async fn prune(server: Server, target: RelayTarget, retention: Retention) -> Res
     Ok(tables)
 }
 
-fn log_result(Pruned { table, rows, partitions, waiting, quarantined }: &Pruned) {
+fn log_result(Pruned { table, rows, partitions, waiting, quarantined, held_by }: &Pruned) {
+    for reason in held_by {
+        warn!(table, waiting, "old outbox rows are kept because {reason}");
+    }
     let partitions = partitions.len();
     if *rows > 0 || partitions > 0 {
         info!(

@@ -9,7 +9,7 @@ pub(crate) mod replication;
 use std::time::Duration;
 
 use postrider_postgres::{Error, FatalProblem, Inspection, Server, TimelineHistory};
-use postrider_relay::{CheckId, CheckOutcome, Frame, Lsn, Watermark};
+use postrider_relay::{CheckId, CheckOutcome, FollowedTable, Frame, Lsn, Watermark};
 
 use crate::http::health::NotReady;
 
@@ -91,6 +91,8 @@ pub(crate) struct Session {
     /// The cluster and its timelines, from which message ids are derived for rows that have none.
     pub(crate) system_identifier: String,
     pub(crate) history: TimelineHistory,
+    /// The outbox tables by OID, so that their rows are recognized under any name.
+    pub(crate) tables: Vec<FollowedTable>,
 }
 
 /// The condition that each quarantine job checks, so that a relay that has been replaced cannot write.

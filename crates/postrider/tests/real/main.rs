@@ -9,6 +9,7 @@
 mod cli;
 mod connections;
 mod doctor;
+mod gaps;
 mod inbox;
 mod messages;
 mod monitoring;

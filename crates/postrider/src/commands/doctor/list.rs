@@ -157,7 +157,7 @@ findings! {
     "A backfill of existing rows was interrupted."
     "`postrider init --existing publish`"
 35 Gap "gap" "warning" [FindingCode::Gap]
-    "An earlier slot may not have delivered its last events."
+    "Some rows may be missing from the stream: there is a [gap](recovery.md#gaps), or an outbox table has inheritance children."
     "`postrider recover`"
 36 SlotFilling "slot_filling" "warning" [FindingCode::SlotFilling]
     "The slot retains more than half of `max_slot_wal_keep_size`."

@@ -35,7 +35,7 @@ pub(super) fn page(report: &Report, name: &str) -> String {
         (None, Some(error)) => lines.push(("slot", format!("unknown: failed to {error}"))),
         (None, None) => lines.push(("slot", format!("{name} does not exist"))),
     }
-    if let Some(trouble) = &report.trouble {
+    for trouble in report.trouble.iter().chain(&report.gap_summary) {
         lines.push(("trouble", format!("{}: {}", trouble.what, trouble.why)));
         lines.extend(trouble.cure.iter().map(|cure| ("cure", cure.clone())));
     }
@@ -150,6 +150,8 @@ mod tests {
             slot: Some(slot),
             postgres_error: None,
             trouble: None,
+            gaps: Vec::new(),
+            gap_summary: None,
             quarantine: Some(Undelivered {
                 parked: 12,
                 released: 3,

@@ -41,6 +41,7 @@ pub(crate) fn slot() -> SlotFigures {
         confirmed_flush_lsn: Some(Lsn(8_000_000)),
         restart_lsn: Some(Lsn(6_000_000)),
         safe_bytes: None,
+        gaps: 0,
         wal_status: Some("reserved".to_owned()),
     }
 }

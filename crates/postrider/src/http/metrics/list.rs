@@ -37,6 +37,7 @@ pub(crate) const METRICS: &[Metric] = &[
     SLOT_RETAINED_BYTES,
     SLOT_SAFE_BYTES,
     SLOT_WAL_STATUS,
+    GAPS,
     QUARANTINE_EVENTS,
     CANARY_SECONDS,
     CANARY_AGE_SECONDS,
@@ -118,6 +119,8 @@ pub(super) const SLOT_LAG_BYTES: Metric = gauge(
 );
 pub(super) const SLOT_RETAINED_BYTES: Metric =
     gauge("postrider_slot_retained_bytes", &[], "WAL that the server retains for the slot.");
+pub(super) const GAPS: Metric =
+    gauge("postrider_gaps", &[], "Open gaps, in which events may not have been delivered.");
 pub(super) const SLOT_SAFE_BYTES: Metric = gauge(
     "postrider_slot_safe_bytes",
     &[],

@@ -66,6 +66,7 @@ fn metrics_reflect_the_relay_and_the_slot() {
         confirmed_flush_lsn: Some(Lsn(900)),
         restart_lsn: Some(Lsn(600)),
         safe_bytes: Some(-1),
+        gaps: 0,
         wal_status: Some("unreserved".to_owned()),
     };
     metrics.delivered(&Delivered {

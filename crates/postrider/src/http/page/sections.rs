@@ -48,6 +48,11 @@ pub(super) fn state(page: &mut Markup, health_state: &HealthState, now: i64) {
     {
         page.tag("<p class=\"why\">").text(&health.detail).tag("</p>");
     }
+    if health.slot.as_ref().is_some_and(|slot| slot.gaps > 0) {
+        page.tag(
+            "<p class=\"why\">There is a gap: some events may not have been sent. Run postrider doctor.</p>",
+        );
+    }
     let start = now.saturating_sub(i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
     page.tag("<p class=\"since\">For ").text(duration(Duration::from_secs(since.as_secs())));
     page.tag(", since <time>").text(time(start)).tag("</time></p></div></section>");

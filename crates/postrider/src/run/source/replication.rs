@@ -60,6 +60,10 @@ pub(crate) struct Replication {
     /// When this relay first found a promoted slot that it cannot verify.
     unproven_since: Option<Instant>,
     synchronous_warning: Option<String>,
+    /// The coverage problems that have been logged.
+    coverage_warnings: Vec<String>,
+    /// The source is finished once this position is acknowledged.
+    end: Option<Lsn>,
     /// Failed attempts since the last session, for the two backoffs.
     outage_attempts: u32,
     standby_attempts: u32,
@@ -131,11 +135,18 @@ impl Replication {
             checks_after_quarantine_job: 0,
             unproven_since: None,
             synchronous_warning: None,
+            coverage_warnings: Vec::new(),
+            end: None,
             outage_attempts: 0,
             standby_attempts: 0,
             has_connected: false,
             random: fastrand::Rng::new(),
         })
+    }
+
+    /// Makes the source finish at `end`.
+    pub(crate) fn until(self, end: Lsn) -> Self {
+        Self { end: Some(end), ..self }
     }
 
     /// Makes the source hold the slot for a backfill. The caller must not accept frames from it.
@@ -267,6 +278,10 @@ impl EventSource for Replication {
             // In the blocked state this only means that another relay tried the slot. It will get no further.
             other => other,
         };
+    }
+
+    fn is_finished(&self) -> bool {
+        matches!(self.state, State::Streaming(_)) && self.end.is_some_and(|end| self.acknowledged() >= end)
     }
 
     fn on_caught_up(&mut self) -> bool {

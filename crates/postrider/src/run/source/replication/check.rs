@@ -85,7 +85,9 @@ impl Replication {
             }
             (State::Streaming(stream), Ok(inspection)) => {
                 self.checks_failing_since = None;
-                match stream.dead_link(&inspection) {
+                let problem = stream.dead_link(&inspection).or_else(|| stream.tables_changed(&inspection));
+                self.warn_about_coverage(&inspection);
+                match problem {
                     Some(error) => self.fail(error),
                     None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
                 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use postrider_postgres::{
-    Admin, Continuity, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream, StandbyFacts,
-    TimelineHistory,
+    Admin, AdvanceTo, Continuity, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
+    StandbyFacts, TimelineHistory,
 };
 use tracing::{info, warn};
 
@@ -113,8 +113,13 @@ impl Replication {
             delivered: self.delivered.clone(),
             unproven_since: self.unproven_since,
         };
+        let skip = matches!(&self.state, State::Blocked(blocked) if blocked.lacks_publication());
         self.end_session(State::Connecting(Box::pin(async move {
             if let Some(lock_holder) = lock_holder {
+                if skip {
+                    let end = lock_holder.end_of_undecodable_wal(&attempt.target).await?;
+                    lock_holder.slot_advance(attempt.target.slot(), AdvanceTo::Lsn(end)).await?;
+                }
                 // If this fails, the connection is gone and the lock with it.
                 lock_holder.unlock_slot().await.ok();
             }
@@ -157,11 +162,8 @@ impl Replication {
     fn on_connected(&mut self, Connected { admin, stream, history, inspection }: Connected) -> SourceEvent {
         let walsender_pid = stream.walsender_pid();
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
-        if !self.hold_only
-            && let Err(gap) = inspection.check_no_gap(&self.target)
-        {
-            warn!("{}: `postrider recover` sends what is still in the outbox", gap.what);
-        }
+        self.warn_about_coverage(&inspection);
+        let tables = stream.followed_tables();
         self.state = State::Streaming(Box::new(stream));
         self.session_server = admin.pinned_server();
         self.superseded = Some(Box::pin(admin.wait_until_superseded()));
@@ -176,7 +178,17 @@ impl Replication {
             server: self.session_server.clone(),
             system_identifier: inspection.system_identifier,
             history,
+            tables,
         }))
+    }
+
+    /// Logs each coverage problem when it appears, except during the backfill that repairs it.
+    pub(super) fn warn_about_coverage(&mut self, inspection: &Inspection) {
+        let warnings = if self.hold_only { Vec::new() } else { inspection.coverage_warnings(&self.target) };
+        for warning in warnings.iter().filter(|warning| !self.coverage_warnings.contains(warning)) {
+            warn!("{warning}");
+        }
+        self.coverage_warnings = warnings;
     }
 
     /// Logs once for each value of `synchronous_standby_names` that matches the relay.

@@ -3,6 +3,8 @@
 //! An operator must advance the slot past that transaction, which also skips everything before it. The relay
 //! therefore first delivers or quarantines all earlier events, and only then logs the command. It does not exit,
 //! because every restart would resend the first part of the transaction.
+//!
+//! WAL that was written without the publication needs no operator: the relay records a gap and skips it.
 
 use std::time::Duration;
 
@@ -50,17 +52,26 @@ impl Unsendable {
     /// Interprets the error that ended `stream`. Errors of any other kind are returned unchanged.
     pub(super) fn from_error(error: Error, frames: Vec<Frame>, stream: &SlotStream) -> Result<Self, Error> {
         match error {
-            Error::Stop(problem) if problem.reason == Reason::Unsendable => Ok(Self {
-                frames: frames.into_iter(),
-                problem,
-                skip_to: stream.position_after_transaction(),
-                phase: Phase::Reading,
-                // The walsender may have exited before it processed the last status update.
-                ack_pending: true,
-                skipped: false,
-            }),
+            Error::Stop(problem)
+                if matches!(problem.reason, Reason::Unsendable | Reason::PublicationYounger) =>
+            {
+                Ok(Self {
+                    frames: frames.into_iter(),
+                    problem,
+                    skip_to: stream.position_after_transaction(),
+                    phase: Phase::Reading,
+                    // The walsender may have exited before it processed the last status update.
+                    ack_pending: true,
+                    skipped: false,
+                })
+            }
             other => Err(other),
         }
+    }
+
+    /// Whether the transaction was written while the publication did not exist.
+    pub(super) fn lacks_publication(&self) -> bool {
+        self.problem.reason == Reason::PublicationYounger
     }
 
     /// Returns the remaining frames, then [`SourceEvent::CutOff`], and then waits forever. Cancel safe.
@@ -133,8 +144,19 @@ impl Replication {
     /// Reconnects and returns true if the transaction has been skipped. Call this only when nothing is outstanding.
     pub(super) fn resume_if_skipped(&mut self) -> bool {
         let State::Blocked(unsendable) = &mut self.state else { return false };
-        if unsendable.skipped {
-            info!("the slot has been moved past the transaction that the server cannot send: resuming");
+        let skip_now = unsendable.lacks_publication()
+            && unsendable.phase == Phase::SkipAllowed
+            && !unsendable.ack_pending;
+        if skip_now && self.admin.is_none() {
+            // A check is using the connection that holds the lock.
+            return false;
+        }
+        if unsendable.skipped || skip_now {
+            if skip_now {
+                info!("skipping the WAL that was written while the publication did not exist");
+            } else {
+                info!("the slot has been moved past the transaction that the server cannot send: resuming");
+            }
             let lock_holder = self.admin.take();
             self.connect(lock_holder);
             return true;

@@ -1,0 +1,162 @@
+//! Decides which outbox rows have been delivered by every relay that reads their table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use postrider_relay::{Lsn, Role};
+
+use crate::backfill::outbox_table::Outbox;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::coverage::{full_xid, table_array};
+use crate::error::Error;
+use crate::target::RelayTarget;
+
+/// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
+/// ended before that position. `pg_current_wal_lsn()` would be wrong: an asynchronous commit is visible
+/// before it is written.
+const NOW: &str =
+    "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()::text";
+
+/// Writes a commit record, because a slot may not reach the insert position until more WAL follows it.
+const WRITE_WAL: &str = "select pg_current_xact_id()";
+
+/// Returns a row for each running relay that has not reached position $1.
+const BEHIND: &str = "
+select from postrider.relay r join pg_replication_slots s on s.slot_name = r.slot
+where s.active and s.confirmed_flush_lsn < $1::pg_lsn";
+
+/// How long to wait for the relays to catch up before falling back to their checkpoints.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_POLL: Duration = Duration::from_millis(100);
+
+const WHAT: &str = "read the slot's position";
+
+const UNDELIVERED: &str = "from postrider.quarantine q where q.state in ('parked', 'released')";
+
+/// A point in time that pruning compares the relays with: all transactions below `xid` ended before `lsn`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeliveredXid {
+    xid: i64,
+    lsn: Lsn,
+    has_coverage: bool,
+}
+
+/// The rows of one table that the relays have passed.
+pub(super) struct Passed {
+    /// An SQL condition on the row `o`.
+    pub(super) condition: String,
+    /// The reasons why other rows will stay until an operator acts.
+    pub(super) held_by: Vec<String>,
+}
+
+impl Admin {
+    /// Notes the current transaction id and waits briefly for the running relays to pass it.
+    ///
+    /// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
+    pub async fn delivered_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
+        let inspection = self.inspect(target).await?;
+        inspection.check(target)?;
+        inspection.check_backfill_done(target)?;
+        if !inspection.has_coverage {
+            inspection.check_no_gap(target)?;
+        }
+        let now = self.query(WHAT, Operation::Relay, NOW, &[]).await?;
+        let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
+        let lsn = end.parse().map_err(|error| Error::Outage(format!("{WHAT}: {error}")))?;
+        self.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        while Instant::now() < deadline
+            && !self.query(WHAT, Operation::Relay, BEHIND, &[&end]).await?.is_empty()
+        {
+            tokio::time::sleep(CATCH_UP_POLL).await;
+        }
+        Ok(DeliveredXid { xid, lsn, has_coverage: inspection.has_coverage })
+    }
+
+    /// Finds the rows that are behind every relay and outside every gap. A partition that appears after this
+    /// call matches no row.
+    pub(super) async fn passed_rows(
+        &self,
+        target: &RelayTarget,
+        outbox: &Outbox,
+        point: DeliveredXid,
+    ) -> Result<Passed, Error> {
+        let (DeliveredXid { xid, lsn, has_coverage }, table) = (point, outbox.oid);
+        let tree =
+            format!("(select relid::oid from pg_partition_tree({table}::oid) union select {table}::oid)");
+        let statement = if has_coverage {
+            let tables = table_array(target);
+            format!(
+                "select * from postrider.delivered_below($1, {tables}, {xid}, '{lsn}') where relation in {tree}"
+            )
+        } else {
+            // Until `init` upgrades the schema, only the position of this relay's slot is known.
+            format!(
+                "select $1, t.relid, greatest(0, {}, case when s.confirmed_flush_lsn >= '{lsn}' then {xid} end), null
+                 from pg_replication_slots s, {tree} t where s.slot_name = $1 and s.wal_status <> 'lost'",
+                full_xid("s.catalog_xmin")
+            )
+        };
+        let (mut limits, mut held_by) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
+        for row in self.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await? {
+            let limit = limits.entry(row.get(1)).or_insert(xid);
+            *limit = row.get::<_, i64>(2).min(*limit);
+            held_by.extend(row.get::<_, Option<&str>>(3).map(|held| explain(row.get(0), held)));
+        }
+        let cases: Vec<String> =
+            limits.iter().map(|(oid, limit)| format!("when {oid} then nullif({limit}, 0)")).collect();
+        let condition = if cases.is_empty() {
+            "false".to_owned()
+        } else {
+            format!("({} < case o.tableoid::bigint {} end) is true", full_xid("o.xmin"), cases.join(" "))
+        };
+        Ok(Passed { condition, held_by: held_by.into_iter().collect() })
+    }
+
+    /// An SQL condition that holds if the event of the row `o` may be undelivered in any relay's quarantine.
+    ///
+    /// Rows are matched by id. If the table has none, or an earlier release quarantined the event without
+    /// storing it, all rows of the event's aggregate match.
+    pub(super) async fn quarantined_rows(
+        &self,
+        outbox: &Outbox,
+        point: DeliveredXid,
+    ) -> Result<String, Error> {
+        let what = "read the quarantine";
+        let id = outbox.part(Role::Id);
+        let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };
+        let unidentified = if id.is_some() && point.has_coverage { "q.outbox_id is null" } else { "true" };
+        let exist =
+            format!("select exists (select {UNDELIVERED}), exists (select {UNDELIVERED} and {unidentified})");
+        let exist = self.query(what, Operation::Relay, &exist, &[]).await?;
+        let exists = |column: usize| exist.first().is_some_and(|row| row.get(column));
+        let mut terms = vec!["false".to_owned()];
+        if let Some(id) = id.filter(|_| exists(0)) {
+            terms.push(format!("exists (select {UNDELIVERED} and {stored_id} = format('%s', {id}))"));
+        }
+        if exists(1) {
+            terms.push(format!(
+                "coalesce(({})::text || '/' || ({})::text, '') in (
+                   select distinct coalesce(q.aggregate_type || '/' || q.aggregate_id, '') {UNDELIVERED} and {unidentified})",
+                outbox.part_value(Role::AggregateType),
+                outbox.part_value(Role::AggregateId)
+            ));
+        }
+        let condition = terms.join(" or ");
+        self.create_helper_functions(what, &condition).await?;
+        Ok(condition)
+    }
+}
+
+/// Explains the `held` column of `postrider.delivered_below`.
+fn explain(slot: &str, held: &str) -> String {
+    match held {
+        "gap" => format!("the slot {slot} has a gap: run postrider recover for it"),
+        "backfill" => format!("the slot {slot} has an unfinished backfill: run postrider recover for it"),
+        _ => format!(
+            "the slot {slot} is lost or its relay is down: start or recover that relay, or retire it with \
+             postrider slot forget {slot}"
+        ),
+    }
+}

@@ -1,0 +1,188 @@
+//! The database side of `postrider recover`: repairs the slot and prepares a backfill of the missed rows.
+//!
+//! A slot that can still be read is never dropped, because it may hold the only copy of events whose rows
+//! have been deleted.
+
+use std::time::{Duration, Instant};
+
+use postrider_relay::Columns;
+
+use crate::backfill::Backfill;
+use crate::backfill::delivered_before::DeliveredBefore;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::coverage::Mode;
+use crate::coverage::gap::{Gap, update_gaps};
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::checks::{RECOVER, fatal};
+use crate::preflight::inspect::Inspection;
+use crate::stream::create_slot::SlotOptions;
+use crate::stream::progress::Progress;
+use crate::target::{RelayTarget, literal};
+
+/// Lists the transactions that began writing before the end of the gaps of slot $1 and are still open in this
+/// database. A prepared transaction has no pid.
+const OPEN_WRITERS: &str = "
+select distinct coalesce('pid ' || x.pid, 'a prepared transaction')
+from postrider.relay r, pg_locks x join pg_locks w using (virtualtransaction)
+where r.slot = $1 and x.locktype = 'transactionid' and x.granted and age(x.transactionid) > age(r.gap_to::xid)
+  and w.mode = 'RowExclusiveLock' and w.database = (select oid from pg_database where datname = current_database())";
+
+const WRITERS_POLL: Duration = Duration::from_millis(100);
+
+/// What needs to be recovered, and how.
+#[derive(Clone, Debug)]
+pub struct Recovery {
+    /// The problem that was found.
+    pub problem: FatalProblem,
+    /// What happens to the slot.
+    pub slot: SlotRepair,
+    /// The rows to send from the table.
+    pub backfill: Backfill,
+}
+
+/// What a recovery does with the slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotRepair {
+    /// The slot is healthy and only has gaps.
+    None,
+    /// The slot is readable but may have skipped events. It is recorded as it is.
+    Keep,
+    /// The slot is missing or invalidated, and a new one is created.
+    Replace,
+}
+
+impl Inspection {
+    /// Plans a recovery, if one is needed. Fails for problems that a recovery does not fix. `margin` is used by
+    /// [`DeliveredBefore::Time`].
+    pub fn recovery(
+        &self,
+        target: &RelayTarget,
+        columns: Columns,
+        margin: Duration,
+    ) -> Result<Option<Recovery>, FatalProblem> {
+        let Err(problem) = self.check(target) else {
+            let backfill = Backfill { columns, delivered: self.gap() };
+            let problem = self.check_no_gap(target).err();
+            return Ok(problem.map(|problem| Recovery { problem, slot: SlotRepair::None, backfill }));
+        };
+        let slot = match problem.reason {
+            Reason::NoSlot | Reason::SlotLost => SlotRepair::Replace,
+            Reason::SlotReplaced
+            | Reason::SlotElsewhere
+            | Reason::NoPublication
+            | Reason::PublicationReplaced
+            | Reason::PublicationYounger => match self.check_slot(target) {
+                Ok(_) => SlotRepair::Keep,
+                Err(foreign) if foreign.reason == Reason::SlotKind => return Err(foreign),
+                Err(_) => SlotRepair::Replace,
+            },
+            _ => return Err(problem),
+        };
+        let backfill = Backfill { columns, delivered: Some(DeliveredBefore::of(self, margin)) };
+        Ok(Some(Recovery { problem, slot, backfill }))
+    }
+}
+
+impl Admin {
+    /// Repairs the slot and copies the missed rows. The caller then sends the backfill, and
+    /// [`Admin::finish_backfill`] closes the gaps. No relay may be streaming from the slot.
+    pub async fn prepare_recovery(
+        &self,
+        target: &RelayTarget,
+        recovery: &Recovery,
+        options: SlotOptions,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<(), Error> {
+        if recovery.slot != SlotRepair::None {
+            self.create_objects(target, on_progress).await?;
+        }
+        let inspection = self.inspect(target).await?;
+        if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
+            return Err(Error::Standby { pid: Some(pid) });
+        }
+        // Record the gap first, so that it survives a crash and covers tables that have left the outbox.
+        if recovery.backfill.delivered.as_ref().is_some_and(|delivered| delivered.transaction().is_some()) {
+            self.record_slot_gap(target.slot(), "true").await?;
+        }
+        if inspection.has_coverage {
+            self.coverage(target, Mode::Record).await?;
+        }
+        if recovery.slot == SlotRepair::Replace {
+            if inspection.check_slot(target).is_err_and(|problem| problem.reason == Reason::SlotLost) {
+                self.slot_drop(target.slot()).await?;
+            }
+            return self.ensure_slot(target, options, Some(&recovery.backfill), on_progress).await;
+        }
+        self.wait_for_writers(target, options.wait).await?;
+        self.backfill_slot(target, &recovery.backfill, recovery.slot == SlotRepair::Keep).await.map(drop)
+    }
+
+    /// Closes the gaps for which `dismiss` returns true, without sending their rows. Returns those gaps.
+    pub async fn dismiss_gaps(
+        &self,
+        target: &RelayTarget,
+        dismiss: impl Fn(&Gap) -> bool,
+    ) -> Result<Vec<Gap>, Error> {
+        let mut inspection = self.inspect(target).await?;
+        // A gap whose cause is not fixed would only open again.
+        inspection.check(target)?;
+        if inspection.has_coverage {
+            inspection.coverage = self.coverage(target, Mode::Record).await?;
+        }
+        let gaps: Vec<Gap> = inspection.gaps().into_iter().filter(dismiss).collect();
+        if gaps.is_empty() {
+            return Ok(gaps);
+        }
+        let statements = if inspection.has_coverage {
+            // A gap that has grown in the meantime has another end, and is kept.
+            let dismissed = literal(&serde_json::to_string(&gaps).expect("a gap is plain data"));
+            update_gaps(
+                target.slot(),
+                "g",
+                &format!("not {dismissed}::jsonb @> jsonb_build_array(g - 'copied')"),
+            )
+        } else {
+            format!(
+                "update postrider.relay set gap_from = null, gap_to = null where slot = {}",
+                literal(target.slot())
+            )
+        };
+        self.batch("dismiss the gaps", Operation::Relay, &statements).await?;
+        Ok(gaps)
+    }
+
+    /// Deletes the record of a slot that no longer exists, so that `prune` stops keeping rows for it. Returns
+    /// false if there is no such record.
+    pub async fn slot_forget(&self, slot: &str) -> Result<bool, Error> {
+        let statement = "
+            with forgotten as (
+              delete from postrider.relay where slot = $1 and not exists (
+                select from pg_replication_slots where slot_name = $1 and database = current_database())
+              returning slot),
+            backfill as (delete from postrider.existing where slot in (table forgotten))
+            select from forgotten";
+        Ok(!self.query("forget the slot", Operation::Relay, statement, &[slot]).await?.is_empty())
+    }
+
+    /// Waits for transactions that may have inserted during a gap, because their rows are not visible yet.
+    async fn wait_for_writers(&self, target: &RelayTarget, limit: Duration) -> Result<(), Error> {
+        let deadline = Instant::now() + limit;
+        loop {
+            let rows = self
+                .query("look for open transactions", Operation::Relay, OPEN_WRITERS, &[target.slot()])
+                .await?;
+            if rows.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                let writers: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+                let what =
+                    format!("transactions from the time of the gap are still open: {}", writers.join(", "));
+                let why = "their rows cannot be read before they commit; end them, or raise --wait";
+                return Err(fatal(Reason::OpenTransactions, &what, why, &[RECOVER]).into());
+            }
+            tokio::time::sleep(WRITERS_POLL).await;
+        }
+    }
+}
