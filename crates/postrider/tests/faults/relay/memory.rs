@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use testenv::eventually;
 use testenv::writer::Backlog;
+use testenv::{RabbitMqOptions, eventually};
 use tokio::time::{Instant, sleep};
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario, size, survives};
@@ -93,7 +93,11 @@ mod extended {
 
     #[tokio::test]
     async fn huge_row_uses_at_most_four_times_its_size() -> Result<()> {
-        let options = short_sender_timeout().set("rabbitmq.message_bytes_max", "67108864");
+        // RabbitMQ 4 accepts only 16 MiB by default.
+        let settings = vec![("max_message_size".to_owned(), "67108864".to_owned())];
+        let broker = Some(RabbitMqOptions { settings, ..RabbitMqOptions::default() });
+        let options =
+            Options { broker, ..short_sender_timeout() }.set("rabbitmq.message_bytes_max", "67108864");
         run_scenario("huge row", options, async |scenario| {
             scenario.start_relay().await?;
             let walsender = scenario.env.slot().await?.active_pid;

@@ -9,26 +9,32 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::support::{LIMIT, TestEnv, expect, observe_for};
 
-const OBJECTS: [&str; 13] = [
+/// The main objects, in the order of their creation. The postgres crate's tests check the complete list.
+const OBJECTS: [&str; 10] = [
     "schema postrider",
     "table postrider.outbox",
     "table postrider.command",
     "table postrider.relay",
     "table postrider.quarantine",
     "table postrider.existing",
-    "index postrider.quarantine_undelivered",
-    "index postrider.quarantine_released",
-    "index postrider.quarantine_message_id",
     "function postrider.emit",
     "publication NAME",
     "slot NAME",
     "record of the slot NAME in postrider.relay",
 ];
 
-/// The expected output of `init`, given the status of each object.
-fn expected_output(env: &TestEnv, status: impl Fn(&str) -> &'static str) -> String {
-    let line = |object: &&str| format!("{}: {}\n", object.replace("NAME", env.name()), status(object));
-    OBJECTS.iter().map(line).collect::<String>() + "next: postrider run\n"
+/// Checks that the output lists the main objects in order, and that every object has the expected status.
+fn assert_objects(printed: &str, env: &TestEnv, status: impl Fn(&str) -> &'static str) {
+    let printed = printed.replace(env.name(), "NAME");
+    let lines = printed.strip_suffix("next: postrider run\n").expect("the output ends with the next command");
+    let mut objects = Vec::new();
+    for line in lines.lines() {
+        let (object, found) = line.rsplit_once(": ").expect("each line has an object and a status");
+        assert_eq!(found, status(object), "{object} in:\n{printed}");
+        objects.push(object);
+    }
+    objects.retain(|object| OBJECTS.contains(object));
+    assert_eq!(objects, OBJECTS);
 }
 
 /// Starts a private server, because slot creation waits for every open transaction on the server.
@@ -44,17 +50,17 @@ async fn own_server(test: &str) -> Result<(Postgres, TestEnv)> {
 async fn init_creates_only_missing_objects() -> Result<()> {
     let env = TestEnv::uninitialized(Scope::shared("init twice").await?).await?;
     let (printed, _) = expect(&env.admin, "init", 0).await?;
-    assert_eq!(printed, expected_output(&env, |_| "created"));
+    assert_objects(&printed, &env, |_| "created");
     let identity = "select oid::text || (select created_at::text from postrider.relay) from pg_publication";
     let before = env.text(identity).await?;
     let (printed, _) = expect(&env.admin, "init", 0).await?;
-    assert_eq!(printed, expected_output(&env, |_| "present"));
+    assert_objects(&printed, &env, |_| "present");
     assert_eq!(env.text(identity).await?, before);
 
     env.execute("drop table postrider.command cascade").await?;
     let (printed, _) = expect(&env.admin, "init", 0).await?;
     let status = |object: &str| if object.contains("command") { "created" } else { "present" };
-    assert_eq!(printed, expected_output(&env, status));
+    assert_objects(&printed, &env, status);
     env.grant().await?;
     env.expect_delivery().await
 }
@@ -98,7 +104,7 @@ async fn dry_run_prints_equivalent_sql() -> Result<()> {
     let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
     ensure!(done.status.success(), "psql: {stderr}; it was fed:\n{printed}");
     let (printed, _) = expect(&env.admin, "init", 0).await?;
-    assert_eq!(printed, expected_output(&env, |_| "present"));
+    assert_objects(&printed, &env, |_| "present");
     env.grant().await?;
     env.expect_delivery().await
 }
@@ -144,7 +150,7 @@ async fn init_reports_blocking_transactions_and_times_out_cleanly() -> Result<()
     let ((printed, stderr), ()) = (waiting.0?, waiting.1?);
     assert!(stderr.contains(&named), "{stderr}");
     let late = |object: &str| if object.contains("slot") { "created" } else { "present" };
-    assert_eq!(printed, expected_output(&env, late));
+    assert_objects(&printed, &env, late);
     env.grant().await?;
     env.expect_delivery().await
 }

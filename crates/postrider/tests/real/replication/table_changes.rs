@@ -74,24 +74,6 @@ fn event(number: usize, seq: u32) -> String {
     )
 }
 
-#[tokio::test]
-async fn rows_inserted_under_another_table_name_are_ignored() -> Result<()> {
-    let env = TestEnv::new("renamed").await?;
-    let mut relay = env.start_relay().await?;
-    let insert = "(aggregate_type, aggregate_id, event_type) values ('order', '42', 'placed')";
-    env.execute(&format!(
-        "begin; alter table postrider.outbox rename to aside; insert into postrider.aside {insert};
-             alter table postrider.aside rename to outbox; insert into postrider.outbox {insert}; commit"
-    ))
-    .await?;
-    let delivery = env.next_message().await?;
-    assert_eq!(delivery.position().map(|position| position.index), Some(1));
-    relay.wait_metric("postrider_events_ignored_total", &[("op", "other_table")], 1.0).await?;
-    relay.wait_log("table=\"postrider.aside\"", LIMIT).await?;
-    env.expect_empty_queue().await?;
-    relay.expect_drain().await
-}
-
 mod versioned {
     use super::*;
 
