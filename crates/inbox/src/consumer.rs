@@ -19,6 +19,7 @@ mod parking;
 mod retry;
 mod scheduler;
 mod session;
+mod transaction;
 mod worker;
 
 use std::sync::Arc;
@@ -204,12 +205,13 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         tokio::pin!(stop);
         let mut last_logged = String::new();
         let mut outages = 0;
+        let mut blocked = None;
         loop {
             let opened = select! {
                 biased;
                 // Stopping cancels the connection attempt.
                 () = &mut stop => return,
-                opened = Session::open(Arc::clone(&self.0)) => opened,
+                opened = Box::pin(Session::open(Arc::clone(&self.0), &mut blocked)) => opened,
             };
             let outage = match opened {
                 Ok(mut session) => match session.run(stop.as_mut()).await {
@@ -218,10 +220,12 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
                         return;
                     }
                     End::Renewed => {
+                        blocked = session.take_blocked();
                         session.close(REQUEST_TIMEOUT).await;
                         continue;
                     }
                     End::Lost(outage) => {
+                        blocked = session.take_blocked();
                         if session.acknowledged_anything() {
                             outages = 0;
                             last_logged.clear();

@@ -159,17 +159,6 @@ impl Inbox {
         self.start_at_one
     }
 
-    /// Checks that claims work by claiming a dummy id and rolling back. The id is random, so that a process
-    /// frozen during the check blocks no other.
-    #[cfg(feature = "consumer")]
-    pub(crate) async fn check_ready(&self, client: &mut Client) -> Result<(), Error> {
-        let level = tokio_postgres::IsolationLevel::ReadCommitted;
-        let transaction = client.build_transaction().isolation_level(level).start().await?;
-        let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
-        self.claim(&transaction, Message::new(&id)).await?;
-        Ok(transaction.rollback().await?)
-    }
-
     /// Claims a message in one round trip. This must be the transaction's first statement. A concurrent claim
     /// of the same message waits until this transaction ends.
     pub async fn claim(&self, transaction: &Transaction<'_>, message: Message<'_>) -> Result<Verdict, Error> {
@@ -206,7 +195,7 @@ impl Inbox {
         }
     }
 
-    async fn record(
+    pub(crate) async fn record(
         &self,
         client: &Client,
         message: Message<'_>,

@@ -43,6 +43,8 @@ pub trait Connect: Send + Sync + 'static {
 /// A PostgreSQL client and the task that drives its connection.
 pub struct Database {
     pub(super) client: Client,
+    /// The `SET LOCAL` statements that start each transaction.
+    pub(super) overrides: String,
     /// Aborted on drop.
     _driver: JoinSet<()>,
 }
@@ -59,7 +61,7 @@ impl Database {
             // Connection errors also surface in the client's calls.
             let _ = connection.await;
         });
-        Self { client, _driver: driver }
+        Self { client, overrides: String::new(), _driver: driver }
     }
 }
 

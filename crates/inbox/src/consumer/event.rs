@@ -83,6 +83,14 @@ impl Event {
         }
     }
 
+    /// Whether the broker delivered this message before and the inbox would consider it the same as `other`.
+    pub(super) fn is_redelivery_of(&self, other: &Self) -> bool {
+        self.redelivered
+            && !self.message_id.is_empty()
+            && self.message_id == other.message_id
+            && self.body == other.body
+    }
+
     /// Returns the identity under which the message is claimed.
     pub(super) fn message<'a>(&'a self, sequence: Option<(&'a str, i64)>) -> Message<'a> {
         let message = Message::new(&self.message_id).content(&self.body);

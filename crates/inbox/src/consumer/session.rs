@@ -2,7 +2,12 @@
 //!
 //! The broker redelivers whatever a session has not acknowledged, so a lost session simply drops its messages
 //! and rolls back its open transactions.
+//!
+//! Every subscription counts as a delivery of the messages it receives, and a quorum queue drops a message after
+//! too many. A session therefore subscribes only when the database works and whatever blocked the previous
+//! session is fixed. An outage of any length then costs at most one delivery.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,39 +63,68 @@ pub(super) struct Session<C, H> {
     idle: Vec<Database>,
     tasks: JoinSet<TaskResult>,
     acknowledged_anything: bool,
+    /// The messages whose last try failed because of an outage, by delivery tag.
+    blocked: BTreeMap<u64, Delivery>,
+    /// A message that was parked before subscribing. Its redelivery only needs an acknowledgement.
+    already_parked: Option<Arc<Event>>,
 }
 
 impl<C: Connect, H: Handle> Session<C, H> {
-    pub(super) async fn open(shared: Arc<Shared<C, H>>) -> Result<Self, String> {
-        let opening = async {
-            // Check the database before subscribing. A quorum queue drops a message after too many
-            // deliveries, and a database outage must not use them up.
-            let mut database = shared.database().await?;
-            shared.inbox.check_ready(&mut database.client).await?;
-            let connection = Arc::new(shared.connect.broker().await?);
-            let events = connection.events_listener().boxed();
+    /// Connects and subscribes. If an outage blocked a message in the previous session, that message is processed
+    /// from memory first, and stays in `blocked` for as long as the outage lasts.
+    pub(super) async fn open(
+        shared: Arc<Shared<C, H>>,
+        blocked: &mut Option<Delivery>,
+    ) -> Result<Self, String> {
+        let mut database = Some(open_step(shared.checked_database()).await?);
+        let connection = Arc::new(open_step(shared.connect.broker()).await?);
+        let parking = Arc::new(ParkingPublisher::new());
+        let mut already_parked = None;
+        if let Some(delivery) = blocked {
+            let worker = Worker {
+                shared: Arc::clone(&shared),
+                connection: Arc::clone(&connection),
+                parking: Arc::clone(&parking),
+            };
+            if let Err(outage) = worker.step(delivery, database.take(), &mut database).await {
+                return Err(format!(
+                    "process message {:?}: {}",
+                    delivery.event.message_id,
+                    describe(&*outage)
+                ));
+            }
+            already_parked =
+                blocked.take().filter(|delivery| delivery.parking.is_some()).map(|delivery| delivery.event);
+        }
+        let events = connection.events_listener().boxed();
+        let (channel, deliveries) = open_step(async {
             let channel = connection.create_channel().await?;
             channel.basic_qos(shared.settings.prefetch, BasicQosOptions::default()).await?;
             let queue = ShortString::try_new(shared.settings.queue.as_str())?;
             let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
             let deliveries = channel.basic_consume(queue, tag, options, FieldTable::default()).await?;
-            Ok::<_, BoxError>(Self {
-                shared: Arc::clone(&shared),
-                connection,
-                events,
-                channel,
-                deliveries,
-                parking: Arc::new(ParkingPublisher::new()),
-                scheduler: Scheduler::default(),
-                idle: vec![database],
-                tasks: JoinSet::new(),
-                acknowledged_anything: false,
-            })
-        };
-        match timeout(REQUEST_TIMEOUT, opening).await {
-            Ok(opened) => opened.map_err(|error| format!("open the session: {}", describe(&*error))),
-            Err(_) => Err(format!("open the session: no answer within {REQUEST_TIMEOUT:?}")),
-        }
+            Ok((channel, deliveries))
+        })
+        .await?;
+        Ok(Self {
+            shared,
+            connection,
+            events,
+            channel,
+            deliveries,
+            parking,
+            scheduler: Scheduler::default(),
+            idle: database.into_iter().collect(),
+            tasks: JoinSet::new(),
+            acknowledged_anything: false,
+            blocked: BTreeMap::new(),
+            already_parked,
+        })
+    }
+
+    /// Takes the oldest message that an outage is blocking.
+    pub(super) fn take_blocked(&mut self) -> Option<Delivery> {
+        self.blocked.pop_first().map(|(_, delivery)| delivery)
     }
 
     /// Whether anything was acknowledged.
@@ -145,6 +179,9 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 let delivery = delivery.ok_or("the broker has cancelled the consumer")??;
                 let (tag, now) = (delivery.delivery_tag, Instant::now());
                 let event = Arc::new(Event::of(delivery));
+                if self.already_parked.take_if(|parked| event.is_redelivery_of(parked)).is_some() {
+                    return self.acknowledge(tag).await;
+                }
                 self.scheduler.push(Delivery {
                     tag,
                     parking: event.not_utf8().as_deref().map(Parking::bad_property),
@@ -217,18 +254,27 @@ impl<C: Connect, H: Handle> Session<C, H> {
         }
     }
 
+    async fn acknowledge(&mut self, tag: u64) -> Result<(), BoxError> {
+        timeout(REQUEST_TIMEOUT, self.channel.basic_ack(tag, BasicAckOptions::default())).await??;
+        self.acknowledged_anything = true;
+        Ok(())
+    }
+
     async fn settle(&mut self, done: TaskResult) -> Result<(), BoxError> {
         let now = Instant::now();
         match done {
             TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
             TaskResult::Processed { key, delivery, outcome, database } => {
                 self.idle.extend(database);
+                if delivery.outages > 0 {
+                    self.blocked.insert(delivery.tag, (*delivery).clone());
+                } else {
+                    self.blocked.remove(&delivery.tag);
+                }
                 match outcome {
                     Outcome::Settled => {
                         self.scheduler.settled(&key, now);
-                        let ack = self.channel.basic_ack(delivery.tag, BasicAckOptions::default());
-                        timeout(REQUEST_TIMEOUT, ack).await??;
-                        self.acknowledged_anything = true;
+                        self.acknowledge(delivery.tag).await?;
                     }
                     Outcome::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
                     Outcome::Early => {
@@ -249,6 +295,14 @@ impl<C, H> Drop for Session<C, H> {
         // Dropping the session aborts its workers.
         self.shared.metrics.set_in_progress(0);
         self.shared.metrics.connected(false);
+    }
+}
+
+/// Runs one step of opening a session with a timeout, and formats its error for the log.
+async fn open_step<T>(step: impl Future<Output = Result<T, BoxError>>) -> Result<T, String> {
+    match timeout(REQUEST_TIMEOUT, step).await {
+        Ok(result) => result.map_err(|error| format!("open the session: {}", describe(&*error))),
+        Err(_) => Err(format!("open the session: no answer within {REQUEST_TIMEOUT:?}")),
     }
 }
 

@@ -8,7 +8,6 @@ use futures_util::FutureExt as _;
 use lapin::Connection;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, IsolationLevel};
 
 use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
@@ -17,7 +16,7 @@ use super::parking::{Parking, ParkingPublisher, Reason};
 use super::scheduler::Delivery;
 use super::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
-use crate::inbox::{Verdict, commit};
+use crate::inbox::{Failed, Message, Verdict, commit, storable_texts};
 
 /// The context of one worker task.
 pub(super) struct Worker<C, H> {
@@ -49,35 +48,44 @@ enum AttemptResult {
     Outage(String),
 }
 
-/// Overrides settings inherited from the role, the database or the URL. Timeouts are disabled because
-/// connections idle between messages, claims wait for concurrent copies, and `handle_limit` bounds the
-/// handler. The transaction defaults apply when a failure is recorded. `transaction_timeout` exists from
-/// PostgreSQL 17.
-const SESSION_SETTINGS: &str = "
-    set idle_session_timeout = 0;
-    set idle_in_transaction_session_timeout = 0;
-    set statement_timeout = 0;
-    set lock_timeout = 0;
-    set default_transaction_read_only = off;
-    set default_transaction_isolation = 'read committed';
-    set default_transaction_deferrable = off;
-    select set_config('transaction_timeout', '0', false) where current_setting('transaction_timeout', true) <> '0'";
-
 impl<C: Connect, H> Shared<C, H> {
     /// Opens and configures a database connection.
     pub(super) async fn database(&self) -> Result<Database, BoxError> {
         let connecting = async {
-            let database = self.connect.database().await?;
-            database.client.batch_execute(SESSION_SETTINGS).await?;
-            // An abandoned statement holds the claim until it ends, so the server should notice a disconnect.
-            // Not every platform supports this setting.
-            let check_interval = "set client_connection_check_interval = '1s'";
-            if let Err(error) = database.client.batch_execute(check_interval).await {
-                tracing::debug!("failed to set client_connection_check_interval: {error}");
-            }
+            let mut database = self.connect.database().await?;
+            database.detect_overrides().await?;
             Ok(database)
         };
         timeout(REQUEST_TIMEOUT, connecting).await?
+    }
+
+    /// Opens a connection and checks that claims work, by claiming a dummy id and rolling back. The id is random,
+    /// so that a process frozen during the check blocks no other.
+    pub(super) async fn checked_database(&self) -> Result<Database, BoxError> {
+        let mut database = self.database().await?;
+        let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
+        let (transaction, _) = database.begin_claim(&self.inbox, Message::new(&id)).await?;
+        transaction.rollback().await?;
+        Ok(database)
+    }
+
+    /// Counts a failed attempt. Each version of the text needs its own transaction, because a rejected one aborts it.
+    async fn record_failure(
+        &self,
+        database: &mut Database,
+        event: &Event,
+        error: &str,
+    ) -> Result<Option<Failed>, Error> {
+        let [error, ascii] = storable_texts(error);
+        let mut text = &error;
+        loop {
+            let transaction = database.begin().await?;
+            match self.inbox.record(transaction.client(), event.message(None), text).await {
+                Ok(failed) => return Ok(transaction.commit().await.map(|()| failed)?),
+                Err(Error::Argument(_)) if *text != ascii => text = &ascii,
+                Err(error) => return Err(error),
+            }
+        }
     }
 }
 
@@ -90,7 +98,10 @@ impl<C: Connect, H: Handle> Worker<C, H> {
     ) -> (Delivery, Outcome, Option<Database>) {
         let mut kept = None;
         let outcome = match self.step(&mut delivery, database, &mut kept).await {
-            Ok(outcome) => outcome,
+            Ok(outcome) => {
+                delivery.outages = 0;
+                outcome
+            }
             Err(outage) => {
                 delivery.outages += 1;
                 delivery.not_before = Instant::now() + self.shared.settings.retry.delay(delivery.outages);
@@ -104,14 +115,11 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 Outcome::Retry
             }
         };
-        if outcome != Outcome::Retry {
-            delivery.outages = 0;
-        }
         (delivery, outcome, kept)
     }
 
     /// Makes one attempt, or parks the message. An error means that a server is unavailable.
-    async fn step(
+    pub(super) async fn step(
         &self,
         delivery: &mut Delivery,
         database: Option<Database>,
@@ -119,11 +127,12 @@ impl<C: Connect, H: Handle> Worker<C, H> {
     ) -> Result<Outcome, BoxError> {
         let settings = &self.shared.settings;
         if delivery.parking.is_none() {
-            let mut database = match database {
+            // The server or a pooler may have closed the connection while it was idle.
+            let mut database = match database.filter(|database| !database.client.is_closed()) {
                 Some(database) => database,
                 None => self.shared.database().await?,
             };
-            let attempt = timeout(settings.handle_limit, self.attempt(&delivery.event, &mut database.client));
+            let attempt = timeout(settings.handle_limit, self.attempt(&delivery.event, &mut database));
             let result = if let Ok(result) = attempt.await {
                 result
             } else {
@@ -131,7 +140,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 database = self.shared.database().await?;
                 AttemptResult::Failed(format!("it was not handled within {:?}", settings.handle_limit))
             };
-            let outcome = self.record_result(delivery, &database.client, result).await?;
+            let outcome = self.record_result(delivery, &mut database, result).await?;
             *kept = Some(database);
             if let Some(outcome) = outcome {
                 return Ok(outcome);
@@ -153,7 +162,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
     async fn record_result(
         &self,
         delivery: &mut Delivery,
-        client: &Client,
+        database: &mut Database,
         result: AttemptResult,
     ) -> Result<Option<Outcome>, BoxError> {
         let (shared, event) = (&self.shared, Arc::clone(&delivery.event));
@@ -162,7 +171,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             AttemptResult::Early => return Ok(Some(Outcome::Early)),
             AttemptResult::Outage(error) => return Err(error.into()),
             AttemptResult::Failed(error) | AttemptResult::Permanent(Reason::Poison, error)
-                if client.is_closed() =>
+                if database.client.is_closed() =>
             {
                 return Err(error.into());
             }
@@ -171,7 +180,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         };
         let (mut attempts, mut first_failed_at) = (0, SystemTime::now());
         if reason != Some(Reason::Mismatch) {
-            let recorded = shared.inbox.record_failure(client, event.message(None), &error);
+            let recorded = shared.record_failure(database, &event, &error);
             match timeout(REQUEST_TIMEOUT, recorded).await? {
                 Ok(None) => return Ok(Some(Outcome::Settled)),
                 Ok(Some(failed)) => (attempts, first_failed_at) = (failed.attempts, failed.first_at),
@@ -199,34 +208,29 @@ impl<C: Connect, H: Handle> Worker<C, H> {
     }
 
     /// Claims, handles and commits, or rolls back.
-    async fn attempt(&self, event: &Event, client: &mut Client) -> AttemptResult {
+    async fn attempt(&self, event: &Event, database: &mut Database) -> AttemptResult {
         let (shared, metrics) = (&self.shared, &self.shared.metrics);
-        let start = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start();
-        let transaction = match start.await {
-            Ok(transaction) => transaction,
-            Err(error) => return AttemptResult::Outage(describe(&error)),
-        };
         if shared.settings.check_sequence && event.has_invalid_sequence() {
             let error = "its aggregate_seq is not a whole number of 64 bits".to_owned();
             return AttemptResult::Permanent(Reason::Poison, error);
         }
         let aggregate = event.aggregate().filter(|_| shared.settings.check_sequence);
         let message = event.message(aggregate.as_deref().zip(event.aggregate_seq));
-        match shared.inbox.claim(&transaction, message).await {
-            Ok(Verdict::Process) => {}
-            Ok(Verdict::Duplicate) => {
+        let transaction = match database.begin_claim(&shared.inbox, message).await {
+            Ok((transaction, Verdict::Process)) => transaction,
+            Ok((_, Verdict::Duplicate)) => {
                 metrics.duplicates.increment();
                 return AttemptResult::Settled;
             }
-            Ok(Verdict::Stale) => {
+            Ok((_, Verdict::Stale)) => {
                 metrics.stale.increment();
                 return AttemptResult::Settled;
             }
-            Ok(Verdict::Early) => {
+            Ok((_, Verdict::Early)) => {
                 metrics.early.increment();
                 return AttemptResult::Early;
             }
-            Ok(Verdict::Mismatch) => {
+            Ok((_, Verdict::Mismatch)) => {
                 metrics.mismatches.increment();
                 let error = "its id was completed with other content".to_owned();
                 return AttemptResult::Permanent(Reason::Mismatch, error);
@@ -235,7 +239,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 return AttemptResult::Permanent(Reason::Poison, describe(&error));
             }
             Err(error) => return AttemptResult::Outage(describe(&error)),
-        }
+        };
         let started = Instant::now();
         // A panic fails only this message.
         let handled = AssertUnwindSafe(shared.handler.handle(event, &transaction)).catch_unwind().await;
@@ -308,9 +312,13 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             }
             GapAnswer::Resynchronise => {
                 let first = gap.waiting.first().copied().unwrap_or(1);
-                let database = self.shared.database().await?;
-                let done = self.shared.inbox.resynchronise(&database.client, "", &gap.aggregate, first);
-                timeout(REQUEST_TIMEOUT, done).await??;
+                let mut database = self.shared.database().await?;
+                let skip = async {
+                    let transaction = database.begin().await?;
+                    self.shared.inbox.resynchronise(transaction.client(), "", &gap.aggregate, first).await?;
+                    Ok::<_, Error>(transaction.commit().await?)
+                };
+                timeout(REQUEST_TIMEOUT, skip).await??;
             }
         }
         let now = Instant::now();
