@@ -32,3 +32,6 @@ pub use tools::canary::CanaryQueue;
 pub use tools::certificates::{Certificates, certificates};
 pub use tools::inspect::{ExchangeFound, Inspection, WriteFound, inspect};
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
+pub use tools::topology::{
+    Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
+};

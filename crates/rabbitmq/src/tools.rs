@@ -6,3 +6,4 @@ mod channel_error;
 mod connection;
 pub(crate) mod inspect;
 pub(crate) mod parking;
+pub(crate) mod topology;

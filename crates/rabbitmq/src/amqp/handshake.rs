@@ -60,6 +60,17 @@ impl OpenConnection {
         Ok(login)
     }
 
+    /// Logs in only to learn the connection's parameters, and closes it again.
+    async fn probe(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
+        let mut connection = Self::open_vhost(endpoint, settings).await?;
+        connection.socket.out.close(0);
+        let closed =
+            wait_for(&mut connection.socket, |frame| matches!(frame, ServerFrame::CloseOk).then_some(()));
+        // A clean close only avoids a warning in the broker's log.
+        let _ = tokio::time::timeout(endpoint.connect_timeout, closed).await;
+        Ok(connection)
+    }
+
     /// Connects, logs in and opens the vhost.
     async fn open_vhost(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
         let (peer, limit) = (endpoint.peer(), endpoint.connect_timeout);
@@ -83,9 +94,15 @@ impl OpenConnection {
     }
 }
 
+/// Connects and returns the broker's major version, which lapin does not expose.
+pub(crate) async fn major_version(endpoint: &Endpoint, settings: &Settings) -> Result<Option<u32>, Outage> {
+    let version = OpenConnection::probe(endpoint, settings).await?.version;
+    Ok(version.and_then(|version| version.split('.').next()?.parse().ok()))
+}
+
 /// Connects and returns the negotiated maximum frame size in bytes.
 pub async fn agreed_frame_max(endpoint: &Endpoint, settings: &Settings) -> Result<usize, Outage> {
-    Ok(OpenConnection::open_vhost(endpoint, settings).await?.socket.frame_max)
+    Ok(OpenConnection::probe(endpoint, settings).await?.socket.frame_max)
 }
 
 /// Logs in and opens the vhost.

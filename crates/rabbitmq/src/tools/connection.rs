@@ -28,6 +28,7 @@ pub(crate) struct LapinConnection {
     pub(crate) connection: Arc<Connection>,
     pub(crate) events: BoxStream<'static, lapin::Event>,
     pub(crate) peer: String,
+    pub(crate) endpoint: Endpoint,
     _socket: Socket,
 }
 
@@ -76,6 +77,7 @@ impl LapinConnection {
             events: connection.events_listener().boxed(),
             connection: Arc::new(connection),
             peer,
+            endpoint: endpoint.clone(),
             _socket: socket,
         })
     }

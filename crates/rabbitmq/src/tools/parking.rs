@@ -1,24 +1,22 @@
 //! Lists, resends and discards the messages in a consumer's parking queue.
 //!
-//! A message is acknowledged only after its copy was confirmed and routed, or when it is discarded. All other
-//! messages return to their positions in the queue when the channel closes.
+//! A message is acknowledged only after its copy was confirmed and routed, or when it is discarded.
 //!
-//! Messages are read with one consumer rather than with `basic.get`. A quorum queue treats each `basic.get`
-//! as a separate consumer and requeues different consumers' messages in any order.
+//! AMQP cannot peek, so reading a message is a delivery. A classic queue simply takes it back. A quorum queue
+//! counts the delivery and drops the message at a limit that AMQP does not reveal. Its messages are therefore
+//! *refreshed*: replaced by copies, whose count is zero. All of them are, to preserve their order.
 
 mod destination;
+mod error;
 mod message;
+mod reader;
 
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, StreamExt as _};
-use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, BasicQosOptions,
-    QueueDeclareOptions,
-};
-use lapin::types::{FieldTable, ShortString};
+use lapin::options::BasicPublishOptions;
+use lapin::types::ShortString;
 use lapin::{Channel, Confirmation};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use super::channel_error::is_channel_error;
 use super::connection::{LapinConnection, open_confirm_channel};
@@ -26,86 +24,59 @@ use crate::outage::{Outage, describe, server_error, with_timeout};
 use crate::settings::Settings;
 
 pub use destination::SendBackTo;
+pub use error::ParkingError;
 pub use message::ParkedMessage;
+use reader::Reader;
 
-/// After this long without a delivery, the queue is asked whether it is empty.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to wait for another consumer of the queue to leave. It may be a permanent one.
-const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Appended to a queue's name to form the name of its parking queue.
+pub(super) const PARKED_SUFFIX: &str = ".parked";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A reader of a parking queue, on its own connection. Messages that were neither sent back nor discarded
-/// stay in the queue when it is closed or dropped.
+/// stay in the queue. Call [`close`](Self::close) at the end: dropping it costs them a delivery.
 pub struct ParkingQueue {
     broker: LapinConnection,
-    queue: ShortString,
-    /// The channel on which messages are consumed and acknowledged.
-    channel: Channel,
-    deliveries: lapin::Consumer,
+    reader: Reader,
     /// The channel for resending. It is opened on first use and again after a refusal.
     sending: Option<Channel>,
     waiting: u32,
-    /// How many more messages may be read.
-    remaining: u16,
+    /// The delivery tag of the message that `next` returned last.
+    cursor: u64,
+    refresh_on_close: bool,
     limit: Duration,
-}
-
-/// Why a parking queue could not be read, or a message could not be resent.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ParkingError {
-    /// The broker is unavailable. Unacknowledged messages stay in the queue.
-    #[error(transparent)]
-    Outage(#[from] Outage),
-    /// The queue cannot be read.
-    #[error("look into queue {queue:?}: {why}")]
-    Queue {
-        /// The queue's name.
-        queue: String,
-        /// The cause.
-        why: String,
-    },
-    /// The destination refused this message, which stays parked. Other messages can still be sent.
-    #[error("send it to {way}: {why}")]
-    Refused {
-        /// The destination.
-        way: SendBackTo,
-        /// The cause.
-        why: String,
-    },
 }
 
 impl ParkingQueue {
     /// Connects and starts reading the first `limit` messages of the queue.
     pub async fn open(settings: &Settings, queue: &str, limit: u16) -> Result<Self, ParkingError> {
         let broker = Box::pin(LapinConnection::connect_any(settings)).await?;
-        let refused = |why: String| ParkingError::Queue { queue: queue.to_owned(), why };
-        let name =
-            ShortString::try_new(queue).map_err(|_| refused("its name has over 255 bytes".to_owned()))?;
-        let opening = async {
-            let channel = broker.connection.create_channel().await?;
-            let waiting = count(&channel, &name).await?;
-            // Stop at the current length, because resent messages may be parked again meanwhile. A length of
-            // 0 is not trusted: a quorum queue also reports it when its leader is slow to answer.
-            let length = u16::try_from(waiting).unwrap_or(u16::MAX);
-            let remaining = if length == 0 { limit } else { length.min(limit) };
-            channel.basic_qos(remaining, BasicQosOptions::default()).await?;
-            let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
-            let deliveries = channel.basic_consume(name.clone(), tag, options, FieldTable::default()).await?;
-            Ok((channel, deliveries, waiting, remaining))
-        };
-        let opened = timeout(settings.confirm_timeout, opening).await;
-        let opened = opened
-            .map_err(|_| Outage::silent(&format!("look into queue {queue:?}"), settings.confirm_timeout))?;
-        let (channel, deliveries, waiting, remaining) =
-            opened.map_err(|error: lapin::Error| refused(describe(&error)))?;
+        let mut reader = Reader::open(&broker, queue, settings.confirm_timeout).await?;
+        let waiting = reader.settled_length().await?;
+        let quorum = reader.is_quorum(&broker.connection).await?;
+        if quorum {
+            reader.check_write_permission().await?;
+        }
+        // A length of 0 is not trusted: a quorum queue also reports it when its leader is slow to answer.
+        let count = if waiting == 0 { limit } else { limit.min(u16::try_from(waiting).unwrap_or(u16::MAX)) };
+        reader.fetch(count).await?;
+        // These messages may be on their last delivery. Refresh them now, in case this process is interrupted.
+        if quorum && reader.held().any(ParkedMessage::is_redelivered) {
+            reader.refresh().await?;
+            reader.fetch(count).await?;
+        }
+        // A copy has a new exchange and routing key, so a work queue that is read once by mistake is left alone.
+        let refresh_on_close = quorum
+            && (queue.ends_with(PARKED_SUFFIX) || reader.held().any(|message| message.reason().is_some()));
+        if refresh_on_close {
+            reader.cancel().await?;
+        }
         Ok(Self {
             broker,
-            queue: name,
-            channel,
-            deliveries,
+            reader,
             sending: None,
             waiting,
-            remaining,
+            cursor: 0,
+            refresh_on_close,
             limit: settings.confirm_timeout,
         })
     }
@@ -116,35 +87,13 @@ impl ParkingQueue {
     }
 
     /// Returns the next message, or `None` at the end of the queue or at the limit.
+    #[expect(clippy::unused_async, reason = "the signature is part of the public API")]
     pub async fn next(&mut self) -> Result<Option<ParkedMessage>, ParkingError> {
-        if self.remaining == 0 {
+        let Some(message) = self.reader.held().find(|message| message.tag() > self.cursor) else {
             return Ok(None);
-        }
-        let delivery = match timeout(IDLE_TIMEOUT, self.deliveries.next()).await {
-            Ok(delivery) => delivery,
-            // The reply to `basic.get` arrives after any deliveries that were already on their way.
-            Err(_) => match self.get().await? {
-                Some(delivery) => Some(Ok(delivery)),
-                None => match self.deliveries.next().now_or_never() {
-                    Some(delivery) => delivery,
-                    None => return Ok(None),
-                },
-            },
         };
-        let Some(delivery) = delivery else {
-            let why =
-                "the broker cancelled the consumer: the queue was deleted, or its node is down".to_owned();
-            return Err(ParkingError::Queue { queue: self.queue.to_string(), why });
-        };
-        self.remaining -= 1;
-        Ok(Some(ParkedMessage::of(delivery.map_err(|error| Outage::lost(&self.broker.peer, &error))?)))
-    }
-
-    async fn get(&self) -> Result<Option<lapin::message::Delivery>, ParkingError> {
-        let request = self.channel.basic_get(self.queue.clone(), BasicGetOptions::default());
-        let step = format!("look into queue {:?}", self.queue.as_str());
-        let request = async { request.await.map_err(|error| Outage::lost(&self.broker.peer, &error)) };
-        Ok(with_timeout(self.limit, &step, request).await?.map(|got| got.delivery))
+        self.cursor = message.tag();
+        Ok(Some(message.clone()))
     }
 
     /// Resends a message with its original id and properties, and acknowledges the parked copy once the new
@@ -184,12 +133,12 @@ impl ParkingQueue {
             }
             Err(error) => return Err(Outage::lost(&self.broker.peer, &error).into()),
         }
-        self.acknowledge(message).await
+        self.reader.acknowledge(message.tag()).await
     }
 
     /// Deletes a message permanently.
     pub async fn discard(&mut self, message: &ParkedMessage) -> Result<(), ParkingError> {
-        self.acknowledge(message).await
+        self.reader.acknowledge(message.tag()).await
     }
 
     async fn open_sending(&self) -> Result<Channel, Outage> {
@@ -198,23 +147,18 @@ impl ParkingQueue {
         with_timeout(self.limit, "open a channel", open).await
     }
 
-    async fn acknowledge(&self, message: &ParkedMessage) -> Result<(), ParkingError> {
-        let ack = self.channel.basic_ack(message.tag(), BasicAckOptions::default());
-        let ack = async { ack.await.map_err(|error| Outage::lost(&self.broker.peer, &error)) };
-        Ok(with_timeout(self.limit, "acknowledge the parked copy", ack).await?)
-    }
-
     /// Returns all unacknowledged messages to the queue and disconnects.
     ///
     /// # Errors
     ///
     /// The last acknowledgements may not have reached the broker, in which case those messages stay parked.
     pub async fn close(mut self) -> Result<(), ParkingError> {
-        let close = self.channel.close(200, ShortString::default());
-        let close = async { close.await.map_err(|error| Outage::lost(&self.broker.peer, &error)) };
-        let closed = with_timeout(CLOSE_TIMEOUT, "requeue the parked messages", close).await;
+        if self.refresh_on_close {
+            self.reader.refresh().await?;
+        }
+        let closed = self.reader.close().await;
         self.broker.close(CLOSE_TIMEOUT).await;
-        Ok(closed?)
+        closed
     }
 }
 
@@ -228,19 +172,5 @@ fn user_id_hint(error: &lapin::Error, message: &ParkedMessage) -> String {
              sets all of its tags)"
         ),
         _ => String::new(),
-    }
-}
-
-/// Returns the queue's length. Waits briefly for other consumers, because the messages of a previous reader
-/// are requeued a moment after it disconnects.
-async fn count(channel: &Channel, queue: &ShortString) -> lapin::Result<u32> {
-    let end = Instant::now() + REQUEUE_TIMEOUT;
-    loop {
-        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let declared = channel.queue_declare(queue.clone(), passive, FieldTable::default()).await?;
-        if declared.consumer_count() == 0 || Instant::now() >= end {
-            return Ok(declared.message_count());
-        }
-        sleep(Duration::from_millis(20)).await;
     }
 }

@@ -3,5 +3,6 @@
 mod faults;
 mod outages;
 mod parking;
+mod quorum_parking;
 mod results;
 mod support;

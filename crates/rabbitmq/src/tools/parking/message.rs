@@ -17,31 +17,45 @@ const PARKED: &str = "inbox_parked_";
 const REASON: &str = "inbox_parked_reason";
 /// The header in which a quorum queue counts redeliveries.
 const DELIVERIES: &str = "x-delivery-count";
+/// A second counter that RabbitMQ 4.3 adds.
+const ACQUISITIONS: &str = "x-acquired-count";
+/// Stores the `user_id` property of a refreshed message, which the broker accepts only from that user.
+const USER_ID: &str = "inbox_parked_user_id";
 
 /// Headers that route a message to additional queues. Those queues got their copies the first time, and a new
 /// copy would hide that the intended queue is missing.
 const COPIES: [&str; 2] = ["CC", "BCC"];
 
 /// A message in a parking queue. Every property is optional, because any program may have parked it.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ParkedMessage {
     tag: u64,
+    redelivered: bool,
     properties: BasicProperties,
     body: Vec<u8>,
 }
 
 impl ParkedMessage {
     pub(super) fn of(delivery: Delivery) -> Self {
-        Self { tag: delivery.delivery_tag, properties: delivery.properties, body: delivery.data }
+        Self {
+            tag: delivery.delivery_tag,
+            redelivered: delivery.redelivered,
+            properties: delivery.properties,
+            body: delivery.data,
+        }
     }
 
     pub(super) fn tag(&self) -> u64 {
         self.tag
     }
 
-    /// The `user_id` property.
-    pub(super) fn user_id(&self) -> Option<&str> {
-        self.properties.user_id().as_ref().map(ShortString::as_str)
+    pub(super) fn is_redelivered(&self) -> bool {
+        self.redelivered
+    }
+
+    /// The original `user_id` property.
+    pub(super) fn user_id(&self) -> Option<String> {
+        self.properties.user_id().as_ref().map(ToString::to_string).or_else(|| self.text(USER_ID))
     }
 
     /// The `message_id` property.
@@ -81,9 +95,10 @@ impl ParkedMessage {
         self.text(NOT_UTF8)
     }
 
-    /// Why the message was parked: `bad_property`, `mismatch`, `poison`, `exhausted` or `early`.
+    /// Why the message was parked: `bad_property`, `mismatch`, `poison`, `exhausted` or `early`. For a
+    /// dead-lettered message it is the broker's reason, such as `rejected` or `delivery_limit`.
     pub fn reason(&self) -> Option<String> {
-        self.text(REASON)
+        self.text(REASON).or_else(|| self.death("reason"))
     }
 
     /// The error of the last attempt.
@@ -113,13 +128,13 @@ impl ParkedMessage {
 
     /// The queue from which it was parked.
     pub fn queue(&self) -> Option<SendBackTo> {
-        Some(SendBackTo::Queue(self.text("inbox_parked_queue")?))
+        Some(SendBackTo::Queue(self.text("inbox_parked_queue").or_else(|| self.death("queue"))?))
     }
 
     /// The exchange and routing key with which the message was originally published.
     pub fn exchange(&self) -> Option<SendBackTo> {
-        let (exchange, routing_key) =
-            (self.text("inbox_parked_exchange")?, self.text("inbox_parked_routing_key")?);
+        let exchange = self.text("inbox_parked_exchange").or_else(|| self.death("exchange"))?;
+        let routing_key = self.text("inbox_parked_routing_key").or_else(|| self.death("routing-keys"))?;
         Some(SendBackTo::Exchange { exchange, routing_key })
     }
 
@@ -131,24 +146,55 @@ impl ParkedMessage {
 
     /// The properties to resend the message with.
     pub(super) fn original_properties(&self) -> BasicProperties {
-        let original = self.original_headers();
-        if original.inner().is_empty() {
-            without_headers(&self.properties)
-        } else {
-            self.properties.clone().with_headers(original)
+        let properties = self.properties_with(self.original_headers());
+        match self.user_id().and_then(|user| ShortString::try_new(user).ok()) {
+            Some(user) => properties.with_user_id(user),
+            None => properties,
         }
     }
 
+    /// The properties of a copy that replaces the message in the parking queue.
+    pub(super) fn refreshed_properties(&self) -> BasicProperties {
+        let mut headers = self.copy_headers(|_| true);
+        if let Some(user) = self.user_id() {
+            headers.insert(USER_ID.into(), AMQPValue::LongString(user.into()));
+        }
+        self.properties_with(headers)
+    }
+
+    /// Copies all properties except `user_id`, replacing the headers.
+    fn properties_with(&self, headers: FieldTable) -> BasicProperties {
+        let mut copy = postrider_amqp::copy_properties(&self.properties);
+        if let Some(expiration) = self.properties.expiration() {
+            copy = copy.with_expiration(expiration.clone());
+        }
+        if headers.inner().is_empty() { copy } else { copy.with_headers(headers) }
+    }
+
     fn original_headers(&self) -> FieldTable {
-        let headers = self.properties.headers().as_ref().map(FieldTable::inner);
-        let original = headers.into_iter().flatten().filter(|(name, _)| {
+        self.copy_headers(|name| !name.starts_with(PARKED))
+    }
+
+    /// Copies the headers that `keep` accepts, except the queue's counters and those that route extra copies.
+    fn copy_headers(&self, keep: impl Fn(&str) -> bool) -> FieldTable {
+        let mut headers =
+            self.properties.headers().as_ref().map(FieldTable::inner).cloned().unwrap_or_default();
+        headers.retain(|name, _| {
             let name = name.as_str();
-            !name.starts_with(PARKED) && name != DELIVERIES && !COPIES.contains(&name)
+            keep(name) && name != DELIVERIES && name != ACQUISITIONS && !COPIES.contains(&name)
         });
-        original
-            .map(|(name, value)| (name.clone(), value.clone()))
-            .collect::<std::collections::BTreeMap<_, _>>()
-            .into()
+        headers.into()
+    }
+
+    /// Reads a field of the latest entry in `x-death`, where the broker records each dead-lettering. Of a list,
+    /// it returns the first element.
+    fn death(&self, field: &str) -> Option<String> {
+        let latest = self.header("x-death")?.as_array()?.as_slice().first()?.as_field_table()?;
+        let value = match latest.inner().get(field)? {
+            AMQPValue::FieldArray(values) => values.as_slice().first()?,
+            value => value,
+        };
+        Some(String::from_utf8_lossy(value.as_long_string()?.as_bytes()).into_owned())
     }
 
     fn header(&self, name: &str) -> Option<&AMQPValue> {
@@ -197,18 +243,6 @@ fn header_value(value: &AMQPValue) -> HeaderValue {
     }
 }
 
-/// Copies all properties except the headers.
-fn without_headers(original: &BasicProperties) -> BasicProperties {
-    let mut copy = postrider_amqp::copy_properties(original);
-    if let Some(expiration) = original.expiration() {
-        copy = copy.with_expiration(expiration.clone());
-    }
-    if let Some(user) = original.user_id() {
-        copy = copy.with_user_id(user.clone());
-    }
-    copy
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -253,7 +287,12 @@ mod tests {
         ] {
             headers.insert(text(name), value);
         }
-        ParkedMessage { tag: 1, properties: full().with_headers(headers), body: Vec::new() }
+        ParkedMessage {
+            tag: 1,
+            redelivered: false,
+            properties: full().with_headers(headers),
+            body: Vec::new(),
+        }
     }
 
     #[test]

@@ -1,0 +1,248 @@
+//! Holds the first messages of a queue unacknowledged, and replaces messages by fresh copies.
+//!
+//! Messages are read with one consumer rather than with `basic.get`. A quorum queue treats each `basic.get` as a
+//! separate consumer and requeues different consumers' messages in any order.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{FutureExt as _, StreamExt as _};
+use lapin::message::Delivery;
+use lapin::options::{
+    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions,
+    BasicQosOptions, QueueDeclareOptions,
+};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{BasicProperties, Channel, Confirmation, Connection};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::error::ParkingError;
+use super::message::ParkedMessage;
+use crate::outage::{Outage, describe, server_error};
+use crate::tools::channel_error::is_channel_error;
+use crate::tools::connection::{LapinConnection, open_confirm_channel};
+
+/// After this long without a delivery, the queue is asked whether it is empty.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long to wait for another consumer of the queue to leave. It may be a permanent one.
+const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many messages are in memory at a time while the rest of the queue is refreshed.
+const REFRESH_BATCH: u16 = 200;
+
+pub(super) struct Reader {
+    channel: Channel,
+    queue: ShortString,
+    consumer: Option<lapin::Consumer>,
+    /// Unacknowledged messages by delivery tag, which is their order in the queue.
+    held: BTreeMap<u64, ParkedMessage>,
+    peer: String,
+    timeout: Duration,
+}
+
+impl Reader {
+    pub(super) async fn open(
+        broker: &LapinConnection,
+        queue: &str,
+        limit: Duration,
+    ) -> Result<Self, ParkingError> {
+        let queue = ShortString::try_new(queue).map_err(|_| ParkingError::Queue {
+            queue: queue.to_owned(),
+            why: "its name has over 255 bytes".to_owned(),
+        })?;
+        let channel = timeout(limit, open_confirm_channel(broker.connection.clone()))
+            .await
+            .map_err(|_| Outage::silent("open a channel", limit))?
+            .map_err(|error| Outage::lost(&broker.peer, &error))?;
+        Ok(Self {
+            channel,
+            queue,
+            consumer: None,
+            held: BTreeMap::new(),
+            peer: broker.peer.clone(),
+            timeout: limit,
+        })
+    }
+
+    pub(super) fn held(&self) -> impl Iterator<Item = &ParkedMessage> {
+        self.held.values()
+    }
+
+    /// Returns the queue's length. Waits briefly for other consumers, because the messages of a previous reader
+    /// are requeued a moment after it disconnects.
+    pub(super) async fn settled_length(&self) -> Result<u32, ParkingError> {
+        let deadline = Instant::now() + REQUEUE_TIMEOUT;
+        loop {
+            let status = self.status().await?;
+            if status.consumer_count() == 0 || Instant::now() >= deadline {
+                return Ok(status.message_count());
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Finds the queue's type without reading a message. AMQP has no request for that, but RabbitMQ names the type
+    /// when it rejects a consumer argument that only streams support.
+    pub(super) async fn is_quorum(&self, connection: &Connection) -> Result<bool, ParkingError> {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
+        self.request(async {
+            let channel = connection.create_channel().await?;
+            let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
+            match channel.basic_consume(self.queue.clone(), tag, options, arguments).await {
+                // A long queue name truncates the reply. Treating a classic queue as a quorum queue is safe.
+                Err(error) if server_error(&error).is_some_and(|reply| reply.get_id() == 406) => {
+                    Ok(!describe(&error).ends_with("rabbit_classic_queue"))
+                }
+                Err(error) => Err(error),
+                Ok(_consumer) => channel.close(200, ShortString::default()).await.map(|()| false),
+            }
+        })
+        .await
+    }
+
+    /// Checks that [`refresh`](Self::refresh) is permitted, by publishing with a routing key that matches no queue.
+    pub(super) async fn check_write_permission(&self) -> Result<(), ParkingError> {
+        let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
+        let probe =
+            async { self.channel.basic_publish("".into(), "".into(), options, &[], properties).await?.await };
+        match self.request(probe).await {
+            Err(ParkingError::Queue { why, .. }) => Err(self.error(format!(
+                "{why}; reading a quorum queue safely requires republishing its messages, so grant this user \
+                 write permission on amq.default"
+            ))),
+            result => result.map(drop),
+        }
+    }
+
+    /// Reads up to `count` messages.
+    pub(super) async fn fetch(&mut self, count: u16) -> Result<(), ParkingError> {
+        // A prefetch count of 0 would mean no limit.
+        if count == 0 {
+            return Ok(());
+        }
+        self.request(self.channel.basic_qos(count, BasicQosOptions::default())).await?;
+        let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
+        let mut consumer = self
+            .request(self.channel.basic_consume(self.queue.clone(), tag, options, FieldTable::default()))
+            .await?;
+        for _ in 0..count {
+            let Some(delivery) = self.receive(&mut consumer).await? else { break };
+            self.held.insert(delivery.delivery_tag, ParkedMessage::of(delivery));
+        }
+        self.consumer = Some(consumer);
+        Ok(())
+    }
+
+    /// Returns the next delivery, or `None` if the queue is empty.
+    async fn receive(&self, consumer: &mut lapin::Consumer) -> Result<Option<Delivery>, ParkingError> {
+        let next = if let Ok(next) = timeout(IDLE_TIMEOUT, consumer.next()).await {
+            next
+        } else {
+            let get = self.channel.basic_get(self.queue.clone(), BasicGetOptions::default());
+            if let Some(message) = self.request(get).await? {
+                return Ok(Some(message.delivery));
+            }
+            // The reply to `basic.get` arrives after any deliveries that were already on their way.
+            let Some(next) = consumer.next().now_or_never() else { return Ok(None) };
+            next
+        };
+        let why = "the broker cancelled the consumer: the queue was deleted, or its node is down";
+        let delivery = next.ok_or_else(|| self.error(why.to_owned()))?;
+        Ok(Some(delivery.map_err(|error| Outage::lost(&self.peer, &error))?))
+    }
+
+    /// Stops consuming, so that acknowledgements cause no further deliveries.
+    pub(super) async fn cancel(&mut self) -> Result<(), ParkingError> {
+        let Some(mut consumer) = self.consumer.take() else { return Ok(()) };
+        self.request(self.channel.basic_cancel(consumer.tag(), BasicCancelOptions::default())).await?;
+        while let Some(Some(Ok(delivery))) = consumer.next().now_or_never() {
+            self.held.insert(delivery.delivery_tag, ParkedMessage::of(delivery));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn acknowledge(&mut self, tag: u64) -> Result<(), ParkingError> {
+        self.request(self.channel.basic_ack(tag, BasicAckOptions::default())).await?;
+        self.held.remove(&tag);
+        Ok(())
+    }
+
+    /// Moves the held messages, and then all others, to the tail of the queue. This resets their delivery counts
+    /// and leaves them in their original order.
+    pub(super) async fn refresh(&mut self) -> Result<(), ParkingError> {
+        self.cancel().await?;
+        let mut unread = self.status().await?.message_count();
+        while !self.held.is_empty() {
+            self.republish_held().await?;
+            let count = u16::try_from(unread).unwrap_or(u16::MAX).min(REFRESH_BATCH);
+            unread -= u32::from(count);
+            self.fetch(count).await?;
+            self.cancel().await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes a copy of each held message and acknowledges those whose copy is confirmed.
+    async fn republish_held(&mut self) -> Result<(), ParkingError> {
+        let options = BasicPublishOptions { mandatory: true, immediate: false };
+        let mut confirms = Vec::new();
+        for message in self.held.values() {
+            let (queue, properties) = (self.queue.clone(), message.refreshed_properties());
+            confirms.push(
+                self.request(self.channel.basic_publish(
+                    "".into(),
+                    queue,
+                    options,
+                    message.body(),
+                    properties,
+                ))
+                .await?,
+            );
+        }
+        let confirms = self.request(try_join_all(confirms)).await?;
+        let tags: Vec<u64> = self.held.keys().copied().collect();
+        for (tag, confirm) in tags.into_iter().zip(confirms) {
+            // lapin may attach a return to the wrong confirm, but a return means that the queue itself is gone.
+            if confirm == Confirmation::Ack(None) {
+                self.acknowledge(tag).await?;
+            }
+        }
+        if self.held.is_empty() {
+            return Ok(());
+        }
+        self.close().await?;
+        Err(self.error(format!(
+            "the queue refused copies of {} messages, so this read counts towards their delivery limit; \
+             raise its length limit before reading it again",
+            self.held.len()
+        )))
+    }
+
+    /// Closes the channel, which requeues the held messages.
+    pub(super) async fn close(&self) -> Result<(), ParkingError> {
+        self.request(self.channel.close(200, ShortString::default())).await
+    }
+
+    async fn status(&self) -> Result<lapin::Queue, ParkingError> {
+        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        self.request(self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default())).await
+    }
+
+    /// Awaits a request with a timeout and classifies its error.
+    async fn request<T>(&self, request: impl Future<Output = lapin::Result<T>>) -> Result<T, ParkingError> {
+        match timeout(self.timeout, request).await {
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(error)) if is_channel_error(&error) => Err(self.error(describe(&error))),
+            Ok(Err(error)) => Err(Outage::lost(&self.peer, &error).into()),
+            Err(_) => {
+                Err(Outage::silent(&format!("look into queue {:?}", self.queue.as_str()), self.timeout)
+                    .into())
+            }
+        }
+    }
+
+    fn error(&self, why: String) -> ParkingError {
+        ParkingError::Queue { queue: self.queue.to_string(), why }
+    }
+}

@@ -1,0 +1,216 @@
+//! Declares a consumer's queues for `postrider queue declare`.
+//!
+//! All existing objects are checked before any is created, so a conflict leaves the broker unchanged.
+
+mod plan;
+
+use lapin::ExchangeKind;
+use lapin::options::{ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
+use lapin::types::ShortString;
+use tokio::time::timeout;
+
+use super::connection::LapinConnection;
+use crate::amqp::handshake::major_version;
+use crate::outage::{Outage, describe, server_error};
+use crate::settings::Settings;
+
+use plan::CONSISTENT_HASH;
+pub use plan::{Partitions, Topology, TopologyObject};
+
+/// Disables the delivery limit on RabbitMQ 4.
+const NO_LIMIT: i32 = -1;
+/// RabbitMQ 3 takes -1 literally and drops a message on its first requeue. Omitting the argument would give the
+/// queue a limit of 20 after an upgrade.
+const NO_LIMIT_BEFORE_4: i32 = i32::MAX;
+
+/// An object of the topology and whether it already existed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Declaration {
+    /// The object.
+    pub object: TopologyObject,
+    /// `None` for a binding, because AMQP cannot query bindings.
+    pub existed: Option<bool>,
+}
+
+/// Why a topology was not declared. The message completes "failed to …".
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TopologyError {
+    /// The broker is unavailable.
+    #[error(transparent)]
+    Outage(#[from] Outage),
+    /// A name or pattern is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The broker refused an object, or an existing one conflicts with it. The message includes the fix.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Creates the missing objects of `topology` behind `settings.exchange`. With `dry_run`, it only checks.
+pub async fn declare_topology(
+    settings: &Settings,
+    topology: &Topology,
+    dry_run: bool,
+) -> Result<Vec<Declaration>, TopologyError> {
+    let objects = topology.objects(settings);
+    if let Some((object, problem)) = objects.iter().find_map(|object| Some((object, object.name_problem()?)))
+    {
+        return Err(TopologyError::Invalid(format!("declare {object}: {problem}")));
+    }
+    let broker = Box::pin(LapinConnection::connect_any(settings)).await?;
+    let delivery_limit = match major_version(&broker.endpoint, settings).await? {
+        Some(4..) => NO_LIMIT,
+        _ => NO_LIMIT_BEFORE_4,
+    };
+    let mut client = Client { broker, settings, delivery_limit };
+    let result = client.apply(topology, objects, dry_run).await;
+    client.broker.close(settings.confirm_timeout).await;
+    result
+}
+
+struct Client<'a> {
+    broker: LapinConnection,
+    settings: &'a Settings,
+    delivery_limit: i32,
+}
+
+/// The reply code and text with which the broker refused a request.
+type Refusal = (u16, String);
+
+impl Client<'_> {
+    async fn apply(
+        &self,
+        topology: &Topology,
+        objects: Vec<TopologyObject>,
+        dry_run: bool,
+    ) -> Result<Vec<Declaration>, TopologyError> {
+        self.check_partition_count(topology).await?;
+        let mut declarations = Vec::new();
+        for object in objects {
+            declarations.push(Declaration { existed: self.check(&object).await?, object });
+        }
+        for Declaration { object, existed } in &declarations {
+            if !dry_run
+                && *existed != Some(true)
+                && let Some(refusal) = self.declare(object, false, self.delivery_limit).await?
+            {
+                return Err(explain(object, refusal));
+            }
+        }
+        Ok(declarations)
+    }
+
+    /// Refuses to change the number of partitions, which would move aggregates while their events are queued.
+    async fn check_partition_count(&self, topology: &Topology) -> Result<(), TopologyError> {
+        let has_queue = async |name| self.exists(&TopologyObject::Queue { name, parking: None }).await;
+        let partitioned = has_queue(topology.partition(0)).await?;
+        let existing = match topology.partitions.as_ref().map(|partitions| partitions.count.get()) {
+            None if partitioned && !has_queue(topology.queue.clone()).await? => "partitions",
+            Some(_) if !partitioned && has_queue(topology.queue.clone()).await? => "no partitions",
+            Some(count) if has_queue(topology.partition(count)).await? => "more partitions",
+            Some(count) if partitioned && !has_queue(topology.partition(count - 1)).await? => {
+                "fewer partitions"
+            }
+            _ => return Ok(()),
+        };
+        Err(TopologyError::Refused(format!(
+            "declare queue {:?}: it already exists with {existing}, and changing their number would reorder \
+             events. Keep the number, or stop the relay, let the queues drain and delete them first",
+            topology.queue
+        )))
+    }
+
+    /// Returns whether the object exists, and fails if it does with other settings.
+    async fn check(&self, object: &TopologyObject) -> Result<Option<bool>, TopologyError> {
+        if matches!(object, TopologyObject::Binding { .. }) {
+            return Ok(None);
+        }
+        let exists = self.exists(object).await?;
+        // Any type will do for the relay's exchange, and redeclaring it would need another permission.
+        if matches!(object, TopologyObject::Exchange { hash_header: None, .. }) {
+            if !exists && !self.settings.declare {
+                return Err(TopologyError::Refused(format!(
+                    "find {object}: create it, or set rabbitmq.declare = true"
+                )));
+            }
+        } else if exists && let Some((code, text)) = self.declare(object, false, self.delivery_limit).await? {
+            if code != 406 {
+                return Err(explain(object, (code, text)));
+            }
+            // The queue may have been declared before the broker was upgraded.
+            if self.declare(object, false, NO_LIMIT_BEFORE_4).await?.is_some() {
+                return Err(TopologyError::Refused(format!(
+                    "declare {object}: it already exists with different settings, which RabbitMQ cannot change \
+                     ({text}). Nothing was modified. Choose another name, or delete it once it is empty"
+                )));
+            }
+        }
+        Ok(Some(exists))
+    }
+
+    async fn exists(&self, object: &TopologyObject) -> Result<bool, TopologyError> {
+        match self.declare(object, true, self.delivery_limit).await? {
+            None => Ok(true),
+            Some((404, _)) => Ok(false),
+            Some(refusal) => Err(explain(object, refusal)),
+        }
+    }
+
+    /// Sends one declaration. It uses a new channel, because a refusal closes it.
+    async fn declare(
+        &self,
+        object: &TopologyObject,
+        passive: bool,
+        delivery_limit: i32,
+    ) -> Result<Option<Refusal>, Outage> {
+        let arguments = object.arguments(delivery_limit);
+        let short = |text: &str| ShortString::from(text);
+        let request = async {
+            let channel = self.broker.connection.create_channel().await?;
+            match object {
+                TopologyObject::Exchange { name, kind, .. } => {
+                    let options = ExchangeDeclareOptions { durable: true, passive, ..Default::default() };
+                    channel
+                        .exchange_declare(short(name), ExchangeKind::Custom(kind.clone()), options, arguments)
+                        .await?;
+                }
+                TopologyObject::Queue { name, .. } => {
+                    let options = QueueDeclareOptions { durable: true, passive, ..Default::default() };
+                    channel.queue_declare(short(name), options, arguments).await?;
+                }
+                TopologyObject::Binding { source, destination, to_exchange, key } => {
+                    let (to, from, key) = (short(destination), short(source), short(key));
+                    if *to_exchange {
+                        channel
+                            .exchange_bind(to, from, key, ExchangeBindOptions::default(), arguments)
+                            .await?;
+                    } else {
+                        channel.queue_bind(to, from, key, QueueBindOptions::default(), arguments).await?;
+                    }
+                }
+            }
+            channel.close(200, ShortString::default()).await
+        };
+        let limit = self.settings.confirm_timeout;
+        let result =
+            timeout(limit, request).await.map_err(|_| Outage::silent(&format!("declare {object}"), limit))?;
+        let Err(error) = result else { return Ok(None) };
+        match server_error(&error) {
+            Some(reply) => Ok(Some((reply.get_id(), describe(&error)))),
+            None => Err(Outage::lost(&self.broker.peer, &error)),
+        }
+    }
+}
+
+/// Adds the likely fix to a refusal.
+fn explain(object: &TopologyObject, (code, text): Refusal) -> TopologyError {
+    let fix = if code == 403 {
+        "; the user needs configure, write and read permission on the queues and exchanges, and write \
+         permission on amq.default"
+    } else if text.contains(CONSISTENT_HASH) {
+        "; run `rabbitmq-plugins enable rabbitmq_consistent_hash_exchange` on every node"
+    } else {
+        ""
+    };
+    TopologyError::Refused(format!("declare {object}: {text}{fix}"))
+}
