@@ -22,6 +22,7 @@ use super::source::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::http::health::{HealthState, NotReady, SlotFigures};
 use crate::http::metrics::{Metrics, Side};
+use crate::output::table::escape;
 use crate::signals::Signals;
 use readiness::PUBLISH_EVERY;
 
@@ -336,6 +337,8 @@ impl<S: EventSource> MainLoop<S> {
                     State::Down(outage) => {
                         self.metrics.count_outage(Side::Broker, outage.kind.as_str());
                         let hint = log_messages::outage_hint(outage.kind);
+                        // The broker's error can quote an exchange or routing key from a row.
+                        let outage = escape(&outage.to_string());
                         warn!("no connection to RabbitMQ, reconnecting: failed to {outage}{hint}");
                     }
                 }
