@@ -96,6 +96,8 @@ pub(crate) struct Message {
     #[serde(rename = "type")]
     pub(crate) event_type: Template,
     pub(crate) correlation_id: Template,
+    pub(crate) priority: Template,
+    pub(crate) expiration: Template,
     pub(crate) content_type: String,
     pub(crate) own_headers: bool,
     pub(crate) text_headers: bool,

@@ -20,6 +20,7 @@ mod ack;
 mod backoff;
 mod compat;
 mod context;
+mod json;
 mod lsn;
 mod mapping;
 mod message;
@@ -38,8 +39,8 @@ pub use lsn::{Lsn, LsnError, Position, PositionError};
 pub use mapping::change::{Change, Ignored, Mapper};
 pub use mapping::template::{Template, TemplateError};
 pub use mapping::{
-    ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Mapped, PAYLOAD, RowFilter,
-    Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, UnmappableRow, known_names,
+    ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Mapped, PAYLOAD, ROW_HEADERS,
+    RowFilter, Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, UnmappableRow, known_names,
 };
 pub use message::Message;
 pub use message::aggregate_key::{AggregateKey, AggregateKeyError};
@@ -49,6 +50,7 @@ pub use message::limits::APP_ID;
 pub use message::reason::Reason;
 pub use outbox::columns::{Columns, Role, Source};
 pub use outbox::command::{Command, OperatorAction};
+pub use outbox::epoch::EpochUnit;
 pub use outbox::extra::{Extra, ExtraError, ExtraPlace};
 pub use outbox::relation::{FollowedTable, RelationName};
 pub use outbox::timestamp::{rfc3339, rfc3339_us};

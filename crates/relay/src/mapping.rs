@@ -48,7 +48,7 @@ use shape::{Properties, PropertyTemplates};
 
 pub use envelope::Format;
 pub(crate) use extra_routes::RouteResult;
-pub use placeholders::{PAYLOAD, TYPE_NAME, known_names};
+pub use placeholders::{PAYLOAD, ROW_HEADERS, TYPE_NAME, known_names};
 pub use row_filter::RowFilter;
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
@@ -134,6 +134,8 @@ pub(crate) struct Event<'a> {
     payload: Option<&'a str>,
     /// The payload as text, with `bytea` in Base64. Set only for the body template.
     payload_text: Option<&'a str>,
+    /// The value of `{row_headers}`. Set only for the body template.
+    row_headers: Option<&'a str>,
 }
 
 impl<'a> Event<'a> {
@@ -152,6 +154,7 @@ impl<'a> Event<'a> {
             position: None,
             payload: None,
             payload_text: None,
+            row_headers: None,
         }
     }
 }
@@ -196,6 +199,12 @@ impl Mapping {
         for route in &mut self.further {
             route.mapping.set_commit_time(unix_us);
         }
+    }
+
+    /// Returns the type of the last event if the `type_names` of any of its routes lacked it.
+    pub(crate) fn take_unlisted_type(&mut self) -> Option<Box<str>> {
+        let own = self.properties.unlisted_type.get_mut().take();
+        self.further.iter_mut().map(|route| route.mapping.take_unlisted_type()).fold(own, Option::or)
     }
 
     /// Maps one row of an outbox table.
@@ -344,6 +353,8 @@ impl Mapping {
             },
             content_type: self.properties.content_type.as_deref().unwrap_or(content_type),
             timestamp_s: event.occurred_at.and_then(Timestamp::amqp),
+            priority: self.properties.priority(event)?,
+            expiration_ms: self.properties.expiration_ms(event)?,
             headers: headers.all.as_bytes(),
             body,
         };
@@ -357,9 +368,8 @@ impl Mapping {
     fn add_headers(&self, event: &Event<'_>, headers: &mut Headers) -> Result<(), MappingError> {
         let row = event.row;
         let own = if self.properties.own_headers { own_headers(event, &mut headers.all) } else { Ok(()) };
-        let from_row = row.headers.text().and_then(|json| {
-            json.map_or(Ok(()), |json| headers.add_row(json).map_err(|detail| (Reason::BadHeader, detail)))
-        });
+        let from_row =
+            row.headers.decoded_text().and_then(|json| json.map_or(Ok(()), |json| headers.add_row(&json)));
         let from_columns = extra_headers::add(&self.settings.extras, row, headers);
         own.and(from_row).and(from_columns)
     }

@@ -34,6 +34,10 @@ pub struct Message {
     pub exchange: Arc<str>,
     /// The property `timestamp`, whole seconds since the Unix epoch.
     pub timestamp_s: Option<u64>,
+    /// The property `priority`.
+    pub priority: Option<u8>,
+    /// The property `expiration`: how long the message may wait in a queue.
+    pub expiration_ms: Option<u32>,
     block: Arc<[u8]>,
     /// Where each [`Part`] ends in the block; the body is the rest.
     ends: [u32; 7],
@@ -67,6 +71,8 @@ pub(crate) struct Parts<'a> {
     pub(crate) correlation_id: Option<&'a str>,
     pub(crate) content_type: &'a str,
     pub(crate) timestamp_s: Option<u64>,
+    pub(crate) priority: Option<u8>,
+    pub(crate) expiration_ms: Option<u32>,
     pub(crate) headers: &'a [u8],
     pub(crate) body: Body<'a>,
 }
@@ -102,6 +108,8 @@ impl Message {
             position: parts.position,
             exchange: parts.exchange,
             timestamp_s: parts.timestamp_s,
+            priority: parts.priority,
+            expiration_ms: parts.expiration_ms,
             block: Arc::from(&block[..]),
             ends,
             has_correlation_id: parts.correlation_id.is_some(),
@@ -121,6 +129,8 @@ impl Message {
             correlation_id: self.correlation_id(),
             content_type: self.content_type(),
             timestamp_s: self.timestamp_s,
+            priority: self.priority,
+            expiration_ms: self.expiration_ms,
             headers,
             body: self.large_body.clone().map_or(Body::Borrowed(self.body()), Body::Owned),
         };

@@ -3,6 +3,7 @@
 pub(crate) mod column_type;
 pub(crate) mod columns;
 pub(crate) mod command;
+pub(crate) mod epoch;
 pub(crate) mod extra;
 pub(crate) mod json_path;
 pub(crate) mod relation;

@@ -78,6 +78,11 @@ impl Inspection {
                     "{layout} expects the column, so choose the preset that matches this table (none \
                      for Postrider's own), or name the right column in the [outbox] section"
                 ),
+                None if missing.iter().any(|column| ***column == *target.mapping().aggregate_id.column) => {
+                    "name the right column in the [outbox] section (or choose outbox.preset). If the events belong \
+                     to no aggregate, set outbox.ordered = false. Other values can be constants in outbox.defaults"
+                        .to_owned()
+                }
                 None => "name the right column in the [outbox] section (or choose outbox.preset), set a \
                     default in outbox.defaults, or add the column"
                     .to_owned(),

@@ -169,6 +169,8 @@ fn properties(message: &Message) -> relay::Shape {
         message_id: message.id.clone(),
         event_type: message.event_type.clone(),
         correlation_id: message.correlation_id.clone(),
+        priority: message.priority.clone(),
+        expiration: message.expiration.clone(),
         content_type: Some(&*message.content_type).filter(|text| !text.is_empty()).map(Box::from),
         own_headers: message.own_headers,
         text_headers: message.text_headers,

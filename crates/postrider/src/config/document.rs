@@ -70,6 +70,7 @@ pub(super) fn to_config(values: &Values) -> Config {
         }
     }
     let mut config = Config::deserialize(tables).expect("every value was validated against its key");
+    config.outbox.normalize();
     if let (Value::String(id), Origin::Preset { name, .. }) = &values["message.id"] {
         config.message.uuid_preset = id.contains("|uuid").then_some(name);
     }

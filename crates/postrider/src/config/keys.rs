@@ -40,7 +40,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
 const TEXT: ValueType = Text { expected: "text", check: not_empty };
 /// An AMQP short string.
 const SHORT: ValueType = Text { expected: "at most 255 bytes", check: short };
-const COLUMN: ValueType = Text { expected: "a column's name, without quotes", check: column_name };
+const COLUMN: ValueType = Text { expected: "a column's name", check: column_name };
 const TEMPLATE: ValueType =
     Text { expected: "a template with placeholders in braces", check: parses::<Template> };
 
@@ -101,6 +101,14 @@ const OUTBOX: &[Key] = &[
 ];
 
 const OUTBOX_OPTIONS: &[Key] = &[
+    key(
+        "outbox",
+        "ordered",
+        Bool,
+        Is("true"),
+        "Set to false for a table without an aggregate. Each event is then its own aggregate, so events are \
+         published in no particular order and never block each other.",
+    ),
     list(
         "outbox",
         "defaults",
@@ -200,6 +208,20 @@ const MESSAGE: &[Key] = &[
     ),
     key(
         "message",
+        "priority",
+        TEMPLATE,
+        Is(""),
+        "Template for the `priority` property, from 0 to 255. Omitted if empty or NULL.",
+    ),
+    key(
+        "message",
+        "expiration",
+        TEMPLATE,
+        Is(""),
+        "Template for the `expiration` property, in milliseconds. Omitted if empty or NULL.",
+    ),
+    key(
+        "message",
         "content_type",
         SHORT,
         Is(""),
@@ -257,9 +279,9 @@ const MESSAGE: &[Key] = &[
     key(
         "message",
         "cloudevents_prefix",
-        OneOf(&["ce-", "cloudEvents_", "cloudEvents:"]),
+        OneOf(&["ce-", "cloudEvents_", "cloudEvents:", "cloudEvents_,ce-"]),
         Is("ce-"),
-        "The header prefix of the `cloudevents-binary` format.",
+        "The header prefix of the `cloudevents-binary` format. With two, each attribute is sent under both.",
     ),
 ];
 

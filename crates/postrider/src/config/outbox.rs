@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use postrider_postgres::TableName;
-use postrider_relay::{Columns, Extra, ExtraPlace, Role, Source, Template};
+use postrider_relay::{Columns, EpochUnit, Extra, ExtraPlace, Role, Source, Template};
 use serde::Deserialize;
 
 /// The `[outbox]` section.
@@ -16,6 +16,7 @@ pub(crate) struct Outbox {
     pub(crate) names: Columns<String>,
     #[serde(deserialize_with = "super::parse_each")]
     pub(crate) defaults: Vec<ColumnDefault>,
+    pub(crate) ordered: bool,
     pub(crate) extra: Vec<Extra>,
     pub(crate) only: Vec<String>,
     pub(crate) due: String,
@@ -26,6 +27,26 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
+    /// Removes SQL quoting from all column settings and applies `ordered = false`.
+    pub(super) fn normalize(&mut self) {
+        self.names = self.names.map(|name| unquote(name));
+        self.due = unquote(&self.due);
+        self.only = self.filters().map(|(column, text)| format!("{}={text}", unquote(column))).collect();
+        for Extra { column, place, .. } in &mut self.extra {
+            *column = unquote(column).into();
+            // The destination's name defaults to the column as it was written.
+            match place {
+                ExtraPlace::Header(name) => *name = unquote(name).into(),
+                ExtraPlace::Envelope(name) => *name = unquote(name).into(),
+                ExtraPlace::Template => {}
+            }
+        }
+        if !self.ordered {
+            self.names.aggregate_id.clone_from(&self.names.id);
+            self.defaults.insert(0, ColumnDefault { role: Role::AggregateType, value: "event".into() });
+        }
+    }
+
     /// Returns the name and default of each standard column. The last default for a column wins.
     pub(crate) fn columns(&self) -> Columns {
         Columns::from_fn(|role| Source {
@@ -61,6 +82,20 @@ impl Outbox {
     fn filters(&self) -> impl Iterator<Item = (&str, &str)> {
         self.only.iter().filter_map(|text| text.split_once('=')).map(|(column, text)| (column.trim(), text))
     }
+}
+
+/// Turns a setting such as `"Content"->>'id'` into `Content->>id`. Case is significant with or without quotes.
+fn unquote(setting: &str) -> String {
+    let step = |step: &str| {
+        let (arrow, name) = step.split_at(usize::from(step.starts_with('>')));
+        let inner = |quote: &str| {
+            Some(name.strip_prefix(quote)?.strip_suffix(quote)?.replace(&quote.repeat(2), quote))
+        };
+        arrow.to_owned() + inner("\"").or_else(|| inner("'")).as_deref().unwrap_or(name)
+    };
+    let (paths, unit) = EpochUnit::split(setting);
+    let paths = paths.split('|').map(|path| path.split("->").map(step).collect::<Vec<_>>().join("->"));
+    paths.collect::<Vec<_>>().join("|") + unit.map_or("", |unit| unit.suffix)
 }
 
 /// An item of `outbox.defaults`, written `KEY=TEXT`.

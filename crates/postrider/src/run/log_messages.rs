@@ -1,8 +1,14 @@
 //! Log messages for the notices of the state machine. They never include a payload.
+//!
+//! Rows can contain any text, and the broker quotes it in its errors. Such text is either passed as a field, which
+//! the logger quotes, or escaped here, so that it cannot forge a log line.
 
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{HoldCause, Notice, Reason};
 use tracing::{info, warn};
+
+use crate::output::shell::quoted;
+use crate::output::table::escape;
 
 /// What an operator can do about a route without a queue.
 fn unrouted_hint(exchange: &str, routing_key: &str) -> String {
@@ -16,11 +22,14 @@ fn unrouted_hint(exchange: &str, routing_key: &str) -> String {
              {routing_key:?} and run `postrider quarantine retry --reason unrouted`"
         );
     }
+    let is_special = |character: char| r"\.+*?()|[]{}^$".contains(character);
+    let literal = exchange.chars().flat_map(|c| is_special(c).then_some('\\').into_iter().chain([c]));
+    let pattern = quoted(&format!("^{}$", literal.collect::<String>()));
     format!(
         "bind a queue and run `postrider quarantine retry --reason unrouted`; or set quarantine.unrouted: \
     key parks the later events of the aggregate behind it, event parks it alone, accept counts it as delivered; \
     or let the broker keep such messages: \
-    rabbitmqctl set_policy unrouted '^{exchange}$' '{{\"alternate-exchange\":\"unrouted\"}}' --apply-to exchanges \
+    rabbitmqctl set_policy unrouted {pattern} '{{\"alternate-exchange\":\"unrouted\"}}' --apply-to exchanges \
     (--vhost for another than /), with a queue bound to the fanout exchange \"unrouted\""
     )
 }
@@ -29,16 +38,16 @@ fn unrouted_hint(exchange: &str, routing_key: &str) -> String {
 pub(crate) fn log_notice(notice: &Notice) {
     match notice {
         Notice::Quarantined { position, reason, detail, followers } => {
-            warn!(%position, %reason, followers, "event quarantined: {detail}");
+            warn!(%position, %reason, followers, "event quarantined: {}", escape(detail));
         }
         Notice::Held { position, reason, detail, cause } => {
             let why = pause_cause(*cause);
-            warn!(%position, %reason, "event held, its aggregate waits because quarantining is paused ({why}): {detail}");
+            warn!(%position, %reason, "event held, its aggregate waits because quarantining is paused ({why}): {}", escape(detail));
         }
         Notice::Resumed => info!("hold ended: an event was delivered"),
         Notice::Released { position } => info!(%position, "held event delivered"),
         Notice::PutBack { position, reason, detail } => {
-            warn!(%position, %reason, "event from the quarantine failed and is parked again: {detail}");
+            warn!(%position, %reason, "event from the quarantine failed and is parked again: {}", escape(detail));
         }
         Notice::BadRoute { exchange, routing_key, reason, settled } => {
             let (exchange, routing_key) = (&**exchange, &**routing_key);
@@ -85,7 +94,7 @@ pub(crate) fn log_notice(notice: &Notice) {
             requests, "deleted finished quarantine rows and requests older than quarantine.retention_days"
         ),
         Notice::BadCommand { position, why } => {
-            warn!(%position, "ignored a row of postrider.command: {why}");
+            warn!(%position, "ignored a row of postrider.command: {}", escape(why));
         }
         Notice::ColumnsLost { columns } => {
             let columns = columns.join(", ");
@@ -99,6 +108,11 @@ pub(crate) fn log_notice(notice: &Notice) {
             table,
             "the rows of this table are not sent: the publication covers it, but outbox.table does not name it; add it \
              there and send the skipped rows with `postrider replay`, or remove the table from the publication"
+        ),
+        Notice::UnlistedType { event_type } => warn!(
+            event_type = &**event_type,
+            "message.type_names has no entry for this event type, so consumers may ignore its messages; add \
+             EVENT_TYPE=NAME, without the aggregate type"
         ),
         Notice::HeaderDropped { name } => {
             warn!(name, "header left out of messages: the name is reserved for Postrider");

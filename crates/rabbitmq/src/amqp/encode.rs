@@ -90,7 +90,9 @@ impl Frames {
         const CONTENT_TYPE: u16 = 1 << 15;
         const HEADERS: u16 = 1 << 13;
         const DELIVERY_MODE: u16 = 1 << 12;
+        const PRIORITY: u16 = 1 << 11;
         const CORRELATION_ID: u16 = 1 << 10;
+        const EXPIRATION: u16 = 1 << 8;
         const MESSAGE_ID: u16 = 1 << 7;
         const TIMESTAMP: u16 = 1 << 6;
         const TYPE: u16 = 1 << 5;
@@ -99,7 +101,9 @@ impl Frames {
         // Empty properties are omitted, because some consumers fail on them.
         for (flag, present) in [
             (CONTENT_TYPE, !message.content_type().is_empty()),
+            (PRIORITY, message.priority.is_some()),
             (CORRELATION_ID, message.correlation_id().is_some()),
+            (EXPIRATION, message.expiration_ms.is_some()),
             (MESSAGE_ID, !message.message_id().is_empty()),
             (TIMESTAMP, message.timestamp_s.is_some()),
             (TYPE, !message.event_type().is_empty()),
@@ -121,8 +125,12 @@ impl Frames {
             });
         });
         self.u8(PERSISTENT);
+        self.bytes.extend(message.priority);
         if let Some(id) = message.correlation_id() {
             self.short(id);
+        }
+        if let Some(ms) = message.expiration_ms {
+            self.short(&ms.to_string());
         }
         self.short_if_any(message.message_id());
         if let Some(seconds) = message.timestamp_s {

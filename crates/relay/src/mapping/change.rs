@@ -132,6 +132,11 @@ impl Mapper {
         self.skipped_table.take()
     }
 
+    /// Returns the type of the last event if `message.type_names` is set but does not list it.
+    pub fn take_unlisted_type(&mut self) -> Option<Box<str>> {
+        self.mapping.take_unlisted_type()
+    }
+
     /// Sets the commit time of the following rows, in microseconds since the Unix epoch.
     pub fn set_commit_time(&mut self, unix_us: i64) {
         self.mapping.set_commit_time(unix_us);

@@ -12,8 +12,9 @@ use serde::de::IgnoredAny;
 
 use super::template::Template;
 use crate::message::body::{Body, check_body_size};
+use crate::message::header_table::read;
 use crate::message::header_value::HeaderValue;
-use crate::message::headers::Headers;
+use crate::message::headers::{Headers, is_own_header};
 use crate::message::limits::short_string;
 use crate::message::reason::{MappingError, Reason};
 use crate::outbox::column_type::ColumnType;
@@ -22,7 +23,7 @@ use crate::outbox::row::Cell;
 use crate::outbox::timestamp::Timestamp;
 
 use super::Event;
-use super::placeholders::{PAYLOAD, Placeholder, render, resolve};
+use super::placeholders::{Placeholder, render, resolve};
 
 const JSON: &str = "application/json";
 const INVALID_JSON: &str = "is not valid JSON, but its content type is JSON";
@@ -41,7 +42,7 @@ pub enum Format {
     CloudEventsBinary {
         /// The attribute `source`, a URI reference.
         source: Template,
-        /// For example `ce-` or `cloudEvents_`.
+        /// For example `ce-` or `cloudEvents_`. With several, separated by commas, each attribute is sent under each.
         prefix: Box<str>,
     },
     /// A JSON object that is a CloudEvent.
@@ -105,10 +106,14 @@ impl BodyEncoder {
                 Format::CloudEventsStructured { source } => {
                     Form::Structured { source: resolve(source, extras) }
                 }
-                Format::Template(body) => Form::Template {
-                    has_raw: is_json(content_type.unwrap_or(JSON)) && body.has_raw(|name| **name != *PAYLOAD),
-                    body: resolve(body, extras),
-                },
+                Format::Template(body) => {
+                    let body = resolve(body, extras);
+                    let is_text = |name: &_| !matches!(name, Placeholder::Payload | Placeholder::RowHeaders);
+                    Form::Template {
+                        has_raw: is_json(content_type.unwrap_or(JSON)) && body.has_raw(is_text),
+                        body,
+                    }
+                }
             },
             members: members.collect(),
         }
@@ -133,14 +138,16 @@ impl BodyEncoder {
             Form::Envelope => (self.envelope(event, content_type)?, JSON),
             Form::Binary { source, prefix } => {
                 for (name, value) in self.attributes(event, source)? {
-                    let name = format!("{prefix}{name}");
-                    headers.all.set(short_string("name of a header", &name)?, HeaderValue::Text(&value));
+                    for prefix in prefix.split(',') {
+                        let name = format!("{prefix}{name}");
+                        headers.all.set(short_string("name of a header", &name)?, HeaderValue::Text(&value));
+                    }
                 }
                 return Ok(EncodedBody::Payload);
             }
             Form::Structured { source } => (self.cloud_event(event, source, content_type)?, CLOUD_EVENT),
             Form::Template { body, has_raw } => {
-                let rendered = render_body(body, event, content_type)?;
+                let rendered = render_body(body, event, content_type, headers)?;
                 if *has_raw && serde_json::from_slice::<IgnoredAny>(&rendered).is_err() {
                     let detail = "message.body produces invalid JSON for this row: add |json to placeholders whose \
                                   columns do not contain JSON";
@@ -274,6 +281,7 @@ fn render_body(
     template: &Template<Placeholder>,
     event: &Event<'_>,
     content_type: &str,
+    headers: &Headers,
 ) -> Result<Vec<u8>, MappingError> {
     let cell = event.row.payload;
     let mut payload = Object { out: Vec::new() };
@@ -290,9 +298,26 @@ fn render_body(
     };
     let length = payload.as_ref().map_or(0, String::len) + payload_text.as_ref().map_or(0, |text| text.len());
     let mut out = String::with_capacity(length + 256);
-    let event = Event { payload: payload.as_deref(), payload_text: payload_text.as_deref(), ..*event };
+    let uses_headers = template.fields().any(|name| *name == Placeholder::RowHeaders);
+    let row_headers = uses_headers.then(|| row_headers(headers));
+    let event = Event {
+        row_headers: row_headers.as_deref(),
+        payload: payload.as_deref(),
+        payload_text: payload_text.as_deref(),
+        ..*event
+    };
     render(template, &event, &mut out)?;
     Ok(out.into_bytes())
+}
+
+/// The value of `{row_headers}`. At this stage, only the reserved headers do not come from the row.
+fn row_headers(headers: &Headers) -> String {
+    let mut object = Object::new();
+    for (name, value) in read(headers.all.as_bytes()).filter(|(name, _)| !is_own_header(name)) {
+        object.name(name);
+        serde_json::to_writer(&mut object.out, &value).expect("serializing a scalar cannot fail");
+    }
+    String::from_utf8(object.end()).expect("JSON is UTF-8")
 }
 
 /// A cell's text as a JSON string, bytes as Base64.

@@ -2,6 +2,7 @@
 
 use crate::message::header_value::HeaderValue;
 use crate::message::headers::Headers;
+use crate::message::limits::check_header_size;
 use crate::message::reason::{FirstError, MappingError};
 use crate::outbox::column_type::ColumnType;
 use crate::outbox::extra::{Extra, ExtraPlace};
@@ -28,6 +29,7 @@ pub(super) fn add(extras: &[Extra], row: &Row<'_>, headers: &mut Headers) -> Res
 /// Integers and booleans keep their type, other values become text, and NULL is `None`.
 fn value(cell: Cell<'_>) -> Result<Option<HeaderValue<&str>>, MappingError> {
     let Some(text) = cell.text()? else { return Ok(None) };
+    check_header_size(text.len())?;
     Ok(Some(match cell.kind {
         ColumnType::Int => {
             HeaderValue::Long(text.parse().map_err(|_| cell.bad("is not a valid 64-bit integer"))?)

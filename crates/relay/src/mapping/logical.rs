@@ -2,24 +2,26 @@
 //!
 //! The content is a JSON object whose members are named like the columns of the outbox.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
 
+use crate::json::for_each_member;
 use crate::lsn::Position;
 use crate::message::reason::Reason;
 use crate::message::stored::StoredMessage;
 use crate::outbox::column_type::ColumnType;
 use crate::outbox::columns::Role;
+use crate::outbox::json_path::columns_of;
 use crate::outbox::relation::{Layout, RelationName};
 use crate::pgoutput::decode::Value;
 
-use super::{Mapped, Mapping, UnmappableRow};
+use super::{Mapped, Mapping, Settings, UnmappableRow};
 
 /// A JSON field, converted to the text that PostgreSQL would print for a column.
-struct Field {
-    printed: Option<String>,
+struct Field<'a> {
+    printed: Option<Cow<'a, str>>,
     kind: ColumnType,
 }
 
@@ -31,7 +33,7 @@ impl Mapping {
 
     /// Maps the content of one message. If it has no id, one is generated from its position.
     pub(crate) fn map_message(&self, content: &[u8], position: Position) -> Result<Mapped, UnmappableRow> {
-        let fields = match read(content) {
+        let fields = match self.read_fields(content) {
             Ok(fields) => fields,
             Err(why) => {
                 let body = Some(Bytes::copy_from_slice(content));
@@ -41,61 +43,58 @@ impl Mapping {
             }
         };
         let columns = &self.settings.columns;
-        let is_payload = |name: &str| *name == *columns.get(Role::Payload).column;
         let present: Vec<_> = fields.iter().map(|(name, field)| (name.as_bytes(), field.kind)).collect();
         let table = RelationName::new("", self.settings.message_prefix.as_deref().unwrap_or_default());
         let mut layout = Layout::new(table, &present, columns, &self.settings.extras);
-        // The payload is sent as the JSON that was written, even if it is a string or a number.
         layout.columns.payload.kind = ColumnType::Json;
         let id = &mut layout.columns.id;
         if id.index.is_none() && id.default.is_none() {
             id.name = "".into();
         }
-        let mut values = Vec::with_capacity(fields.len());
-        for (name, field) in &fields {
-            values.push(match &field.printed {
-                None => Value::Null,
-                Some(_) if is_payload(name) => Value::Text(payload(content, name)),
-                Some(printed) => Value::Text(printed.as_bytes()),
-            });
-        }
+        let texts = fields.values().map(|field| field.printed.as_deref());
+        let values: Vec<_> =
+            texts.map(|text| text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))).collect();
         self.map(&layout, &values, position)
+    }
+
+    /// Reads only the fields that the mapping uses, so that a message with many others costs no memory.
+    fn read_fields<'a>(&self, content: &'a [u8]) -> Result<BTreeMap<Cow<'a, str>, Field<'a>>, &'static str> {
+        let Settings { columns, extras, .. } = &self.settings;
+        let standard = Role::ALL.map(|role| &*columns.get(role).column);
+        let settings = standard.into_iter().chain(extras.iter().map(|extra| &*extra.column));
+        let used: Vec<_> = settings.flat_map(|setting| columns_of(setting).chain([setting])).collect();
+        let text = std::str::from_utf8(content).map_err(|_| "is not valid UTF-8")?;
+        let mut fields = BTreeMap::new();
+        for_each_member(text, |name, raw| {
+            if used.contains(&&*name) {
+                let is_payload = *name == *columns.payload.column;
+                fields.insert(name, (raw, is_payload));
+            }
+        })
+        .map_err(|_| "is not a JSON object")?;
+        fields.into_iter().map(|(name, (raw, is_payload))| Ok((name, field(raw, is_payload)?))).collect()
     }
 }
 
-/// Returns the raw JSON of a field. `content` has already been validated.
-fn payload<'a>(content: &'a [u8], name: &str) -> &'a [u8] {
-    let object: BTreeMap<Box<str>, &'a RawValue> = serde_json::from_slice(content).unwrap_or_default();
-    object.get(name).map_or(b"null", |raw| raw.get().as_bytes())
-}
-
-fn read(content: &[u8]) -> Result<BTreeMap<Box<str>, Field>, &'static str> {
-    let text = std::str::from_utf8(content).map_err(|_| "is not valid UTF-8")?;
-    let object: BTreeMap<Box<str>, &RawValue> =
-        serde_json::from_str(text).map_err(|_| "is not a JSON object")?;
-    let field = |raw: &RawValue| -> Result<Field, &'static str> {
-        let raw = raw.get();
-        Ok(match raw.as_bytes().first() {
-            Some(b'n') => Field { printed: None, kind: ColumnType::Text },
-            Some(b't') => Field { printed: Some("t".to_owned()), kind: ColumnType::Bool },
-            Some(b'f') => Field { printed: Some("f".to_owned()), kind: ColumnType::Bool },
-            Some(b'"') => {
-                let text: String = serde_json::from_str(raw).map_err(|_| "contains invalid Unicode")?;
-                Field { printed: Some(text), kind: ColumnType::Text }
-            }
-            Some(b'{' | b'[') => Field { printed: Some(raw.to_owned()), kind: ColumnType::Json },
-            _ if raw.parse::<i64>().is_ok() => Field { printed: Some(raw.to_owned()), kind: ColumnType::Int },
-            _ => Field { printed: Some(raw.to_owned()), kind: ColumnType::Text },
-        })
+fn field(raw: &str, is_payload: bool) -> Result<Field<'_>, &'static str> {
+    let (printed, kind) = match raw {
+        "null" => return Ok(Field { printed: None, kind: ColumnType::Text }),
+        // The payload is sent as the JSON that was written, even if it is a string or a number.
+        _ if is_payload || raw.starts_with(['{', '[']) => (raw.into(), ColumnType::Json),
+        "true" | "false" => (raw[..1].into(), ColumnType::Bool),
+        _ if raw.starts_with('"') => {
+            (serde_json::from_str(raw).map_err(|_| "contains invalid Unicode")?, ColumnType::Text)
+        }
+        _ if raw.parse::<i64>().is_ok() => (raw.into(), ColumnType::Int),
+        _ => (raw.into(), ColumnType::Text),
     };
-    object.into_iter().map(|(name, raw)| Ok((name, field(raw)?))).collect()
+    Ok(Field { printed: Some(printed), kind })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::lsn::Lsn;
-    use crate::mapping::Settings;
     use crate::message::header_value::HeaderValue;
 
     const POSITION: Position = Position { commit_lsn: Lsn(0x16B_3748), index: 2 };

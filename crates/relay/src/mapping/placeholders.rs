@@ -26,6 +26,8 @@ pub(crate) enum Placeholder {
     Payload,
     /// The payload as text, for `{payload|json}`.
     PayloadText,
+    /// The headers from the row and its extra columns, as a JSON object.
+    RowHeaders,
 }
 
 const SCHEMA: &str = "schema";
@@ -36,6 +38,8 @@ pub(super) const POSITION: &str = "position";
 
 /// The placeholder that the body template can use in addition to [`known_names`].
 pub const PAYLOAD: &str = "payload";
+/// The body template's placeholder for the headers from the row and its extra columns, as a JSON object.
+pub const ROW_HEADERS: &str = "row_headers";
 
 /// The placeholders that every template can use.
 pub fn known_names(extras: &[Extra]) -> Vec<&str> {
@@ -61,6 +65,7 @@ pub(super) fn resolve(template: &Template, extras: &[Extra]) -> Template<Placeho
             SCHEMA => Ok(Placeholder::Schema),
             TABLE => Ok(Placeholder::Table),
             TYPE_NAME => Ok(Placeholder::TypeName),
+            ROW_HEADERS => Ok(Placeholder::RowHeaders),
             POSITION => Ok(Placeholder::Position),
             PAYLOAD => Ok(if is_text { Placeholder::PayloadText } else { Placeholder::Payload }),
             word => Role::named(word).map(Placeholder::Role).ok_or_else(|| word.to_owned()),
@@ -85,11 +90,13 @@ pub(super) fn render(
         Placeholder::Position => Ok(event.position),
         Placeholder::Payload => Ok(event.payload),
         Placeholder::PayloadText => Ok(event.payload_text),
+        Placeholder::RowHeaders => Ok(event.row_headers),
     };
     let null = |name: &Placeholder| match *name {
         Placeholder::Role(role) => event.row.get(role).null(),
         Placeholder::Extra(number) => event.row.extra(number).null(),
         Placeholder::Payload | Placeholder::PayloadText => event.row.payload.null(),
+        Placeholder::RowHeaders => event.row.headers.null(),
         Placeholder::Schema | Placeholder::Table | Placeholder::TypeName | Placeholder::Position => {
             (Reason::BadValue, "{type_name} is not available in this template".to_owned())
         }

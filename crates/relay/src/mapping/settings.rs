@@ -114,7 +114,8 @@ impl Settings {
             Format::Raw | Format::JsonString | Format::Envelope => None,
         };
         let Shape { message_id, event_type, correlation_id, headers, type_name, .. } = &self.shape;
-        let shape = [message_id, event_type, correlation_id, type_name];
+        let shape =
+            [message_id, event_type, correlation_id, type_name, &self.shape.priority, &self.shape.expiration];
         let shape = shape.into_iter().chain(headers.iter().map(|header| &header.value));
         let others = [&self.exchange, &self.routing_key].into_iter().chain(routes).chain(shape);
         others.map(|template| (template, false)).chain(format)

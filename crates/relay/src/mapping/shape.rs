@@ -3,6 +3,7 @@
 //! Only templates that differ from [`Shape::default`] are rendered, so the default format costs nothing
 //! extra.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
@@ -11,7 +12,7 @@ use crate::message::body::Body;
 use crate::message::header_table::{HeaderTable, read};
 use crate::message::header_value::HeaderValue;
 use crate::message::headers::is_own_header;
-use crate::message::limits::short_string;
+use crate::message::limits::{SHORT_STRING_BYTES_MAX, check_header_size, short_string};
 use crate::message::reason::{MappingError, Reason};
 use crate::outbox::extra::Extra;
 use crate::outbox::row::Cell;
@@ -30,6 +31,10 @@ pub struct Shape {
     pub event_type: Template,
     /// The property `correlation_id`. It is omitted if a placeholder is NULL.
     pub correlation_id: Template,
+    /// The property `priority`. It is omitted if the result is empty or a placeholder is NULL.
+    pub priority: Template,
+    /// The property `expiration`, in milliseconds. It is omitted like `priority`.
+    pub expiration: Template,
     /// Overrides the content type derived from the payload or the format.
     pub content_type: Option<Box<str>>,
     /// Whether to add the standard headers. `postrider_position` is always added.
@@ -53,6 +58,8 @@ impl Default for Shape {
             message_id: template("{id}"),
             event_type: template("{event_type}"),
             correlation_id: template("{correlation_id}"),
+            priority: template(""),
+            expiration: template(""),
             content_type: None,
             own_headers: true,
             text_headers: false,
@@ -132,6 +139,8 @@ pub(super) struct PropertyTemplates {
     message_id: Option<Template<Placeholder>>,
     event_type: Option<Template<Placeholder>>,
     correlation_id: Option<Template<Placeholder>>,
+    priority: Option<Template<Placeholder>>,
+    expiration: Option<Template<Placeholder>>,
     pub(super) content_type: Option<Box<str>>,
     pub(super) own_headers: bool,
     text_headers: bool,
@@ -139,6 +148,8 @@ pub(super) struct PropertyTemplates {
     headers: Vec<HeaderTemplate<Template<Placeholder>>>,
     type_names: BTreeMap<Box<str>, Box<str>>,
     type_name: Option<Template<Placeholder>>,
+    /// The last event type that had neither an entry in a non-empty `type_names` nor a `type_name` template.
+    pub(super) unlisted_type: RefCell<Option<Box<str>>>,
 }
 
 impl PropertyTemplates {
@@ -156,6 +167,8 @@ impl PropertyTemplates {
             message_id: if_custom(&shape.message_id, &default.message_id),
             event_type: if_custom(&shape.event_type, &default.event_type),
             correlation_id: if_custom(&shape.correlation_id, &default.correlation_id),
+            priority: if_custom(&shape.priority, &default.priority),
+            expiration: if_custom(&shape.expiration, &default.expiration),
             content_type: shape.content_type.clone(),
             own_headers: shape.own_headers,
             text_headers: shape.text_headers,
@@ -163,6 +176,7 @@ impl PropertyTemplates {
             headers: headers.collect(),
             type_names: shape.type_names.clone(),
             type_name: if_custom(&shape.type_name, &default.type_name),
+            unlisted_type: RefCell::default(),
         }
     }
 
@@ -175,7 +189,12 @@ impl PropertyTemplates {
     ) -> Result<&'a str, MappingError> {
         match (self.type_names.get(event_type), &self.type_name) {
             (Some(name), _) => Ok(name),
-            (None, None) => Ok(event_type),
+            (None, None) => {
+                if !self.type_names.is_empty() && event_type.len() <= SHORT_STRING_BYTES_MAX {
+                    self.unlisted_type.replace(Some(event_type.into()));
+                }
+                Ok(event_type)
+            }
             (None, Some(template)) => {
                 render(template, event, out)?;
                 Ok(out)
@@ -211,10 +230,19 @@ impl PropertyTemplates {
         })
     }
 
+    pub(super) fn priority(&self, event: &Event<'_>) -> Result<Option<u8>, MappingError> {
+        number(self.priority.as_ref(), event, "message.priority is not an integer from 0 to 255")
+    }
+
+    pub(super) fn expiration_ms(&self, event: &Event<'_>) -> Result<Option<u32>, MappingError> {
+        number(self.expiration.as_ref(), event, "message.expiration is not an integer from 0 to 4294967295")
+    }
+
     /// Adds the configured headers, replacing any of the same name.
     pub(super) fn add_headers(&self, event: &Event<'_>, table: &mut HeaderTable) -> Result<(), MappingError> {
         for header in &self.headers {
             let Some(text) = optional(&header.value, event)? else { continue };
+            check_header_size(text.len())?;
             let bad = |what| {
                 (Reason::BadHeader, format!("the value of the header {} is not a valid {what}", header.name))
             };
@@ -269,6 +297,16 @@ fn optional(template: &Template<Placeholder>, event: &Event<'_>) -> Result<Optio
         Err((Reason::NullColumn | Reason::MissingColumn, _)) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+fn number<T: FromStr>(
+    template: Option<&Template<Placeholder>>,
+    event: &Event<'_>,
+    error: &str,
+) -> Result<Option<T>, MappingError> {
+    let Some(template) = template else { return Ok(None) };
+    let text = optional(template, event)?.filter(|text| !text.is_empty());
+    text.map(|text| text.trim().parse().map_err(|_| (Reason::BadValue, error.to_owned()))).transpose()
 }
 
 fn as_text(table: &HeaderTable) -> HeaderTable {

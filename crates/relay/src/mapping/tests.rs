@@ -104,3 +104,31 @@ fn the_quarantine_gets_the_row_id_when_a_template_changes_the_message_id() {
         assert!(retried.headers().all(|(name, _)| !name.starts_with("postrider_")));
     }
 }
+
+#[test]
+fn large_json_columns_are_not_multiplied_in_memory() {
+    let members: Vec<_> = (0..200_000).map(|n| format!("\"h{n}\":1")).collect();
+    let many = format!("{{{}}}", members.join(","));
+    let one = format!("{{\"h7\":\"{}\"}}", "x".repeat(many.len()));
+    let too_large = Some(Reason::HeaderTooLarge);
+    for (headers, extra, json, expected) in [
+        ("doc", "id", &many, too_large),
+        ("doc", "id", &one, too_large),
+        ("", "doc:header", &many, too_large),
+        ("", "doc->>h7:header:h", &many, None),
+    ] {
+        let mut settings = Settings { extras: vec![extra.parse().unwrap()], ..Settings::default() };
+        settings.columns.headers.column = headers.into();
+        let mapping = Mapping::new(settings);
+        let event = r#""id": 1, "aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "payload": 1"#;
+        let content = format!("{{{event}, \"doc\": {json}, {}}}", members.join(","));
+        let mut error = None;
+        let used =
+            allocation_counter::measure(|| error = mapping.map_message(content.as_bytes(), POSITION).err());
+        assert_eq!(error.as_ref().map(|error| error.reason), expected, "{extra}");
+        // A rejected column is copied once, into a buffer of twice its size that is then shrunk.
+        let limit = if error.is_some() { 7 * json.len() / 2 } else { 64 << 10 };
+        assert!(used.bytes_max < limit as u64, "{extra}: {} bytes for {}", used.bytes_max, json.len());
+        assert!(error.is_none_or(|error| error.draft.row.is_some_and(|row| row.len() > json.len())));
+    }
+}

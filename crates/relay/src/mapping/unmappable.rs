@@ -3,9 +3,8 @@
 use crate::lsn::Position;
 use crate::message::body::Body;
 use crate::message::header_table::read;
-use crate::message::header_value::HeaderValue;
 use crate::message::headers::Headers;
-use crate::message::stored::{OUTBOX_ID, StoredMessage, owned};
+use crate::message::stored::{StoredMessage, owned, reserved_entries};
 use crate::outbox::relation::RelationName;
 use crate::outbox::row::{Cell, Row};
 use crate::outbox::timestamp::Timestamp;
@@ -39,8 +38,8 @@ impl Mapping {
         let mut headers = Headers { only_flat: self.properties.flat_headers, ..Headers::default() };
         // Headers that cannot be built are omitted. The caller already has the error.
         let _ = self.add_headers(&event, &mut headers);
-        if let Ok(Some(json)) = row.headers.text() {
-            headers.add_row_leniently(json);
+        if let Ok(Some(json)) = row.headers.decoded_text() {
+            headers.add_row_leniently(&json);
         }
         let content_type =
             row.content_type.text().ok().flatten().unwrap_or_else(|| content_type(row.payload.kind));
@@ -59,9 +58,11 @@ impl Mapping {
         is_complete &= self.properties.add_headers(&event, &mut headers.all).is_ok();
         let Properties { message_id, event_type, correlation_id } =
             self.properties.render(&event).unwrap_or_default();
-        if let Some(id) = id.filter(|id| message_id.as_ref().is_some_and(|custom| custom != id)) {
-            headers.all.push(OUTBOX_ID, HeaderValue::Text(id));
-        }
+        let reserved = reserved_entries(
+            id.filter(|id| message_id.as_ref().is_some_and(|custom| custom != id)),
+            self.properties.priority(&event).unwrap_or_default(),
+            self.properties.expiration_ms(&event).unwrap_or_default(),
+        );
         let mut routing_key = String::new();
         let routed = routable && self.destination.routing_key(&event, &mut routing_key).is_ok();
         StoredMessage {
@@ -82,7 +83,7 @@ impl Mapping {
             content_type: is_complete
                 .then(|| self.properties.content_type.as_deref().unwrap_or(content_type).into()),
             timestamp_s: occurred_at.and_then(Timestamp::amqp),
-            headers: owned(read(headers.all.as_bytes())),
+            headers: [owned(read(headers.all.as_bytes())), reserved].concat(),
             bad_headers: headers.bad,
             body: body.map(Body::into_bytes),
             row: Some(row.to_json().into()),

@@ -20,6 +20,8 @@ impl Message {
             + any(self.content_type())
             + (4 + self.header_table().len() + position)
             + DELIVERY_MODE
+            + usize::from(self.priority.is_some())
+            + self.expiration_ms.map_or(0, |ms| 1 + digits(ms))
             + self.correlation_id().map_or(0, short)
             + any(self.message_id())
             + self.timestamp_s.map_or(0, |_| 8)
@@ -32,8 +34,11 @@ impl Message {
 fn printed_bytes(position: Position) -> usize {
     let hex = |half: u64| half.checked_ilog(16).unwrap_or(0) as usize + 1;
     let Lsn(lsn) = position.commit_lsn;
-    let index = position.index.checked_ilog10().unwrap_or(0) as usize + 1;
-    hex(lsn >> 32) + "/".len() + hex(lsn & 0xFFFF_FFFF) + "/".len() + index
+    hex(lsn >> 32) + "/".len() + hex(lsn & 0xFFFF_FFFF) + "/".len() + digits(position.index)
+}
+
+fn digits(number: u32) -> usize {
+    number.checked_ilog10().unwrap_or(0) as usize + 1
 }
 
 fn header(name: &str, value_bytes: usize) -> usize {
@@ -75,7 +80,9 @@ mod tests {
             &any(message.content_type()),
             &long(&table),
             &[2],
+            message.priority.as_slice(),
             &message.correlation_id().map(short).unwrap_or_default(),
+            &message.expiration_ms.map(|ms| short(&ms.to_string())).unwrap_or_default(),
             &any(message.message_id()),
             &message.timestamp_s.map(|s| s.to_be_bytes().to_vec()).unwrap_or_default(),
             &any(message.event_type()),
@@ -102,6 +109,7 @@ mod tests {
             index in any::<u32>().prop_flat_map(|index| (0..32_u32).prop_map(move |bits| index >> bits)),
             texts in proptest::collection::vec("[a-z]{0,255}", 4),
             optional in any::<Option<u64>>(),
+            delivery in any::<(Option<u8>, Option<u32>)>(),
             headers in proptest::collection::vec(("[a-zé]{0,100}", value()), 0..5),
         ) {
             let draft = StoredMessage {
@@ -116,7 +124,8 @@ mod tests {
                 body: Some(Bytes::from_static(b"body")),
                 ..StoredMessage::default()
             };
-            let message = draft.complete(Position { commit_lsn: Lsn(commit_lsn), index }, 4).unwrap();
+            let mut message = draft.complete(Position { commit_lsn: Lsn(commit_lsn), index }, 4).unwrap();
+            (message.priority, message.expiration_ms) = delivery;
             prop_assert_eq!(message.header_frame_bytes(), frame(&message).len());
         }
     }

@@ -1,7 +1,8 @@
 //! One value of a header table.
 
 /// A value in the header table, by its AMQP 0-9-1 type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(untagged)]
 pub enum HeaderValue<T = Box<str>> {
     /// `S`, long string (never a short string: RabbitMQ does not accept one in a table).
     Text(T),

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::value::RawValue;
-
 use super::header_table::HeaderTable;
 use super::header_value::HeaderValue;
+use super::limits::{HEADER_BYTES_MAX, check_header_size};
+use super::reason::{MappingError, Reason};
+use crate::json::for_each_member;
 
 /// The headers of a message under construction.
 #[derive(Debug, Default)]
@@ -50,8 +51,8 @@ pub fn is_own_header(name: &str) -> bool {
 impl Headers {
     /// Adds a row's headers from a flat JSON object. For a duplicate name the last value wins. The error text
     /// contains no header value.
-    pub(crate) fn add_row(&mut self, json: &str) -> Result<(), String> {
-        self.convert(json, |_, _, _, why| Err(why))
+    pub(crate) fn add_row(&mut self, json: &str) -> Result<(), MappingError> {
+        self.convert(json, |_, _, _, why| Err((Reason::BadHeader, why)))
     }
 
     /// Adds the valid headers and collects the others in `bad`.
@@ -60,24 +61,38 @@ impl Headers {
             headers.bad.push((name, raw.into()));
             Ok(())
         };
-        if self.convert(json, keep_invalid).is_err() {
-            self.bad.push(("headers".into(), json.into()));
+        if let Err((reason, _)) = self.convert(json, keep_invalid) {
+            // Oversized headers are stored only once, with the row's other columns.
+            let text = if reason == Reason::HeaderTooLarge { "too large, see outbox_row" } else { json };
+            self.bad.push(("headers".into(), text.into()));
         }
     }
 
     fn convert(
         &mut self,
         json: &str,
-        mut on_invalid: impl FnMut(&mut Headers, Box<str>, &str, String) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut on_invalid: impl FnMut(&mut Headers, Box<str>, &str, String) -> Result<(), MappingError>,
+    ) -> Result<(), MappingError> {
+        /// Counts against the limit for each member, which bounds the number of tiny ones.
+        const MEMBER_OVERHEAD: usize = 32;
         // Some ORMs write JSON `null` for an absent object.
-        let object: Option<BTreeMap<Box<str>, &RawValue>> =
-            serde_json::from_str(json).map_err(|_| "the row's headers are not a JSON object".to_owned())?;
-        for (name, raw) in object.unwrap_or_default() {
-            let raw = raw.get();
+        if json.trim_ascii() == "null" {
+            return Ok(());
+        }
+        let (mut object, mut bytes) = (BTreeMap::new(), 0);
+        for_each_member(json, |name, raw| {
             if self.only_flat && raw.starts_with(['{', '[']) {
-                continue;
+                object.remove(&*name);
+                return;
             }
+            bytes += name.len() + raw.len() + MEMBER_OVERHEAD;
+            if bytes <= HEADER_BYTES_MAX {
+                object.insert(Box::<str>::from(name), raw);
+            }
+        })
+        .map_err(|_| (Reason::BadHeader, "the row's headers are not a JSON object".to_owned()))?;
+        check_header_size(bytes)?;
+        for (name, raw) in object {
             if name.len() > u8::MAX.into() {
                 let why = format!("a header's name has {} bytes, the limit is 255", name.len());
                 on_invalid(self, name, raw, why)?;
@@ -206,7 +221,7 @@ mod tests {
     fn invalid_headers_are_rejected() {
         let check = |json: &str, expected: &str| {
             let refused = Headers::default().add_row(json);
-            assert_eq!(refused, Err(expected.to_owned()), "{json}");
+            assert_eq!(refused, Err((Reason::BadHeader, expected.to_owned())), "{json}");
         };
         let no_object = "the row's headers are not a JSON object";
         for json in ["", "nil", "[]", "1", "\"secret\"", "{", "{}{}", r#"{"a":}"#, r#"{"a": 01}"#] {

@@ -13,8 +13,10 @@ use super::reason::{MappingError, Reason};
 use crate::lsn::Position;
 use crate::message::{Message, Parts};
 
-/// A reserved entry of [`StoredMessage::headers`], which is stored but not published as a header.
-pub(crate) const OUTBOX_ID: &str = "postrider_outbox_id";
+// Reserved entries of `StoredMessage::headers`, which are stored but not published as headers.
+const OUTBOX_ID: &str = "postrider_outbox_id";
+const PRIORITY: &str = "postrider_priority";
+const EXPIRATION: &str = "postrider_expiration";
 
 /// A message whose parts may be missing or invalid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +50,8 @@ pub struct StoredMessage {
 
 impl From<&Message> for StoredMessage {
     fn from(message: &Message) -> StoredMessage {
-        let reserved = message.outbox_id().map(|id| (OUTBOX_ID, HeaderValue::Text(id)));
+        let mut headers = owned(message.headers());
+        headers.extend(reserved_entries(message.outbox_id(), message.priority, message.expiration_ms));
         StoredMessage {
             exchange: Some(Arc::clone(&message.exchange)),
             routing_key: Some(message.routing_key().into()),
@@ -57,13 +60,27 @@ impl From<&Message> for StoredMessage {
             correlation_id: message.correlation_id().map(Box::from),
             content_type: Some(message.content_type().into()),
             timestamp_s: message.timestamp_s,
-            headers: owned(message.headers().chain(reserved)),
+            headers,
             bad_headers: Vec::new(),
             body: Some(message.to_body()),
             row: None,
             further: Vec::new(),
         }
     }
+}
+
+/// Encodes the values that [`StoredMessage`] has no field for.
+pub(crate) fn reserved_entries(
+    outbox_id: Option<&str>,
+    priority: Option<u8>,
+    expiration_ms: Option<u32>,
+) -> Vec<(Arc<str>, HeaderValue)> {
+    let entries = [
+        outbox_id.map(|id| (OUTBOX_ID, HeaderValue::Text(id))),
+        priority.map(|priority| (PRIORITY, HeaderValue::Long(priority.into()))),
+        expiration_ms.map(|ms| (EXPIRATION, HeaderValue::Long(ms.into()))),
+    ];
+    owned(entries.into_iter().flatten())
 }
 
 /// Copies headers out of an encoded table.
@@ -76,7 +93,17 @@ pub(crate) fn owned<'a>(
 impl StoredMessage {
     /// Whether this entry of [`Self::headers`] is data about the message instead of a header to publish.
     pub fn is_reserved_entry(name: &str) -> bool {
-        name == OUTBOX_ID
+        [OUTBOX_ID, PRIORITY, EXPIRATION].contains(&name)
+    }
+
+    /// Reads a numeric reserved entry, which an operator may have edited.
+    fn number<T: TryFrom<i64>>(&self, entry: &str) -> Result<Option<T>, MappingError> {
+        let invalid = || (Reason::BadHeader, format!("{entry} is not an integer in its range"));
+        match self.headers.iter().find(|(name, _)| &**name == entry) {
+            None => Ok(None),
+            Some((_, HeaderValue::Long(number))) => T::try_from(*number).map(Some).map_err(|_| invalid()),
+            Some(_) => Err(invalid()),
+        }
     }
 
     /// The id of the outbox row, which differs from `message_id` if that comes from a template.
@@ -102,6 +129,7 @@ impl StoredMessage {
                 )
             })
         }
+        let (priority, expiration_ms) = (self.number(PRIORITY)?, self.number(EXPIRATION)?);
         let body = required("body", self.body)?;
         check_body_size(body.len(), message_bytes_max)?;
         if let Some((name, _)) = self.bad_headers.first() {
@@ -126,6 +154,8 @@ impl StoredMessage {
             correlation_id: self.correlation_id.as_deref(),
             content_type: required("content type", self.content_type.as_deref())?,
             timestamp_s: self.timestamp_s,
+            priority,
+            expiration_ms,
             headers: headers.as_bytes(),
             body: Body::Owned(body),
         };

@@ -2,14 +2,14 @@
 //! document.
 //!
 //! The syntax is SQL's without the quotes: `Content->Headers->>cap-msg-id` selects text and `Content->Value`
-//! selects JSON. `A|B` selects the first alternative that is not NULL.
+//! selects JSON. `A|B` selects the first alternative that is not NULL. An [`EpochUnit`] suffix converts the
+//! result to a timestamp.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-
-use serde_json::value::RawValue;
 
 use super::column_type::ColumnType;
+use super::epoch::EpochUnit;
+use crate::json;
 use crate::pgoutput::decode::Value;
 
 const ARROW: &str = "->";
@@ -26,6 +26,7 @@ pub(crate) struct JsonPath {
     is_text: bool,
     /// The alternative to use if this path yields NULL.
     or: Option<Box<JsonPath>>,
+    unit: Option<EpochUnit>,
 }
 
 pub(crate) fn is_json_path(name: &str) -> bool {
@@ -34,24 +35,27 @@ pub(crate) fn is_json_path(name: &str) -> bool {
 
 /// The table columns that a configured name refers to.
 pub(crate) fn columns_of(name: &str) -> impl Iterator<Item = &str> {
-    name.split(OR).map(|one| one.split(ARROW).next().unwrap_or_default())
+    EpochUnit::split(name).0.split(OR).map(|one| one.split(ARROW).next().unwrap_or_default())
 }
 
 impl JsonPath {
     /// Parses `name`. Returns `None` if it is a plain column name or if `index` does not find one of its
     /// columns.
     pub(crate) fn named(name: &str, index: impl Fn(&str) -> Option<usize>) -> Option<JsonPath> {
+        let alternative = |name: &str| match index(name) {
+            Some(column) => Some(JsonPath { column, path: Vec::new(), is_text: true, or: None, unit: None }),
+            None => JsonPath::named(name, &index as &dyn Fn(&str) -> Option<usize>),
+        };
+        if let (number, unit @ Some(_)) = EpochUnit::split(name) {
+            return Some(JsonPath { unit, is_text: true, ..alternative(number)? });
+        }
         if let Some((first, rest)) = name.split_once(OR) {
-            let alternative = |name: &str| match index(name) {
-                Some(column) => Some(JsonPath { column, path: Vec::new(), is_text: true, or: None }),
-                None => JsonPath::named(name, &index as &dyn Fn(&str) -> Option<usize>),
-            };
             return Some(JsonPath { or: Some(Box::new(alternative(rest)?)), ..alternative(first)? });
         }
         let (column, path) = name.split_once(ARROW)?;
         let is_text = name.rfind(ARROW).is_some_and(|last| name[last..].starts_with("->>"));
         let path = path.split(ARROW).map(|step| step.strip_prefix('>').unwrap_or(step).into());
-        Some(JsonPath { column: index(column)?, path: path.collect(), is_text, or: None })
+        Some(JsonPath { column: index(column)?, path: path.collect(), is_text, or: None, unit: None })
     }
 
     pub(crate) fn kind(&self) -> ColumnType {
@@ -60,20 +64,18 @@ impl JsonPath {
 
     /// Returns the selected value, or `None` if it is missing or JSON null.
     pub(crate) fn read<'a>(&self, values: &[Value<'a>]) -> Option<Cow<'a, str>> {
-        self.read_own(values).or_else(|| self.or.as_ref()?.read(values))
+        let text = self.read_own(values).or_else(|| self.or.as_ref()?.read(values))?;
+        // A number that is out of range stays as it is, and is then rejected as an invalid timestamp.
+        Some(self.unit.and_then(|unit| unit.format(&text)).map_or(text, Cow::Owned))
     }
 
     fn read_own<'a>(&self, values: &[Value<'a>]) -> Option<Cow<'a, str>> {
         let Some(Value::Text(document)) = values.get(self.column) else { return None };
+        let document = std::str::from_utf8(document).ok()?;
         if self.path.is_empty() {
-            return std::str::from_utf8(document).ok().map(Cow::Borrowed);
+            return Some(Cow::Borrowed(document));
         }
-        let mut found: &'a RawValue = serde_json::from_slice(document).ok()?;
-        for step in &self.path {
-            let mut object: BTreeMap<Cow<'a, str>, &'a RawValue> = serde_json::from_str(found.get()).ok()?;
-            found = object.remove(&**step)?;
-        }
-        match found.get() {
+        match self.path.iter().try_fold(document, |object, step| json::member(object, step))? {
             "null" => None,
             text if self.is_text && text.starts_with('"') => serde_json::from_str(text).ok().map(Cow::Owned),
             text => Some(Cow::Borrowed(text)),

@@ -1,5 +1,7 @@
 //! Typed access to the columns of one outbox row. Errors name the column and never include its value.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use super::column_type::ColumnType;
@@ -84,22 +86,26 @@ impl<'a> Row<'a> {
     /// All mapped columns except the payload, as a JSON object of strings and nulls. Invalid UTF-8 is
     /// replaced.
     pub(crate) fn to_json(self) -> String {
-        let mut object = serde_json::Map::new();
-        let mut add = |cell: &Cell<'_>| {
+        let mut object = BTreeMap::new();
+        let mut add = |cell: &Cell<'a>| {
             let value = match cell.value {
                 None | Some(Value::Unchanged | Value::Binary(_)) => return,
                 Some(_) if cell.is_default => return,
-                Some(Value::Null) => serde_json::Value::Null,
-                Some(Value::Text(bytes)) => String::from_utf8_lossy(bytes).into(),
+                Some(Value::Null) => None,
+                Some(Value::Text(bytes)) => Some(String::from_utf8_lossy(bytes)),
             };
-            object.insert(cell.name.to_owned(), value);
+            object.insert(cell.name, value);
         };
         for number in 0..self.extras.len() {
             add(&self.extra(number));
         }
         let payload = Cell { value: None, ..self.payload };
         Columns { payload, ..self.cells }.map(&mut add);
-        serde_json::Value::from(object).to_string()
+        // Leave room for escaped quotes, because growing the buffer would copy a large row again.
+        let mut json =
+            Vec::with_capacity(2 * object.values().flatten().map(|text| text.len()).sum::<usize>());
+        serde_json::to_writer(&mut json, &object).expect("serializing strings cannot fail");
+        String::from_utf8(json).expect("JSON is UTF-8")
     }
 }
 
@@ -148,6 +154,16 @@ impl<'a> Cell<'a> {
             return Err(self.bad("contains a NUL character"));
         }
         Ok(text)
+    }
+
+    /// Like [`Self::text`], but decodes `bytea`, in which some ORMs store JSON. Empty `bytea` counts as NULL.
+    pub(crate) fn decoded_text(self) -> Result<Option<Cow<'a, str>>, MappingError> {
+        if self.kind != ColumnType::Bytes || self.is_default {
+            return Ok(self.text()?.map(Cow::Borrowed));
+        }
+        let text = String::from_utf8(self.body(usize::MAX)?.into_bytes().into());
+        let text = text.map_err(|_| self.bad("is not valid UTF-8"))?;
+        Ok((!text.is_empty()).then_some(text.into()))
     }
 
     /// The text, which may contain NUL characters. Fails if the column is missing.

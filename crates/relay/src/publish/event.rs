@@ -157,13 +157,18 @@ impl OutstandingEvent {
         Some(RetriedRow { position: self.position, order_key, bytes: self.bytes })
     }
 
-    /// The undelivered messages in the form that the quarantine stores.
-    pub(crate) fn to_stored(&self) -> StoredMessage {
-        let further = self.more_messages.iter().rev().map(|result| match result {
-            Ok(message) => StoredMessage::from(message),
-            Err(row) => (*row.draft).clone(),
+    /// The undelivered messages in the form that the quarantine stores. The copy of an unmappable row can be
+    /// large and is not needed again, so it is moved out.
+    pub(crate) fn take_stored(&mut self) -> StoredMessage {
+        let take = |stored: &mut StoredMessage| {
+            let (row, bad_headers) = (stored.row.take(), std::mem::take(&mut stored.bad_headers));
+            StoredMessage { bad_headers, row, ..stored.clone() }
+        };
+        let further = self.more_messages.iter_mut().rev().map(|result| match result {
+            Ok(message) => StoredMessage::from(&*message),
+            Err(row) => take(&mut row.draft),
         });
-        let first = self.content.as_ref().map_or_else(|stored| (**stored).clone(), StoredMessage::from);
+        let first = self.content.as_mut().map_or_else(|stored| take(stored), |message| (&*message).into());
         StoredMessage { further: further.collect(), ..first }
     }
 

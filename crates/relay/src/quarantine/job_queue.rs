@@ -206,7 +206,7 @@ impl JobQueue {
             bytes += row.event.bytes;
             rows.push(*row);
         }
-        let new_rows = rows.iter().map(|row| new_row(row, index)).collect();
+        let new_rows = rows.iter_mut().map(|row| new_row(row, index)).collect();
         (Job::Store(new_rows), OnFinish::CompleteEvents(rows))
     }
 
@@ -284,7 +284,7 @@ fn mark_delivered(rows: Vec<RetriedRow>) -> Option<(Job, OnFinish)> {
     (!rows.is_empty()).then_some((Job::Delivered(positions), OnFinish::UnloadRows(rows)))
 }
 
-fn new_row(row: &EventToQuarantine, index: &QuarantineIndex) -> NewRow {
+fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> NewRow {
     let EventToQuarantine { event, aggregate, key, scope, failure } = row;
     NewRow {
         position: event.position,
@@ -295,6 +295,6 @@ fn new_row(row: &EventToQuarantine, index: &QuarantineIndex) -> NewRow {
         attempts: event.attempts,
         aggregate: aggregate.clone(),
         committed_us: event.committed_us,
-        draft: event.to_stored(),
+        draft: event.take_stored(),
     }
 }

@@ -86,6 +86,11 @@ impl Relay {
             Change::Replay { slot, event } if slot == settings.slot => *event,
             other => other,
         };
+        if let Some(event_type) =
+            self.mapper.take_unlisted_type().filter(|_| matches!(change, Change::Event(_)))
+        {
+            telemetry.notify_once(&format!("type {event_type}"), Notice::UnlistedType { event_type });
+        }
         if change.is_row() {
             acks.open().ok_or(ProtocolError::Outside("a row change"))?;
             self.transaction.index += 1;

@@ -101,6 +101,11 @@ pub enum Notice {
         /// The schema-qualified name.
         table: String,
     },
+    /// `message.type_names` is set but has no entry for an event's type, so consumers may ignore the message.
+    UnlistedType {
+        /// The event type, which was used as the type name.
+        event_type: Box<str>,
+    },
     /// A row header was dropped because its name is reserved.
     HeaderDropped {
         /// The name.

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use postrider_relay::{Extra, ExtraPlace, PAYLOAD, Role, TYPE_NAME, is_own_header, known_names};
+use postrider_relay::{
+    Extra, ExtraPlace, PAYLOAD, ROW_HEADERS, Role, TYPE_NAME, Template, is_own_header, known_names,
+};
 
-use super::super::{Config, ConfigError, Message, MessageFormat};
+use super::super::{Config, ConfigError, Message, MessageFormat, Outbox};
 use super::ensure;
 use crate::config::origin::{Origin, Values};
 
 /// Returns an error for the first rule that is violated.
 pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError> {
     let Config { outbox, rabbitmq, message, .. } = config;
+    check_ordering(outbox, values)?;
+    check_constant::<u8>("message.priority", &message.priority, u8::MAX)?;
+    check_constant::<u32>("message.expiration", &message.expiration, u32::MAX)?;
     let columns = outbox.columns();
     for role in Role::ALL.into_iter().filter(|role| role.is_required() && *role != Role::Id) {
         let source = columns.get(role);
@@ -38,17 +43,19 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
         ("message.id", &message.id),
         ("message.type", &message.event_type),
         ("message.correlation_id", &message.correlation_id),
+        ("message.priority", &message.priority),
+        ("message.expiration", &message.expiration),
         ("message.type_name", &message.type_name),
     ];
     let routes = rabbitmq.routes.iter().flat_map(|route| route.exchange.iter().chain(&route.routing_key));
     let routes = routes.map(|template| ("rabbitmq.routes", template));
     let headers = message.headers.iter().map(|header| ("message.headers", &header.value));
     for (path, template) in templates.into_iter().chain(routes).chain(headers) {
-        let payload = (path == "message.body").then_some(PAYLOAD);
+        let body_only = [PAYLOAD, ROW_HEADERS].into_iter().filter(|_| path == "message.body");
         // `message.type_name` cannot refer to itself.
         let known =
             known_names(&extras).into_iter().filter(|name| path != "message.type_name" || *name != TYPE_NAME);
-        template.check(known.chain(payload)).map_err(|error| {
+        template.check(known.chain(body_only)).map_err(|error| {
             let origin = &values[path].1;
             let hint = "declare other columns of the table in outbox.extra";
             ConfigError(format!("read {path} from {origin}: {error}; {hint}"))
@@ -77,6 +84,38 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
             rabbitmq.exchange
         )
     })
+}
+
+fn check_ordering(outbox: &Outbox, values: &Values) -> Result<(), ConfigError> {
+    let (setting, origin) = &values["outbox.aggregate_id"];
+    if outbox.ordered {
+        let source = outbox.columns().aggregate_id;
+        return ensure(!source.column.is_empty() || source.default.is_some(), || {
+            format!(
+                "read outbox.aggregate_id from {origin}: name the column whose events must stay in order, or \
+                 set outbox.ordered = false if there is none"
+            )
+        });
+    }
+    ensure(!outbox.names.id.is_empty(), || {
+        "use outbox.ordered = false without outbox.id: the id serves as the aggregate, so name a unique column"
+            .to_owned()
+    })?;
+    let is_unset =
+        matches!(origin, Origin::Preset { .. }) || matches!(setting.as_str(), Some("" | "aggregate_id"));
+    ensure(is_unset, || {
+        format!("use outbox.ordered = false with outbox.aggregate_id from {origin}: remove one of them")
+    })
+}
+
+/// Checks a numeric property now if it is the same for all events.
+fn check_constant<T: std::str::FromStr + std::fmt::Display + Copy>(
+    path: &str,
+    template: &Template,
+    max: T,
+) -> Result<(), ConfigError> {
+    let is_valid = template.constant().is_none_or(|text| text.is_empty() || text.parse::<T>().is_ok());
+    ensure(is_valid, || format!("read {path}: expected an integer from 0 to {max}, or a column in braces"))
 }
 
 /// Checks that every column of `outbox.extra` has a valid, unique destination.

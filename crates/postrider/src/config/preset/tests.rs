@@ -9,7 +9,7 @@ use crate::config::build;
 /// The expected message of each preset. Run the test with `UPDATE_GOLDEN=1` to rewrite it.
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/presets/messages.txt");
 
-const COLUMNS: [(&str, u32, &str); 10] = [
+const COLUMNS: [(&str, u32, &str); 11] = [
     ("id", 2950, "5b0c1a9e-7f0e-4f6e-9a54-2f1f3b6f8a11"),
     ("aggregate_type", 25, "order"),
     ("aggregate_id", 25, "42"),
@@ -20,6 +20,7 @@ const COLUMNS: [(&str, u32, &str); 10] = [
     ("occurred_at", 1184, "2026-11-29 20:11:38.5+00"),
     ("aggregate_seq", 20, "7"),
     ("correlation_id", 25, "checkout/9"),
+    ("traceparent", 25, "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
 ];
 
 fn load(set: &[&str]) -> Result<crate::config::Loaded, ConfigError> {
@@ -28,23 +29,28 @@ fn load(set: &[&str]) -> Result<crate::config::Loaded, ConfigError> {
 
 /// Maps the sample row to a message with the given settings.
 fn message(set: &[&str]) -> Message {
+    match insert(set, "outbox", &COLUMNS, 3) {
+        Change::Event(event) => event.message,
+        other => panic!("{set:?}: {other:?}"),
+    }
+}
+
+/// Maps an insert into a table of the schema `postrider`.
+fn insert(set: &[&str], table: &str, columns: &[(&str, u32, &str)], index: u32) -> Change {
     let config = load(set).unwrap_or_else(|error| panic!("{set:?}: {error}")).config;
     let mut mapper = Mapper::new(build::mapping(&config));
-    let position = Position { commit_lsn: Lsn(0x16B_3748), index: 3 };
-    let count = u16::try_from(COLUMNS.len()).expect("few columns").to_be_bytes();
-    let mut relation = [&b"R\0\0\0\x07postrider\0outbox\0d"[..], &count].concat();
+    let position = Position { commit_lsn: Lsn(0x16B_3748), index };
+    let count = u16::try_from(columns.len()).expect("few columns").to_be_bytes();
+    let mut relation = [b"R\0\0\0\x07postrider\0", table.as_bytes(), b"\0d", &count].concat();
     let mut row = [&b"I\0\0\0\x07N"[..], &count].concat();
-    for (name, kind, value) in COLUMNS {
+    for (name, kind, value) in columns {
         relation
             .extend([b"\0", name.as_bytes(), b"\0", &kind.to_be_bytes(), &(-1_i32).to_be_bytes()].concat());
         let length = u32::try_from(value.len()).expect("a short value").to_be_bytes();
         row.extend([b"t", &length[..], value.as_bytes()].concat());
     }
     mapper.read(&relation, position).expect("the table is described");
-    match mapper.read(&row, position).expect("a row") {
-        Change::Event(event) => event.message,
-        other => panic!("{set:?}: {other:?}"),
-    }
+    mapper.read(&row, position).expect("a row")
 }
 
 fn print(message: &Message) -> String {
@@ -96,6 +102,26 @@ fn message_presets_match_the_golden_file() {
     assert!(all == golden, "the messages differ from presets/messages.txt:\n{all}");
 }
 
+/// The inbox reports a `mismatch` if an id arrives again with another body.
+#[test]
+fn a_replay_has_the_same_id_and_body_under_every_preset() {
+    let argument =
+        serde_json::json!({"slot": "s", "table": ["postrider", "outbox"], "columns": COLUMNS}).to_string();
+    let request = [("id", 20, "1"), ("verb", 25, "replay"), ("argument", 3802, &*argument)];
+    for name in MESSAGE {
+        let set = [&*format!("message.preset={name}")];
+        let Change::Replay { event, .. } = insert(&set, "command", &request, 9) else { panic!("{name}") };
+        let Change::Event(replayed) = *event else { panic!("{name}: {event:?}") };
+        let (first, again) = (message(&set), replayed.message);
+        assert_eq!((first.message_id(), first.body()), (again.message_id(), again.body()), "{name}");
+    }
+    // The position is the only placeholder that a replay changes.
+    for name in OUTBOX {
+        let mapping = build::mapping(&load(&[&format!("outbox.preset={name}")]).expect("a preset").config);
+        assert!(mapping.templates().all(|(template, _)| !template.uses("position")), "{name}");
+    }
+}
+
 #[test]
 fn user_settings_override_message_presets_which_override_outbox_presets() {
     let shop = ["message.preset=masstransit", "message.type_names=Shop.Events.OrderPlaced=Other.Placed"];
@@ -113,17 +139,12 @@ fn user_settings_override_message_presets_which_override_outbox_presets() {
 
 #[test]
 fn frameworks_page_covers_every_preset_with_valid_examples() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/FRAMEWORKS.md"))
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/frameworks.md"))
         .expect("read the page");
     for (key, presets) in KEYS {
         for (name, _) in presets {
             let line = format!("{key} = \"{name}\"");
-            assert!(
-                page.contains(&line)
-                    || page.contains(&format!("`{name}` is"))
-                    || page.contains(&format!("; {name}:")),
-                "{line}"
-            );
+            assert!(page.contains(&line), "{line}");
         }
     }
     let file = std::env::temp_dir().join(format!("postrider-frameworks-{}.toml", std::process::id()));
@@ -151,6 +172,10 @@ fn inconsistent_message_settings_are_rejected() {
     for (set, expected) in [
         (&["message.format=template"][..], "read message.body: it is empty, and message.format = template"),
         (&["message.headers=a={payload}"], "read message.headers from --set: {payload} is unknown"),
+        (&["message.priority=prio"], "read message.priority: expected an integer from 0 to 255"),
+        (&["outbox.aggregate_id="], "read outbox.aggregate_id from --set: name the column"),
+        (&["outbox.ordered=false", "outbox.id="], "use outbox.ordered = false without outbox.id"),
+        (&["outbox.ordered=false", "outbox.aggregate_id=a"], "use outbox.ordered = false with outbox.agg"),
         (&["message.id={idd}"], "read message.id from --set: {idd} is unknown"),
         (&["message.type_name={type_name}"], "read message.type_name from --set: {type_name} is unknown"),
         (&["message.preset=masstransit", "rabbitmq.declare=true"], "use rabbitmq.exchange = "),

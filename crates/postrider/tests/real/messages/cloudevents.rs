@@ -16,9 +16,12 @@ mod extended {
 
     #[tokio::test]
     async fn sdk_reads_binary_and_structured_modes() -> Result<()> {
-        for format in ["cloudevents-binary", "cloudevents-structured"] {
-            let settings =
-                [("message.format", format), ("outbox.extra", "tracestate?:header,baggage?:header")];
+        for format in ["cloudevents", "cloudevents-structured"] {
+            let settings = [
+                ("message.preset", format),
+                ("message.own_headers", "true"),
+                ("outbox.extra", "tracestate?:header,baggage?:header"),
+            ];
             let env = TestEnv::with_tables(format, "select 1", &settings).await?;
             let mut relay = env.start_relay().await?;
             let in_headers = format!(
