@@ -22,7 +22,7 @@ use testenv::install::versions::{self, Versions};
 
 use checks::{audit, fuzz, mutants, tidy};
 use generate::{corpus, dashboard, picture};
-use scenarios::{alerts, chaos, interop, logins};
+use scenarios::{alerts, chaos, failover, interop, logins};
 
 /// Development commands for Postrider
 #[derive(Parser)]
@@ -76,6 +76,8 @@ enum Task {
     Corpus,
     /// Inject random faults under load and check the deliveries
     Chaos(chaos::Arguments),
+    /// Run Patroni switchovers and failovers under load, with a RabbitMQ cluster and two relays
+    Failover(failover::Arguments),
     /// Feed mutated pgoutput recordings to the decoder and the state machine
     Fuzz(fuzz::Arguments),
     /// Test the presets against real consumers and producers of other frameworks
@@ -123,6 +125,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Task::Picture(Consent { yes }) => picture::take(root, yes).await?,
         Task::Corpus => corpus::record().await?,
         Task::Chaos(arguments) => chaos::run(root, arguments).await?,
+        Task::Failover(arguments) => failover::run(root, arguments).await?,
         Task::Fuzz(arguments) => fuzz::run(root, &arguments)?,
         Task::Interop(arguments) => {
             let yes = arguments.yes;

@@ -2,5 +2,6 @@
 
 pub(crate) mod alerts;
 pub(crate) mod chaos;
+pub(crate) mod failover;
 pub(crate) mod interop;
 pub(crate) mod logins;

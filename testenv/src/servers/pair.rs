@@ -1,7 +1,7 @@
 //! A PostgreSQL server and a RabbitMQ node, either shared by many tests or private to a fault test.
 //!
-//! `cargo xtask test` starts one shared pair and passes its addresses to all test processes through
-//! [`SHARED`]. Under plain `cargo test`, each process starts its own shared pair on first use.
+//! Each test process starts its shared pair on first use, unless [`SHARED`] points to running servers. The test
+//! runner sets that variable when the servers come from Docker Compose.
 
 use std::fs::{File, OpenOptions};
 use std::path::Path;

@@ -26,7 +26,8 @@ pub use options::{PostgresOptions, Tls};
 
 /// The superuser's name. Over TCP, every role authenticates with SCRAM.
 pub const SUPERUSER: &str = "postgres";
-pub(crate) const SUPERUSER_PASSWORD: &str = "superuser-secret";
+/// The password of [`SUPERUSER`].
+pub const SUPERUSER_PASSWORD: &str = "superuser-secret";
 
 /// How a server is stopped: <https://www.postgresql.org/docs/current/server-shutdown.html>.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
