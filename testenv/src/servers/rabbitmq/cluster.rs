@@ -41,7 +41,9 @@ impl Cluster {
         // Nodes start one by one. Starting them together is slower, because they compete for a discovery lock.
         for mut options in options {
             let mut node = RabbitMq::prepare(&options, Arc::clone(&epmd), &cookie)?;
-            options.settings.extend(settings(nodes.first().unwrap_or(&node), &node));
+            if let Some(first) = nodes.first() {
+                options.settings.extend(settings(first, &node));
+            }
             node.write_configuration(&options)?;
             node.start_again().await?;
             nodes.push(node);
