@@ -45,7 +45,7 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run the relay until it receives SIGTERM or SIGINT
     Run,
-    /// Create the schema, tables, publication and replication slot if they are missing
+    /// Create or upgrade the schema, and create the publication and slot
     Init(Init),
     /// Check PostgreSQL and RabbitMQ and suggest a fix for each problem
     Doctor(Doctor),
@@ -91,16 +91,29 @@ pub(crate) enum Command {
         #[arg(value_name = "FOLDER")]
         folder: PathBuf,
     },
+    /// Print one of the SQL files, for review or for a migration tool
+    Sql {
+        /// The file to print. Without it, the names of all files are listed
+        #[arg(value_name = "NAME", value_parser = sql_file_names())]
+        name: Option<String>,
+    },
+}
+
+fn sql_file_names() -> clap::builder::PossibleValuesParser {
+    postrider_postgres::SQL_FILES.iter().map(|(name, _)| *name).into()
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// Print the SQL for the missing objects without running it
+    /// Print the SQL for missing or outdated objects without running it
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Create only the inbox tables and functions, for a consumer's database
+    /// Create or upgrade only the inbox tables and functions, for a consumer's database
     #[arg(long, conflicts_with_all = ["wait", "no_failover", "existing"])]
     pub(crate) inbox: bool,
+    /// Also create the relay, writer and operator roles, and grant their privileges
+    #[arg(long, conflicts_with = "inbox")]
+    pub(crate) roles: bool,
     /// What to do with rows that are already in the outbox (default: skip them)
     #[arg(long, value_name = "publish|skip")]
     pub(crate) existing: Option<Existing>,

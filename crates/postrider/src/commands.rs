@@ -13,6 +13,7 @@ mod quarantine;
 mod recover;
 mod replay;
 mod slot;
+mod sql;
 mod status;
 mod tail;
 
@@ -30,6 +31,7 @@ pub(crate) use quarantine::quarantine;
 pub(crate) use recover::recover;
 pub(crate) use replay::replay;
 pub(crate) use slot::slot;
+pub(crate) use sql::sql;
 pub(crate) use status::status;
 pub(crate) use tail::tail;
 

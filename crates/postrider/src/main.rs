@@ -58,6 +58,7 @@ fn start(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Config { example: true, .. } => return commands::example(),
         Command::Config { preset: Some(name), .. } => return commands::preset(name),
         Command::Completions { shell } => return commands::completions(*shell),
+        Command::Sql { name } => return commands::sql(name.as_deref()),
         Command::Man { folder } => return commands::man(folder),
         _ => {}
     }
@@ -76,7 +77,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
     match command {
         Command::Run => Box::pin(run::run(loaded, recent)).await,
         Command::Config { .. } => commands::config(&loaded),
-        Command::Completions { .. } | Command::Man { .. } => {
+        Command::Completions { .. } | Command::Man { .. } | Command::Sql { .. } => {
             unreachable!("handled before the configuration is loaded")
         }
         Command::Init(init) => Box::pin(commands::init(&loaded.config, &init)).await,

@@ -1,4 +1,4 @@
-//! `postrider init`: creates the missing database objects.
+//! `postrider init`: creates or upgrades the database objects.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -32,6 +32,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let rows = Backfill { columns: config.outbox.columns(), delivered: None };
     if init.dry_run {
         print_plan(&admin.init_plan(&target, options).await?)?;
+        if init.roles {
+            print_plan(&admin.roles_plan(&target).await?)?;
+        }
         if publishes {
             let BackfillProgress { rows, .. } = admin.count_backfill(&target, &rows).await?;
             print(&format!(
@@ -59,6 +62,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
             print_progress(&progress);
         })
         .await?;
+    if init.roles {
+        admin.init_roles(&target, &mut |progress| print_progress(&progress)).await?;
+    }
     let inspection = admin.inspect(&target).await?;
     let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
     let has_added_rows = inspection.gaps().iter().any(is_added_table);

@@ -204,7 +204,7 @@ pub(super) async fn fetch_status(http: &Http, address: &str) -> Result<status::S
              relay uses"
         ));
     }
-    serde_json::from_str(&body).map_err(|_| {
+    status::Status::parse(&body).map_err(|_| {
         format!("http://{address}/status returned {code} with a body that is not a relay status")
     })
 }

@@ -27,8 +27,9 @@ pub(crate) struct Status {
     /// `down`, `blocked` or `ready`.
     pub(crate) broker: Option<String>,
     /// Null before the first session.
-    #[serde(alias = "owed")]
     pub(crate) outstanding: Option<Outstanding>,
+    /// A deprecated copy of `outstanding`, under the name that the first release used.
+    pub(crate) owed: Option<Outstanding>,
     /// Null before the first session.
     #[serde(default)]
     pub(crate) quarantine: Option<Quarantined>,
@@ -54,7 +55,7 @@ pub(crate) struct Versions {
 }
 
 /// Events that were read but are neither confirmed nor quarantined yet.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Outstanding {
     /// Events in memory.
     pub(crate) events: usize,
@@ -139,12 +140,30 @@ pub(crate) struct Events {
 }
 
 impl Status {
+    /// Parses the status of any release. Earlier ones send only one of `outstanding` and `owed`.
+    pub(crate) fn parse(json: &str) -> serde_json::Result<Self> {
+        let status: Self = serde_json::from_str(json)?;
+        let outstanding = status.outstanding.or(status.owed);
+        Ok(Self { outstanding, owed: outstanding, ..status })
+    }
+
     pub(crate) fn new(slot: &str, health_state: &HealthState) -> Self {
         let health = health_state.read();
         let peers = health_state.peers();
         let text = |lsn: Lsn| lsn.to_string();
         let relay = health.relay.as_ref();
         let figures = health.slot.as_ref();
+        let outstanding = relay.map(|relay| Outstanding {
+            events: relay.in_flight_events,
+            bytes: relay.in_flight_bytes,
+            aggregates: relay.aggregates,
+            held: relay.held_events,
+            memory_bytes: relay.memory_bytes,
+            bad_routes: relay.bad_routes,
+            windows: relay.windows,
+            oldest_s: relay.oldest.map(|age| age.as_secs_f64()),
+            unreported: relay.unreported_events,
+        });
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             slot: slot.to_owned(),
@@ -154,17 +173,8 @@ impl Status {
             since_s: health_state.since().as_secs(),
             uptime_s: health_state.uptime().as_secs(),
             broker: relay.map(|relay| broker(relay.broker).to_owned()),
-            outstanding: relay.map(|relay| Outstanding {
-                events: relay.in_flight_events,
-                bytes: relay.in_flight_bytes,
-                aggregates: relay.aggregates,
-                held: relay.held_events,
-                memory_bytes: relay.memory_bytes,
-                bad_routes: relay.bad_routes,
-                windows: relay.windows,
-                oldest_s: relay.oldest.map(|age| age.as_secs_f64()),
-                unreported: relay.unreported_events,
-            }),
+            outstanding,
+            owed: outstanding,
             quarantine: relay.map(|relay| Quarantined {
                 events: relay.quarantine_events,
                 aggregates: relay.parked_aggregates,

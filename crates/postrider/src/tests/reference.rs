@@ -137,6 +137,9 @@ fn status_keys() -> Vec<String> {
     let status = serde_json::to_value(Status::new("postrider", &state)).expect("serialise the status");
     let mut keys = Vec::new();
     add("", &status, &mut keys);
+    // `owed` is documented once, as a copy of `outstanding`.
+    keys.retain(|key| !key.starts_with("owed."));
+    keys.push("owed".to_owned());
     keys.sort();
     keys
 }

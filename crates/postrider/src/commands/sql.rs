@@ -1,0 +1,19 @@
+//! `postrider sql`: prints the SQL files that are embedded in the binary.
+
+use std::process::ExitCode;
+
+use postrider_postgres::SQL_FILES;
+
+use crate::output::table::print;
+
+/// Prints one file, or the names of all files. The argument parser has already validated `wanted`.
+pub(crate) fn sql(wanted: Option<&str>) -> anyhow::Result<ExitCode> {
+    for &(name, content) in SQL_FILES {
+        match wanted {
+            None => print(&format!("{name}\n"))?,
+            Some(wanted) if wanted == name => print(content)?,
+            Some(_) => {}
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
