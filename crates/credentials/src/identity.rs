@@ -9,7 +9,7 @@ use rustls::{Error, InconsistentKeys};
 use rustls_pki_types::pem::{self, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::{Purpose, Unusable};
+use crate::{Purpose, Unusable, legacy};
 
 /// Markers of passphrase-protected keys: PKCS#8 (RFC 5958) and OpenSSL's legacy format (RFC 1421).
 const ENCRYPTED: [&str; 2] = ["-----BEGIN ENCRYPTED PRIVATE KEY-----", "Proc-Type: 4,ENCRYPTED"];
@@ -17,7 +17,12 @@ const ENCRYPTED: [&str; 2] = ["-----BEGIN ENCRYPTED PRIVATE KEY-----", "Proc-Typ
 /// Reads the certificate chain and key, and checks that they match.
 pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedKey, Unusable> {
     let identity = CertifiedKey::new(certificates(Purpose::Certificate, certificate)?, signing_key(key)?);
-    match identity.keys_match() {
+    let matches = match legacy::version_1(&identity.cert[0]).zip(identity.key.public_key()) {
+        Some((leaf, key)) if leaf.public_key().raw == key.as_ref() => Ok(()),
+        Some(_) => Err(InconsistentKeys::KeyMismatch.into()),
+        None => identity.keys_match(),
+    };
+    match matches {
         // Some key types do not support the comparison.
         Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(identity),
         Err(Error::InconsistentKeys(_)) => {

@@ -4,6 +4,8 @@
 //! and `Debug` output never contain a secret.
 
 mod identity;
+mod legacy;
+pub mod libpq;
 mod password;
 mod tls;
 mod verifier;

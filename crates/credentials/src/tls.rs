@@ -6,7 +6,8 @@ use std::sync::Arc;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
+use rustls_pki_types::CertificateRevocationListDer;
 
 use crate::identity;
 use crate::verifier::Verifier;
@@ -38,23 +39,41 @@ pub fn client_config(
     trust: Trust<'_>,
     identity: Option<(&Path, &Path)>,
 ) -> Result<Arc<ClientConfig>, Unusable> {
+    let options = Options { versions: rustls::DEFAULT_VERSIONS, revoked: Vec::new(), legacy: false };
+    build_config(trust, identity, options).map(Arc::new)
+}
+
+/// Settings that only PostgreSQL connections change.
+pub(crate) struct Options<'a> {
+    pub(crate) versions: &'a [&'static SupportedProtocolVersion],
+    pub(crate) revoked: Vec<CertificateRevocationListDer<'static>>,
+    /// Whether roots from a file may vouch for [`crate::legacy`] certificates.
+    pub(crate) legacy: bool,
+}
+
+pub(crate) fn build_config(
+    trust: Trust<'_>,
+    identity: Option<(&Path, &Path)>,
+    options: Options<'_>,
+) -> Result<ClientConfig, Unusable> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default TLS versions")
+        .with_protocol_versions(options.versions)
+        .expect("ring supports TLS 1.2 and 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(verifier(trust, provider)?);
-    Ok(Arc::new(match identity {
+        .with_custom_certificate_verifier(verifier(trust, options, provider)?);
+    Ok(match identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
             let identity = identity::read(certificate, key)?;
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
         }
-    }))
+    })
 }
 
 fn verifier(
     trust: Trust<'_>,
+    options: Options<'_>,
     provider: Arc<rustls::crypto::CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, Unusable> {
     let (roots, name) = match trust {
@@ -71,10 +90,13 @@ fn verifier(
         Roots::File(path) => (identity::certificates(Purpose::Roots, path)?, path),
     };
     store.add_parsable_certificates(trusted.iter().cloned());
-    let chain =
-        WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(&provider))
-            .build()
-            .map_err(|error| Unusable::new(Purpose::Roots, path, &format!("none can be used: {error}")))?;
+    // The legacy checks do not consult revocation lists.
+    let legacy = options.legacy && options.revoked.is_empty() && roots != Roots::System;
+    let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(&provider))
+        .with_crls(options.revoked)
+        .enforce_revocation_expiration()
+        .build()
+        .map_err(|error| Unusable::new(Purpose::Roots, path, &format!("cannot verify with it: {error}")))?;
     let trusted = if matches!(roots, Roots::System) { Vec::new() } else { trusted };
-    Ok(Arc::new(Verifier::new(chain, name, trusted, provider)))
+    Ok(Arc::new(Verifier::new(chain, name, legacy, trusted, provider)))
 }

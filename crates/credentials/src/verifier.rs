@@ -1,16 +1,20 @@
 //! Verifies server certificates.
 //!
 //! As in libpq, a self-signed server certificate with `CA:TRUE` is trusted if it is itself one of the roots.
-//! Host names are matched against subject alternative names only, not the common name.
+//! See also [`crate::legacy`].
 
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key,
+};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use crate::legacy;
 
 /// Adds advice to rustls' error of the same name.
 #[derive(Debug, thiserror::Error)]
@@ -20,11 +24,16 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 )]
 struct UnknownIssuer;
 
+const VERSION_1: &str = "the server has an X.509 version 1 certificate, which can be verified only for PostgreSQL, \
+    with its direct issuer in sslrootcert and without sslcrl; reissue it with a subjectAltName";
+
 /// Verifies nothing, the chain, or the chain and the host name.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     chain: Option<Arc<WebPkiServerVerifier>>,
     name: bool,
+    /// Whether to accept version 1 certificates and common names.
+    legacy: bool,
     trusted: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
 }
@@ -32,7 +41,7 @@ pub(crate) struct Verifier {
 impl Verifier {
     /// Accepts every certificate.
     pub(crate) fn accept_any(provider: Arc<CryptoProvider>) -> Self {
-        Self { chain: None, name: false, trusted: Vec::new(), provider }
+        Self { chain: None, name: false, legacy: false, trusted: Vec::new(), provider }
     }
 
     /// Verifies the chain, and the host name if `name` is set. `trusted` may contain the server's own
@@ -40,10 +49,11 @@ impl Verifier {
     pub(crate) fn new(
         chain: Arc<WebPkiServerVerifier>,
         name: bool,
+        legacy: bool,
         trusted: Vec<CertificateDer<'static>>,
         provider: Arc<CryptoProvider>,
     ) -> Self {
-        Self { chain: Some(chain), name, trusted, provider }
+        Self { chain: Some(chain), name, legacy, trusted, provider }
     }
 }
 
@@ -57,29 +67,50 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(chain) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
-        let result = chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        let result = match legacy::version_1(end_entity) {
+            Some(_) if !self.legacy => Err(Error::General(VERSION_1.to_owned())),
+            Some(leaf) => match legacy::verify_issuer(
+                &leaf,
+                &self.trusted,
+                now,
+                &self.provider.signature_verification_algorithms,
+            ) {
+                // Version 1 has no alternative names, so the name is decided below.
+                Ok(()) => Err(CertificateError::NotValidForName.into()),
+                Err(CertificateError::UnknownIssuer) => Err(Error::General(VERSION_1.to_owned())),
+                Err(error) => Err(error.into()),
+            },
+            None => {
+                match chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+                    // The dates are checked before the CA flag.
+                    Err(Error::InvalidCertificate(CertificateError::Other(why)))
+                        if format!("{why:?}").contains("CaUsedAsEndEntity")
+                            && self.trusted.iter().any(|root| root.as_ref() == end_entity.as_ref()) =>
+                    {
+                        rustls::client::verify_server_name(
+                            &ParsedCertificate::try_from(end_entity)?,
+                            server_name,
+                        )
+                    }
+                    result => result.map(drop),
+                }
+            }
+        };
+        let common_name_matches = || {
+            self.legacy
+                && self.trusted.iter().chain(intermediates).all(legacy::is_unconstrained)
+                && legacy::parse(end_entity)
+                    .is_some_and(|leaf| legacy::common_name_matches(&leaf, server_name))
+        };
         match result {
             // The chain is checked first, so a name error implies a valid chain.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if !self.name => Ok(ServerCertVerified::assertion()),
-            // The dates are checked before the CA flag.
-            Err(Error::InvalidCertificate(CertificateError::Other(why)))
-                if format!("{why:?}").contains("CaUsedAsEndEntity")
-                    && self.trusted.iter().any(|root| root.as_ref() == end_entity.as_ref()) =>
-            {
-                if self.name {
-                    rustls::client::verify_server_name(
-                        &ParsedCertificate::try_from(end_entity)?,
-                        server_name,
-                    )?;
-                }
-                Ok(ServerCertVerified::assertion())
-            }
+            )) if !self.name || common_name_matches() => Ok(ServerCertVerified::assertion()),
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(UnknownIssuer)))))
             }
-            result => result,
+            result => result.map(|()| ServerCertVerified::assertion()),
         }
     }
 
@@ -89,7 +120,11 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        match legacy::version_1(cert) {
+            Some(leaf) => legacy::verify_tls12_signature(message, &leaf, dss, algorithms),
+            None => verify_tls12_signature(message, cert, dss, algorithms),
+        }
     }
 
     fn verify_tls13_signature(
@@ -98,7 +133,13 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        match legacy::version_1(cert) {
+            Some(leaf) => {
+                verify_tls13_signature_with_raw_key(message, &leaf.public_key().raw.into(), dss, algorithms)
+            }
+            None => verify_tls13_signature(message, cert, dss, algorithms),
+        }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -47,7 +47,6 @@ pub use connect::admin::Admin;
 pub use connect::certificates::Certificates;
 pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
-pub use connect::url::UrlError;
 pub use coverage::Coverage;
 pub use coverage::gap::{Gap, GapCause};
 pub use doctor::{Finding, FindingCode, Severity};
@@ -61,6 +60,7 @@ pub use operator::payload::Payloads;
 pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
 pub use operator::replay::{Replay, ReplayPlan};
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
+pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
 pub use preflight::inspect::{
     Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,

@@ -108,6 +108,12 @@ impl Endpoint {
         if url.fragment().is_some() {
             return Err(part("text", "holds a #, which has to be written %23"));
         }
+        if url.query_pairs().any(|(name, _)| !PARAMETERS.contains(&&*name))
+            && url.query().is_some_and(|query| query.contains('@'))
+        {
+            // The unknown parameter may be part of a password, so it must not be named.
+            return Err(part("query", "has an unknown parameter and an @; in a password, write ? as %3F"));
+        }
         if url.path().contains('@') {
             // An unescaped `/` in the password would make part of it the host name, which is logged.
             return Err(part(

@@ -1,15 +1,16 @@
 //! Opens the consumer's connections to RabbitMQ and PostgreSQL.
 
 use std::fmt;
-use std::sync::Arc;
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
 
 use lapin::ConnectionProperties;
 use lapin::tcp::OwnedTLSConfig;
 use lapin::types::LongString;
-use rustls::{ClientConfig, RootCertStore};
+use postrider_credentials::libpq::{Host, Settings, warn_unencrypted};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
 use tokio_postgres::{Client, Config, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
@@ -67,14 +68,14 @@ impl Database {
 
 /// Connects using two URLs. `Debug` hides them because they contain passwords.
 ///
-/// Implement [`Connect`] for other needs, such as client certificates.
+/// Implement [`Connect`] for other needs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Urls {
     /// `amqp://user:password@host:port/vhost`, or `amqps`.
     pub broker: String,
-    /// `postgres://user:password@host:port/database`. The connection is encrypted only with
-    /// `?sslmode=require`. As for `amqps`, the certificate and host name are then verified against the
-    /// system's authorities, or those in `SSL_CERT_FILE`.
+    /// A connection string, which is read as libpq reads it, including `PG*` variables and `~/.pgpass`.
+    /// Unlike in libpq, `sslmode=require` also verifies the certificate and host name, against `sslrootcert`
+    /// or else the system's authorities (`SSL_CERT_FILE`).
     pub database: String,
 }
 
@@ -92,33 +93,97 @@ impl Connect for Urls {
     }
 
     async fn database(&self) -> Result<Database, BoxError> {
-        let config: Config = self.database.parse()?;
-        if config.get_ssl_mode() != SslMode::Require {
-            let (client, connection) = config.connect(NoTls).await?;
-            return Ok(Database::new(client, connection));
+        // Parse each time, because passwords and certificates may be renewed while the consumer runs.
+        let mut settings = Settings::parse(&self.database)?;
+        settings.tls.verify_if_required()?;
+        if settings.get("load_balance_hosts") == Some("random") {
+            fastrand::Rng::with_seed(RandomState::new().hash_one(0)).shuffle(&mut settings.hosts);
         }
-        // Load the roots each time, because they may be renewed while the consumer runs.
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        encrypted(&config, roots).await
+        let mut last_error = BoxError::from("no host is configured");
+        for host in &settings.hosts {
+            match connect_host(&settings, host).await {
+                Ok(database) => return Ok(database),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
     }
 }
 
-async fn encrypted(config: &Config, roots: RootCertStore) -> Result<Database, BoxError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let (client, connection) = config.connect(MakeRustlsConnect::new(tls)).await?;
-    Ok(Database::new(client, connection))
+/// Makes the one or two attempts that `sslmode` prescribes.
+async fn connect_host(settings: &Settings, host: &Host) -> Result<Database, BoxError> {
+    let mut config = client_config(settings, host);
+    let attempts = if matches!(host, Host::Unix(..)) { &[false] } else { settings.tls.mode.attempts() };
+    // Load the files first, so that an unusable one is an error and not a reason to fall back.
+    let tls = attempts.contains(&true).then(|| settings.tls.client_config()).transpose()?;
+    let mut attempt = async |encrypted: bool| match &tls {
+        Some(tls) if encrypted => {
+            let connected =
+                config.ssl_mode(SslMode::Require).connect(MakeRustlsConnect::new((**tls).clone())).await;
+            connected.map(|(client, connection)| Database::new(client, connection))
+        }
+        _ => config
+            .ssl_mode(SslMode::Disable)
+            .connect(NoTls)
+            .await
+            .map(|(client, connection)| Database::new(client, connection)),
+    };
+    let (first_error, encrypted) = match (attempt(attempts[0]).await, attempts.get(1)) {
+        (Err(error), Some(&encrypted)) => (error, encrypted),
+        (result, _) => return Ok(result?),
+    };
+    match attempt(encrypted).await {
+        Ok(database) => {
+            if !encrypted {
+                warn_unencrypted(&host.to_string(), &describe(&first_error));
+            }
+            Ok(database)
+        }
+        // A rejection by the server is more informative than the failure of the fallback.
+        Err(error) => Err(if first_error.code().is_some() { first_error } else { error }.into()),
+    }
+}
+
+fn client_config(settings: &Settings, host: &Host) -> Config {
+    let mut config = Config::new();
+    match host {
+        Host::Tcp(name, Some(address), port) => config.host(name).hostaddr(*address).port(*port),
+        Host::Tcp(name, None, port) => config.host(name).port(*port),
+        Host::Unix(folder, port) => config.host_path(folder).port(*port),
+    };
+    config
+        .user(&settings.user)
+        .dbname(&settings.database)
+        .keepalives(settings.get("keepalives") != Some("0"));
+    config.channel_binding(match settings.get("channel_binding") {
+        Some("disable") => ChannelBinding::Disable,
+        Some("require") => ChannelBinding::Require,
+        _ => ChannelBinding::Prefer,
+    });
+    if settings.get("sslnegotiation") == Some("direct") {
+        config.ssl_negotiation(SslNegotiation::Direct);
+    }
+    if settings.get("target_session_attrs").is_some_and(|wanted| wanted != "any") {
+        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+    }
+    let seconds = |name| settings.positive(name).map(|value| Duration::from_secs(value.into()));
+    settings.password(host).map(|value| config.password(value));
+    settings.get("options").map(|value| config.options(value));
+    settings.application_name().map(|value| config.application_name(value));
+    seconds("connect_timeout").map(|value| config.connect_timeout(value));
+    seconds("keepalives_idle").map(|value| config.keepalives_idle(value));
+    seconds("keepalives_interval").map(|value| config.keepalives_interval(value));
+    settings.positive("keepalives_count").map(|value| config.keepalives_retries(value));
+    settings
+        .positive("tcp_user_timeout")
+        .map(|value| config.tcp_user_timeout(Duration::from_millis(value.into())));
+    config
 }
 
 #[cfg(test)]
 mod tests {
     use anyhow::{Context as _, Result};
-    use rustls::pki_types::CertificateDer;
-    use rustls::pki_types::pem::PemObject as _;
+
     use testenv::{Postgres, PostgresOptions, Tls};
 
     use super::*;
@@ -141,22 +206,31 @@ mod tests {
     async fn the_server_certificate_is_verified() -> Result<()> {
         let options = PostgresOptions { fsync: false, tls: Tls::Required, ..PostgresOptions::default() };
         let server = Postgres::start(options).await?;
-        let config: Config = (server.admin_url("postgres") + "?sslmode=require").parse()?;
-        let mut roots = RootCertStore::empty();
-        let authority = server.certificates().context("there are certificates")?.authority();
-        roots.add(CertificateDer::from_pem_file(authority)?)?;
-        let database = encrypted(&config, roots).await.map_err(anyhow::Error::from_boxed)?;
-        let query = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
-        assert!(database.client.query_one(query, &[]).await?.get::<_, bool>(0));
-
-        // The system does not trust the test authority.
-        let urls = |database: String| Urls { broker: String::new(), database };
-        let refused = urls(server.admin_url("postgres") + "?sslmode=require").database().await.err();
-        let refused = format!("{:?}", refused.context("it cannot be verified")?);
-        assert!(refused.contains("UnknownIssuer"), "{refused}");
-        let refused = urls(server.admin_url("postgres")).database().await.err();
-        let refused = format!("{:?}", refused.context("the server insists on TLS")?);
-        assert!(refused.contains("no encryption"), "{refused}");
+        let root = server.certificates().context("there are certificates")?.authority().display();
+        let other_name = format!("host=db.test&hostaddr=127.0.0.1&sslrootcert={root}");
+        for (query, expected_error) in [
+            ("", None),
+            ("sslmode=allow&client_encoding=utf8", None),
+            (&format!("sslmode=require&sslrootcert={root}&channel_binding=require"), None),
+            (&format!("sslmode=verify-ca&{other_name}"), None),
+            (&format!("sslmode=require&{other_name}"), Some("not valid for name")),
+            // The system does not trust the test authority.
+            ("sslmode=require", Some("UnknownIssuer")),
+            ("sslmode=disable", Some("no encryption")),
+            ("require_auth=md5", Some("require_auth")),
+        ] {
+            let database = format!("{}?{query}", server.admin_url("postgres"));
+            let error = Urls { broker: String::new(), database }
+                .database()
+                .await
+                .err()
+                .map(|error| describe(&*error));
+            assert_eq!(error.is_some(), expected_error.is_some(), "{query}: {error:?}");
+            assert!(
+                error.as_ref().zip(expected_error).is_none_or(|(error, text)| error.contains(text)),
+                "{query}: {error:?}"
+            );
+        }
         Ok(())
     }
 }

@@ -1,27 +1,22 @@
 //! The admin connection, which runs ordinary SQL on the server that the slot is streamed from.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_postgres::config::{SslMode, SslNegotiation};
-use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row, Statement};
 
 use crate::checkpoint::Checkpoints;
-use crate::connect::channel_binding::Preconnected;
 use crate::connect::encoding::Encoding;
-use crate::connect::server::{Host, Secrets, Server, Writable};
+use crate::connect::server::Server;
 use crate::connect::session_settings;
-use crate::connect::sqlstate::{self, Operation, chain};
+use crate::connect::socket::Endpoint;
+use crate::connect::sqlstate::{self, Operation};
 use crate::connect::timeline::Primary;
 use crate::error::Error;
-
-use crate::connect::socket::{Endpoint, SocketError};
 
 /// An SQL connection. Clones share it, and it closes when the last one is dropped.
 ///
@@ -42,40 +37,13 @@ pub(crate) struct Session {
     pub(crate) inspect: Mutex<Option<(String, Statement)>>,
     pub(crate) checkpoints: Checkpoints,
     /// Drives the connection; aborted with the session.
-    _driver: JoinSet<()>,
+    pub(super) _driver: JoinSet<()>,
 }
 
 /// The timeout for short statements.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Admin {
-    /// Tries each address of one host.
-    pub(super) async fn connect_host(server: &Server, host: &Host) -> Result<Admin, Error> {
-        let mut last = Error::Outage(format!("connect to {host}: it has no address"));
-        for endpoint in addresses(server, host).await? {
-            for &encrypted in encryption_attempts(server, &endpoint) {
-                let endpoint = endpoint.clone().with_tls(encrypted);
-                let login = timeout(server.connect_timeout, login(server, endpoint.clone())).await;
-                match login.unwrap_or_else(|_| Err(LoginFailure::outage(&endpoint, "no answer in time"))) {
-                    Ok(admin) => return Ok(admin),
-                    Err(failed) => {
-                        let retry = failed.try_other_encryption;
-                        if !failed.no_tls || matches!(last, Error::Outage(_)) {
-                            last = failed.error;
-                        }
-                        if !retry {
-                            break;
-                        }
-                    }
-                }
-            }
-            if matches!(last, Error::Stop(_)) {
-                break;
-            }
-        }
-        Err(last)
-    }
-
     /// The server it is connected to, for logs.
     pub fn endpoint(&self) -> String {
         self.0.endpoint.to_string()
@@ -107,9 +75,31 @@ impl Admin {
         statement: &str,
         parameters: &[&str],
     ) -> Result<Vec<Row>, Error> {
+        let parameters: Vec<_> = parameters.iter().copied().map(Some).collect();
+        self.query_nullable(what, operation, statement, &parameters).await
+    }
+
+    /// Runs a query with nullable text parameters. If a pooler is allowed, the query gets its own transaction.
+    pub(crate) async fn query_nullable(
+        &self,
+        what: &str,
+        operation: Operation,
+        statement: &str,
+        parameters: &[Option<&str>],
+    ) -> Result<Vec<Row>, Error> {
         let typed: Vec<(&(dyn ToSql + Sync), Type)> =
             parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
-        self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.query_typed(statement, &typed)).await
+        let client = &self.0.client;
+        let query = Box::pin(async {
+            if !self.0.server.pooler_allowed {
+                return client.query_typed(statement, &typed).await;
+            }
+            client.batch_execute(&session_settings::begin_with_local_settings()).await?;
+            let rows = client.query_typed(statement, &typed).await;
+            // After an error, COMMIT rolls back.
+            client.batch_execute("commit").await.and(rows)
+        });
+        self.with_timeout(what, operation, QUERY_TIMEOUT, query).await
     }
 
     /// Runs statements without parameters or results.
@@ -120,16 +110,6 @@ impl Admin {
         statements: &str,
     ) -> Result<(), Error> {
         self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.batch_execute(statements)).await
-    }
-
-    /// Opens another connection to the same address, with the same encryption.
-    pub(crate) async fn second_connection(&self) -> Result<Admin, Error> {
-        let Session { server, endpoint, .. } = &*self.0;
-        match timeout(server.connect_timeout, login(server, endpoint.clone())).await {
-            Ok(Ok(admin)) => Ok(admin),
-            Ok(Err(failed)) => Err(failed.error),
-            Err(_) => Err(LoginFailure::outage(endpoint, "no answer in time").error),
-        }
     }
 
     pub(crate) async fn with_timeout<T>(
@@ -143,164 +123,6 @@ impl Admin {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(e)) => Err(sqlstate::sql(what, operation, &e, &self.0.server)),
             Err(_) => Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()))),
-        }
-    }
-}
-
-/// A login that did not succeed.
-struct LoginFailure {
-    error: Error,
-    /// Whether `sslmode=allow` or `prefer` should retry with the opposite encryption.
-    try_other_encryption: bool,
-    /// Whether TLS could not be established. An error from the unencrypted attempt is then more informative.
-    no_tls: bool,
-}
-
-impl LoginFailure {
-    fn outage(endpoint: &Endpoint, why: &str) -> LoginFailure {
-        let error = Error::Outage(format!("connect to {endpoint}: {why}"));
-        LoginFailure { error, try_other_encryption: false, no_tls: false }
-    }
-}
-
-/// Connects to one endpoint, logs in, and checks that the server accepts writes.
-async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailure> {
-    let secrets = server.secrets().await.map_err(|e| LoginFailure::outage(&endpoint, &e.to_string()))?;
-    let (socket, hash) = match endpoint.open(secrets.tls.as_ref()).await {
-        Ok(opened) => opened,
-        Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, &e.to_string())),
-        Err(SocketError::Tls(e)) => {
-            let why = format!("encrypt the session: {}", chain(&e));
-            return Err(LoginFailure {
-                try_other_encryption: true,
-                no_tls: true,
-                ..LoginFailure::outage(&endpoint, &why)
-            });
-        }
-    };
-    let what = format!("connect to {endpoint} as {}", server.user);
-    let failed = |e: tokio_postgres::Error| LoginFailure {
-        // pg_hba.conf can treat encrypted and unencrypted connections differently.
-        try_other_encryption: e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
-        no_tls: false,
-        error: sqlstate::sql(&what, Operation::Connect, &e, server),
-    };
-    let mut config = tokio_postgres::Config::new();
-    config
-        .user(&server.user)
-        .dbname(&server.database)
-        .application_name(&server.application_name)
-        // TLS is already set up if it is wanted. These two settings make tokio-postgres skip its own
-        // negotiation.
-        .ssl_mode(SslMode::Require)
-        .ssl_negotiation(SslNegotiation::Direct)
-        .channel_binding(server.channel_binding);
-    if let Some(password) = &secrets.password {
-        config.password(password);
-    }
-    let without_options = config.clone();
-    config.options(server.options_with(&session_settings::for_statements(server.writable)));
-    let pooled =
-        || LoginFailure { try_other_encryption: false, no_tls: false, error: sqlstate::pooler(&what).into() };
-    let (client, connection) = match config.connect_raw(socket, Preconnected(hash)).await {
-        Ok(connected) => connected,
-        Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) => {
-            // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
-            return Err(if login_succeeds(&secrets, &endpoint, &without_options).await {
-                pooled()
-            } else {
-                failed(e)
-            });
-        }
-        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
-            let mut pinned_only = without_options.clone();
-            pinned_only.options(session_settings::for_statements(server.writable));
-            let message = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
-            if !login_succeeds(&secrets, &endpoint, &pinned_only).await {
-                return Err(failed(e));
-            }
-            let error = sqlstate::options_refused(&what, &message, server).into();
-            return Err(LoginFailure { try_other_encryption: false, no_tls: false, error });
-        }
-        Err(e) => return Err(failed(e)),
-    };
-    let mut driver = JoinSet::new();
-    driver.spawn(async move {
-        if let Err(e) = connection.await {
-            tracing::debug!("the admin connection ended: {e}");
-        }
-    });
-    let first = format!(
-        "select pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
-           current_setting('server_version_num')::integer / 10000, current_setting('search_path') = 'pg_catalog',
-           current_setting('server_encoding'), {}",
-        session_settings::AFTER_LOGIN
-    );
-    let row = client.query_typed_one(&first, &[]).await.map_err(failed)?;
-    let (standby, read_only, version): (bool, bool, i32) = (row.get(0), row.get(1), row.get(2));
-    let (options_arrived, encoding): (bool, Encoding) = (row.get(3), Encoding::of(row.get(4)));
-    if !options_arrived {
-        return Err(pooled());
-    }
-    if standby && server.writable != Writable::NotRequired {
-        return Err(LoginFailure::outage(&endpoint, IS_STANDBY));
-    }
-    if read_only && server.writable == Writable::ReadWrite {
-        return Err(LoginFailure::outage(&endpoint, IS_READ_ONLY));
-    }
-    if read_only {
-        // A login trigger (PostgreSQL 17) can override the startup options.
-        client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
-    }
-    let version = u32::try_from(version).unwrap_or_default();
-    let primary = Primary::read(&client).await.map_err(failed)?;
-    let (server, inspect, checkpoints) = (server.clone(), Mutex::default(), Checkpoints::default());
-    let session = Session {
-        server,
-        endpoint,
-        client,
-        version,
-        encoding,
-        primary,
-        inspect,
-        checkpoints,
-        _driver: driver,
-    };
-    Ok(Admin(Arc::new(session)))
-}
-
-const IS_STANDBY: &str = "it is a standby, which takes no writes; set postgres.url to the primary, or \
-    to a comma-separated list of all hosts that may become the primary";
-const IS_READ_ONLY: &str = "its sessions are read only (default_transaction_read_only is on), but \
-    postgres.url has target_session_attrs=read-write";
-
-/// Whether a login succeeds.
-async fn login_succeeds(secrets: &Secrets, endpoint: &Endpoint, config: &tokio_postgres::Config) -> bool {
-    let Ok((socket, hash)) = endpoint.open(secrets.tls.as_ref()).await else { return false };
-    config.connect_raw(socket, Preconnected(hash)).await.is_ok()
-}
-
-/// The attempts to make for one address, in order: encrypted (true) or unencrypted.
-fn encryption_attempts(server: &Server, endpoint: &Endpoint) -> &'static [bool] {
-    match endpoint {
-        // As in libpq, a Unix socket is never encrypted.
-        Endpoint::Unix { .. } => &[false],
-        Endpoint::Tcp { .. } => server.ssl_mode.attempts(),
-    }
-}
-
-async fn addresses(server: &Server, host: &Host) -> Result<Vec<Endpoint>, Error> {
-    let tcp = |name: &str, address| Endpoint::Tcp { address, name: name.to_owned(), encrypted: false };
-    match host {
-        Host::Unix(folder, port) => Ok(vec![Endpoint::Unix { folder: folder.clone(), port: *port }]),
-        Host::Tcp(name, Some(ip), port) => Ok(vec![tcp(name, SocketAddr::new(*ip, *port))]),
-        Host::Tcp(name, None, port) => {
-            let looked_up = timeout(server.connect_timeout, tokio::net::lookup_host((name.as_str(), *port)));
-            match looked_up.await {
-                Ok(Ok(found)) => Ok(found.map(|address| tcp(name, address)).collect()),
-                Ok(Err(e)) => Err(Error::Outage(format!("look up {name}: {e}"))),
-                Err(_) => Err(Error::Outage(format!("look up {name}: no answer in time"))),
-            }
         }
     }
 }

@@ -26,7 +26,7 @@ impl Admin {
         };
         let outage =
             |why: &dyn std::fmt::Display| Error::Outage(format!("read the certificate of {name}: {why}"));
-        let secrets = server.secrets().await.map_err(|e| outage(&e))?;
+        let secrets = server.secrets(&self.0.endpoint).await.map_err(|e| outage(&e))?;
         let Some(config) = secrets.tls else { return Ok(Certificates::default()) };
         let handshake = async { encrypt(TcpStream::connect(address).await?, name, &config).await };
         let result =

@@ -125,6 +125,17 @@ pub(crate) fn for_statements(writable: Writable) -> String {
     options(EVERYWHERE.iter().chain(&STATEMENTS).chain(writes))
 }
 
+/// Begins a transaction with the settings of an SQL session, none of which outlasts the transaction.
+pub(crate) fn begin_with_local_settings() -> String {
+    let settings =
+        EVERYWHERE.iter().chain(&STATEMENTS).map(|(name, value, _)| format!("set local {name} = '{value}'"));
+    let after_login = AFTER_LOGIN.replace("false)", "true)");
+    format!(
+        "begin isolation level read committed read write; {}; select {after_login}",
+        settings.collect::<Vec<_>>().join("; ")
+    )
+}
+
 /// The startup options of a replication session on this major version.
 pub(crate) fn for_replication(version: u32) -> String {
     options(EVERYWHERE.iter().chain(&REPLICATION).chain((version >= 17).then_some(&STREAMED)))

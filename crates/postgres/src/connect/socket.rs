@@ -87,6 +87,9 @@ impl std::fmt::Display for Endpoint {
     }
 }
 
+/// The error text for a server that declines the `SSLRequest`.
+pub(crate) const NO_TLS: &str = "the server does not offer TLS";
+
 /// Length 8 and the code of an `SSLRequest` (PostgreSQL manual, "Message Formats").
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
@@ -107,10 +110,13 @@ pub(crate) async fn encrypt(
     name: &str,
     config: &Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    tcp.write_all(&SSL_REQUEST).await?;
-    // Read exactly one byte, so that any injected plaintext after it reaches the TLS layer and fails there.
-    if tcp.read_u8().await? != b'S' {
-        return Err(io::Error::other("the server does not offer TLS"));
+    // An ALPN protocol selects `sslnegotiation=direct`, which skips the request.
+    if config.alpn_protocols.is_empty() {
+        tcp.write_all(&SSL_REQUEST).await?;
+        // Read exactly one byte, so that any injected plaintext after it reaches the TLS layer and fails there.
+        if tcp.read_u8().await? != b'S' {
+            return Err(io::Error::other(NO_TLS));
+        }
     }
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(config.clone()).connect(name, tcp).await

@@ -177,7 +177,7 @@ fn advice(reason: Reason, operation: Operation, message: &str, server: &Server) 
     let role = quoted(&server.user);
     match reason {
         Reason::Password if !server.has_password() && !server.has_client_certificate() => (
-            "add the password to postgres.url (user:password@host), or set postgres.password_file".to_owned(),
+            "add the password to postgres.url (user:password@host), or use postgres.password_file or ~/.pgpass".to_owned(),
             Vec::new(),
         ),
         Reason::Password => (
@@ -185,8 +185,8 @@ fn advice(reason: Reason, operation: Operation, message: &str, server: &Server) 
                 "the password in postgres.url or postgres.password_file is wrong, or the name in the \
                  client certificate (sslcert) does not match the role"
             } else {
-                "the password in postgres.url or postgres.password_file is wrong or has expired (valid \
-                 until)"
+                "the password in postgres.url or postgres.password_file (or else PGPASSWORD or ~/.pgpass) \
+                 is wrong or has expired (valid until)"
             }
             .to_owned(),
             vec![format!("alter role {role} password '<the password that is configured>'")],
@@ -275,7 +275,7 @@ fn describe_missing_privilege(operation: Operation, role: &str) -> String {
         ),
         Operation::Operate => format!(
             "role {role} is not an operator; log in as one (--set postgres.url=… --set \
-             postgres.password_file=…), or grant it postrider_operator, which roles.sql sets up in each \
+             postgres.password_file=…), or grant it postrider_operator, which init --roles sets up in each \
              database"
         ),
         Operation::Create => {

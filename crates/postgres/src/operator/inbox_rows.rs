@@ -2,9 +2,8 @@
 
 use serde::Serialize;
 use tokio_postgres::Row;
-use tokio_postgres::types::{ToSql, Type};
 
-use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{Operation, split_sqlstate};
 use crate::error::Error;
 use crate::schema::RELATION;
@@ -111,7 +110,8 @@ impl Admin {
         let limit = limit.to_string();
         let parameters =
             [filter.consumer.as_deref(), filter.message_id.as_deref(), Some(completed), Some(&limit)];
-        let rows = self.inbox("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
+        let rows =
+            self.query_nullable("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
         Ok(rows.iter().map(row).collect())
     }
 
@@ -130,7 +130,8 @@ impl Admin {
              order by source limit 100"
         );
         let parameters = [Some(consumer), Some(message_id), source];
-        let rows = self.inbox("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
+        let rows =
+            self.query_nullable("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
         let record = |found: &Row| InboxRecord {
             row: row(found),
             content_sha256: found.get(10),
@@ -154,19 +155,6 @@ impl Admin {
         let deleted =
             self.query("discard a row of the inbox", Operation::DeleteInbox, DISCARD, &parameters).await?;
         Ok(!deleted.is_empty())
-    }
-
-    /// Runs a query with nullable text parameters.
-    pub(crate) async fn inbox(
-        &self,
-        what: &str,
-        operation: Operation,
-        statement: &str,
-        parameters: &[Option<&str>],
-    ) -> Result<Vec<Row>, Error> {
-        let typed: Vec<(&(dyn ToSql + Sync), Type)> =
-            parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
-        self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.query_typed(statement, &typed)).await
     }
 }
 

@@ -50,7 +50,7 @@ impl Admin {
     pub async fn inbox_prunable(&self, rows: &Prunable) -> Result<u64, Error> {
         let statement = if rows.failed { COUNT_FAILED } else { COUNT };
         let counted = self
-            .inbox(
+            .query_nullable(
                 "count inbox rows",
                 Operation::ReadInbox,
                 statement,
@@ -65,7 +65,7 @@ impl Admin {
         let (statement, operation) =
             if rows.failed { (PRUNE_FAILED, Operation::DeleteInbox) } else { (PRUNE, Operation::CallInbox) };
         let pruned = self
-            .inbox(
+            .query_nullable(
                 "prune the inbox",
                 operation,
                 statement,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
+use crate::connect::session_settings::begin_with_local_settings;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::fatal;
@@ -46,7 +47,7 @@ impl Admin {
 
     /// Runs all pending steps, or none.
     pub(super) async fn apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
-        self.batch("start the installation", Operation::Create, "begin").await?;
+        self.batch("start the installation", Operation::Create, &begin_with_local_settings()).await?;
         for step in plan.iter().filter(|step| !step.present) {
             let (what, sql) = (format!("create the {}", step.object), format!("{LOCK}; {}", step.sql));
             let result = self.0.client.batch_execute(&sql);

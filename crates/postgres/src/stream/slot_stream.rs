@@ -290,7 +290,7 @@ pub(crate) async fn connect(
     report_every: Duration,
 ) -> Result<Opened, PgWireError> {
     let server = &admin.0.server;
-    let secrets = server.secrets().await.map_err(|e| PgWireError::Tls(e.to_string()))?;
+    let secrets = server.secrets(&admin.0.endpoint).await.map_err(|e| PgWireError::Tls(e.to_string()))?;
     let password = secrets.password.unwrap_or_default();
     let (host, port, proxy) = match &admin.0.endpoint {
         endpoint if endpoint.encrypted() => {

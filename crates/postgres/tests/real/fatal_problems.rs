@@ -238,10 +238,10 @@ async fn logins_that_fail() -> Result<()> {
     let env = TestEnv::ready_on(&server, "logins").await?;
     let login = async |url: &str| expect_fatal(Admin::connect(&Server::parse(url)?).await);
 
-    let problem = login(&server.url(RELAY, "wrong", "logins")).await?;
+    let problem = login(&server.url(RELAY, "hunter2", "logins")).await?;
     assert_eq!(problem.reason, Reason::Password, "{problem}");
     assert_eq!(problem.cure, ["alter role postrider_relay password '<the password that is configured>'"]);
-    assert!(!problem.to_string().contains("wrong"), "{problem}");
+    assert!(!problem.to_string().contains("hunter2"), "{problem}");
 
     let without = server.url(RELAY, "", "logins").replace(":@", "@");
     assert_eq!(login(&without).await?.reason, Reason::Password);

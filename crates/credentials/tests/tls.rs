@@ -3,13 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use postrider_credentials::libpq::{Settings, TlsSettings};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-
-use super::{SslMode, TlsSettings};
 
 /// A temporary folder of PEM files, removed on drop.
 struct Files(PathBuf);
@@ -92,8 +91,10 @@ async fn handshake(settings: &TlsSettings, acceptor: &TlsAcceptor, name: &str) -
     server.map_err(|e| e.to_string())
 }
 
-fn settings(mode: SslMode, root: Option<&str>) -> TlsSettings {
-    TlsSettings { mode, root: root.map(str::to_owned), ..TlsSettings::default() }
+fn settings(mode: &str, root: Option<&str>) -> TlsSettings {
+    Settings::parse(&format!("user=u sslmode={mode} sslrootcert='{}'", root.unwrap_or_default()))
+        .expect("valid settings")
+        .tls
 }
 
 #[tokio::test]
@@ -105,15 +106,15 @@ async fn each_mode_verifies_what_libpq_verifies() {
     let (certificate, key) = signed("db.example", &Issuer::new(params, key));
     let server = server(&certificate, &key, None);
     let cases = [
-        (SslMode::VerifyFull, Some(&root), "db.example", true),
-        (SslMode::VerifyFull, Some(&root), "elsewhere.example", false),
-        (SslMode::VerifyFull, Some(&other), "db.example", false),
-        (SslMode::VerifyCa, Some(&root), "elsewhere.example", true),
-        (SslMode::VerifyCa, Some(&other), "db.example", false),
-        (SslMode::Require, Some(&root), "elsewhere.example", true),
-        (SslMode::Require, Some(&other), "db.example", false),
-        (SslMode::Require, None, "elsewhere.example", true),
-        (SslMode::Prefer, None, "elsewhere.example", true),
+        ("verify-full", Some(&root), "db.example", true),
+        ("verify-full", Some(&root), "elsewhere.example", false),
+        ("verify-full", Some(&other), "db.example", false),
+        ("verify-ca", Some(&root), "elsewhere.example", true),
+        ("verify-ca", Some(&other), "db.example", false),
+        ("require", Some(&root), "elsewhere.example", true),
+        ("require", Some(&other), "db.example", false),
+        ("require", None, "elsewhere.example", true),
+        ("prefer", None, "elsewhere.example", true),
     ];
     for (mode, root, name, trusted) in cases {
         let result = handshake(&settings(mode, root.map(String::as_str)), &server, name).await;
@@ -130,10 +131,10 @@ async fn a_self_signed_certificate_is_trusted_only_if_it_is_a_root() {
     let twin = files.write("twin.crt", &authority("db.example").2);
     let server = server(&pem, &key, None);
     for (mode, root, name, trusted) in [
-        (SslMode::VerifyFull, &root, "db.example", true),
-        (SslMode::VerifyFull, &root, "elsewhere.example", false),
-        (SslMode::VerifyCa, &root, "elsewhere.example", true),
-        (SslMode::VerifyCa, &twin, "db.example", false),
+        ("verify-full", &root, "db.example", true),
+        ("verify-full", &root, "elsewhere.example", false),
+        ("verify-ca", &root, "elsewhere.example", true),
+        ("verify-ca", &twin, "db.example", false),
     ] {
         let result = handshake(&settings(mode, Some(root)), &server, name).await;
         assert_eq!(result.is_ok(), trusted, "{mode:?} {root} {name}: {result:?}");
@@ -149,14 +150,13 @@ async fn the_client_certificate_is_presented() {
     let (certificate, key) = signed("db.example", &issuer);
     let server = server(&certificate, &key, Some(&pem));
     let (client, client_key) = signed("postrider_relay", &issuer);
-    let without = settings(SslMode::VerifyFull, Some(&root));
+    let without = settings("verify-full", Some(&root));
     assert!(handshake(&without, &server, "db.example").await.is_err());
-    let with = TlsSettings {
-        certificate: Some(files.write("client.crt", &client)),
-        key: Some(files.write("client.key", &client_key.serialize_pem())),
-        ..settings(SslMode::VerifyFull, Some(&root))
-    };
+    let certificate = files.write("client.crt", &client);
+    let with_key =
+        |key: &str| settings(&format!("verify-full sslcert='{certificate}' sslkey='{key}'"), Some(&root));
+    let with = with_key(&files.write("client.key", &client_key.serialize_pem()));
     assert_eq!(handshake(&with, &server, "db.example").await, Ok(()));
-    let no_key = TlsSettings { key: Some(root.clone()), ..with };
+    let no_key = with_key(&root);
     assert!(no_key.client_config().is_err());
 }

@@ -1,0 +1,246 @@
+//! Logs in to one host: tries its addresses and encryption modes, and checks the resulting session.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use postrider_credentials::libpq::warn_unencrypted;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::error::SqlState;
+
+use super::admin::{Admin, Session};
+use super::channel_binding::Preconnected;
+use super::encoding::Encoding;
+use super::server::{Host, Secrets, Server, Writable};
+use super::session_settings;
+use super::socket::{Endpoint, NO_TLS, SocketError};
+use super::sqlstate::{self, Operation, chain};
+use super::timeline::Primary;
+use crate::checkpoint::Checkpoints;
+use crate::error::Error;
+
+impl Admin {
+    /// Tries each address of one host.
+    pub(super) async fn connect_host(server: &Server, host: &Host) -> Result<Admin, Error> {
+        let mut last = Error::Outage(format!("connect to {host}: it has no address"));
+        for endpoint in addresses(server, host).await? {
+            for (attempt, &encrypted) in encryption_attempts(server, &endpoint).iter().enumerate() {
+                let endpoint = endpoint.clone().with_tls(encrypted);
+                let login = timeout(server.connect_timeout, login(server, endpoint.clone())).await;
+                match login.unwrap_or_else(|_| Err(LoginFailure::outage(&endpoint, "no answer in time"))) {
+                    Ok(admin) => {
+                        if attempt > 0 && !encrypted {
+                            warn_about_fallback(&endpoint, &last);
+                        }
+                        return Ok(admin);
+                    }
+                    Err(failed) => {
+                        let retry = failed.try_other_encryption;
+                        if !failed.no_tls || matches!(last, Error::Outage(_)) {
+                            last = failed.error;
+                        }
+                        if !retry {
+                            break;
+                        }
+                    }
+                }
+            }
+            if matches!(last, Error::Stop(_)) {
+                break;
+            }
+        }
+        Err(last)
+    }
+
+    /// Opens another connection to the same address, with the same encryption.
+    pub(crate) async fn second_connection(&self) -> Result<Admin, Error> {
+        let Session { server, endpoint, .. } = &*self.0;
+        match timeout(server.connect_timeout, login(server, endpoint.clone())).await {
+            Ok(Ok(admin)) => Ok(admin),
+            Ok(Err(failed)) => Err(failed.error),
+            Err(_) => Err(LoginFailure::outage(endpoint, "no answer in time").error),
+        }
+    }
+}
+
+/// Warns that the encrypted attempt failed with `error`. A loopback server without TLS is not worth a warning.
+fn warn_about_fallback(endpoint: &Endpoint, error: &Error) {
+    let cause = match error {
+        Error::Stop(problem) => problem.what.clone(),
+        other => other.to_string(),
+    };
+    let is_loopback = matches!(endpoint, Endpoint::Tcp { address, .. } if address.ip().is_loopback());
+    if !(is_loopback && cause.ends_with(NO_TLS)) {
+        warn_unencrypted(&endpoint.to_string(), &cause);
+    }
+}
+
+/// A login that did not succeed.
+struct LoginFailure {
+    error: Error,
+    /// Whether `sslmode=allow` or `prefer` should retry with the opposite encryption.
+    try_other_encryption: bool,
+    /// Whether TLS could not be established. An error from the unencrypted attempt is then more informative.
+    no_tls: bool,
+}
+
+impl LoginFailure {
+    fn outage(endpoint: &Endpoint, why: &str) -> LoginFailure {
+        let error = Error::Outage(format!("connect to {endpoint}: {why}"));
+        LoginFailure { error, try_other_encryption: false, no_tls: false }
+    }
+}
+
+/// Connects to one endpoint, logs in, and checks that the server accepts writes.
+async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailure> {
+    let secrets =
+        server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, &e.to_string()))?;
+    let (socket, hash) = match endpoint.open(secrets.tls.as_ref()).await {
+        Ok(opened) => opened,
+        Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, &e.to_string())),
+        Err(SocketError::Tls(e)) => {
+            let why = format!("encrypt the session: {}", chain(&e));
+            return Err(LoginFailure {
+                try_other_encryption: true,
+                no_tls: true,
+                ..LoginFailure::outage(&endpoint, &why)
+            });
+        }
+    };
+    let what = format!("connect to {endpoint} as {}", server.user);
+    let failed = |e: tokio_postgres::Error| LoginFailure {
+        // pg_hba.conf can treat encrypted and unencrypted connections differently.
+        try_other_encryption: e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
+        no_tls: false,
+        error: sqlstate::sql(&what, Operation::Connect, &e, server),
+    };
+    let mut config = client_config(server, &secrets);
+    let without_options = config.clone();
+    if !server.pooler_allowed {
+        config.options(server.options_with(&session_settings::for_statements(server.writable)));
+    } else if let Some(options) = &server.options {
+        config.options(options);
+    }
+    let pooled =
+        || LoginFailure { try_other_encryption: false, no_tls: false, error: sqlstate::pooler(&what).into() };
+    let (client, connection) = match config.connect_raw(socket, Preconnected(hash)).await {
+        Ok(connected) => connected,
+        Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) && !server.pooler_allowed => {
+            // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
+            return Err(if login_succeeds(&secrets, &endpoint, &without_options).await {
+                pooled()
+            } else {
+                failed(e)
+            });
+        }
+        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
+            let mut pinned_only = without_options.clone();
+            pinned_only.options(session_settings::for_statements(server.writable));
+            let message = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
+            if !login_succeeds(&secrets, &endpoint, &pinned_only).await {
+                return Err(failed(e));
+            }
+            let error = sqlstate::options_refused(&what, &message, server).into();
+            return Err(LoginFailure { try_other_encryption: false, no_tls: false, error });
+        }
+        Err(e) => return Err(failed(e)),
+    };
+    let mut driver = JoinSet::new();
+    driver.spawn(async move {
+        if let Err(e) = connection.await {
+            tracing::debug!("the admin connection ended: {e}");
+        }
+    });
+    let first = format!(
+        "select pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
+           current_setting('server_version_num')::integer / 10000, current_setting('search_path') = 'pg_catalog',
+           current_setting('server_encoding'), {}",
+        if server.pooler_allowed { "null" } else { session_settings::AFTER_LOGIN }
+    );
+    let row = client.query_typed_one(&first, &[]).await.map_err(failed)?;
+    let (standby, read_only, version): (bool, bool, i32) = (row.get(0), row.get(1), row.get(2));
+    let (options_arrived, encoding): (bool, Encoding) = (row.get(3), Encoding::of(row.get(4)));
+    if !options_arrived && !server.pooler_allowed {
+        return Err(pooled());
+    }
+    if standby && server.writable != Writable::NotRequired {
+        return Err(LoginFailure::outage(&endpoint, IS_STANDBY));
+    }
+    if read_only && server.writable == Writable::ReadWrite {
+        return Err(LoginFailure::outage(&endpoint, IS_READ_ONLY));
+    }
+    if read_only && !server.pooler_allowed {
+        // A login trigger (PostgreSQL 17) can override the startup options.
+        client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
+    }
+    let version = u32::try_from(version).unwrap_or_default();
+    let primary = Primary::read(&client).await.map_err(failed)?;
+    let (server, inspect, checkpoints) = (server.clone(), Mutex::default(), Checkpoints::default());
+    let session = Session {
+        server,
+        endpoint,
+        client,
+        version,
+        encoding,
+        primary,
+        inspect,
+        checkpoints,
+        _driver: driver,
+    };
+    Ok(Admin(Arc::new(session)))
+}
+
+fn client_config(server: &Server, secrets: &Secrets) -> tokio_postgres::Config {
+    let mut config = tokio_postgres::Config::new();
+    config
+        .user(&server.user)
+        .dbname(&server.database)
+        .application_name(&server.application_name)
+        // TLS is already set up if it is wanted. These two settings make tokio-postgres skip its own
+        // negotiation.
+        .ssl_mode(SslMode::Require)
+        .ssl_negotiation(SslNegotiation::Direct)
+        .channel_binding(server.channel_binding);
+    if let Some(password) = &secrets.password {
+        config.password(password);
+    }
+    config
+}
+
+const IS_STANDBY: &str = "it is a standby, which takes no writes; set postgres.url to the primary, or \
+    to a comma-separated list of all hosts that may become the primary";
+const IS_READ_ONLY: &str = "its sessions are read only (default_transaction_read_only is on), but \
+    postgres.url has target_session_attrs=read-write";
+
+/// Whether a login succeeds.
+async fn login_succeeds(secrets: &Secrets, endpoint: &Endpoint, config: &tokio_postgres::Config) -> bool {
+    let Ok((socket, hash)) = endpoint.open(secrets.tls.as_ref()).await else { return false };
+    config.connect_raw(socket, Preconnected(hash)).await.is_ok()
+}
+
+/// The attempts to make for one address, in order: encrypted (true) or unencrypted.
+fn encryption_attempts(server: &Server, endpoint: &Endpoint) -> &'static [bool] {
+    match endpoint {
+        // As in libpq, a Unix socket is never encrypted.
+        Endpoint::Unix { .. } => &[false],
+        Endpoint::Tcp { .. } => server.ssl_mode().attempts(),
+    }
+}
+
+async fn addresses(server: &Server, host: &Host) -> Result<Vec<Endpoint>, Error> {
+    let tcp = |name: &str, address| Endpoint::Tcp { address, name: name.to_owned(), encrypted: false };
+    match host {
+        Host::Unix(folder, port) => Ok(vec![Endpoint::Unix { folder: folder.clone(), port: *port }]),
+        Host::Tcp(name, Some(ip), port) => Ok(vec![tcp(name, SocketAddr::new(*ip, *port))]),
+        Host::Tcp(name, None, port) => {
+            let looked_up = timeout(server.connect_timeout, tokio::net::lookup_host((name.as_str(), *port)));
+            match looked_up.await {
+                Ok(Ok(found)) => Ok(found.map(|address| tcp(name, address)).collect()),
+                Ok(Err(e)) => Err(Error::Outage(format!("look up {name}: {e}"))),
+                Err(_) => Err(Error::Outage(format!("look up {name}: no answer in time"))),
+            }
+        }
+    }
+}
