@@ -4,6 +4,7 @@ mod inbox;
 mod parked;
 mod prune;
 mod quarantine;
+mod queue;
 mod replay;
 mod tail;
 
@@ -19,6 +20,7 @@ pub(crate) use inbox::Inbox;
 pub(crate) use parked::{ActionArgs, Parked, Selection};
 pub(crate) use prune::Prune;
 pub(crate) use quarantine::{ListArgs, Quarantine, RequestArgs};
+pub(crate) use queue::{DeclareArgs, Queue};
 pub(crate) use replay::{Recover, Replay};
 pub(crate) use tail::{Status, Tail};
 
@@ -69,6 +71,9 @@ pub(crate) enum Command {
     /// Inspect, retry or discard messages in a consumer's parking queue
     #[command(subcommand)]
     Parked(Parked),
+    /// Create queues for a consumer
+    #[command(subcommand)]
+    Queue(Queue),
     /// Delete old outbox rows whose events have been delivered
     Prune(Prune),
     /// Print the effective configuration with passwords masked

@@ -87,6 +87,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Quarantine(quarantine) => commands::quarantine(&loaded.config, &quarantine).await,
         Command::Inbox(inbox) => commands::inbox(&loaded.config, &inbox).await,
         Command::Parked(parked) => commands::parked(&loaded.config, &parked).await,
+        Command::Queue(queue) => commands::queue(&loaded.config, &queue).await,
         Command::Prune(prune) => commands::prune(&loaded.config, &prune).await,
         Command::Doctor(how) => Box::pin(commands::doctor(&loaded.config, how)).await,
         Command::Status(status) if status.live => commands::live(&loaded.config).await,

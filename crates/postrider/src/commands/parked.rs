@@ -44,16 +44,12 @@ pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<
     }
 }
 
-/// The delivery count at which to warn about the delivery limit of quorum queues.
-const DELIVERY_COUNT_WARNING: i64 = 10;
-
 /// Reads the selected messages from a parking queue.
 struct QueueReader<'a> {
     queue: ParkingQueue,
     selection: &'a Selection,
     read: u32,
     found: u32,
-    deliveries: i64,
 }
 
 impl<'a> QueueReader<'a> {
@@ -63,14 +59,14 @@ impl<'a> QueueReader<'a> {
             ..build::publisher(config)?
         };
         let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, selection.limit)).await?;
-        Ok(Self { queue, selection, read: 0, found: 0, deliveries: 0 })
+        Ok(Self { queue, selection, read: 0, found: 0 })
     }
 
     /// Returns the next message that matches the selection.
     async fn next(&mut self) -> anyhow::Result<Option<ParkedMessage>> {
         while let Some(message) = self.queue.next().await? {
             self.read += 1;
-            self.deliveries = self.deliveries.max(message.deliveries().unwrap_or(0));
+
             let ids = &self.selection.id;
             if ids.is_empty() || ids.iter().any(|id| message.message_id() == Some(id)) {
                 self.found += 1;
@@ -82,7 +78,7 @@ impl<'a> QueueReader<'a> {
 
     /// Requeues the unacknowledged messages and prints any warnings.
     async fn close(self) -> anyhow::Result<()> {
-        let Self { queue, read, deliveries, .. } = self;
+        let Self { queue, read, .. } = self;
         let waiting = queue.waiting();
         queue.close().await?;
         if waiting > read {
@@ -90,12 +86,7 @@ impl<'a> QueueReader<'a> {
                 "postrider: read the first {read} of {waiting} messages; raise --limit to read more"
             ));
         }
-        if deliveries >= DELIVERY_COUNT_WARNING {
-            table::print_stderr(&format!(
-                "postrider: a message has been delivered {deliveries} times, including reads by this \
-                 command; the queue drops it at its x-delivery-limit (20 by default since RabbitMQ 4.0)"
-            ));
-        }
+
         Ok(())
     }
 }

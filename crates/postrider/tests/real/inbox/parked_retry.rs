@@ -116,14 +116,12 @@ mod versioned {
         let ids: Vec<String> = (0..40).map(|number| format!("E-{number}")).collect();
         let messages = ids.iter().map(|id| test_message(id)).collect();
         publish(consumer.parking.url(), "", consumer.parking.name(), messages).await?;
-        for _ in 0..10 {
+        for _ in 0..21 {
             let some = consumer.call("list --limit 15", 0).await?;
             ensure!(some.stdout.lines().count() == 16, "{some}");
             ensure!(some.stderr.contains("the first 15 of 40 messages"), "{some}");
-            ensure!(!some.stderr.contains("x-delivery-limit"), "{some}");
         }
-        let warned = consumer.call("list --limit 15", 0).await?;
-        ensure!(warned.stderr.contains("has been delivered 10 times"), "{warned}");
+
         ensure!(consumer.listed().await? == ids);
         // Discarding from the middle of the queue keeps the order of the remaining messages.
         consumer.call("discard --id E-7 --id E-20 --unmarked --yes", 0).await?;

@@ -1,0 +1,75 @@
+//! `postrider queue declare`: creates a consumer's queues and bindings.
+
+use std::num::NonZeroU16;
+use std::process::ExitCode;
+
+use postrider_rabbitmq::{
+    Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
+};
+use serde_json::{Value, json};
+
+use crate::cli::{DeclareArgs, Queue};
+use crate::config::{Config, ConfigError, build};
+use crate::output::table;
+
+pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Result<ExitCode> {
+    let mut settings = build::publisher(config)?;
+    "postrider queue".clone_into(&mut settings.connection_name);
+    if let Some(exchange) = &args.exchange {
+        settings.exchange.clone_from(exchange);
+    }
+    if settings.exchange.is_empty() {
+        let message = "bind the queue: rabbitmq.exchange is empty or a template; give --exchange";
+        return Err(ConfigError(message.to_owned()).into());
+    }
+    let topology = Topology {
+        queue: args.name.clone(),
+        patterns: args.bind.clone(),
+        partitions: partitions(config, args)?,
+    };
+    let declarations = match Box::pin(declare_topology(&settings, &topology, args.dry_run)).await {
+        Err(TopologyError::Invalid(message)) => return Err(ConfigError(message).into()),
+        result => result?,
+    };
+    let results =
+        declarations.iter().map(|Declaration { object, existed }| (object, state(*existed, args.dry_run)));
+    if args.output.json {
+        return table::print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
+    }
+    for (object, state) in results {
+        table::print(&format!("{object}: {state}\n"))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn partitions(config: &Config, args: &DeclareArgs) -> Result<Option<Partitions>, ConfigError> {
+    let Some(count) = args.partitions.and_then(NonZeroU16::new) else { return Ok(None) };
+    // RabbitMQ sends all messages that lack the header to the same partition.
+    let default = config.message.own_headers.then(|| "aggregate_id".to_owned());
+    let hash_header = args.hash_header.clone().or(default).ok_or_else(|| {
+        ConfigError(
+            "partition by aggregate: with message.own_headers = false, messages have no aggregate_id header; \
+             give --hash-header with a header that identifies the aggregate".to_owned())
+    })?;
+    Ok(Some(Partitions { count, hash_header }))
+}
+
+fn state(existed: Option<bool>, dry_run: bool) -> &'static str {
+    match (existed, dry_run) {
+        (Some(true), _) => "present",
+        (Some(false), false) => "created",
+        (Some(false), true) => "would create",
+        (None, false) => "bound",
+        (None, true) => "would bind",
+    }
+}
+
+fn to_json(object: &TopologyObject, state: &str) -> Value {
+    match object {
+        TopologyObject::Exchange { name, .. } => json!({ "kind": "exchange", "name": name, "state": state }),
+        TopologyObject::Queue { name, .. } => json!({ "kind": "queue", "name": name, "state": state }),
+        TopologyObject::Binding { source, destination, key, .. } => {
+            json!({ "kind": "binding", "source": source, "name": destination, "key": key, "state": state })
+        }
+    }
+}
