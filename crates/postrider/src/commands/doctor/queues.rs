@@ -4,6 +4,7 @@ mod loss;
 mod members;
 mod policy;
 mod rejects;
+mod settings;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -24,8 +25,6 @@ use policy::Policy;
 
 /// The total time to wait for queue statistics, which RabbitMQ refreshes every five seconds.
 const STATISTICS_TIMEOUT: Duration = Duration::from_secs(8);
-/// The maximum number of exchanges and queues to visit.
-const OBJECTS_MAX: usize = 200;
 
 #[derive(Deserialize)]
 struct Overview {
@@ -68,18 +67,6 @@ struct Queue {
     leader: Option<String>,
 }
 
-impl Queue {
-    /// Looks up a setting in the queue's arguments, then in its effective policy.
-    fn setting(&self, key: &str) -> Option<&Value> {
-        let policy = || self.effective_policy_definition.as_ref()?.get(key);
-        self.arguments.get(&format!("x-{key}")).or_else(policy)
-    }
-
-    fn is_quorum(&self) -> bool {
-        self.kind == "quorum"
-    }
-}
-
 /// Checks every queue reachable from `exchange`, following exchange-to-exchange bindings.
 ///
 /// `unrouted` is the level to report if there is no such queue.
@@ -102,6 +89,10 @@ pub(super) async fn check(
     let (mut checked, deadline) = (Vec::new(), Instant::now() + STATISTICS_TIMEOUT);
     for name in names.unwrap_or_default() {
         let Some(queue) = fetch_queue(management, vhost, &name, deadline).await? else { continue };
+        // A stream keeps messages by retention, whether or not they were read, and has no dead-lettering.
+        if queue.kind == "stream" {
+            continue;
+        }
         if queue.effective_policy_definition.is_none() {
             findings.push(without_statistics(vhost, &name));
             continue;
@@ -117,6 +108,7 @@ pub(super) async fn check(
             None => policy,
         };
         findings.extend(check_queue(&queue, loss, vhost));
+        findings.extend(check_dead_letters(management, vhost, &queue).await?);
         checked.push((queue, policy));
     }
     findings.extend(members::check(checked.iter().map(|(queue, _)| queue)));
@@ -150,6 +142,52 @@ fn check_queue(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
         .fix(definitions::import(&json!({"queues": [definitions::queue(vhost, name)]})));
     findings.push(finding);
     findings
+}
+
+/// Reports a dead-letter exchange that does not exist or leads to no queue.
+async fn check_dead_letters(
+    management: &Management,
+    vhost: &str,
+    queue: &Queue,
+) -> anyhow::Result<Option<Finding>> {
+    let text = |key| queue.setting(key).and_then(Value::as_str);
+    let (problem, missing) = match (text("dead-letter-exchange"), text("dead-letter-routing-key")) {
+        (None, _) | (Some(""), None) => return Ok(None),
+        (Some(""), Some(target)) => {
+            if management.get::<Value>(&["queues", vhost, target]).await?.is_some() {
+                return Ok(None);
+            }
+            (
+                format!("the queue {target:?}, which does not exist"),
+                json!({"queues": [definitions::queue(vhost, target)]}),
+            )
+        }
+        (Some(exchange), key) => {
+            let problem = match queues(management, vhost, exchange).await? {
+                None => "does not exist",
+                Some(queues) if queues.is_empty() => "has no queue bound",
+                Some(_) => return Ok(None),
+            };
+            let mut binding = definitions::binding(vhost, exchange, rejects::DEAD_LETTERS);
+            binding["routing_key"] = json!(key.unwrap_or("#"));
+            let missing = json!({
+                "exchanges": [definitions::exchange(vhost, exchange, "fanout")],
+                "queues": [definitions::queue(vhost, rejects::DEAD_LETTERS)],
+                "bindings": [binding],
+            });
+            (format!("the exchange {exchange:?}, which {problem}"), missing)
+        }
+    };
+    let what = format!("the queue {:?} sends dead letters to {problem}", queue.name);
+    let why = if text("dead-letter-strategy") == Some("at-least-once") && queue.rejects_when_full() {
+        "they accumulate in the queue, where no consumer can read them"
+    } else {
+        "the broker drops messages that expire, overflow, are rejected or reach the delivery limit"
+    };
+    Ok(Some(
+        Finding::new(Code::QueueDrops, Side::Broker, Level::Warning, what, why)
+            .fix(definitions::import(&missing)),
+    ))
 }
 
 fn unbound(vhost: &str, exchange: &str, level: Level) -> Finding {
@@ -198,7 +236,7 @@ async fn bound_queues(
     exchange: &str,
 ) -> anyhow::Result<BTreeSet<String>> {
     let (mut exchanges, mut at, mut queues) = (vec![exchange.to_owned()], 0, BTreeSet::new());
-    while at < exchanges.len() && at + queues.len() < OBJECTS_MAX {
+    while at < exchanges.len() {
         let path = ["exchanges", vhost, &exchanges[at], "bindings", "source"];
         for Binding { destination, destination_type } in
             management.get::<Vec<Binding>>(&path).await?.unwrap_or_default()
@@ -223,7 +261,9 @@ async fn fetch_queue(
 ) -> anyhow::Result<Option<Queue>> {
     loop {
         let found = management.get::<Queue>(&["queues", vhost, name]).await?;
-        let complete = found.as_ref().is_none_or(|queue| queue.effective_policy_definition.is_some());
+        let complete = found
+            .as_ref()
+            .is_none_or(|queue| queue.kind == "stream" || queue.effective_policy_definition.is_some());
         if complete || Instant::now() > deadline {
             return Ok(found);
         }

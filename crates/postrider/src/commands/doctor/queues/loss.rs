@@ -2,7 +2,7 @@
 //!
 //! The broker confirms these messages first, so the relay cannot notice the loss.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Queue;
 use super::policy::Policy;
@@ -13,6 +13,8 @@ use crate::commands::doctor::definitions::quoted;
 pub(super) struct Loss {
     /// The queue has no dead-letter exchange.
     permanent: bool,
+    /// The queue drops its oldest messages when it is full.
+    drops_head: bool,
     pub(super) what: String,
     pub(super) source: Source,
 }
@@ -30,26 +32,32 @@ impl Loss {
     pub(super) fn of(queue: &Queue, user_policy: Option<Policy>) -> Option<Self> {
         let has = |key: &str| queue.setting(key).is_some();
         let dead_letters = has("dead-letter-exchange");
-        let overflow = queue.setting("overflow").and_then(Value::as_str);
-        let drops = !overflow.is_some_and(|overflow| overflow.starts_with("reject-publish"));
+        let drops = !queue.rejects_when_full();
         let limits = ["max-length", "max-length-bytes"].into_iter().filter(|_| drops);
         let lost = limits.chain(["message-ttl"]).filter(|_| !dead_letters);
         // The messages of an expired queue are not dead-lettered (RabbitMQ manual, "Time-to-Live and
         // Expiration").
         let key = lost.chain(["expires"]).find(|key| has(key))?;
-        let policy = |key: &str| queue.effective_policy_definition.as_ref()?.get(key);
-        let value = policy(key).or_else(|| queue.setting(key))?;
+        let value = queue.setting(key)?;
         let what = match key {
             "message-ttl" => format!("drops messages that are older than {value} ms"),
             "expires" => format!("is deleted when nobody has used it for {value} ms"),
+            _ if queue.setting("overflow").is_some_and(|mode| mode == "reject-publish-dlx") => format!(
+                "drops its oldest messages when it is full ({key} {value}; quorum queues treat overflow \
+                 reject-publish-dlx as drop-head)"
+            ),
             _ => format!("drops its oldest messages when it is full ({key} {value}, overflow drop-head)"),
         };
+        let drops_head = drops && (has("max-length") || has("max-length-bytes"));
+        // An explicit overflow mode is what has to change, wherever the length limit comes from.
+        let key = if key.starts_with("max-length") && has("overflow") { "overflow" } else { key };
         let source = match (user_policy, &queue.operator_policy) {
+            _ if !queue.is_set_by_policy(key) => Source::Argument(key),
             (Some(policy), _) if policy.definition.contains_key(key) => Source::Policy(policy),
-            (_, Some(name)) if policy(key).is_some() => Source::OperatorPolicy(name.clone()),
+            (_, Some(name)) => Source::OperatorPolicy(name.clone()),
             _ => Source::Argument(key),
         };
-        Some(Self { permanent: !dead_letters, what, source })
+        Some(Self { permanent: !dead_letters, drops_head, what, source })
     }
 
     /// Returns the policy with all its lossy settings corrected, or `None` if the cause is not a user policy.
@@ -59,10 +67,7 @@ impl Loss {
         definition.remove("expires");
         if self.permanent {
             definition.remove("message-ttl");
-            let rejects = definition.get("overflow").and_then(Value::as_str);
-            if definition.keys().any(|key| key.starts_with("max-length"))
-                && !rejects.is_some_and(|overflow| overflow.starts_with("reject-publish"))
-            {
+            if self.drops_head {
                 definition.insert("overflow".to_owned(), json!("reject-publish"));
             }
         }
@@ -76,6 +81,9 @@ impl Loss {
             Source::OperatorPolicy(name) => {
                 format!("rabbitmqctl clear_operator_policy --vhost {} {}", quoted(vhost), quoted(name))
             }
+            Source::Argument("overflow") => format!(
+                "delete the queue {queue:?} once it is empty, and declare it with x-overflow=reject-publish"
+            ),
             Source::Argument(key) => {
                 format!("delete the queue {queue:?} once it is empty, and declare it without x-{key}")
             }
@@ -95,6 +103,8 @@ impl std::fmt::Display for Source {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     /// `expected` is the source of the setting and the suggested fix.

@@ -3,28 +3,28 @@
 use serde_json::{Map, Value, json};
 
 use super::policy::Policy;
+use super::settings::DEFAULT_DELIVERY_LIMIT;
 use super::{Finding, Level, Queue};
 use crate::commands::doctor::definitions;
 use crate::commands::doctor::list::Code;
 use crate::http::metrics::Side;
 
 /// The name of the dead-letter exchange and queue in the suggested fix.
-const DEAD_LETTERS: &str = "dead-letters";
-/// The default delivery limit of quorum queues since RabbitMQ 4.0.
-const DEFAULT_DELIVERY_LIMIT: i64 = 20;
+pub(super) const DEAD_LETTERS: &str = "dead-letters";
 
 /// Returns one finding per problem, listing all affected queues.
 ///
 /// Each queue is paired with its user policy. `version` is the broker's major version.
 pub(super) fn check(queues: &[(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<Finding> {
-    let limited = |queue: &Queue| limit(queue, version).is_some();
+    let limited = |queue: &Queue| queue.delivery_limit(version).is_some();
     let dead_letters = |queue: &Queue| queue.setting("dead-letter-exchange").is_some();
+    let opted_out = |queue: &Queue| queue.setting("delivery-limit").is_some();
     let (mut dropping, mut unprotected) = (Vec::new(), Vec::new());
     for entry in queues {
         let queue = &entry.0;
         if !dead_letters(queue) && limited(queue) {
             dropping.push(entry);
-        } else if !dead_letters(queue) || (queue.is_quorum() && !limited(queue)) {
+        } else if !dead_letters(queue) || (queue.is_quorum() && !limited(queue) && !opted_out(queue)) {
             unprotected.push(entry);
         }
     }
@@ -54,13 +54,6 @@ pub(super) fn check(queues: &[(Queue, Option<Policy>)], vhost: &str, version: u3
     findings
 }
 
-/// Returns the queue's delivery limit. Only quorum queues have one.
-fn limit(queue: &Queue, version: u32) -> Option<i64> {
-    let default = (version >= 4).then_some(DEFAULT_DELIVERY_LIMIT);
-    let limit = queue.setting("delivery-limit").and_then(Value::as_i64).or(default);
-    limit.filter(|limit| queue.is_quorum() && *limit >= 0)
-}
-
 fn names(queues: &[&(Queue, Option<Policy>)]) -> String {
     queues.iter().map(|(queue, _)| queue.name.as_str()).collect::<Vec<_>>().join(", ")
 }
@@ -77,7 +70,7 @@ fn fixes(queues: &[&(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<
         let mut definition: Map<String, Value> = policy.definition.clone();
         definition.entry("dead-letter-exchange").or_insert_with(|| json!(DEAD_LETTERS));
         // A policy with a delivery limit would not apply to a classic queue.
-        if queue.is_quorum() && limit(queue, version).is_none() {
+        if queue.is_quorum() && queue.delivery_limit(version).is_none() {
             definition.entry("delivery-limit").or_insert_with(|| json!(DEFAULT_DELIVERY_LIMIT));
         }
         policy.set_command(vhost, definition)
