@@ -205,6 +205,7 @@ pub(crate) struct Quarantine {
     pub(crate) scope: QuarantineScope,
     pub(crate) unrouted: Unrouted,
     pub(crate) burst_events: u32,
+    pub(crate) auto_retry: bool,
     /// `None` keeps finished rows indefinitely.
     #[serde(rename = "retention_days", deserialize_with = "days_or_never")]
     pub(crate) retention: Option<Duration>,

@@ -2,6 +2,7 @@
 
 mod channels;
 mod clock;
+mod close;
 pub(crate) mod event;
 mod session;
 mod supervisor;

@@ -56,7 +56,7 @@ pub use outbox::relation::{FollowedTable, RelationName};
 pub use outbox::timestamp::{rfc3339, rfc3339_us};
 pub use pgoutput::decode::DecodeError;
 pub use pgoutput::frame::Frame;
-pub use publish::{Broker, BrokerLimits, PublishResult, Verdict, Window, WindowEnd, WindowId};
+pub use publish::{Broker, BrokerLimits, CloseCause, PublishResult, Verdict, Window, WindowEnd, WindowId};
 pub use relay::{Effect, NotReadyReason, Relay, Snapshot};
 pub use settings::{QuarantineScope, Settings, Unrouted};
 pub use telemetry::{Counters, Delivered, HoldCause, Notice, Outcome, OutcomeKind};

@@ -5,6 +5,7 @@
 //! another window, so a rejected event cannot be overtaken.
 
 mod aggregates;
+mod close_code;
 mod event;
 mod exchanges;
 mod hold;
@@ -34,6 +35,7 @@ use routes::Routes;
 use windows::Windows;
 
 pub(crate) use aggregates::AggregateId;
+pub use close_code::CloseCause;
 pub(crate) use event::{AckTarget, DeliveryFailure, OutstandingEvent, RetriedRow};
 pub use protocol::{Broker, BrokerLimits, PublishResult, Verdict, Window, WindowEnd, WindowId};
 
@@ -52,6 +54,12 @@ pub(crate) struct Scheduler {
     hold: Hold,
     /// Alternates between windows, so that neither retries nor new events starve.
     retries_first: bool,
+    /// The number of confirmed messages. A change shows that the broker works.
+    confirms: u64,
+    /// Send one ordinary window before the next suspect, to find out whether the broker works.
+    others_first: bool,
+    /// The connection was closed by an error that may affect every message.
+    broker_is_suspect: bool,
 }
 
 /// The scheduler's part of a status snapshot.
@@ -76,6 +84,9 @@ impl Scheduler {
             rate: RateLimiter::new(settings.events_per_second),
             hold: Hold::new(settings.scope == QuarantineScope::Halt, settings.burst_events),
             retries_first: false,
+            confirms: 0,
+            others_first: false,
+            broker_is_suspect: false,
         }
     }
 
@@ -102,6 +113,7 @@ impl Scheduler {
         if matches!((self.broker, broker), (Broker::Down, Broker::Ready(_))) {
             // Queues and bindings may have changed during the outage.
             self.routes.probe_now(now);
+            self.others_first = std::mem::take(&mut self.broker_is_suspect);
         }
         self.broker = broker;
         if broker == Broker::Down {

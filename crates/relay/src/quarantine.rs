@@ -4,6 +4,7 @@
 //! returns a [`JobResult`]. A row is `parked` until an operator retries it, `released` while it is being retried,
 //! and finally `delivered` or `discarded`.
 
+mod auto_retry;
 mod cancel_retry;
 mod index;
 mod job;
@@ -20,6 +21,7 @@ use crate::context::Context;
 use crate::outbox::command::{Command, OperatorAction};
 use crate::publish::{RetriedRow, Scheduler};
 
+use auto_retry::AutoRetry;
 use index::QuarantineIndex;
 use job_queue::{Item, JobQueue, Preconditions};
 use retry::RetryBatch;
@@ -40,6 +42,7 @@ pub(crate) struct Quarantine {
     index: QuarantineIndex,
     retries: RetryBatch,
     jobs: JobQueue,
+    auto_retry: AutoRetry,
 }
 
 /// The quarantine's part of a status snapshot.
@@ -56,6 +59,11 @@ impl Quarantine {
         self.index = QuarantineIndex::default();
         self.retries = RetryBatch::default();
         self.jobs.reset();
+        self.auto_retry.reset();
+    }
+
+    pub(crate) fn set_auto_retry(&mut self, enabled: bool) {
+        self.auto_retry.enabled = enabled;
     }
 
     /// Queues an operator's request. `ack` completes when the request has been executed.
@@ -91,6 +99,9 @@ impl Quarantine {
             cancel_finished: !scheduler.is_cancelling(),
             retention: cx.settings.retention,
         };
+        if preconditions.can_publish && self.index.undelivered > 0 && self.auto_retry.start(now) {
+            self.jobs.push(Item::AutoRetry);
+        }
         self.jobs.poll(now, &self.index, &mut self.retries, preconditions)
     }
 

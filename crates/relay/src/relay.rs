@@ -87,6 +87,11 @@ impl Relay {
         self.mapper.follow_tables(tables);
     }
 
+    /// Sets whether events that were quarantined because of their route are retried without an operator.
+    pub fn set_auto_retry(&mut self, enabled: bool) {
+        self.quarantine.set_auto_retry(enabled);
+    }
+
     /// Turns [`Effect::Outcomes`] on or off.
     pub fn report_outcomes(&mut self, on: bool) {
         self.cx.telemetry.wants_outcomes = on;

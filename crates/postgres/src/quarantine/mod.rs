@@ -4,6 +4,7 @@
 //! `postrider.relay`, which waits for any write of an earlier session. It then rolls back unless the slot's
 //! `active_pid` is this relay's walsender.
 
+mod auto_retry;
 mod headers;
 mod load_index;
 mod mark_results;
@@ -115,6 +116,7 @@ impl Quarantine {
                 JobResult::Positions(transaction.positions(*after, *positions).await?)
             }
             Job::Store(rows) => JobResult::Stored { new: transaction.store(rows).await? },
+            Job::Release(request) if request.is_automatic() => transaction.auto_retry().await?,
             Job::Release(request) => transaction.release(request).await?,
             Job::Discard(request) => transaction.discard(request).await?,
             Job::Park(request) => transaction.park(request).await?,

@@ -483,6 +483,13 @@ const QUARANTINE: &[Key] = &[
     ),
     key(
         "quarantine",
+        "auto_retry",
+        Bool,
+        Is("false"),
+        "Resend events that were quarantined because of their route, in order, once the route works.",
+    ),
+    key(
+        "quarantine",
         "retention_days",
         Integer { min: 0, max: 36_500 },
         Is("7"),

@@ -66,6 +66,16 @@ pub(crate) fn log_notice(notice: &Notice) {
                         unrouted_hint(exchange, routing_key)
                     );
                 }
+                (Reason::ChannelClosed, _) => warn!(
+                    exchange,
+                    routing_key,
+                    "the exchange of this route is missing, or the user may not publish to it; its events {}",
+                    if *settled {
+                        "go to quarantine until that is fixed"
+                    } else {
+                        "wait and are tried again"
+                    }
+                ),
                 (Reason::Nacked, _) => warn!(
                     exchange,
                     routing_key,

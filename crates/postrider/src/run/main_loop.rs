@@ -103,8 +103,10 @@ impl<S: EventSource> MainLoop<S> {
     ) -> Result<Self, ConfigError> {
         let (server, target) = (build::server(config)?, build::target(config)?);
         let publisher = build::publisher(config)?;
+        let mut relay = Relay::new(build::relay(config));
+        relay.set_auto_retry(config.quarantine.auto_retry);
         Ok(Self {
-            relay: Relay::new(build::relay(config)),
+            relay,
             source,
             session: SessionState::Starting,
             origin: Origin::default(),

@@ -10,6 +10,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
 use super::channels::Channels;
 use super::clock::Clock;
+use super::close::{connection_end, needs_new_connection};
 use super::event::{Event, SessionEvent, SessionNumber, State};
 use crate::amqp::decode::ServerFrame;
 use crate::amqp::handshake::OpenConnection;
@@ -43,6 +44,7 @@ pub(crate) struct Session<'a> {
     number: SessionNumber,
     events: &'a UnboundedSender<SessionEvent>,
     peer: String,
+    exchange: &'a str,
     version: Option<String>,
     socket: AmqpSocket,
     heartbeat: Option<Duration>,
@@ -60,7 +62,7 @@ impl<'a> Session<'a> {
     pub(crate) async fn open(
         login: OpenConnection,
         number: SessionNumber,
-        settings: &Settings,
+        settings: &'a Settings,
         events: &'a UnboundedSender<SessionEvent>,
     ) -> Result<Self, Outage> {
         let OpenConnection { socket, channel_max, heartbeat, peer, version } = login;
@@ -76,6 +78,7 @@ impl<'a> Session<'a> {
             version,
             socket,
             heartbeat,
+            exchange: &settings.exchange,
             read_at: now,
             wrote_at: now,
             clock,
@@ -189,6 +192,11 @@ impl<'a> Session<'a> {
                     }
                     _ => {}
                 },
+                Ok(Some((_, ServerFrame::ChannelClosed { code, text })))
+                    if needs_new_connection(code, &text, self.exchange, now) =>
+                {
+                    break Err(self.broken(OutageKind::Closed, &format!("{code} {text}")));
+                }
                 Ok(Some((channel, frame))) => self.lanes.on_frame(now, channel, frame, &mut replies),
                 Ok(None) => break Ok(()),
                 Err(malformed) => break Err(self.broken(OutageKind::Broken, &malformed.to_string())),
@@ -268,31 +276,5 @@ impl<'a> Session<'a> {
     fn report(&self, event: Event) {
         // Sending fails only if the publisher was dropped, which also aborts this task.
         let _ = self.events.send(SessionEvent { session: self.number, event });
-    }
-}
-
-/// Classifies a `connection.close`. Only a 50x code can be caused by a message.
-fn connection_end(code: u16, text: String) -> WindowEnd {
-    match code {
-        // 504 reports a wrong channel number, which no message can cause.
-        504 => WindowEnd::Disconnected,
-        500..510 => WindowEnd::ConnectionClosed { code, text },
-        _ => WindowEnd::Disconnected,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_50x_codes_can_be_caused_by_a_message() {
-        for code in [501, 502, 503, 505, 506] {
-            let end = WindowEnd::ConnectionClosed { code, text: "because".to_owned() };
-            assert_eq!(connection_end(code, "because".to_owned()), end);
-        }
-        for code in [320, 402, 504, 530, 540, 541] {
-            assert_eq!(connection_end(code, "because".to_owned()), WindowEnd::Disconnected, "{code}");
-        }
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct OutstandingEvent {
     pub(crate) attempts: u32,
     /// How often the broker closed the connection with an error while this message was in flight.
     pub(super) connections_closed: u32,
+    /// The scheduler's count of confirms at the first of those closes.
+    pub(super) confirms_at_first_close: u64,
     /// The message is suspected of closing a channel or connection, so it gets a window to itself.
     pub(super) send_alone: bool,
     /// The event would be quarantined if the relay were not holding.
@@ -101,6 +103,7 @@ impl OutstandingEvent {
             failures: 0,
             attempts: 0,
             connections_closed: 0,
+            confirms_at_first_close: 0,
             send_alone: false,
             held: false,
             failure,

@@ -9,6 +9,7 @@ use super::exchanges::{ExchangeStatus, Exchanges};
 use super::protocol::{Broker, Window};
 use super::routes::{RouteStatus, Routes};
 use crate::context::Context;
+use crate::message::Message;
 use crate::message::reason::Reason;
 use crate::settings::Unrouted;
 
@@ -56,23 +57,27 @@ impl SendRules<'_> {
         if event.send_alone && !self.class.is_alone() {
             return Decision::SendAlone;
         }
-        match self.exchanges.status(message) {
-            ExchangeStatus::Probe if !self.class.is_alone() => return Decision::SendAlone,
-            ExchangeStatus::Verified | ExchangeStatus::Probe => {}
-            ExchangeStatus::Unverified => return Decision::ExchangeUnverified,
-            ExchangeStatus::ProbePending => return Decision::ExchangeBeingVerified,
-        }
+        // The route comes first, so that an event that has to wait never becomes the probe of its exchange.
         let accepts_unrouted = self.cx.settings.unrouted == Unrouted::Accept;
         match self.routes.status(message, self.now) {
             // A probe may never be confirmed, so it must not delay other events.
             Some(RouteStatus::Probe) if !self.class.is_alone() => Decision::SendAlone,
-            None | Some(RouteStatus::Probe) => Decision::Send,
-            Some(RouteStatus::GivenUp(Reason::Unrouted)) if accepts_unrouted => Decision::Send,
+            None | Some(RouteStatus::Probe) => self.check_exchange(message),
+            Some(RouteStatus::GivenUp(Reason::Unrouted)) if accepts_unrouted => self.check_exchange(message),
             // A retried row may return to the quarantine even during a hold.
             Some(RouteStatus::GivenUp(reason)) if !self.is_holding || event.retried_row().is_some() => {
                 Decision::RouteGivenUp(reason)
             }
             Some(RouteStatus::GivenUp(_) | RouteStatus::Wait) => Decision::RouteWaiting,
+        }
+    }
+
+    fn check_exchange(&self, message: &Message) -> Decision {
+        match self.exchanges.status(message) {
+            ExchangeStatus::Probe if !self.class.is_alone() => Decision::SendAlone,
+            ExchangeStatus::Verified | ExchangeStatus::Probe => Decision::Send,
+            ExchangeStatus::Unverified => Decision::ExchangeUnverified,
+            ExchangeStatus::ProbePending => Decision::ExchangeBeingVerified,
         }
     }
 }
@@ -90,17 +95,33 @@ impl Scheduler {
         now: Duration,
         withhold_open: bool,
     ) -> Option<Window> {
-        use SendClass::{AloneOnChannel, AloneOnConnection, New, Retry};
-
-        let (busy, lanes) = (self.windows.busy_lanes(), cx.settings.lanes);
-        if busy >= lanes || self.windows.is_connection_reserved() {
+        let busy = self.windows.busy_lanes();
+        if busy >= cx.settings.lanes || self.windows.is_connection_reserved() || !self.is_broker_ready() {
             return None;
         }
-        if self.aggregates.has(AloneOnConnection) {
-            // Wait for the other lanes, so that a closed connection identifies this event. Detached windows
-            // were written too long ago to be the cause.
-            return if busy == 0 { self.build(cx, now, AloneOnConnection, withhold_open) } else { None };
+        if (self.others_first || !self.aggregates.has(SendClass::AloneOnConnection))
+            && let Some(window) = self.next_ordinary_window(cx, now, withhold_open)
+        {
+            self.others_first = false;
+            return Some(window);
         }
+        // Wait for the other lanes, so that a closed connection identifies this event. Detached windows were
+        // written too long ago to be the cause.
+        if busy > 0 || !self.aggregates.has(SendClass::AloneOnConnection) {
+            return None;
+        }
+        self.build(cx, now, SendClass::AloneOnConnection, withhold_open)
+    }
+
+    /// Builds a window that may share the connection with others.
+    fn next_ordinary_window(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        withhold_open: bool,
+    ) -> Option<Window> {
+        use SendClass::{AloneOnChannel, New, Retry};
+        let lanes = cx.settings.lanes;
         let may_retry = self.windows.retry_lanes() < (lanes / 2).max(1);
         let may_send_new = !self.hold.blocks_new_events();
         // `AloneOnChannel` is tried again last, because trying another class can move events into it.

@@ -65,7 +65,7 @@ pub enum WindowEnd {
         /// The reply text.
         text: String,
     },
-    /// The broker closed the connection with a 50x code while the window was in flight.
+    /// The broker closed the connection with a code that a message can cause.
     ConnectionClosed {
         /// The reply code, such as 501.
         code: u16,

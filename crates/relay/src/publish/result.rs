@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Scheduler;
 use super::aggregates::{AggregateId, Next};
+use super::close_code::CloseCause;
 use super::event::{OutstandingEvent, RetriedRow};
 use super::protocol::{PublishResult, Verdict, WindowEnd};
 use crate::context::{Context, Now};
@@ -14,6 +15,10 @@ use crate::telemetry::{Delivered, Notice, OutcomeKind, Record};
 
 /// Nacks are logged only after this many, because a queue nacks briefly while it elects a leader.
 const NACKS_BEFORE_NOTICE: u32 = 3;
+
+/// How often a message must cause an internal error on its own, after the broker has confirmed others, before
+/// it is quarantined. Each attempt interrupts all publishing, so this is lower than `retry.attempts`.
+const INTERNAL_ERROR_ATTEMPTS: u32 = 5;
 
 impl Scheduler {
     /// Applies `result` and returns the quarantine rows that it delivered.
@@ -88,6 +93,7 @@ struct Handler<'a> {
 
 impl Handler<'_> {
     fn on_confirm(&mut self, id: AggregateId, event: OutstandingEvent) {
+        self.scheduler.confirms += u64::from(!event.is_canary());
         let Scheduler { aggregates, routes, exchanges, hold, .. } = self.scheduler;
         aggregates.resume_all(routes.confirmed(published(&event)));
         aggregates.resume_all(exchanges.verified(published(&event)));
@@ -136,6 +142,13 @@ impl Handler<'_> {
                 return self.on_route_failure(id, event, Reason::Unconfirmed, "not confirmed in time");
             }
             (_, WindowEnd::Disconnected) => Next::Ready,
+            (_, WindowEnd::ChannelClosed { code, text })
+                if self.was_alone && CloseCause::of(*code) == CloseCause::Route =>
+            {
+                event.send_alone = true;
+                let cause = format!("RabbitMQ closed the channel: {code} {text}");
+                return self.on_route_failure(id, event, Reason::ChannelClosed, &cause);
+            }
             (_, WindowEnd::ChannelClosed { code, text }) => {
                 self.count_retry(id, &event, Reason::ChannelClosed);
                 if self.was_alone {
@@ -147,18 +160,35 @@ impl Handler<'_> {
             }
             (_, WindowEnd::ConnectionClosed { code, text }) => {
                 self.count_retry(id, &event, Reason::ConnectionClosed);
-                event.connections_closed += 1;
-                event.send_alone |= event.needs_own_connection();
-                if self.was_alone {
-                    event.count_attempt();
-                    let detail = format!("RabbitMQ closed the connection: {code} {text}");
-                    event.fail(Reason::ConnectionClosed, detail);
-                }
-                if event.send_alone { Next::Alone } else { Next::Ready }
+                self.on_connection_closed(&mut event, *code, text)
             }
         };
         self.end_probes(published(&event));
         self.scheduler.aggregates.requeue(id, event, next);
+    }
+
+    /// Isolates a message that may have closed the connection, and fails it once that is certain enough.
+    fn on_connection_closed(&mut self, event: &mut OutstandingEvent, code: u16, text: &str) -> Next {
+        if event.connections_closed == 0 {
+            event.confirms_at_first_close = self.scheduler.confirms;
+        }
+        event.connections_closed = event.connections_closed.saturating_add(1);
+        event.send_alone |= event.needs_own_connection();
+        if !self.was_alone {
+            return if event.send_alone { Next::Alone } else { Next::Ready };
+        }
+        let may_be_broker = CloseCause::of(code) != CloseCause::Message;
+        self.scheduler.broker_is_suspect = may_be_broker;
+        if may_be_broker && event.confirms_at_first_close == self.scheduler.confirms {
+            event.failures = event.failures.saturating_add(1);
+            return Next::RetryAt(self.now + self.cx.backoff(event.failures));
+        }
+        event.count_attempt();
+        if may_be_broker && event.attempts < INTERNAL_ERROR_ATTEMPTS {
+            return Next::RetryAt(self.now + self.cx.backoff(event.attempts));
+        }
+        event.fail(Reason::ConnectionClosed, format!("RabbitMQ closed the connection: {code} {text}"));
+        Next::Alone
     }
 
     /// A nack is back-pressure, such as a full queue, so the event is retried without limit.
@@ -175,7 +205,7 @@ impl Handler<'_> {
         self.scheduler.aggregates.requeue(id, event, Next::RetryAt(retry_at));
     }
 
-    /// Handles a returned or unconfirmed message. It uses one attempt and marks the route as failing.
+    /// Handles a returned, unconfirmed or refused message. It uses one attempt and marks the route as failing.
     fn on_route_failure(
         &mut self,
         id: AggregateId,
@@ -190,7 +220,11 @@ impl Handler<'_> {
         let due = self.now + if give_up { settings.backoff.max } else { self.cx.backoff(event.attempts) };
         let update = routes.failed(message, reason, due, give_up);
         self.scheduler.aggregates.resume_all(update.woken);
-        self.exchange_exists(message);
+        if reason == Reason::ChannelClosed {
+            self.end_probes(message);
+        } else {
+            self.exchange_exists(message);
+        }
         if update.changed {
             self.notify_route(message, reason, give_up);
         }
@@ -211,7 +245,7 @@ impl Handler<'_> {
         self.scheduler.aggregates.resume_all(self.scheduler.exchanges.verified(message));
     }
 
-    /// Ends the probes of a message whose result says nothing about its route.
+    /// Ends the probes of a message whose channel or connection was closed.
     fn end_probes(&mut self, message: &Message) {
         if matches!(self.end, WindowEnd::ChannelClosed { .. }) {
             self.scheduler.aggregates.resume_all(self.scheduler.exchanges.invalidate(message));

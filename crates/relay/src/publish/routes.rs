@@ -1,4 +1,5 @@
-//! Tracks failing routes: pairs of exchange and routing key whose messages are returned or not confirmed.
+//! Tracks failing routes: pairs of exchange and routing key whose messages are returned, refused or
+//! not confirmed.
 //!
 //! Only one event at a time, the *probe*, is sent on a failing route, so that the route cannot occupy all
 //! lanes. Its other events wait. Once an event has used up its attempts the route is *given up*, and its

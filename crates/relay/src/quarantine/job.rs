@@ -34,7 +34,7 @@ pub enum Job {
     /// Insert these rows, leaving existing rows unchanged.
     Store(Vec<NewRow>),
     /// Mark the selected rows `released` if they were parked before the request. Rows that this same request
-    /// has already retried are skipped.
+    /// has already retried are skipped. See also [`Request::automatic`].
     Release(Request),
     /// Mark the selected parked or released rows `discarded` if they precede the request. None of them is in
     /// flight.

@@ -15,6 +15,7 @@ use super::retry::RetryBatch;
 use crate::ack::PendingAck;
 use crate::lsn::Position;
 use crate::message::aggregate_key::{AggregateHash, AggregateKey};
+use crate::outbox::command::Request;
 use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
 
 /// A [`Job::Store`] batch ends at this many rows, or once it reaches this many bytes.
@@ -43,6 +44,8 @@ pub(super) enum Item {
     Request(Job, PendingAck, usize),
     /// A failed retry, with the loaded rows that are parked again.
     PutBack(Job, Vec<RetriedRow>),
+    /// A round of `quarantine.auto_retry`.
+    AutoRetry,
 }
 
 /// What to do when the running job has committed.
@@ -101,7 +104,7 @@ impl JobQueue {
         match item {
             // Queued requests must find these rows parked, so this goes first.
             Item::PutBack(..) => self.push_front(item),
-            Item::Row(_) | Item::Request(..) => self.items.push_back(item),
+            Item::Row(_) | Item::AutoRetry | Item::Request(..) => self.items.push_back(item),
         }
     }
 
@@ -180,7 +183,8 @@ impl JobQueue {
     }
 
     fn next_item(&mut self, index: &QuarantineIndex, retries: &mut RetryBatch) -> Option<(Job, OnFinish)> {
-        let changes_state = matches!(self.items.front()?, Item::PutBack(..) | Item::Request(..));
+        let changes_state =
+            matches!(self.items.front()?, Item::AutoRetry | Item::PutBack(..) | Item::Request(..));
         // Mark confirmed rows first, so that they are not parked or discarded with the rest.
         if changes_state && let Some(first) = mark_delivered(retries.take_delivered()) {
             return Some(first);
@@ -189,6 +193,7 @@ impl JobQueue {
         match self.items.pop_front()? {
             Item::Row(row) => Some(self.store(*row, index)),
             Item::Request(job, ack, bytes) => Some((job, OnFinish::CompleteRequest(ack, bytes))),
+            Item::AutoRetry => Some((Job::Release(Request::automatic()), OnFinish::Nothing)),
             Item::PutBack(job, rows) => Some((job, OnFinish::UnloadRows(rows))),
         }
     }
@@ -275,7 +280,7 @@ impl JobQueue {
 fn cancelling_job(item: &Item) -> Option<&Job> {
     match item {
         Item::Request(job @ (Job::Discard(_) | Job::Park(_)), ..) => Some(job),
-        Item::Request(..) | Item::Row(_) | Item::PutBack(..) => None,
+        Item::Request(..) | Item::Row(_) | Item::AutoRetry | Item::PutBack(..) => None,
     }
 }
 

@@ -53,6 +53,14 @@ impl Quarantine {
                 cx.buffer.remove(bytes);
                 cx.acks.complete(ack);
             }
+            (JobResult::Released { rows, aggregates }, OnFinish::Nothing) => {
+                self.auto_retry.finish(now, cx.settings.backoff.max);
+                self.index.set_releasing(aggregates, true);
+                self.retries.mark_more();
+                if rows > 0 {
+                    scheduler.probe_routes_now(now);
+                }
+            }
             (JobResult::Pruned { rows, requests, next }, _) => {
                 self.jobs.pruned(now, next);
                 if rows + requests > 0 {
@@ -66,6 +74,7 @@ impl Quarantine {
             }
             (JobResult::Delivered { rows, free }, OnFinish::UnloadRows(delivered)) => {
                 self.retries.unload(delivered);
+                self.auto_retry.on_delivery();
                 self.on_rows_resolved(rows, &free);
             }
             (JobResult::PutBack, OnFinish::UnloadRows(rows)) => {

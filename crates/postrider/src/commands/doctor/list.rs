@@ -266,7 +266,7 @@ findings! {
     "Bind a queue."
 76 QueueDrops "queue_drops" "warning"
     "A queue drops confirmed messages through `expires`, or through `message-ttl` or `max-length` without a \
-     dead-letter exchange."
+         dead-letter exchange, or its dead letters reach no queue."
     "The printed `rabbitmqctl set_policy`"
 77 QueueTransient "queue_transient" "warning"
     "A queue is not durable, or is deleted when its last consumer leaves."
@@ -288,6 +288,9 @@ findings! {
     "PostgreSQL cannot send the slot's next transaction, because a row has no UTF-8 representation or \
      exceeds 1 GiB as text."
     "`postrider slot advance`, then insert the corrected rows again"
+    95 ParkedEvents "parked_events" "warning"
+        "Events are parked in the quarantine, and later events of their aggregates may be waiting behind them."
+        "Fix the cause, then `postrider quarantine retry`; see [broker failures](broker-failures.md)."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

@@ -34,6 +34,10 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
         }
         Err(error) => findings.push(from_error(error)),
     }
+    // A missing table or privilege has been reported above.
+    if let Ok(undelivered) = admin.undelivered(target.slot()).await {
+        findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));
+    }
     match admin.certificates().await {
         Ok(chains) => {
             let reload_command = "select pg_reload_conf()";
@@ -53,6 +57,30 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
 pub(super) async fn exclusive_publication(config: &Config) -> Option<String> {
     let admin = Admin::connect(&build::server(config).ok()?).await.ok()?;
     admin.exclusive_publication(&build::target(config).ok()?).await.ok()?
+}
+
+/// Reports quarantined events, except those that are only scheduled for later.
+fn parked_events(undelivered: &postgres::Undelivered, auto_retry: bool) -> Option<Finding> {
+    let failed = undelivered.reasons.iter().filter(|(reason, _)| *reason != "scheduled");
+    let counts: Vec<_> = failed.map(|(reason, events)| format!("{events} {reason}")).collect();
+    if undelivered.parked == 0 || counts.is_empty() {
+        return None;
+    }
+    let what = format!("events are parked in the quarantine: {}", counts.join(", "));
+    let why = if auto_retry {
+        "those with a failing route are resent once it works; the others wait for an operator"
+    } else {
+        "they stay parked after the cause is fixed, and so do later events of their aggregates; with \
+         quarantine.auto_retry = true, the relay resends them once their route works"
+    };
+    let finding = Finding::new(Code::ParkedEvents, Side::Postgres, Level::Warning, what, why)
+        .fix("postrider quarantine list");
+    let route_failures = ["unrouted", "unconfirmed", "channel_closed"]
+        .into_iter()
+        .filter(|reason| undelivered.reasons.contains_key(*reason));
+    Some(route_failures.fold(finding, |finding, reason| {
+        finding.fix(format!("postrider quarantine retry --reason {reason}"))
+    }))
 }
 
 fn finding(result: postgres::Finding) -> Finding {

@@ -129,8 +129,8 @@ async fn event_is_outstanding_until_its_quarantine_row_is_committed() -> Result<
 }
 
 #[tokio::test]
-async fn event_that_closes_its_channel_is_quarantined_immediately() -> Result<()> {
-    survives("missing exchange", Options::default(), async |scenario| {
+async fn event_for_a_missing_exchange_is_quarantined_after_its_attempts() -> Result<()> {
+    survives("missing exchange", Options::default().set("retry.attempts", "3"), async |scenario| {
         scenario.watch_commits().await?;
         let before = scenario.connections().await?;
         ensure!(before.len() == 1, "expected the relay's connection: {before:?}");
@@ -141,7 +141,7 @@ async fn event_that_closes_its_channel_is_quarantined_immediately() -> Result<()
         let found = scenario.wait_parked(&second).await?;
         scenario.expect_parked(&[(&first, "channel_closed"), (&second, "follower")]).await?;
         let row = found.of(&first).context("find its row")?;
-        ensure!(row.attempts == 1, "expected a single attempt: {row:?}");
+        ensure!(row.attempts == 3, "expected three attempts: {row:?}");
         wait_slot_past(scenario, &second).await?;
         scenario.wait_published(500).await?;
         ensure!(scenario.connections().await? == before, "the relay reconnected to the broker");

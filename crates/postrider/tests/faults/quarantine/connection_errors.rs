@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use testenv::eventually;
 
-use crate::support::{LIMIT, Options, Scenario, TestEvent, run_scenario, survives};
+use crate::support::{LIMIT, Options, Scenario, TestEvent, run_scenario};
 
 /// The proxy closes the connection when it sees this routing key.
 const KEY: &str = "single.refused";
@@ -43,15 +43,21 @@ async fn only_the_event_that_closes_the_connection_is_quarantined() -> Result<()
 }
 
 #[tokio::test]
-async fn internal_broker_error_quarantines_nothing() -> Result<()> {
-    survives("connection closed by an internal error", Options::broker_link(), async |scenario| {
+async fn internal_error_for_every_message_quarantines_nothing() -> Result<()> {
+    let options = Options::broker_link()
+        .set("rabbitmq.routing_key", KEY)
+        .set("retry.attempts", "1")
+        .set("retry.max_ms", "100");
+    run_scenario("internal error for every message", options, async |scenario| {
+        scenario.start_relay().await?;
+        scenario.write_events(0, 3).await?;
+        scenario.wait_acknowledged().await?;
         let refusal = scenario.broker_link().close_over(KEY, 541);
-        write_culprit(scenario, "refused for a while").await?;
-        eventually("the connection to be closed", LIMIT, async || Ok((refusal.count() >= 5).then_some(())))
+        scenario.write_events(3, 3).await?;
+        eventually("each event to fail often", LIMIT, async || Ok((refusal.count() >= 25).then_some(())))
             .await?;
-        ensure!(scenario.quarantine().await?.rows().is_empty(), "the quarantine is not empty");
         drop(refusal);
-        scenario.wait_published(100).await
+        scenario.verify().await.map(drop)
     })
     .await
 }

@@ -34,7 +34,8 @@ impl TestEnv {
 
 #[tokio::test]
 async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine relay").await?;
+    let mut env = TestEnv::with_operator("quarantine relay").await?;
+    env.program = env.program.clone().set("retry.attempts", "1");
     let (name, missing) = (env.name(), env.scope.named("missing"));
     let mut relay = env.start_relay().await?;
     // A missing exchange closes the channel. The event is quarantined along with its two followers.

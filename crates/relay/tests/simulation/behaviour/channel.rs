@@ -18,7 +18,7 @@ fn the_first_event_to_an_exchange_is_sent_alone() {
     let (first, others): (Vec<_>, Vec<_>) = windows.into_iter().partition(elsewhere);
     assert_eq!(first.iter().map(events).collect::<Vec<_>>(), [[(ELSEWHERE, 1)]]);
     assert_eq!(others.iter().map(|window| window.messages.len()).sum::<usize>(), 30, "the others flow");
-    let closed = WindowEnd::ChannelClosed { code: 404, text: "no exchange".to_owned() };
+    let closed = WindowEnd::ChannelClosed { code: 406, text: "too large".to_owned() };
     env.answer(&first[0], |_| Verdict::Unanswered, closed);
     let second = env.windows();
     assert_eq!(
@@ -47,7 +47,7 @@ fn the_event_that_closes_the_channel_is_isolated() {
         env.commit(aggregate, 1);
         env.commit(aggregate, 2);
     }
-    let closed = WindowEnd::ChannelClosed { code: 404, text: "no exchange".to_owned() };
+    let closed = WindowEnd::ChannelClosed { code: 406, text: "too large".to_owned() };
     let mut published = Vec::new();
     for _ in 0..100 {
         for window in env.windows() {
@@ -98,6 +98,66 @@ fn only_the_event_that_closes_connections_is_quarantined() {
     }
     assert_eq!(published.len(), 19, "{published:?}");
     assert_eq!(env.relay.snapshot(env.now()).counters.quarantined[&Reason::ConnectionClosed], 1);
+}
+
+/// Simulates an hour of a broker that closes the connection with 541 whenever a window contains an aggregate
+/// for which `crashes` is true. Each reconnect takes 10 s. Returns the number of confirmed events.
+fn run_crashing_broker(env: &mut TestEnv, crashes: impl Fn(u32) -> bool) -> usize {
+    let mut confirmed = 0;
+    for _ in 0..360 {
+        let windows = env.windows();
+        if windows.iter().flat_map(events).any(|(aggregate, _)| crashes(aggregate)) {
+            for window in &windows {
+                let end = WindowEnd::ConnectionClosed { code: 541, text: "INTERNAL_ERROR".to_owned() };
+                env.answer(window, |_| Verdict::Unanswered, end);
+            }
+            env.relay.on_broker_state(env.now(), Broker::Down);
+            env.relay.on_broker_state(env.now(), READY);
+        } else {
+            for window in &windows {
+                confirmed += window.messages.len();
+                env.answer(window, |_| Verdict::Confirmed, WindowEnd::Complete);
+            }
+        }
+        env.advance(Duration::from_secs(10));
+    }
+    confirmed
+}
+
+#[test]
+fn internal_errors_are_blamed_on_events_only_once_others_are_confirmed() {
+    let mut env = TestEnv::new(|settings| settings.burst_events = 0);
+    for aggregate in 1..=10 {
+        env.commit(aggregate, 1);
+    }
+    assert_eq!(run_crashing_broker(&mut env, |aggregate| aggregate <= 10), 0);
+    assert_eq!(env.relay.snapshot(env.now()).quarantine_events, 0);
+    // A suspect is always due, and must not keep the new event from being sent.
+    env.commit(11, 1);
+    assert_eq!(run_crashing_broker(&mut env, |aggregate| aggregate <= 10), 1);
+    assert_eq!(env.relay.snapshot(env.now()).counters.quarantined[&Reason::ConnectionClosed], 10);
+}
+
+#[test]
+fn a_missing_or_forbidden_exchange_uses_all_attempts_and_is_never_accepted_as_unrouted() {
+    for code in [403, 404] {
+        let mut env = TestEnv::new(|settings| {
+            (settings.attempts, settings.unrouted) = (4, postrider_relay::Unrouted::Accept);
+        });
+        env.commit(ELSEWHERE, 1);
+        for _ in 0..4 {
+            let windows = env.windows();
+            assert_eq!(windows.iter().map(events).collect::<Vec<_>>(), [[(ELSEWHERE, 1)]]);
+            env.answer(
+                &windows[0],
+                |_| Verdict::Unanswered,
+                WindowEnd::ChannelClosed { code, text: String::new() },
+            );
+            assert!(env.windows().is_empty(), "the next attempt waits for its backoff");
+            env.advance(Duration::from_secs(60));
+        }
+        assert_eq!(env.relay.snapshot(env.now()).counters.quarantined[&Reason::ChannelClosed], 1);
+    }
 }
 
 #[test]

@@ -1,0 +1,84 @@
+//! Chooses and releases the rows for one round of `quarantine.auto_retry`.
+//!
+//! The unit of a retry is a parked aggregate or an independent row. On each failing route, one unit is released
+//! as a probe. The others follow once a row of that route has been delivered after its latest failure.
+
+use postrider_relay::quarantine::JobResult;
+use tokio_postgres::types::Type;
+
+use super::Transaction;
+use crate::error::Error;
+use crate::position::position;
+
+/// Selects the first row of each unit to release: the probes, and the units of routes that work again.
+const CHOOSE: &str = "
+    with undelivered as (
+      select commit_lsn, index, state, reason, exchange, routing_key, changed_at,
+             case when scope = 'key' then aggregate_key end as key,
+             -- A closed channel is a route failure with 403 or 404, or if the route had already been given up.
+             (reason in ('unrouted', 'unconfirmed', 'follower')
+              or reason = 'channel_closed' and detail ~ '^(not tried|[^:]*: 40[34] )')
+             -- An operator's decision stands, unless it was a retry.
+             and (command_id is null or command_id in (select id from postrider.command where verb = 'retry'))
+               as eligible
+      from postrider.quarantine where slot = $1 and state in ('parked', 'released')
+    ), heads as (
+      (select distinct on (key) *, bool_and(eligible) over unit as all_eligible, count(*) over unit as size
+       from undelivered where key is not null
+       window unit as (partition by key) order by key, commit_lsn, index)
+      union all
+      select *, eligible, 1 from undelivered where key is null
+    ), candidates as (
+      select key, commit_lsn, index, state, exchange, routing_key, changed_at, size
+      from heads where all_eligible and reason <> 'follower'
+    ), by_route as (
+      select *, row_number() over (route order by state <> 'parked', changed_at, commit_lsn, index) as turn,
+             bool_or(state = 'released') over route as probing,
+             max(changed_at) filter (where state = 'delivered') over route
+               > max(changed_at) filter (where state = 'parked') over route as works
+      from (select * from candidates
+            union all
+            select null, null, null, 'delivered', exchange, routing_key, max(changed_at), 0
+            from postrider.quarantine
+            where slot = $1 and state = 'delivered' and exists (select from candidates)
+            group by exchange, routing_key) history
+      window route as (partition by exchange, routing_key)
+    )
+    select key, commit_lsn, index from by_route where state = 'parked' and works
+    union all
+    -- A failed probe rewrites every row of its aggregate twice, so large aggregates are probed less often.
+    (select key, commit_lsn, index from by_route
+     where state = 'parked' and works is not true and turn = 1 and not probing
+       and changed_at < now() - size * interval '1 millisecond'
+     order by changed_at limit 100)
+    order by commit_lsn, index limit 10000";
+
+const RELEASE_AGGREGATES: &str = "
+    update postrider.quarantine set state = 'released', changed_at = now()
+    where slot = $1 and aggregate_key = any ($2) and state = 'parked' and scope = 'key'";
+
+const RELEASE_ROW: &str = "
+    update postrider.quarantine set state = 'released', changed_at = now()
+    where slot = $1 and commit_lsn = $2 and index = $3 and state = 'parked'";
+
+/// All aggregates with released rows. This includes those of a round whose commit was not observed.
+const RELEASED: &str = "
+    select distinct aggregate_key from postrider.quarantine
+    where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is not null";
+
+impl Transaction<'_> {
+    pub(super) async fn auto_retry(&self) -> Result<JobResult, Error> {
+        let (mut keys, mut independent) = (Vec::new(), Vec::new());
+        self.each(CHOOSE, &[], |row| {
+            match row.try_get::<_, Option<Vec<u8>>>(0)? {
+                Some(key) => keys.push(key),
+                None => independent.push(position(row, 1)?),
+            }
+            Ok(())
+        })
+        .await?;
+        let rows = self.execute(RELEASE_AGGREGATES, &[(&keys, Type::BYTEA_ARRAY)]).await?
+            + self.for_each(RELEASE_ROW, &independent, &[]).await?;
+        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &[]).await? })
+    }
+}
