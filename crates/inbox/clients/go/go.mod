@@ -1,4 +1,4 @@
-module postrider/inbox/worker
+module postrider
 
 go 1.24.0
 

@@ -28,19 +28,19 @@ pub struct ConsumerMetrics {
 pub struct Counts {
     /// Messages whose work was done and committed.
     pub handled: u64,
-    /// Deliveries of messages that were completed before.
+    /// Deliveries of messages that were already handled.
     pub duplicates: u64,
     /// Deliveries of a completed id with other content.
     pub mismatches: u64,
     /// Claims that found a predecessor missing. One message can count several times.
     pub early: u64,
-    /// Deliveries whose number was not above the last one handled.
+    /// Deliveries whose sequence number was already passed.
     pub stale: u64,
     /// Failures that are followed by another attempt.
     pub retries: u64,
     /// Messages parked.
     pub parked: u64,
-    /// Handler failures caused by a unique constraint, which often indicate a duplicate with a different id.
+    /// Handler failures on a unique constraint, often a duplicate under another id.
     pub unique_violations: u64,
     /// Messages being handled now.
     pub in_progress: u64,
@@ -63,11 +63,11 @@ impl ConsumerMetrics {
         };
         let (in_progress, handler) = ("postrider_inbox_in_progress", "postrider_inbox_handler_seconds");
         metrics::describe_gauge!(in_progress, "Messages being handled now.");
-        metrics::describe_histogram!(handler, "The time that the handler took, whatever came of it.");
+        metrics::describe_histogram!(handler, "Handler duration, whether it succeeded or failed.");
         let connected = "postrider_inbox_connected";
         metrics::describe_gauge!(
             connected,
-            "1 while it consumes, 0 while it waits for the broker or the database."
+            "1 while consuming, 0 while waiting for the broker or the database."
         );
         let gauge = |name: &'static str| {
             let metric = metrics::gauge!(name, labels.clone());
@@ -78,19 +78,19 @@ impl ConsumerMetrics {
             handled: counter("postrider_inbox_handled_total", "Messages whose work was committed."),
             duplicates: counter(
                 "postrider_inbox_duplicates_total",
-                "Deliveries of messages that were completed before.",
+                "Deliveries of messages that were already handled.",
             ),
             mismatches: counter(
                 "postrider_inbox_mismatches_total",
-                "Deliveries of a completed id with other content: a bug of the sender.",
+                "Deliveries of a handled id with different content.",
             ),
             early: counter(
                 "postrider_inbox_early_total",
-                "Claims before a message that they follow; one message can be early many times.",
+                "Claims that came before a predecessor. One message can count several times.",
             ),
             stale: counter(
                 "postrider_inbox_stale_total",
-                "Deliveries whose number was not above the last one handled.",
+                "Deliveries whose sequence number was already passed.",
             ),
             retries: counter(
                 "postrider_inbox_retries_total",
@@ -99,7 +99,7 @@ impl ConsumerMetrics {
             parked: counter("postrider_inbox_parked_total", "Messages parked."),
             unique_violations: counter(
                 "postrider_inbox_unique_violations_total",
-                "Handler failures caused by a unique constraint, which often indicate a duplicate with a different id.",
+                "Handler failures on a unique constraint, often a duplicate under another id.",
             ),
             in_progress: AtomicU64::new(0),
             in_progress_metric: gauge(in_progress),

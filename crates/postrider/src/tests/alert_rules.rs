@@ -52,7 +52,7 @@ fn every_alert_has_annotations_a_test_and_a_runbook_section() {
 
 #[test]
 fn alerts_use_only_existing_metrics() {
-    let inbox = Path::new(env!("CARGO_MANIFEST_DIR")).join("../inbox/README.md");
+    let inbox = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/inbox-libraries.md");
     let inbox = std::fs::read_to_string(inbox).expect("read the inbox's manual");
     let queries = read("inbox.queries.yml");
     let known = |name: &str| {

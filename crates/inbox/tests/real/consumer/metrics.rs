@@ -7,7 +7,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::fixture::{TestEnv, TestHandler, message, sequenced};
 
-const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
+const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/inbox-libraries.md");
 
 #[tokio::test]
 async fn metrics_match_the_counts_and_the_documentation() -> Result<()> {

@@ -1,0 +1,51 @@
+using System.Data.Common;
+using System.Security.Cryptography;
+using System.Text;
+
+namespace Postrider;
+
+/// <summary>A consumer's inbox. All calls need a READ COMMITTED transaction.</summary>
+/// <param name="consumer">The name under which handled messages are recorded.</param>
+/// <param name="source">Separates senders whose message ids could collide.</param>
+public sealed class Inbox(string consumer, string source = "")
+{
+    /// <summary>Claims a message. Call this first in the transaction that handles it.</summary>
+    /// <returns>False if the message was already handled.</returns>
+    /// <exception cref="MismatchException">The message must not be acknowledged.</exception>
+    public async Task<bool> ClaimAsync(
+        DbTransaction transaction, string messageId, ReadOnlyMemory<byte> body, CancellationToken cancellation = default)
+    {
+        const string Claim = "select postrider.inbox_claim($1, $2, source => $3, content_sha256 => $4)";
+        object[] values = [consumer, messageId, source, SHA256.HashData(body.Span)];
+        return await Sql.ScalarAsync(transaction, Claim, values, cancellation).ConfigureAwait(false) switch
+        {
+            "process" => true,
+            "duplicate" => false,
+            "mismatch" => throw new MismatchException(messageId),
+            var other => throw new InvalidOperationException($"Unexpected inbox verdict: {other}"),
+        };
+    }
+
+    /// <summary>Commits, or throws if an SQL error was swallowed. A plain commit would silently roll back.</summary>
+    public static async Task CommitAsync(DbTransaction transaction, CancellationToken cancellation = default)
+    {
+        await Sql.ScalarAsync(transaction, "select 1", [], cancellation).ConfigureAwait(false);
+        await transaction.CommitAsync(cancellation).ConfigureAwait(false);
+    }
+
+    /// <summary>Counts a failed attempt. Call this in a new transaction after the rollback, and commit.</summary>
+    /// <returns>The number of failed attempts, or null if the message has been completed.</returns>
+    public async Task<int?> RecordFailureAsync(
+        DbTransaction transaction, string messageId, Exception error, CancellationToken cancellation = default)
+    {
+        const string Record = "select attempts from postrider.inbox_record_failure($1, $2, $3, source => $4)";
+        // PostgreSQL stores neither NULs nor lone surrogates. Encoding to UTF-8 replaces the latter.
+        var text = Encoding.UTF8.GetString(Encoding.UTF8.GetBytes(error.Message)).Replace('\0', ' ');
+        object[] values = [consumer, messageId, text, source];
+        return await Sql.ScalarAsync(transaction, Record, values, cancellation).ConfigureAwait(false) as int?;
+    }
+}
+
+/// <summary>A message with the same id and a different body was handled before. Dead-letter this one.</summary>
+public sealed class MismatchException(string messageId)
+    : Exception($"A message with the id {messageId} and a different body was already handled.");

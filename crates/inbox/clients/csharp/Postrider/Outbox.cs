@@ -1,0 +1,52 @@
+using System.Data.Common;
+using System.Globalization;
+
+namespace Postrider;
+
+/// <summary>Writes events that the Postrider relay publishes after they are committed.</summary>
+public static class Outbox
+{
+    // Every value is sent as text and cast in SQL, so the provider's type mapping does not matter.
+    private const string Emit = """
+        select postrider.emit($1::text, $2::text, $3::text, $4::json,
+            id => coalesce($5::uuid, gen_random_uuid()), event_version => $6::integer, headers => $7::jsonb,
+            occurred_at => coalesce($8::timestamptz, now()), aggregate_seq => $9::bigint,
+            correlation_id => $10::text, causation_id => $11::text, traceparent => $12::text,
+            routing_key => $13::text, exchange => $14::text, content_type => $15::text)::text
+        """;
+
+    /// <summary>Writes an event in the caller's transaction and returns its id.</summary>
+    public static async Task<Guid> EmitAsync(
+        DbTransaction transaction, OutboxEvent row, CancellationToken cancellation = default)
+    {
+        object?[] values =
+        [
+            row.AggregateType, Text(row.AggregateId), row.EventType, row.PayloadJson, Text(row.Id),
+            Text(row.EventVersion), row.HeadersJson, row.OccurredAt?.ToString("O"), Text(row.AggregateSeq),
+            row.CorrelationId, row.CausationId, row.Traceparent, row.RoutingKey, row.Exchange, row.ContentType,
+        ];
+        var id = await Sql.ScalarAsync(transaction, Emit, values, cancellation).ConfigureAwait(false);
+        return Guid.Parse((string)id!);
+    }
+
+    private static string? Text(object? value) =>
+        value is null ? null : Convert.ToString(value, CultureInfo.InvariantCulture);
+}
+
+/// <summary>A row of <c>postrider.outbox</c>. The aggregate id can be a string, a Guid or a number.</summary>
+public sealed record OutboxEvent(
+    string AggregateType,
+    object AggregateId,
+    string EventType,
+    string? PayloadJson,
+    Guid? Id = null,
+    int EventVersion = 1,
+    string? HeadersJson = null,
+    DateTimeOffset? OccurredAt = null,
+    long? AggregateSeq = null,
+    string? CorrelationId = null,
+    string? CausationId = null,
+    string? Traceparent = null,
+    string? RoutingKey = null,
+    string? Exchange = null,
+    string? ContentType = null);

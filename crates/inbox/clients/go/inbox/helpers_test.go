@@ -1,0 +1,112 @@
+// These tests need DATABASE_URL: a fresh database with the outbox and the inbox.
+package inbox_test
+
+import (
+	"context"
+	"errors"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"postrider/inbox"
+	"postrider/outbox"
+)
+
+var (
+	ctx     = context.Background()
+	url     = os.Getenv("DATABASE_URL")
+	message = inbox.Message{ID: "E-1", Body: []byte("one")}
+	changed = inbox.Message{ID: "E-1", Body: []byte("two")}
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func errorOf(_ any, err error) error { return err }
+
+func equal[T comparable](t *testing.T, got, want T) {
+	t.Helper()
+	if got != want {
+		t.Fatalf("got %v, want %v", got, want)
+	}
+}
+
+func connect(t *testing.T) *pgx.Conn {
+	if url == "" {
+		t.Fatal("set DATABASE_URL")
+	}
+	db := must(pgx.Connect(ctx, url))
+	t.Cleanup(func() { equal(t, db.Close(ctx), nil) })
+	return db
+}
+
+func TestEmitJoinsTheTransaction(t *testing.T) {
+	db := connect(t)
+	tx := must(db.Begin(ctx))
+	id := must(outbox.Emit(ctx, tx, outbox.Event{
+		AggregateType: "order", AggregateID: "42", EventType: "placed", Payload: []int{5},
+		Headers: map[string]any{"tenant": "acme"}, AggregateSeq: 7,
+	}))
+	const query = `select concat_ws(' ', aggregate_id, payload, headers, aggregate_seq, event_version, exchange)
+		from postrider.outbox where id = $1`
+	var row string
+	equal(t, tx.QueryRow(ctx, query, id).Scan(&row), nil)
+	equal(t, row, `42 [5] {"tenant": "acme"} 7 1`)
+	equal(t, tx.Rollback(ctx), nil)
+	equal(t, db.QueryRow(ctx, query, id).Scan(&row), pgx.ErrNoRows)
+}
+
+func TestClaim(t *testing.T) {
+	tx := must(connect(t).Begin(ctx))
+	equal(t, must(inbox.New("c").Claim(ctx, tx, message)), true)
+	equal(t, must(inbox.New("c").Claim(ctx, tx, message)), false)
+	equal(t, must(inbox.Inbox{Consumer: "c", Source: "other"}.Claim(ctx, tx, message)), true)
+	equal(t, errorOf(inbox.New("c").Claim(ctx, tx, changed)), inbox.ErrMismatch)
+	ordered := inbox.Inbox{Consumer: "c", CheckSequence: true, StartAtOne: true}
+	second := map[string]any{"aggregate_type": "a", "aggregate_id": 1, "aggregate_seq": 2}
+	equal(t, errorOf(ordered.Claim(ctx, tx, inbox.Message{ID: "2", Headers: second})), inbox.ErrEarly)
+}
+
+func TestTwoPhases(t *testing.T) {
+	db := connect(t)
+	mailer := inbox.Inbox{Consumer: "mailer", Source: "shop"}
+	begin := func(want inbox.Verdict) inbox.Lease {
+		lease := must(mailer.Begin(ctx, db, message, time.Minute))
+		equal(t, lease.Verdict, want)
+		return lease
+	}
+	first := begin(inbox.Process)
+	begin(inbox.InProgress)
+	equal(t, first.Extend(ctx, db, time.Millisecond), nil)
+	must(db.Exec(ctx, "select pg_sleep(0.002)"))
+	second := begin(inbox.Reconcile)
+	equal(t, first.Complete(ctx, db, "") != nil, true)
+	equal(t, second.Fail(ctx, db, errors.New("\x00 \xff")), nil)
+	equal(t, begin(inbox.Process).Complete(ctx, db, "sent"), nil)
+	begin(inbox.Duplicate)
+	equal(t, errorOf(mailer.Begin(ctx, db, changed, time.Minute)), inbox.ErrMismatch)
+	equal(t, errorOf(mailer.Begin(ctx, must(db.Begin(ctx)), message, time.Minute)) != nil, true)
+}
+
+func TestHandlerDeadlineCountsAsAnAttempt(t *testing.T) {
+	processor := must(inbox.New("slow").NewProcessor(inbox.Config{DatabaseURL: url, Attempts: 1}))
+	defer processor.Close()
+	_, err := processor.Process(ctx, message, func(ctx context.Context, _ inbox.Message, tx pgx.Tx) error {
+		ctx, cancel := context.WithTimeout(ctx, 20*time.Millisecond)
+		defer cancel()
+		return errorOf(tx.Exec(ctx, "select pg_sleep(5)"))
+	})
+	var rejection *inbox.RejectedError
+	equal(t, errors.As(err, &rejection) && rejection.Reason == "exhausted", true)
+}
+
+func TestBadSettingsFailAtOnce(t *testing.T) {
+	equal(t, errorOf(inbox.New("").NewProcessor(inbox.Config{DatabaseURL: url})) != nil, true)
+	equal(t, inbox.New("c").Consume(ctx, nil, inbox.Config{DatabaseURL: url, Queue: "q"}) != nil, true)
+}

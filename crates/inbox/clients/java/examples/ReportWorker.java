@@ -1,0 +1,23 @@
+import java.sql.Connection;
+import java.sql.SQLException;
+import postrider.Consumer;
+import postrider.Inbox;
+import postrider.Message;
+import postrider.Processor;
+
+/** Example consumer: counts each message of a queue once, however often it is delivered. */
+public final class ReportWorker {
+    static void work(Message message, Connection database) throws SQLException {
+        try (var update = database.createStatement()) {
+            update.execute("update report set counter = counter + 1 where id = 'daily'");
+        }
+    }
+
+    public static void main(String[] arguments) throws InterruptedException {
+        var processor = new Processor(new Inbox("report-worker"), System.getenv("DATABASE_URL"))
+                .attempts(Integer.parseInt(System.getenv().getOrDefault("ATTEMPTS", "8")));
+        new Consumer(processor, System.getenv("AMQP_URL"), arguments[0])
+                .onSettled((message, outcome) -> System.out.println(message.id() + ": " + outcome))
+                .run(ReportWorker::work);
+    }
+}

@@ -1,0 +1,92 @@
+package postrider;
+
+import com.rabbitmq.client.Connection;
+import com.rabbitmq.client.ConnectionFactory;
+import com.rabbitmq.client.Delivery;
+import java.io.IOException;
+import java.net.URISyntaxException;
+import java.security.GeneralSecurityException;
+import java.util.Date;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
+import javax.net.ssl.SSLContext;
+
+/** Connects to RabbitMQ and parks messages. */
+final class Broker {
+    static final int CLOSE_TIMEOUT_MILLIS = 5000;
+
+    private final ConnectionFactory factory;
+
+    Broker(ConnectionFactory factory) {
+        this.factory = factory.clone();
+        // The consumer decides when to subscribe again.
+        this.factory.setAutomaticRecoveryEnabled(false);
+    }
+
+    static ConnectionFactory factory(String url) {
+        if (!String.valueOf(url).matches("amqps?://.*")) {
+            throw new IllegalArgumentException("the AMQP URL must start with amqp:// or amqps://");
+        }
+        var factory = new ConnectionFactory();
+        factory.setRequestedHeartbeat(8); // Detects a silent broker within 18 seconds. The URL can override it.
+        factory.setConnectionTimeout(10_000);
+        try {
+            if (url.startsWith("amqps:")) {
+                // Some versions of the client trust every certificate unless they are given a context.
+                factory.useSslProtocol(SSLContext.getDefault());
+                factory.enableHostnameVerification();
+            }
+            factory.setUri(url);
+        } catch (URISyntaxException error) {
+            // The exception's own message contains the password.
+            throw new IllegalArgumentException("invalid AMQP URL: " + error.getReason());
+        } catch (GeneralSecurityException error) {
+            throw new IllegalStateException("cannot set up TLS", error);
+        }
+        return factory;
+    }
+
+    Connection connect() throws IOException, TimeoutException {
+        return factory.newConnection("postrider-inbox");
+    }
+
+    /**
+     * Publishes a copy to the parking queue and waits for the confirm. It uses a separate connection, so that a
+     * refused publish does not requeue the original.
+     */
+    void park(Delivery delivery, String consumer, String queue, RejectedException rejection)
+            throws IOException, TimeoutException, InterruptedException {
+        var properties = delivery.getProperties();
+        var text = rejection.getMessage();
+        var headers = new HashMap<>(Objects.requireNonNullElse(properties.getHeaders(), Map.of()));
+        headers.put("inbox_parked_reason", rejection.reason().toString());
+        headers.put("inbox_parked_error", text.substring(0, Math.min(1000, text.length())));
+        headers.put("inbox_parked_attempts", rejection.attempts());
+        headers.put("inbox_parked_first_failure", Date.from(rejection.firstFailedAt()));
+        headers.put("inbox_parked_consumer", consumer);
+        headers.put("inbox_parked_queue", queue);
+        headers.put("inbox_parked_exchange", delivery.getEnvelope().getExchange());
+        headers.put("inbox_parked_routing_key", delivery.getEnvelope().getRoutingKey());
+        // The copy must not be routed elsewhere, expire, or be refused for naming another user.
+        headers.remove("CC");
+        var copy = properties.builder().headers(headers).expiration(null).userId(null).deliveryMode(2).build();
+        var connection = connect();
+        try {
+            var channel = connection.createChannel();
+            var returned = new AtomicBoolean();
+            channel.addReturnListener(message -> returned.set(true));
+            channel.confirmSelect();
+            channel.basicPublish("", queue + ".parked", true, copy, delivery.getBody());
+            channel.waitForConfirmsOrDie(60_000);
+            // An unroutable message is returned before it is confirmed.
+            if (returned.get()) {
+                throw new IOException("queue " + queue + ".parked is missing: run `postrider queue declare`");
+            }
+        } finally {
+            connection.abort(CLOSE_TIMEOUT_MILLIS);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+package postrider;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Types;
+import java.util.Objects;
+
+/** An SQL statement that returns one row, with its parameters. */
+record Query(String sql, Object... parameters) {
+    /** Prepends statements that return no rows. They are sent in the same round trip. */
+    Query after(String statements) {
+        return new Query(statements + sql, parameters);
+    }
+
+    /** Returns the columns as text. */
+    String[] fetch(Connection database) throws SQLException {
+        try (var statement = database.prepareStatement(sql)) {
+            for (int i = 0; i < parameters.length; i++) {
+                if (parameters[i] instanceof byte[] bytes) {
+                    statement.setBytes(i + 1, bytes);
+                } else {
+                    // PostgreSQL converts untyped text to the type that the function expects.
+                    statement.setObject(i + 1, Objects.toString(parameters[i], null), Types.OTHER);
+                }
+            }
+            boolean hasRows = statement.execute();
+            while (!hasRows && statement.getUpdateCount() != -1) {
+                hasRows = statement.getMoreResults();
+            }
+            var rows = statement.getResultSet();
+            rows.next();
+            var columns = new String[rows.getMetaData().getColumnCount()];
+            for (int i = 0; i < columns.length; i++) {
+                columns[i] = rows.getString(i + 1);
+            }
+            return columns;
+        }
+    }
+
+    /** The error's text without NULs, which PostgreSQL cannot store. */
+    static String describe(Throwable error) {
+        return Objects.toString(error.getMessage(), error.toString()).replace('\0', ' ');
+    }
+}

@@ -1,0 +1,98 @@
+package postrider;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.Map;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.postgresql.ds.PGSimpleDataSource;
+
+/** Needs DATABASE_URL: a fresh database with the outbox and the inbox. */
+class HelpersTest {
+    private final Message message = new Message("E-1", new byte[] {1});
+    private final Message changed = new Message("E-1", new byte[] {2});
+    private Connection db;
+
+    @BeforeEach
+    void connect() throws SQLException {
+        db = DatabaseUrl.dataSource(System.getenv("DATABASE_URL")).getConnection();
+    }
+
+    @AfterEach
+    void disconnect() throws SQLException {
+        db.close();
+    }
+
+    @Test
+    void emitJoinsTheTransaction() throws SQLException {
+        db.setAutoCommit(false);
+        var columns = Map.of("headers", "{\"tenant\": \"acme\"}", "aggregate_seq", 7, "occurred_at", Instant.now());
+        var id = Outbox.emit(db, "order", 42, "placed", "[5]", columns);
+        var row = new Query("select max(concat_ws(' ', aggregate_id, payload, headers ->> 'tenant', aggregate_seq))"
+                + " from postrider.outbox where id = ?", id);
+        assertEquals("42 [5] acme 7", row.fetch(db)[0]);
+        db.rollback();
+        assertNull(row.fetch(db)[0]);
+    }
+
+    @Test
+    void claim() throws SQLException {
+        var inbox = new Inbox("c");
+        assertThrows(IllegalStateException.class, () -> inbox.claim(db, message));
+        db.setAutoCommit(false);
+        assertTrue(inbox.claim(db, message));
+        assertFalse(inbox.claim(db, message));
+        assertTrue(new Inbox("c", "other", false, false).claim(db, message));
+        var mismatch = assertThrows(RejectedException.class, () -> inbox.claim(db, changed));
+        assertEquals(RejectedException.Reason.MISMATCH, mismatch.reason());
+        Map<String, Object> headers = Map.of("aggregate_type", "a", "aggregate_id", 1, "aggregate_seq", 2);
+        var second = new Message("2", "", headers, new byte[0]);
+        var early = assertThrows(RejectedException.class, () -> new Inbox("c", "", true, true).claim(db, second));
+        assertEquals(RejectedException.Reason.EARLY, early.reason());
+    }
+
+    @Test
+    void twoPhases() throws SQLException {
+        var first = begin(message, Verdict.PROCESS);
+        begin(message, Verdict.IN_PROGRESS);
+        first.extend(db, Duration.ofMillis(1));
+        new Query("select pg_sleep(0.002)").fetch(db);
+        var second = begin(message, Verdict.RECONCILE);
+        assertEquals("PR002", assertThrows(SQLException.class, () -> first.complete(db, null)).getSQLState());
+        second.fail(db, new Error("\0 \udcff"));
+        begin(message, Verdict.PROCESS).complete(db, "sent");
+        begin(message, Verdict.DUPLICATE);
+        assertThrows(RejectedException.class, () -> begin(changed, null));
+        db.setAutoCommit(false);
+        assertThrows(IllegalStateException.class, () -> begin(message, null));
+    }
+
+    @Test
+    void urlsAreDecodedAndOverrideTheDefaults() {
+        var source = (PGSimpleDataSource) DatabaseUrl.dataSource("postgres://u:a+b%40@db/shop?prepareThreshold=5");
+        assertEquals("a+b@", source.getPassword());
+        assertEquals(5, source.getPrepareThreshold());
+    }
+
+    @Test
+    void badSettingsFailAtOnce() {
+        assertThrows(IllegalArgumentException.class, () -> new Inbox(""));
+        assertThrows(IllegalArgumentException.class, () -> DatabaseUrl.dataSource(null));
+        assertThrows(IllegalArgumentException.class, () -> Broker.factory(""));
+    }
+
+    private Lease begin(Message of, Verdict expected) throws SQLException {
+        var lease = new Inbox("mailer", "shop", false, false).begin(db, of, Duration.ofMinutes(1));
+        assertEquals(expected, lease.verdict());
+        return lease;
+    }
+}

@@ -1,0 +1,81 @@
+// Needs DATABASE_URL: a fresh database with the outbox and the inbox.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import pg from 'pg';
+import { begin, claim, consume, EarlyError, emit, MismatchError } from 'postrider';
+
+const databaseUrl = process.env.DATABASE_URL;
+const message = { id: 'E-1', body: Buffer.from('one') };
+const changed = { id: 'E-1', body: Buffer.from('two') };
+
+async function connect(t) {
+  const client = new pg.Client(databaseUrl);
+  await client.connect();
+  t.after(() => client.end());
+  return client;
+}
+
+test('emit joins the transaction', async (t) => {
+  const db = await connect(t);
+  await db.query('begin');
+  const fields = { payload: [5], headers: { tenant: 'acme' } };
+  const id = await emit(db, {
+    aggregateType: 'order',
+    aggregateId: 42,
+    eventType: 'placed',
+    aggregateSeq: 7n,
+    ...fields,
+  });
+  const query = 'select aggregate_id, payload, headers, aggregate_seq from postrider.outbox where id = $1';
+  assert.deepEqual((await db.query(query, [id])).rows, [
+    { aggregate_id: '42', aggregate_seq: '7', ...fields },
+  ]);
+  await db.query('rollback');
+  assert.equal((await db.query(query, [id])).rowCount, 0);
+});
+
+test('claim', async (t) => {
+  const db = await connect(t);
+  await assert.rejects(claim(db, 'c', message), /must commit with/);
+  await assert.rejects(
+    claim(new pg.Pool({ connectionString: databaseUrl }), 'c', message),
+    /must commit with/,
+  );
+  await db.query('begin');
+  assert.equal(await claim(db, 'c', message), true);
+  assert.equal(await claim(db, 'c', message), false);
+  assert.equal(await claim(db, { consumer: 'c', source: 'other' }, message), true);
+  await assert.rejects(claim(db, 'c', changed), MismatchError);
+  const second = { ...message, id: '2', headers: { aggregate_type: 'a', aggregate_id: 1, aggregate_seq: 2 } };
+  await assert.rejects(
+    claim(db, { consumer: 'c', checkSequence: true, startAtOne: true }, second),
+    EarlyError,
+  );
+});
+
+test('two phases', async (t) => {
+  const db = await connect(t);
+  const lease = (of = message) => begin(db, { consumer: 'mailer', source: 'shop' }, of);
+  const first = await lease();
+  assert.deepEqual([first.verdict, (await lease()).verdict], ['process', 'in_progress']);
+  await first.extend(db, 1);
+  await db.query('select pg_sleep(0.002)');
+  const second = await lease();
+  assert.equal(second.verdict, 'reconcile');
+  await assert.rejects(first.complete(db), { code: 'PR002' });
+  await second.fail(db, '\0 \udcff');
+  await (await lease()).complete(db, 'sent');
+  assert.equal((await lease()).verdict, 'duplicate');
+  await assert.rejects(lease(changed), MismatchError);
+  await db.query('begin');
+  await assert.rejects(lease(), /must be committed/);
+});
+
+test('bad settings fail at once', async () => {
+  const good = { queue: 'q', databaseUrl, amqpUrl: 'amqp://127.0.0.1:0' };
+  await assert.rejects(consume('', assert.fail, good), TypeError);
+  for (const bad of [{ queue: '' }, { amqpUrl: undefined }, { prefetch: 0 }, { attempts: Number.NaN }]) {
+    await assert.rejects(consume('c', assert.fail, { ...good, ...bad }), TypeError);
+  }
+});

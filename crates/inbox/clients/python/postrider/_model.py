@@ -1,0 +1,91 @@
+"""Messages, settings and errors."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from typing import Any, Literal
+
+Outcome = Literal["process", "duplicate", "stale"]
+LeaseVerdict = Literal["process", "duplicate", "in_progress", "reconcile"]
+
+
+@dataclass(frozen=True)
+class Message:
+    """A delivered message. The inbox identifies it by `id` and compares copies by `body`."""
+
+    id: str
+    body: bytes
+    type: str = ""
+    headers: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Inbox:
+    """A consumer name with options. Functions that take an `Inbox` also accept the bare name."""
+
+    consumer: str
+    #: Separates senders whose message ids could collide.
+    source: str = ""
+    #: Handle the messages of an aggregate only in the order of their `aggregate_seq` header.
+    check_sequence: bool = False
+    #: Expect each aggregate to start at 1 instead of at the first number seen.
+    start_at_one: bool = False
+
+    def __post_init__(self) -> None:
+        # The database would raise the same error as for a bad message id, and every message would be parked.
+        if not 1 <= len(self.consumer.encode()) <= 255 or len(self.source.encode()) > 255:
+            raise ValueError("the consumer name must have 1 to 255 bytes, and the source at most 255")
+
+
+def as_inbox(inbox: Inbox | str) -> Inbox:
+    return Inbox(inbox) if isinstance(inbox, str) else inbox
+
+
+@dataclass(frozen=True)
+class Limits:
+    """When to give up on a message. Times are in seconds."""
+
+    #: How often the handler may fail. Outages do not count.
+    attempts: int = 8
+    #: How long a message waits for a missing predecessor.
+    early_wait: float = 5
+    #: The time limit of each SQL statement, or 0 for none.
+    statement_timeout: float = 30
+
+    def __post_init__(self) -> None:
+        if self.attempts < 1 or self.early_wait < 0 or not 0 <= self.statement_timeout < 2**31 / 1000:
+            raise ValueError(f"attempts must be at least 1, and times between 0 and 24 days: {self}")
+
+
+class RejectedError(Exception):
+    """The message was not handled. Park or dead-letter it instead of acknowledging it."""
+
+    reason = "exhausted"
+
+    def __init__(self, text: str, attempts: int = 0, first_failed_at: datetime | None = None) -> None:
+        super().__init__(text)
+        self.attempts = attempts
+        self.first_failed_at = first_failed_at or datetime.now(timezone.utc)
+
+
+class MismatchError(RejectedError):
+    """A message with the same id and a different body was handled before."""
+
+    reason = "mismatch"
+
+
+class EarlyError(RejectedError):
+    """An earlier message of the same aggregate has not been handled yet."""
+
+    reason = "early"
+
+
+class PoisonError(RejectedError):
+    """The message can never be handled. A handler raises this to skip the remaining attempts."""
+
+    reason = "poison"
+
+
+def describe(error: BaseException) -> str:
+    """The error's text without NULs and lone surrogates, which PostgreSQL cannot store."""
+    return (str(error) or repr(error)).replace("\0", " ").encode(errors="replace").decode()

@@ -1,0 +1,90 @@
+"""Outbox and inbox calls on the caller's own connection."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, cast
+from uuid import UUID
+
+from psycopg import AsyncConnection
+from psycopg.rows import tuple_row
+
+from .. import _sql
+from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe
+
+
+async def emit(
+    connection: AsyncConnection[Any],
+    aggregate_type: str,
+    aggregate_id: str | int | UUID,
+    event_type: str,
+    payload: object,
+    **columns: object,
+) -> UUID:
+    """Writes an event in the caller's transaction and returns its id.
+
+    The payload is encoded as JSON. Keywords set other outbox columns, such as `headers` or `aggregate_seq`.
+    """
+    row = await _fetch(connection, _sql.emit(aggregate_type, aggregate_id, event_type, payload, columns))
+    return cast(UUID, row[0])
+
+
+async def claim(connection: AsyncConnection[Any], inbox: Inbox | str, message: Message) -> bool:
+    """Claims a message. Call this first in the transaction that handles it.
+
+    Returns False if it was already handled. Raises `RejectedError` if it must not be acknowledged.
+    """
+    _sql.require_transaction(connection)
+    (verdict,) = await _fetch(connection, _sql.claim(as_inbox(inbox), message))
+    return _sql.should_process(verdict)
+
+
+@dataclass(frozen=True)
+class Lease:
+    """The result of `begin`. Its methods apply if the verdict is "process" or "reconcile".
+
+    They fail with SQLSTATE PR002 once another worker has taken the message over.
+    """
+
+    verdict: LeaseVerdict
+    fence: int | None
+    inbox: Inbox
+    message_id: str
+
+    async def complete(self, connection: AsyncConnection[Any], outcome: str | None = None) -> None:
+        """Records that the side effect happened."""
+        await self._update(connection, _sql.COMPLETE, outcome)
+
+    async def fail(self, connection: AsyncConnection[Any], error: Exception) -> None:
+        """Records that the side effect certainly did not happen, so that it can be tried again."""
+        await self._update(connection, _sql.FAIL, describe(error))
+
+    async def extend(self, connection: AsyncConnection[Any], lease: timedelta) -> None:
+        """Keeps the message for `lease` from now."""
+        await self._update(connection, _sql.EXTEND, lease)
+
+    async def _update(self, connection: AsyncConnection[Any], query: str, value: object) -> None:
+        parameters = [self.inbox.consumer, self.message_id, self.fence, value, self.inbox.source]
+        async with connection.transaction():
+            await _fetch(connection, (query, parameters))
+
+
+async def begin(
+    connection: AsyncConnection[Any],
+    inbox: Inbox | str,
+    message: Message,
+    lease: timedelta = timedelta(minutes=1),
+) -> Lease:
+    """Commits a lease on a message whose side effect is outside the database. Raises `MismatchError`."""
+    _sql.require_no_transaction(connection)
+    inbox = as_inbox(inbox)
+    async with connection.transaction():
+        verdict, fence = await _fetch(connection, _sql.begin(inbox, message, lease))
+    _sql.should_process(verdict)
+    return Lease(verdict, fence, inbox, message.id)
+
+
+async def _fetch(connection: AsyncConnection[Any], statement: _sql.Statement) -> tuple[Any, ...]:
+    async with connection.cursor(row_factory=tuple_row) as cursor:
+        await cursor.execute(*statement)
+        (row,) = await cursor.fetchall()
+        return row

@@ -1,0 +1,99 @@
+"""Needs DATABASE_URL: a fresh database with the outbox and the inbox."""
+
+import asyncio
+import inspect
+import os
+import unittest
+from datetime import timedelta
+from uuid import uuid4
+
+import psycopg
+from psycopg.rows import dict_row
+
+import postrider
+from postrider import Inbox, Message, aio
+
+URL = os.environ["DATABASE_URL"]
+
+
+async def result(value):
+    """Lets one test body call both APIs."""
+    return await value if inspect.isawaitable(value) else value
+
+
+class Blocking(unittest.IsolatedAsyncioTestCase):
+    api = postrider
+    connection = psycopg.Connection
+
+    async def asyncSetUp(self):
+        self.db = await result(self.connection.connect(URL, autocommit=True, row_factory=dict_row))
+        self.message = Message(str(uuid4()), b"one")
+
+    async def asyncTearDown(self):
+        await result(self.db.close())
+
+    async def sql(self, query, *parameters):
+        cursor = await result(self.db.execute(query, parameters))
+        return await result(cursor.fetchall()) if cursor.description else None
+
+    async def test_emit_joins_the_transaction(self):
+        await self.sql("begin")
+        columns = {"headers": {"tenant": "acme"}, "aggregate_seq": 7}
+        event = await result(self.api.emit(self.db, "order", 42, "placed", {"total": 5}, **columns))
+        query = "select aggregate_id, payload, headers, aggregate_seq from postrider.outbox where id = %s"
+        expected = {"aggregate_id": "42", "payload": {"total": 5}, **columns}
+        self.assertEqual(await self.sql(query, event), [expected])
+        await self.sql("rollback")
+        self.assertEqual(await self.sql(query, event), [])
+
+    async def test_claim(self):
+        with self.assertRaisesRegex(RuntimeError, "must commit with"):
+            await result(self.api.claim(self.db, "c", self.message))
+        await self.sql("begin")
+        self.assertTrue(await result(self.api.claim(self.db, "c", self.message)))
+        self.assertFalse(await result(self.api.claim(self.db, "c", self.message)))
+        self.assertTrue(await result(self.api.claim(self.db, Inbox("c", source="other"), self.message)))
+        with self.assertRaises(postrider.MismatchError):
+            await result(self.api.claim(self.db, "c", Message(self.message.id, b"two")))
+        second = Message("2", b"", headers={"aggregate_type": "a", "aggregate_id": 1, "aggregate_seq": 2})
+        with self.assertRaises(postrider.EarlyError):
+            await result(self.api.claim(self.db, Inbox("c", check_sequence=True, start_at_one=True), second))
+
+    async def test_two_phases(self):
+        async def begin(message=self.message):
+            return await result(self.api.begin(self.db, Inbox("c", source="shop"), message))
+
+        first = await begin()
+        self.assertEqual((first.verdict, (await begin()).verdict), ("process", "in_progress"))
+        await result(first.extend(self.db, timedelta(milliseconds=1)))
+        await self.sql("select pg_sleep(0.002)")
+        second = await begin()
+        self.assertEqual(second.verdict, "reconcile")
+        with self.assertRaisesRegex(psycopg.Error, "stale"):
+            await result(first.complete(self.db))
+        await result(second.fail(self.db, RuntimeError("\0 \udcff")))
+        await result((await begin()).complete(self.db, "sent"))
+        self.assertEqual((await begin()).verdict, "duplicate")
+        with self.assertRaises(postrider.MismatchError):
+            await begin(Message(self.message.id, b"two"))
+        await self.sql("begin")
+        with self.assertRaisesRegex(RuntimeError, "must be committed"):
+            await begin()
+
+    async def test_bad_settings_fail_at_once(self):
+        good = {"inbox": "c", "queue": "q", "database_url": URL, "amqp_url": "amqp://127.0.0.1:0"}
+        for bad in ({"inbox": ""}, {"queue": ""}, {"amqp_url": ""}, {"prefetch": 0}):
+            with self.assertRaises(ValueError):
+                await result(self.api.consume(handler=print, **good | bad))
+
+    async def test_a_handler_of_the_other_api_is_not_taken_for_a_success(self):
+        handler = (lambda *_: None) if self.api is aio else (lambda *_: asyncio.Future())
+        processor = self.api.Processor("c", URL, postrider.Limits(attempts=1))
+        with self.assertRaises(postrider.RejectedError):
+            await result(processor.process(self.message, handler))
+        await result(processor.close())
+
+
+class Asyncio(Blocking):
+    api = aio
+    connection = psycopg.AsyncConnection

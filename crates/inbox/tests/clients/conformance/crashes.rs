@@ -1,0 +1,70 @@
+//! Consumers that are killed or stopped in the middle of their work.
+
+use anyhow::Result;
+use testenv::consumer::{Message, Value};
+
+use crate::env::{TestEnv, message, text_header};
+use crate::loops::Loop;
+
+pub(super) async fn a_kill_before_the_commit_loses_nothing(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let blocker = env.block_handler().await?;
+    let consumer = subject.start(&env).await?;
+    env.send([message("E-1")]).await?;
+    env.wait_blocked(1).await?;
+    drop(consumer);
+    blocker.batch_execute("commit").await?;
+    assert_eq!(env.queue.left().await?, 1);
+    assert_eq!(env.text("select count(*) from postrider.inbox").await?, "0");
+
+    let _consumer = subject.start(&env).await?;
+    env.expect_handled("E-1").await
+}
+
+pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let blocker = env.block_handler().await?;
+    let consumer = subject.start(&env).await?;
+    env.send([message("E-1")]).await?;
+    env.wait_blocked(1).await?;
+    consumer.broker.stall();
+    blocker.batch_execute("commit").await?;
+    env.wait_handled(1).await?;
+    drop(consumer);
+    assert_eq!(env.queue.left().await?, 1, "the acknowledgement never reached the broker");
+
+    let _consumer = subject.start(&env).await?;
+    env.expect_handled("E-1").await
+}
+
+/// A standby process takes over twice, each time while the active one holds prefetched messages.
+pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Loop) -> Result<()> {
+    let env = TestEnv::with_queue(&[
+        ("x-single-active-consumer", Value::Bool(true)),
+        ("x-delivery-limit", Value::Int(-1)),
+    ])
+    .await?;
+    env.execute("alter table handled add slow text default pg_sleep(0.01)::text").await?;
+    let start = async || subject.start_with(&env, |settings| settings.prefetch = 8).await;
+    let headers = vec![text_header("aggregate_type", "order"), text_header("aggregate_id", "42")];
+    let ids: Vec<_> = (1..=80).map(|number: u32| number.to_string()).collect();
+
+    let mut active = start().await?;
+    for (round, batch) in ids.chunks(40).enumerate() {
+        let blocker = env.block_handler().await?;
+        env.send(batch.iter().map(|id| Message { headers: headers.clone(), ..message(id) })).await?;
+        env.wait_blocked(1).await?;
+        let standby = start().await?;
+        standby.wait_connected().await?;
+        blocker.batch_execute("commit").await?;
+        env.wait_handled(round * 40 + 5).await?;
+        if round == 0 {
+            drop(active);
+        } else {
+            active.stop().await?;
+        }
+        active = standby;
+        env.wait_handled(round * 40 + 40).await?;
+    }
+    env.expect_handled(&ids.join(" ")).await
+}

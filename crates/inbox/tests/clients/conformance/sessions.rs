@@ -1,0 +1,54 @@
+//! Database sessions that an administrator or a pooler has configured.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use testenv::{Pooler, Sql};
+use tokio::time::sleep;
+
+use crate::env::{PASSWORD, TestEnv, message, typed};
+use crate::loops::Loop;
+
+pub(super) async fn role_defaults_are_overridden(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    env.execute(
+        "alter role ROLE set default_transaction_read_only = on;
+         alter role ROLE set default_transaction_isolation = serializable;
+         alter role ROLE set lock_timeout = '1ms';
+         alter role ROLE set statement_timeout = '300ms';
+         alter role ROLE set idle_session_timeout = '300ms';
+         alter role ROLE set idle_in_transaction_session_timeout = '300ms'",
+    )
+    .await?;
+    let past_the_timeouts = Duration::from_millis(400);
+    let blocker = env.block_handler().await?;
+    let _consumer = subject.start(&env).await?;
+    env.send([message("E-1")]).await?;
+    env.wait_blocked(1).await?;
+    sleep(past_the_timeouts).await;
+    blocker.batch_execute("commit").await?;
+    sleep(past_the_timeouts).await;
+    env.send([typed("E-2", "poison")]).await?;
+    env.expect_parked("E-2", "poison").await?;
+    assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-1'").await?, "1");
+    env.expect_handled("E-1").await
+}
+
+pub(super) async fn a_transaction_pooler_works_and_keeps_no_state(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let server_port = env.scope.addresses().postgres_port;
+    let pooler = Pooler::start(server_port, &env.role, PASSWORD, "").await?;
+    let url = env.database_url().replace(&format!(":{server_port}/"), &format!(":{}/", pooler.port()));
+    let _consumer = subject.start_with(&env, |settings| settings.database_url.clone_from(&url)).await?;
+    env.send([typed("E-1", "flaky")]).await?;
+    // Some drivers prepare a statement after its fifth execution.
+    env.send("abcdefgha".chars().map(|id| message(&id.to_string()))).await?;
+    env.expect_handled("E-1 a b c d e f g h").await?;
+
+    // The pooler hands the consumer's server connection to the next client.
+    let state = "select array(select statement from pg_prepared_statements union all
+        select name from pg_settings where source = 'session' and name ~ 'timeout|default_transaction')";
+    let rows = Sql::connect(&url).await?.query_typed(state, &[]).await?;
+    assert_eq!(rows[0].get::<_, Vec<String>>(0), [""; 0]);
+    Ok(())
+}

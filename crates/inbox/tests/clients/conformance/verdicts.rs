@@ -1,0 +1,104 @@
+//! What a loop does with each verdict of the inbox.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use testenv::LIMIT;
+use testenv::consumer::{Message, Value};
+
+use crate::env::{TestEnv, message, text_header};
+use crate::loops::Loop;
+
+pub(super) async fn a_duplicate_is_handled_once(subject: Loop) -> Result<()> {
+    const ID: &str = r"it's-\-%s-?-$1-é";
+    let env = TestEnv::new().await?;
+    let _consumer = subject.start(&env).await?;
+    let sent = Message { headers: vec![text_header("tenant", "acme")], body: vec![0, 255], ..message(ID) };
+    env.send([sent.clone(), sent]).await?;
+    env.expect_handled(ID).await?;
+    let received = "select concat_ws(' ', type, tenant, body, content_sha256 = sha256(body))
+        from handled join postrider.inbox on message_id = id where id <> 'marker'";
+    assert_eq!(env.text(received).await?, r"placed acme \x00ff t");
+    Ok(())
+}
+
+pub(super) async fn a_concurrent_copy_waits_for_the_first(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _consumer = subject.start(&env).await?;
+    let other_consumer = env.scope.connect().await?;
+    for end in ["commit", "rollback"] {
+        let claim =
+            format!("begin; select postrider.inbox_claim('report-worker', '{end}', content => '{{}}')");
+        other_consumer.batch_execute(&claim).await?;
+        env.send([message(end)]).await?;
+        env.wait_blocked(1).await?;
+        other_consumer.batch_execute(end).await?;
+    }
+    env.expect_handled("rollback").await
+}
+
+pub(super) async fn a_mismatch_is_parked(subject: Loop) -> Result<()> {
+    const ROW: &str = "select inbox from postrider.inbox where message_id = 'E-1'";
+    let env = TestEnv::new().await?;
+    let _consumer = subject.start(&env).await?;
+    env.send([Message { body: Vec::new(), ..message("E-1") }]).await?;
+    env.wait_handled(1).await?;
+    let row = env.text(ROW).await?;
+
+    let mut changed = Message { headers: vec![text_header("tenant", "acme")], ..message("E-1") };
+    changed.properties.expiration = Some("3600000".to_owned());
+    env.send([changed]).await?;
+    let parked = env.expect_parked("E-1", "mismatch").await?;
+    assert_eq!(parked.body, b"{}");
+    assert_eq!(parked.properties, message("E-1").properties, "only the expiration is removed");
+    for (header, expected) in [
+        ("tenant", "acme"),
+        ("inbox_parked_consumer", "report-worker"),
+        ("inbox_parked_queue", env.queue.name()),
+        ("inbox_parked_exchange", ""),
+        ("inbox_parked_routing_key", env.queue.name()),
+    ] {
+        assert_eq!(parked.text(header), Some(expected), "{header}");
+    }
+    assert!(matches!(parked.headers.get("inbox_parked_first_failure"), Some(Value::Timestamp(1..))));
+    assert_eq!(env.text(ROW).await?, row);
+    env.expect_handled("E-1").await
+}
+
+pub(super) async fn a_sequence_gap_parks_the_early_message(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _consumer = subject.start(&env).await?;
+    env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
+    env.expect_parked("third", "early").await?;
+    env.send([("second", 2), ("stale", 1), ("third", 3)].map(|(id, seq)| numbered(id, Value::Int(seq))))
+        .await?;
+    for (id, invalid) in [("zero", Value::Long(0)), ("text", Value::Text("four".to_owned()))] {
+        env.send([numbered(id, invalid)]).await?;
+        env.expect_parked(id, "poison").await?;
+    }
+    env.expect_handled("first second third").await
+}
+
+pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _consumer = subject.start_with(&env, |settings| settings.early_wait = LIMIT).await?;
+    env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
+    env.wait_handled(1).await?;
+    // Another process handles the predecessor a little later, under the same aggregate name.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert_eq!(env.text("select count(*) from handled").await?, "1");
+    env.execute(
+        r"select postrider.inbox_claim('report-worker', 'second', aggregate => 'a\/b\\/42', seq => 2)",
+    )
+    .await?;
+    env.expect_handled("first third").await
+}
+
+fn numbered(id: &str, seq: Value) -> Message {
+    let headers = vec![
+        text_header("aggregate_type", r"a/b\"),
+        text_header("aggregate_id", "42"),
+        ("aggregate_seq".to_owned(), seq),
+    ];
+    Message { headers, ..message(id) }
+}

@@ -1,0 +1,182 @@
+//! One test's database, quorum queue and parking queue.
+
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+use postrider_inbox::INBOX_SQL;
+use testenv::consumer::{Delivery, Message, Properties, Queue, QueueKind, Value, publish};
+use testenv::{LIMIT, Pair, PostgresOptions, RabbitMqOptions, Scope, Sql, Worker, eventually};
+use tokio::sync::OnceCell;
+
+pub(crate) const PASSWORD: &str = "secret";
+
+/// The examples update `report`. The drivers call `handle`, which fails for the type `fail`, and fails the first
+/// two times for the type `flaky`.
+const SCHEMA: &str = "
+    create table report (id text primary key, counter bigint not null);
+    insert into report values ('daily', 0);
+    create table handled (
+        position serial, id text, type text, tenant text, body bytea, at timestamptz default clock_timestamp());
+    create sequence flaky_calls;
+    create function handle(id text, type text, tenant text, body bytea) returns int language plpgsql as $$
+    begin
+        insert into handled (id, type, tenant, body) values (id, type, tenant, body);
+        if type = 'fail' or (type = 'flaky' and nextval('flaky_calls') <= 2) then
+            raise 'out of stock';
+        end if;
+        return 0;
+    end $$;
+    grant all on report, handled, handled_position_seq, flaky_calls to public";
+
+pub(crate) struct TestEnv {
+    pub(crate) scope: Scope,
+    pub(crate) admin: Sql,
+    pub(crate) queue: Queue,
+    pub(crate) parking: Queue,
+    /// The consumer's login, a member of `postrider_consumer`.
+    pub(crate) role: String,
+}
+
+impl TestEnv {
+    pub(crate) async fn new() -> Result<Self> {
+        Self::with_queue(&[]).await
+    }
+
+    pub(crate) async fn with_queue(arguments: &[(&str, Value)]) -> Result<Self> {
+        Self::on_servers(shared_servers().await?, arguments).await
+    }
+
+    pub(crate) async fn on_servers(servers: &Pair, arguments: &[(&str, Value)]) -> Result<Self> {
+        let scope = servers.scope("clients").await?;
+        Self::create(&scope.named("q"), scope, arguments).await
+    }
+
+    /// A virtual host with the queue `reports` that the manual's examples consume.
+    pub(crate) async fn for_examples(arguments: &[(&str, Value)]) -> Result<Self> {
+        let mut scope = shared_servers().await?.scope("example").await?;
+        scope.take_vhost().await?;
+        Self::create("reports", scope, arguments).await
+    }
+
+    async fn create(queue: &str, scope: Scope, arguments: &[(&str, Value)]) -> Result<Self> {
+        let admin = scope.connect().await?;
+        let role = scope.named("r");
+        let create_role =
+            format!("create role {role} login password '{PASSWORD}' in role postrider_consumer");
+        for script in [INBOX_SQL, SCHEMA, &create_role] {
+            admin.batch_execute(script).await?;
+        }
+        let url = scope.amqp_url();
+        let parking = Queue::declare(&url, &format!("{queue}.parked"), QueueKind::Classic, &[]).await?;
+        let queue = Queue::declare(&url, queue, QueueKind::Quorum, arguments).await?;
+        Ok(Self { scope, admin, queue, parking, role })
+    }
+
+    pub(crate) fn database_url(&self) -> String {
+        self.scope.postgres_url(&self.role, PASSWORD)
+    }
+
+    /// Starts an example with the variables that the manual sets.
+    pub(crate) fn start_example(&self, mut command: Command, database_url: &str) -> Result<Program> {
+        command.env("DATABASE_URL", database_url).env("AMQP_URL", self.queue.url());
+        Worker::start(command).map(Program)
+    }
+
+    pub(crate) async fn send(&self, messages: impl IntoIterator<Item = Message>) -> Result<()> {
+        publish(self.queue.url(), "", self.queue.name(), messages.into_iter().collect()).await
+    }
+
+    /// Runs statements in which `ROLE` stands for the consumer's login.
+    pub(crate) async fn execute(&self, statements: &str) -> Result<()> {
+        Ok(self.admin.batch_execute(&statements.replace("ROLE", &self.role)).await?)
+    }
+
+    /// The single value of a query, as text.
+    pub(crate) async fn text(&self, query: &str) -> Result<String> {
+        let row = self.admin.query_one(&format!("select coalesce(({query})::text, '')"), &[]).await;
+        Ok(row.with_context(|| format!("run {query}"))?.get(0))
+    }
+
+    pub(crate) async fn wait_until(&self, query: &str) -> Result<()> {
+        eventually(query, LIMIT, async || Ok((self.text(query).await? == "true").then_some(()))).await
+    }
+
+    pub(crate) async fn wait_handled(&self, count: usize) -> Result<()> {
+        self.wait_until(&format!("select count(*) >= {count} from handled")).await
+    }
+
+    /// Opens a transaction that blocks the drivers' handler until it ends.
+    pub(crate) async fn block_handler(&self) -> Result<Sql> {
+        let blocker = self.scope.connect().await?;
+        blocker.batch_execute("begin; lock handled in share mode").await?;
+        Ok(blocker)
+    }
+
+    pub(crate) async fn wait_blocked(&self, sessions: usize) -> Result<()> {
+        self.wait_until(&format!(
+            "select count(*) = {sessions} from pg_stat_activity
+             where datname = current_database() and wait_event_type = 'Lock'"
+        ))
+        .await
+    }
+
+    /// Takes the next parked message and checks its id and reason.
+    pub(crate) async fn expect_parked(&self, id: &str, reason: &str) -> Result<Delivery> {
+        let parked = self.parking.wait_take(LIMIT).await.with_context(|| format!("park {id:?}"))?;
+        assert_eq!(
+            (parked.message_id(), parked.text("inbox_parked_reason")),
+            (id, Some(reason)),
+            "{parked:?}"
+        );
+        Ok(parked)
+    }
+
+    /// Checks which ids were handled, in order and separated by spaces, and that nothing else was parked.
+    ///
+    /// With a prefetch of 1, the marker sent here arrives only after all earlier messages were acknowledged.
+    pub(crate) async fn expect_handled(&self, ids: &str) -> Result<()> {
+        self.send([message("marker")]).await?;
+        self.wait_until("select count(*) > 0 from handled where id = 'marker'").await?;
+        let handled = "select string_agg(id, ' ' order by position) from handled where id <> 'marker'";
+        assert_eq!(self.text(handled).await?, ids);
+        let parked = self.parking.take().await?;
+        assert!(parked.is_none(), "unexpectedly parked: {parked:?}");
+        Ok(())
+    }
+}
+
+/// A child process whose last output is shown if the test fails.
+pub(crate) struct Program(pub(crate) Worker);
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        let log = self.0.log();
+        eprintln!("{}", log[log.len().saturating_sub(40)..].join("\n"));
+    }
+}
+
+pub(crate) fn message(id: &str) -> Message {
+    typed(id, "placed")
+}
+
+/// A persistent message with the body `{}`. An empty id is left out.
+pub(crate) fn typed(id: &str, event_type: &str) -> Message {
+    let properties = Properties {
+        message_id: (!id.is_empty()).then(|| id.to_owned()),
+        message_type: Some(event_type.to_owned()),
+        content_type: Some("application/json".to_owned()),
+        delivery_mode: Some(2),
+        ..Properties::default()
+    };
+    Message { properties, headers: Vec::new(), body: b"{}".to_vec() }
+}
+
+pub(crate) fn text_header(name: &str, value: &str) -> (String, Value) {
+    (name.to_owned(), Value::Text(value.to_owned()))
+}
+
+async fn shared_servers() -> Result<&'static Pair> {
+    static SERVERS: OnceCell<Pair> = OnceCell::const_new();
+    let postgres = PostgresOptions { fsync: false, ..PostgresOptions::default() };
+    SERVERS.get_or_try_init(async || Pair::start(postgres, RabbitMqOptions::current()?).await).await
+}

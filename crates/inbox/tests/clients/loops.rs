@@ -1,0 +1,114 @@
+//! Starts and stops the consumer loop of any language.
+//!
+//! Each library has a *driver*: a consumer named `report-worker` that checks sequence numbers, allows three
+//! attempts and takes [`DriverSettings`] from environment variables. On SIGTERM it stops the loop and prints
+//! `driver stopped`. Its handler calls the SQL function `handle(id, type, tenant header, body)`, and misbehaves
+//! for these message types:
+//!
+//! - `poison`: gives up with the library's poison error and the text "unknown product".
+//! - `panic`: panics or throws, with a text that PostgreSQL cannot store.
+//! - `swallow`: ignores an SQL error.
+//! - `rollback`: rolls the transaction back and reports success.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::Result;
+use testenv::{LIMIT, Link, Protocol, Worker, eventually};
+
+use crate::env::{Program, TestEnv};
+use crate::project::{Language, Project, run};
+use crate::rust_driver::{DriverSettings, RustDriver};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loop {
+    Python,
+    Asyncio,
+    TypeScript,
+    Go,
+    Java,
+    Rust,
+}
+
+enum Driver {
+    Process(Program),
+    Task(RustDriver),
+}
+
+/// A driver that reaches both servers through links of its own. Dropping it is a crash.
+pub(crate) struct Consumer {
+    // The links are dropped first, so that the servers hear nothing from the Rust driver's destructors.
+    pub(crate) database: Link,
+    pub(crate) broker: Link,
+    driver: Driver,
+}
+
+impl Loop {
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Python, Self::Asyncio, Self::TypeScript, Self::Go, Self::Java, Self::Rust];
+
+    pub(crate) async fn start(self, env: &TestEnv) -> Result<Consumer> {
+        self.start_with(env, |_| {}).await
+    }
+
+    pub(crate) async fn start_with(
+        self,
+        env: &TestEnv,
+        adjust: impl FnOnce(&mut DriverSettings),
+    ) -> Result<Consumer> {
+        let database = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+        let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
+        let mut settings = DriverSettings {
+            queue: env.queue.name().to_owned(),
+            database_url: database.through(&env.database_url()),
+            amqp_url: broker.through(env.queue.url()),
+            prefetch: 1,
+            early_wait: Duration::from_millis(200),
+            without_inbox: false,
+        };
+        adjust(&mut settings);
+        Ok(Consumer { database, broker, driver: self.start_driver(settings).await? })
+    }
+
+    async fn start_driver(self, settings: DriverSettings) -> Result<Driver> {
+        let (language, line) = match self {
+            Self::Python => (Language::Python, ".venv/bin/python driver.py"),
+            Self::Asyncio => (Language::Python, ".venv/bin/python driver.py asyncio"),
+            Self::TypeScript => (Language::TypeScript, "node driver.mjs"),
+            Self::Go => (Language::Go, "./driver"),
+            Self::Java => (Language::Java, "java -cp 'driver:target/dependency/*' postrider.Driver"),
+            Self::Rust => return Ok(Driver::Task(RustDriver::start(settings))),
+        };
+        let mut command = Project::of_library(language).await?.program(line);
+        command
+            .env("QUEUE", settings.queue)
+            .env("DATABASE_URL", settings.database_url)
+            .env("AMQP_URL", settings.amqp_url)
+            .env("PREFETCH", settings.prefetch.to_string())
+            .env("EARLY_WAIT_MS", settings.early_wait.as_millis().to_string())
+            .envs(settings.without_inbox.then_some(("WITHOUT_INBOX", "1")));
+        Ok(Driver::Process(Program(Worker::start(command)?)))
+    }
+}
+
+impl Consumer {
+    pub(crate) async fn wait_connected(&self) -> Result<()> {
+        eventually("a broker connection", LIMIT, async || {
+            Ok((self.broker.connections().await? > 0).then_some(()))
+        })
+        .await
+    }
+
+    /// Asks the loop to stop and waits until it has returned.
+    pub(crate) async fn stop(self) -> Result<()> {
+        match self.driver {
+            Driver::Task(task) => task.stop().await,
+            Driver::Process(program) => {
+                let mut kill = Command::new("sh");
+                kill.args(["-c", &format!("kill -TERM {}", program.0.pid())]);
+                run(kill).await?;
+                program.0.wait_log("driver stopped", LIMIT).await.map(drop)
+            }
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Each package passes its linter, type checker and own tests, and runs its documented example and its worker.
+
+use std::process::Command;
+
+use anyhow::Result;
+use testenv::LIMIT;
+
+use crate::env::{TestEnv, message};
+use crate::project::{Example, LIBRARIES, Language, Project, run};
+
+#[tokio::test]
+async fn python() -> Result<()> {
+    let project = Project::of_library(Language::Python).await?;
+    let checks = r#". .venv/bin/activate
+        python -m unittest discover "$CLIENTS/python/tests"
+        cd "$CLIENTS/python"
+        pip install --no-compile --requirement requirements-lint.txt
+        ruff check && ruff format --check && mypy"#;
+    run_with_database(project.shell(checks)).await?;
+
+    let [asyncio, helpers] = [Example::read(LIBRARIES, "asyncio")?, Example::read(LIBRARIES, "Helpers")?];
+    project.add_files(&asyncio)?;
+    project.add_files(&helpers)?;
+    let env = run_with_database(project.shell(&format!("{0} && {0}", helpers.run))).await?;
+    assert_eq!(env.text("select event_type from postrider.outbox").await?, "issued");
+    assert_eq!(env.text("select outcome from postrider.inbox where consumer = 'mailer'").await?, "sent");
+
+    check_example(project.program(&project.example.run)).await?;
+    check_example(project.program(&asyncio.run)).await?;
+    check_worker(&project, "python", r#""$PROJECT/.venv/bin/python" worker.py"#).await
+}
+
+#[tokio::test]
+async fn typescript() -> Result<()> {
+    let project = Project::of_library(Language::TypeScript).await?;
+    run_with_database(project.shell(r#"cd "$CLIENTS/node" && npm run lint && npx tsc --noEmit && npm test"#))
+        .await?;
+    check_example(project.program(&project.example.run)).await?;
+    check_worker(&project, "node", "node worker.mjs").await
+}
+
+#[tokio::test]
+async fn go() -> Result<()> {
+    let project = Project::of_library(Language::Go).await?;
+    let checks = r#"cd "$CLIENTS/go"
+        gofmt -d . && test -z "$(gofmt -l .)"
+        go vet ./... && go test -count=1 ./... && go build -o worker"#;
+    run_with_database(project.shell(checks)).await?;
+    check_example(project.program(&project.example.run)).await?;
+    check_worker(&project, "go", "./worker").await
+}
+
+#[tokio::test]
+async fn java() -> Result<()> {
+    let project = Project::of_library(Language::Java).await?;
+    let checks = r#"cd "$CLIENTS/java"
+        mvn -q -B checkstyle:check test dependency:copy-dependencies -DoutputDirectory=jars
+        javac -Xlint:all,-classfile -Werror -cp 'jars/*' -d target/lint $(find . -name '*.java')"#;
+    run_with_database(project.shell(checks)).await?;
+    check_example(project.program(&project.example.run)).await?;
+    check_worker(&project, "java", "java -cp 'jars/*' Worker.java").await
+}
+
+#[tokio::test]
+async fn csharp() -> Result<()> {
+    let project = Project::of_library(Language::CSharp).await?;
+    let checks = r#"cd "$CLIENTS/csharp/Postrider.Tests"
+        dotnet build -warnaserror --no-incremental && dotnet bin/Debug/net8.0/Postrider.Tests.dll"#;
+    run_with_database(project.shell(checks)).await?;
+
+    let handle_twice = format!(
+        r#"cp "$CLIENTS/csharp/Postrider.Tests/Libpq.cs" .
+        echo 'await new Reports(new Postrider.Tests.LibpqDataSource()).Handle("E-1", [1], Guid.NewGuid());' >Program.cs
+        {}
+        for _ in 1 2; do dotnet bin/Debug/net8.0/Reports.dll; done"#,
+        project.example.run
+    );
+    let env = run_with_database(project.shell(&handle_twice)).await?;
+    assert_eq!(env.text("select event_type from postrider.outbox").await?, "counted");
+    Ok(())
+}
+
+/// Runs a script with `DATABASE_URL` set to a fresh database that has the inbox and the outbox.
+async fn run_with_database(mut script: Command) -> Result<TestEnv> {
+    let env = TestEnv::new().await?;
+    env.admin.batch_execute(include_str!("../../../../sql/schema.sql")).await?;
+    script.env("DATABASE_URL", env.scope.admin_url());
+    run(script).await?;
+    Ok(env)
+}
+
+async fn check_example(example: Command) -> Result<()> {
+    let env = TestEnv::for_examples(&[]).await?;
+    let _example = env.start_example(example, &env.database_url())?;
+    expect_counted_once(&env).await
+}
+
+async fn check_worker(project: &Project, folder: &str, line: &str) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let command = project.shell(&format!(r#"cd "$CLIENTS/{folder}" && exec {line} {}"#, env.queue.name()));
+    let worker = env.start_example(command, &env.database_url())?;
+    expect_counted_once(&env).await?;
+    worker.0.wait_log("E-1: duplicate", LIMIT).await.map(drop)
+}
+
+async fn expect_counted_once(env: &TestEnv) -> Result<()> {
+    env.send(["E-1", "E-1", "E-2"].map(message)).await?;
+    env.wait_until("select count(*) = 2 from postrider.inbox where status = 'completed'").await?;
+    assert_eq!(env.text("select counter from report").await?, "2");
+    Ok(())
+}

@@ -1,0 +1,225 @@
+//! Builds an example from the manual in an empty project outside the checkout, with the printed commands.
+
+use std::fs;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::install;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+const CRATE: &str = env!("CARGO_MANIFEST_DIR");
+const BUILD_OUTPUT: [&str; 8] =
+    ["__pycache__", "bin", "dist", "jars", "node_modules", "obj", "target", "worker"];
+pub(crate) const LIBRARIES: &str = "inbox-libraries.md";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Language {
+    Python,
+    TypeScript,
+    Go,
+    Java,
+    CSharp,
+}
+
+impl Language {
+    /// The library's folder in `clients/`, and its heading in the manual.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Python => ("python", "Python"),
+            Self::TypeScript => ("node", "TypeScript"),
+            Self::Go => ("go", "Go"),
+            Self::Java => ("java", "Java"),
+            Self::CSharp => ("csharp", "C#"),
+        }
+    }
+
+    /// Installs the toolchain if it is missing. Returns its folder if that is not on `PATH`.
+    fn install_toolchain(self) -> Result<Option<PathBuf>> {
+        let lacks = |check| {
+            !Command::new("sh").args(["-c", check]).output().is_ok_and(|output| output.status.success())
+        };
+        match self {
+            Self::Python if lacks("python3 -c 'import ensurepip'") => install::apt(&["python3-venv"])?,
+            Self::TypeScript if lacks("command -v npm") => install::apt(&["nodejs", "npm"])?,
+            Self::Java if lacks("command -v mvn && command -v javac") => {
+                install::apt(&["default-jdk-headless", "maven"])?;
+            }
+            Self::Go if lacks("command -v go") => return Ok(Some(install::conda("go-nocgo")?.join("bin"))),
+            Self::CSharp => return Ok(Some(install::conda("dotnet-sdk=8")?.join("lib/dotnet"))),
+            _ => {}
+        }
+        Ok(None)
+    }
+}
+
+/// The code blocks under one heading of the manual.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct Example {
+    /// The blocks whose introduction ends with a file name and a colon.
+    files: Vec<(String, String)>,
+    /// All lines of the `sh` block but the last.
+    build: String,
+    /// The last line of the `sh` block.
+    pub(crate) run: String,
+}
+
+impl Example {
+    pub(crate) fn read(page: &str, heading: &str) -> Result<Self> {
+        let text = fs::read_to_string(Path::new(CRATE).join("../../docs").join(page))?;
+        let (_, rest) = text
+            .split_once(&format!("## {heading}\n"))
+            .with_context(|| format!("find {heading} in {page}"))?;
+        let parts: Vec<_> = rest.split("\n##").next().unwrap_or(rest).split("```").collect();
+        let mut example = Self::default();
+        for pair in parts.chunks_exact(2) {
+            let (syntax, code) = pair[1].split_once('\n').context("read a code block")?;
+            if syntax == "sh" {
+                let (build, run) = code.trim().rsplit_once('\n').unwrap_or(("", code.trim()));
+                (example.build, example.run) = (build.to_owned(), run.to_owned());
+            } else if let Some((_, name)) =
+                pair[0].trim().strip_suffix("`:").and_then(|text| text.rsplit_once('`'))
+            {
+                example.files.push((name.to_owned(), code.to_owned()));
+            }
+        }
+        ensure!(!example.files.is_empty() && !example.run.is_empty(), "{heading} in {page} has no example");
+        Ok(example)
+    }
+}
+
+/// A temporary folder with a copy of one library in `clients/` and the user's project in `project/`.
+pub(crate) struct Project {
+    root: PathBuf,
+    toolchain: Option<PathBuf>,
+    pub(crate) example: Example,
+}
+
+impl Project {
+    /// The project of the library's own example.
+    pub(crate) async fn of_library(language: Language) -> Result<Self> {
+        // The conformance driver goes into the project, so that it uses the installed package.
+        let add_driver = match language {
+            Language::Python => r#"cp "$CLIENTS/python/tests/driver.py" ."#,
+            Language::TypeScript => r#"cp "$CLIENTS/node/tests/driver.mjs" ."#,
+            Language::Go => "go build postrider/internal/driver",
+            Language::Java => r#"cp -r "$CLIENTS/java/target/test-classes" driver"#,
+            Language::CSharp => "",
+        };
+        let (folder, heading) = language.names();
+        let mut example = Example::read(LIBRARIES, heading)?;
+        example.build = format!("{}\n{add_driver}", example.build);
+        Self::build(language, folder, example).await
+    }
+
+    /// Builds the example, unless an earlier test has built it from the same sources.
+    pub(crate) async fn build(language: Language, name: &str, example: Example) -> Result<Self> {
+        // One build per language at a time, because projects share the package manager's cache.
+        static BUILDING: [Mutex<()>; 5] = [const { Mutex::const_new(()) }; 5];
+        let _building = BUILDING[language as usize].lock().await;
+        let toolchain = spawn_blocking(move || language.install_toolchain()).await??;
+        let root = std::env::temp_dir().join(format!("postrider-clients-{:x}/{name}", hash(CRATE)));
+        let sources = sources(&Path::new("clients").join(language.names().0))?;
+        let stamp = root.join(format!("built-{:x}", hash((&sources, &example))));
+        let project = Self { root, toolchain, example };
+        if !stamp.exists() {
+            if project.root.exists() {
+                fs::remove_dir_all(&project.root)?;
+            }
+            for (path, content) in sources {
+                project.write(path, content)?;
+            }
+            // Without package sources, a build proves that the C# library needs nothing from NuGet.
+            project.write(
+                "nuget.config",
+                "<configuration><packageSources><clear/></packageSources></configuration>",
+            )?;
+            project.add_files(&project.example)?;
+            run(project.shell(&project.example.build)).await?;
+            fs::write(stamp, "")?;
+        }
+        Ok(project)
+    }
+
+    pub(crate) fn add_files(&self, example: &Example) -> Result<()> {
+        example.files.iter().try_for_each(|(name, code)| self.write(format!("project/{name}"), code))
+    }
+
+    /// A script that starts in the project's folder and stops at the first failing command.
+    pub(crate) fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new("sh");
+        // `sh -e` ignores a failure on the left of `&&`.
+        let script = format!("cd \"$PROJECT\"\n{}", script.replace(" && ", "\n"));
+        command.args(["-ec", &script]).stdin(Stdio::null());
+        command.env("PROJECT", self.root.join("project")).env("CLIENTS", self.root.join("clients"));
+        command.env("NUGET_PACKAGES", self.root.join("nuget")).envs([
+            // These save time, and keep the tools from phoning home or leaving build servers behind.
+            ("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"),
+            ("PIP_DISABLE_PIP_VERSION_CHECK", "1"),
+            ("npm_config_audit", "false"),
+            ("DOTNET_CLI_TELEMETRY_OPTOUT", "1"),
+            ("DOTNET_CLI_WORKLOAD_UPDATE_NOTIFY_DISABLE", "true"),
+            ("DOTNET_GENERATE_ASPNET_CERTIFICATE", "false"),
+            ("DOTNET_SYSTEM_GLOBALIZATION_INVARIANT", "1"),
+            ("MSBUILDDISABLENODEREUSE", "1"),
+            ("UseSharedCompilation", "false"),
+        ]);
+        if let Some(folder) = &self.toolchain {
+            command
+                .env("PATH", format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default()));
+        }
+        command
+    }
+
+    /// A program that replaces the shell, so that signals reach it.
+    pub(crate) fn program(&self, line: &str) -> Command {
+        self.shell(&format!("exec {line}"))
+    }
+
+    fn write(&self, path: impl AsRef<Path>, content: impl AsRef<[u8]>) -> Result<()> {
+        let path = self.root.join(path);
+        fs::create_dir_all(path.parent().context("find the parent folder")?)?;
+        Ok(fs::write(path, content)?)
+    }
+}
+
+/// Runs a command to its end. The error contains its output.
+pub(crate) async fn run(mut command: Command) -> Result<()> {
+    spawn_blocking(move || {
+        let output = command.output()?;
+        let text = [output.stdout, output.stderr].concat();
+        ensure!(
+            output.status.success(),
+            "{:?} failed:\n{}",
+            command.get_args(),
+            String::from_utf8_lossy(&text)
+        );
+        Ok(())
+    })
+    .await?
+}
+
+/// The files below a folder of this crate, sorted, without build output.
+fn sources(folder: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(Path::new(CRATE).join(folder))? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with('.') || BUILD_OUTPUT.contains(&name.as_str()) {
+            continue;
+        }
+        if entry.file_type()?.is_dir() {
+            files.extend(sources(&folder.join(name))?);
+        } else {
+            files.push((folder.join(name), fs::read(entry.path())?));
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+}
