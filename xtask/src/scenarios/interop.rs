@@ -41,7 +41,7 @@ struct Consumer {
     type_names: &'static str,
 }
 
-const CONSUMERS: [Consumer; 11] = [
+const CONSUMERS: [Consumer; 12] = [
     Consumer::new("axon", java),
     Consumer::new("celery", python),
     Consumer::new("cloudevents", python),
@@ -51,6 +51,7 @@ const CONSUMERS: [Consumer; 11] = [
     Consumer::new("faststream", python),
     Consumer::new("nestjs", node),
     Consumer::new("spring", java),
+    Consumer { preset: "spring", ..Consumer::new("spring-integration", java) },
     Consumer {
         type_names: r"Shop.Events.OrderPlaced=Shop\Events\OrderPlaced,Shop.Events.OrderPaid=Shop\Events\OrderPaid,Shop.Events.OrderShipped=Shop\Events\OrderShipped",
         ..Consumer::new("symfony", php)
@@ -66,7 +67,7 @@ impl Consumer {
 }
 
 /// The name that selects the inbox client tests, and their `cargo test` arguments.
-const INBOX: (&str, &[&str]) = ("inbox", &["--package", "postrider-inbox", "--test", "java_and_go"]);
+const INBOX: (&str, &[&str]) = ("inbox", &["--package", "postrider-inbox", "--test", "clients"]);
 
 /// Tests the selected frameworks. Returns the `cargo test` arguments for the inbox clients, if those are
 /// selected.
