@@ -60,6 +60,7 @@ pub use operator::payload::Payloads;
 pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
 pub use operator::replay::{Replay, ReplayPlan};
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
+pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
 pub use preflight::inspect::{

@@ -22,6 +22,8 @@ pub struct RelayTarget {
     payload: String,
     mapping: Box<Columns>,
     id_column: String,
+    published_at: Option<Box<str>>,
+    archive: Option<Box<TableName>>,
     message_ids: Vec<Template>,
 }
 
@@ -76,6 +78,8 @@ impl RelayTarget {
             payload: String::new(),
             mapping: Box::default(),
             id_column: String::new(),
+            published_at: None,
+            archive: None,
             message_ids: Vec::new(),
         })
     }
@@ -143,6 +147,26 @@ impl RelayTarget {
 
     pub(crate) fn with_tables(&self, tables: Vec<TableName>) -> RelayTarget {
         RelayTarget { tables, ..self.clone() }
+    }
+
+    /// Names the column that marks published rows. A backfill skips those rows.
+    #[must_use]
+    pub fn with_published_at(self, setting: Option<&str>) -> RelayTarget {
+        RelayTarget { published_at: setting.map(Box::from), ..self }
+    }
+
+    pub(crate) fn published_at(&self) -> Option<&str> {
+        self.published_at.as_deref()
+    }
+
+    /// Names a table to which pruning moves rows instead of deleting them.
+    #[must_use]
+    pub fn with_archive(self, archive: Option<TableName>) -> RelayTarget {
+        RelayTarget { archive: archive.map(Box::new), ..self }
+    }
+
+    pub(crate) fn archive(&self) -> Option<&TableName> {
+        self.archive.as_deref()
     }
 
     /// Names the payload column.

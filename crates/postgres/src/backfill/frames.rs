@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 use postrider_relay::Frame;
 
 /// Encodes a Relation message. `names` holds the schema, the table and then the columns.
-pub(super) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
+pub(crate) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
     let mut out = BytesMut::new();
     let text = |out: &mut BytesMut, text: &[u8]| {
         out.put_slice(text);
@@ -28,7 +28,7 @@ pub(super) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
 }
 
 /// Encodes an Insert message.
-pub(super) fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
+pub(crate) fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
     let texts = cells.iter().flatten().map(|text| text.len());
     let mut out = BytesMut::with_capacity(8 + 5 * cells.len() + texts.sum::<usize>());
     out.put_u8(b'I');

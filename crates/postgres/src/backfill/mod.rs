@@ -9,8 +9,9 @@
 //! sorts after everything streamed earlier and before everything streamed later.
 
 pub(crate) mod delivered_before;
-mod frames;
+pub(crate) mod frames;
 pub(crate) mod outbox_table;
+pub(crate) mod published_column;
 mod reader;
 mod selection;
 

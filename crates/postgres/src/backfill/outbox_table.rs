@@ -1,7 +1,7 @@
 //! Builds SQL that reads outbox tables directly, for backfill and replay. Expressions refer to the row as
 //! `o`.
 
-use postrider_relay::{Columns, Role, Source};
+use postrider_relay::{Columns, EpochUnit, Role, Source};
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::encoding::Encoding;
@@ -11,8 +11,8 @@ use crate::coverage::full_xid;
 use crate::error::{Error, Reason};
 use crate::target::{RelayTarget, TableName, double_quoted, literal, quoted};
 
-/// `int8`, `int2`, `int4` and `numeric`.
-const NUMBERS: [u32; 4] = [20, 21, 23, 1700];
+/// `int8`, `int2`, `int4`, `float4`, `float8` and `numeric`.
+pub(super) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
 
 /// Temporary functions used by [`Outbox::part`], [`Outbox::time`] and [`Outbox::bytes`].
 ///
@@ -157,9 +157,15 @@ impl Outbox {
         Some(format!("o.{}", double_quoted(&found.name)))
     }
 
-    /// The event's timestamp, or `None` if the column is missing or numeric. Needs [`FUNCTIONS`].
+    /// The event's timestamp, or `None` if the column is missing or a number without a unit. Needs [`FUNCTIONS`].
     pub(crate) fn time(&self) -> Option<String> {
         const TEXTS: [u32; 3] = [25, 1042, 1043];
+        if let (name, Some(unit)) = EpochUnit::split(&self.sources.occurred_at.column) {
+            self.columns.iter().find(|column| column.name == name && NUMBERS.contains(&column.type_id))?;
+            let seconds = format!("o.{}::numeric / {}", double_quoted(name), unit.per_second);
+            // One value out of range must not fail the whole query.
+            return Some(format!("(case when abs({seconds}) < 2e11 then to_timestamp({seconds}) end)"));
+        }
         let (time, type_id) = (self.column(Role::OccurredAt)?, self.type_id(Role::OccurredAt)?);
         match type_id {
             // Database-agnostic frameworks store timestamps as text.

@@ -1,11 +1,12 @@
 //! Decides which tables a backfill reads and which of their rows it copies.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_relay::Columns;
 
 use super::delivered_before::DeliveredBefore;
 use super::outbox_table::Outbox;
+use super::published_column::PublishedColumn;
 use crate::connect::admin::Admin;
 use crate::coverage::gap::Gap;
 use crate::error::Error;
@@ -29,6 +30,8 @@ pub(super) struct Selection {
     delivered: Option<DeliveredBefore>,
     gaps: Vec<Gap>,
     checkpoint: u64,
+    /// With `outbox.published_at`, the condition for unmarked rows, by table OID.
+    unmarked: BTreeMap<u32, String>,
 }
 
 impl Selection {
@@ -37,7 +40,11 @@ impl Selection {
         let time = outbox.time();
         let gaps = self.gaps.iter().map(|gap| gap.condition(time.as_deref(), self.checkpoint));
         let terms = self.delivered.iter().map(|delivered| delivered.is_missing(outbox)).chain(gaps);
-        terms.reduce(|all, term| all + " or " + &term).unwrap_or_else(|| "false".to_owned())
+        let selected = terms.reduce(|all, term| all + " or " + &term).unwrap_or_else(|| "false".to_owned());
+        match self.unmarked.get(&outbox.oid) {
+            Some(unmarked) => format!("({selected}) and {unmarked}"),
+            None => selected,
+        }
     }
 }
 
@@ -67,6 +74,19 @@ impl Admin {
             }
         }
         let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
-        Ok(Selection { outboxes, has_coverage: inspection.has_coverage, delivered, gaps, checkpoint })
+        let mut unmarked = BTreeMap::new();
+        if let Some(setting) = target.published_at() {
+            for outbox in &outboxes {
+                unmarked.insert(outbox.oid, PublishedColumn::find(outbox, setting)?.is_unmarked);
+            }
+        }
+        Ok(Selection {
+            outboxes,
+            has_coverage: inspection.has_coverage,
+            delivered,
+            gaps,
+            checkpoint,
+            unmarked,
+        })
     }
 }

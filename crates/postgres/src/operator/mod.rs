@@ -8,3 +8,4 @@ mod publication;
 pub(crate) mod quarantine_view;
 pub(crate) mod replay;
 pub(crate) mod requests;
+pub(crate) mod table_sample;

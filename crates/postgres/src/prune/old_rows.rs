@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use postrider_relay::EpochUnit;
 use tokio_postgres::Row;
 
 use crate::error::{Error, Reason};
@@ -45,6 +46,8 @@ pub(super) struct Conditions {
     pub(super) old: String,
     pub(super) passed: String,
     pub(super) quarantined: String,
+    /// A statement that receives the deleted rows as `gone`.
+    pub(super) archive: Option<String>,
 }
 
 /// The properties of a table that determine how it is pruned.
@@ -81,8 +84,14 @@ impl Facts {
 
     /// An SQL condition that holds if the row `o` is older than the retention period.
     pub(super) fn old(&self, table: &TableName, retention: &Retention) -> Result<String, Error> {
-        let column = quoted(&retention.occurred_at);
+        let (column, unit) = EpochUnit::split(&retention.occurred_at);
+        let column = quoted(column);
         let cutoff = format!("now() - interval '{} seconds'", retention.older_than.as_secs());
+        if let (Some(unit), Some("integer" | "bigint" | "numeric" | "real" | "double precision")) =
+            (unit, self.time.as_deref())
+        {
+            return Ok(format!("o.{column} < extract(epoch from {cutoff}) * {}", unit.per_second));
+        }
         Ok(match self.time.as_deref() {
             // Rows are dropped together with their daily partition.
             Some("timestamp with time zone") if self.daily_partitions => {
@@ -118,7 +127,7 @@ impl Facts {
         blocks: &Range<i64>,
         dry_run: bool,
     ) -> String {
-        let Conditions { old, passed, quarantined } = conditions;
+        let Conditions { old, passed, quarantined, archive } = conditions;
         // Exclude inheritance children, in which the same ctid is a different row.
         let table = format!("{}{table}", if self.partitions == 0 { "only " } else { "" });
         let scan = format!(
@@ -135,10 +144,12 @@ impl Facts {
         }
         let chosen = self.at("old where passed and not parked");
         let free = self.at("free");
+        let returning =
+            archive.as_ref().map_or("1".to_owned(), |insert| format!("o.*), archived as ({insert}"));
         format!(
             "{scan}, free as materialized (
                select o.tableoid as home, o.ctid as place from {table} o where {chosen} for update skip locked),
-             gone as (delete from {table} o where {free} returning 1)
+             gone as (delete from {table} o where {free} returning {returning})
              select (select count(*) from gone), {kept_counts} from old"
         )
     }

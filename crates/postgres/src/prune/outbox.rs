@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use postrider_relay::EpochUnit;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::Row;
@@ -36,7 +37,7 @@ pub struct Pruned {
 }
 
 /// Pruning yields to other lock holders, and it is harmless if a crash undoes a deletion.
-const SETTINGS: &str = "set lock_timeout = '1s'; set synchronous_commit = off";
+pub(super) const SETTINGS: &str = "set lock_timeout = '1s'; set synchronous_commit = off";
 
 /// The timeout per statement. One statement may scan a whole partition.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
@@ -65,7 +66,14 @@ impl Admin {
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
         let pruned = self.prune_table(target, table, retention, delivered, dry_run, on_progress).await;
-        pruned.map_err(|error| with_grants(error, table, &self.0.server.user))
+        let role = &self.0.server.user;
+        pruned.map_err(|error| match (with_grants(error, table, role), target.archive()) {
+            (Error::Stop(mut problem), Some(archive)) if problem.reason == Reason::Rights => {
+                problem.cure.push(format!("grant insert on {archive} to {}", quoted(role)));
+                Error::Stop(problem)
+            }
+            (error, _) => error,
+        })
     }
 
     async fn prune_table(
@@ -77,10 +85,9 @@ impl Admin {
         dry_run: bool,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
-        let parameters = [&table.schema, &table.table, &retention.occurred_at];
+        let parameters = [&table.schema, &table.table, EpochUnit::split(&retention.occurred_at).0];
         let what = "inspect the outbox";
-        let found =
-            self.query(what, Operation::Relay, old_rows::FACTS, &parameters.map(String::as_str)).await?;
+        let found = self.query(what, Operation::Relay, old_rows::FACTS, &parameters).await?;
         let mut columns = target.mapping().clone();
         columns.id.column = retention.id.as_str().into();
         let Some((facts, outbox)) = found.first().map(Facts::of).zip(self.outbox(table, &columns).await?)
@@ -88,6 +95,10 @@ impl Admin {
             return Err(Error::Outage(format!("{what}: there is no table {table}")));
         };
         let old = facts.old(table, retention)?;
+        let archive = match target.archive() {
+            Some(name) => Some(self.archive_statement(&outbox, name).await?),
+            None => None,
+        };
         let mut pruned = Pruned { table: table.to_string(), ..Pruned::default() };
         if !dry_run {
             self.batch("prepare to prune", Operation::Relay, SETTINGS).await?;
@@ -97,7 +108,7 @@ impl Admin {
         }
         let passed = self.passed_rows(target, &outbox, delivered).await?;
         let quarantined = self.quarantined_rows(&outbox, delivered).await?;
-        let conditions = Conditions { old, passed: passed.condition, quarantined };
+        let conditions = Conditions { old, passed: passed.condition, quarantined, archive };
         let all = facts.blocks().count() as u64;
         for (done, blocks) in (1..).zip(facts.blocks()) {
             let began = Instant::now();
@@ -126,9 +137,11 @@ impl Admin {
         let age = format!("{} seconds", retention.older_than.as_secs());
         loop {
             let parameters = [age.as_str(), target.slot()];
-            let found = self
-                .retry_while_locked("drop a partition of the outbox", DROP_PARTITION, &parameters)
-                .await?;
+            let found = if target.archive().is_some() {
+                self.drop_empty_partition(&parameters).await?
+            } else {
+                self.retry_while_locked("drop a partition of the outbox", DROP_PARTITION, &parameters).await?
+            };
             let Some((name, events)) = found.first().and_then(|row| {
                 Some((row.get::<_, Option<String>>(0)?, row.get::<_, Option<i64>>(1)?.cast_unsigned()))
             }) else {
@@ -139,8 +152,23 @@ impl Admin {
         }
     }
 
+    /// Drops the next partition only if an earlier run has moved all its rows to the archive.
+    async fn drop_empty_partition(&self, parameters: &[&str]) -> Result<Vec<Row>, Error> {
+        let what = "drop an archived partition of the outbox";
+        self.batch(what, Operation::Relay, "begin").await?;
+        let typed: Vec<_> = parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
+        let query = self.0.client.query_typed(DROP_PARTITION, &typed);
+        let mut found = match self.with_timeout(what, Operation::Relay, STATEMENT_LIMIT, query).await {
+            Err(Error::Outage(why)) if is_locked(&why) => Vec::new(),
+            found => found?,
+        };
+        found.retain(|row| row.get::<_, Option<i64>>(1) == Some(0));
+        self.batch(what, Operation::Relay, if found.is_empty() { "rollback" } else { "commit" }).await?;
+        Ok(found)
+    }
+
     /// Runs a statement in its own transaction, and retries it after a lock timeout or deadlock.
-    async fn retry_while_locked(
+    pub(super) async fn retry_while_locked(
         &self,
         what: &str,
         statement: &str,

@@ -1,0 +1,142 @@
+//! Describes a table and reads its most recent rows, for `preview`, `config --from-table` and `doctor`.
+
+use postrider_relay::{Columns, Frame};
+
+use crate::backfill::frames;
+use crate::backfill::outbox_table::Outbox;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, Reason};
+use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::preflight::checks::fatal_problem;
+use crate::target::TableName;
+
+/// The columns of a table that replication sends, and optionally some of its rows.
+#[derive(Clone, Debug)]
+pub struct TableSample {
+    outbox: Outbox,
+    /// The columns in table order.
+    pub columns: Vec<TableColumn>,
+    /// Each row's values as PostgreSQL prints them, oldest row first. Filled by [`Admin::read_recent_rows`].
+    pub rows: Vec<Vec<Option<Vec<u8>>>>,
+}
+
+/// One column of a [`TableSample`].
+#[derive(Clone, Debug)]
+pub struct TableColumn {
+    /// The unquoted name.
+    pub name: String,
+    /// The declared type, as SQL writes it.
+    pub type_name: String,
+    /// The kind of type, after resolving domains.
+    pub class: TypeClass,
+    /// Whether the column is NOT NULL.
+    pub not_null: bool,
+    /// Whether the column alone is the primary key.
+    pub is_key: bool,
+}
+
+/// Groups the types that the mapping treats alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TypeClass {
+    /// `json` or `jsonb`.
+    Json,
+    /// `bytea`.
+    Bytes,
+    /// `boolean`.
+    Bool,
+    /// `smallint`, `integer` or `bigint`.
+    Integer,
+    /// `numeric`, `real` or `double precision`.
+    Decimal,
+    /// `timestamptz`, `timestamp` or `date`.
+    Time,
+    /// A string or enum type.
+    Text,
+    /// Any other type.
+    Other,
+}
+
+impl TypeClass {
+    /// Classifies a built-in type by its OID. String types are recognized by their category instead.
+    pub(crate) fn of(type_id: u32) -> TypeClass {
+        match type_id {
+            114 | 3802 => TypeClass::Json,
+            17 => TypeClass::Bytes,
+            16 => TypeClass::Bool,
+            20 | 21 | 23 => TypeClass::Integer,
+            700 | 701 | 1700 => TypeClass::Decimal,
+            1082 | 1114 | 1184 => TypeClass::Time,
+            _ => TypeClass::Other,
+        }
+    }
+
+    /// Whether the type is `Integer` or `Decimal`.
+    pub fn is_number(self) -> bool {
+        matches!(self, TypeClass::Integer | TypeClass::Decimal)
+    }
+}
+
+/// Lists the same columns as [`Admin::outbox`], in the same order.
+const DETAILS: &str = "
+select format_type(a.atttypid, a.atttypmod), t.typcategory in ('S', 'E'), a.attnotnull,
+  exists (select from pg_constraint k where k.conrelid = a.attrelid and k.contype = 'p' and k.conkey = array[a.attnum])
+from pg_attribute a join pg_type t on t.oid = a.atttypid
+where a.attrelid = $1::oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = '' order by a.attnum";
+
+impl Admin {
+    /// Reads a table's definition from the catalog, which needs no privilege on the table.
+    pub async fn describe_table(&self, name: &TableName) -> Result<TableSample, Error> {
+        let outbox = self.outbox(name, &Columns::default()).await?.ok_or_else(|| {
+            let why =
+                "check the name; as in SQL, upper-case letters need double quotes: '\"OutboxMessages\"'";
+            fatal_problem(Reason::NoTable, format!("the table {name} does not exist"), why, Vec::new())
+        })?;
+        let details =
+            self.query("inspect the table", Operation::Operate, DETAILS, &[&outbox.oid.to_string()]).await?;
+        let columns = outbox.columns.iter().zip(details).map(|(column, row)| TableColumn {
+            name: column.name.clone(),
+            type_name: row.get(0),
+            class: if row.get(1) { TypeClass::Text } else { TypeClass::of(column.type_id) },
+            not_null: row.get(2),
+            is_key: row.get(3),
+        });
+        Ok(TableSample { columns: columns.collect(), outbox, rows: Vec::new() })
+    }
+
+    /// Reads the `limit` most recently written rows into `table`. This scans the table.
+    pub async fn read_recent_rows(&self, table: &mut TableSample, limit: u32) -> Result<(), Error> {
+        let (what, outbox) = ("read recent rows", &table.outbox);
+        let statement = format!(
+            "select {} from (select * from {} o order by age(o.xmin), o.ctid desc limit {limit}) o",
+            outbox.bytes(self.0.encoding),
+            outbox.from()
+        );
+        self.create_helper_functions(what, &statement).await?;
+        let query = self.0.client.query_typed(&statement, &[]);
+        let rows = self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await;
+        let rows = rows.map_err(|error| self.with_select_grants(error, std::slice::from_ref(outbox)))?;
+        table.rows = rows.iter().rev().map(|row| row.get(0)).collect();
+        Ok(())
+    }
+}
+
+impl TableSample {
+    /// Finds a column by its exact name.
+    pub fn column(&self, name: &str) -> Option<&TableColumn> {
+        self.columns.iter().find(|column| column.name == name)
+    }
+
+    /// The relation message and one insert per row, as a slot would send them.
+    pub fn frames(&self) -> impl Iterator<Item = Frame> {
+        let Outbox { name, oid, columns, .. } = &self.outbox;
+        let names = [&name.schema, &name.table].into_iter().chain(columns.iter().map(|column| &column.name));
+        let types: Vec<_> = columns.iter().map(|column| column.type_id).collect();
+        let relation = frames::relation(*oid, &names.map(String::as_bytes).collect::<Vec<_>>(), &types);
+        let inserts = self
+            .rows
+            .iter()
+            .map(|row| frames::insert(*oid, &row.iter().map(Option::as_deref).collect::<Vec<_>>()));
+        std::iter::once(relation).chain(inserts)
+    }
+}

@@ -1,0 +1,32 @@
+//! `prune.archive_table`: pruned rows are inserted into another table by the statement that deletes them.
+
+use postrider_relay::Columns;
+
+use crate::backfill::outbox_table::Outbox;
+use crate::connect::admin::Admin;
+use crate::error::{Error, Reason};
+use crate::preflight::checks::fatal_problem;
+use crate::target::{TableName, double_quoted};
+
+impl Admin {
+    /// Returns an INSERT that copies the rows of the query `gone`. Fails if the archive lacks one of the columns.
+    pub(super) async fn archive_statement(&self, outbox: &Outbox, name: &TableName) -> Result<String, Error> {
+        let Some(archive) = self.outbox(name, &Columns::default()).await? else {
+            let what = format!("the archive table {name} does not exist");
+            let create = format!("create table {name} (like {})", outbox.name);
+            return Err(
+                fatal_problem(Reason::NoTable, what, "prune.archive_table names it", vec![create]).into()
+            );
+        };
+        let columns = outbox.columns.iter().map(|column| &column.name);
+        if let Some(missing) =
+            columns.clone().find(|wanted| archive.columns.iter().all(|column| column.name != **wanted))
+        {
+            let what = format!("the archive table {name} has no column {missing:?}");
+            let why = format!("its values would be lost; add the column as it is defined in {}", outbox.name);
+            return Err(fatal_problem(Reason::MissingColumn, what, &why, Vec::new()).into());
+        }
+        let columns = columns.map(|name| double_quoted(name)).collect::<Vec<_>>().join(", ");
+        Ok(format!("insert into {name} ({columns}) overriding system value select {columns} from gone"))
+    }
+}

@@ -1,0 +1,107 @@
+//! Fills `outbox.published_at` for delivered rows, so that an application's own cleanup job can delete them.
+//!
+//! A mark permits deletion, so it follows the same rule as pruning ([`super::delivered`]). That rule depends only on
+//! the database, so rows that were delivered just before a crash are marked after the restart.
+
+use std::collections::BTreeMap;
+
+use postrider_relay::RowFilter;
+
+use super::outbox::SETTINGS;
+use crate::backfill::outbox_table::Outbox;
+use crate::backfill::published_column::PublishedColumn;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, Reason};
+use crate::target::{RelayTarget, quoted};
+
+const WHAT: &str = "fill outbox.published_at";
+
+/// Each batch is its own transaction, so that row locks are short.
+const FETCH_BATCH: &str = "fetch 1000 from unmarked";
+
+impl Admin {
+    /// Marks the delivered rows that match `filter`, and returns their number. Use a dedicated connection, and
+    /// discard it after an error.
+    pub async fn mark_published(
+        &self,
+        target: &RelayTarget,
+        filter: Option<&RowFilter>,
+    ) -> Result<u64, Error> {
+        let Some(setting) = target.published_at() else { return Ok(0) };
+        self.batch(WHAT, Operation::Relay, SETTINGS).await?;
+        let mut marked = 0;
+        for outbox in self.outboxes(target, target.mapping()).await? {
+            let column = PublishedColumn::find(&outbox, setting)?;
+            let mut result = self.mark_table(target, &outbox, &column, filter).await;
+            if let Err(Error::Stop(problem)) = &mut result
+                && problem.reason == Reason::Rights
+            {
+                let (table, role) = (&outbox.name, quoted(&self.0.server.user));
+                problem.why = format!("role {role} must be able to read and update the outbox");
+                problem.cure = vec![
+                    format!("grant usage on schema {} to {role}", quoted(&table.schema)),
+                    format!("grant select, update on {table} to {role}"),
+                ];
+            }
+            marked += result?;
+        }
+        Ok(marked)
+    }
+
+    async fn mark_table(
+        &self,
+        target: &RelayTarget,
+        outbox: &Outbox,
+        column: &PublishedColumn,
+        filter: Option<&RowFilter>,
+    ) -> Result<u64, Error> {
+        let unmarked = format!("from {} o where {}", outbox.from(), column.is_unmarked);
+        // `delivered_xid` writes WAL, which an idle outbox should not cause.
+        if self.retry_while_locked(WHAT, &format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
+            return Ok(0);
+        }
+        let delivered = self.delivered_xid(target).await?;
+        let passed = self.passed_rows(target, outbox, delivered).await?.condition;
+        let quarantined = self.quarantined_rows(outbox, delivered).await?;
+        let mut inputs = outbox.clone();
+        inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
+        let types: Vec<_> = inputs.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
+        let declare = format!(
+            "declare unmarked cursor with hold for
+             select o.tableoid, o.ctid::text, {} {unmarked} and {passed} and not ({quarantined})",
+            inputs.bytes(self.0.encoding)
+        );
+        self.create_helper_functions(WHAT, &declare).await?;
+        self.retry_while_locked(WHAT, &declare, &[]).await?;
+        // `passed` is checked again, because a ctid may have been reused by a newer row.
+        let update = format!(
+            "update {} o set {} where o.tableoid = $1::oid and o.ctid = any (array(
+               select o.ctid {unmarked} and {passed} and o.tableoid = $1::oid
+                 and o.ctid = any (string_to_array($2, ' ')::tid[]) for no key update skip locked))
+             returning 1",
+            outbox.from(),
+            column.assignment
+        );
+        let mut marked = 0;
+        loop {
+            let rows = self.retry_while_locked(WHAT, FETCH_BATCH, &[]).await?;
+            if rows.is_empty() {
+                self.batch(WHAT, Operation::Relay, "close unmarked").await?;
+                return Ok(marked);
+            }
+            let mut by_partition = BTreeMap::<u32, Vec<&str>>::new();
+            for row in &rows {
+                if filter.is_none_or(|filter| filter.matches(&types, &row.get::<_, Vec<_>>(2))) {
+                    by_partition.entry(row.get(0)).or_default().push(row.get(1));
+                }
+            }
+            for (partition, ctids) in by_partition {
+                let updated = self
+                    .retry_while_locked(WHAT, &update, &[&partition.to_string(), &ctids.join(" ")])
+                    .await?;
+                marked += updated.len() as u64;
+            }
+        }
+    }
+}
