@@ -145,7 +145,8 @@ async fn pruning_under_load_keeps_undelivered_rows() -> Result<()> {
 
 #[tokio::test]
 async fn rows_of_quarantined_events_are_kept() -> Result<()> {
-    let env = TestEnv::new("prune quarantine").await?;
+    let mut env = TestEnv::new("prune quarantine").await?;
+    env.set("retry.attempts", "1");
     let mut relay = env.start_relay().await?;
     let poison = env.write_at("now() - interval '30 days'", &env.scope.named("missing")).await?;
     env.wait_rows("the event in quarantine", |rows| rows.len() == 1).await?;
@@ -251,7 +252,8 @@ impl TestEnv {
 
 #[tokio::test]
 async fn daily_partitions_are_created_ahead_and_dropped_when_expired() -> Result<()> {
-    let env = partitioned("prune partitions").await?;
+    let mut env = partitioned("prune partitions").await?;
+    env.set("retry.attempts", "1");
     assert_eq!(env.create_partitions(1, "2020-01-31 23:59:59Z").await?, "outbox_20200131 outbox_20200201");
     assert_eq!(env.create_partitions(1, "2020-02-01 01:00:00+01").await?, "outbox_20200202");
     let mut relay = env.start_relay().await?;

@@ -66,7 +66,8 @@ async fn replayed_messages_equal_the_originals() -> Result<()> {
 
 #[tokio::test]
 async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
-    let env = TestEnv::new("replay elsewhere").await?;
+    let mut env = TestEnv::new("replay elsewhere").await?;
+    env.set("retry.attempts", "1");
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;

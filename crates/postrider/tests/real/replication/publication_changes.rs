@@ -28,7 +28,7 @@ const ALTERATIONS: [Alteration; 6] = [
         what: "inserts dropped",
         sql: "alter publication {p} set (publish = 'update, delete')",
         phrases: &["does not publish inserts"],
-        fix: &["alter publication {p} set (publish = 'insert')"],
+        fix: &["alter publication {p} set (publish = 'insert, update, delete')"],
     },
     Alteration {
         what: "row filter",
