@@ -1,5 +1,6 @@
 //! Checks that the documentation and the alert rules match the code.
 
 mod alert_rules;
+mod markdown;
 mod pages;
 mod reference;

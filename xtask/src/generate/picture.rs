@@ -26,7 +26,7 @@ pub(crate) async fn take(root: &Path, yes: bool) -> Result<()> {
     let servers = crate::install::servers_and_languages(yes)?;
     let fixture = Fixture::new(root, &crate::workspace::build_relay(root)?, servers).await?;
     let _consumer = Consumer::start(&fixture.queue).await?;
-    let relay = start(&fixture.program).await?;
+    let relay = start(&fixture.program.clone().set("retry.attempts", "2")).await?;
     let load = Load { transactions_per_second: Some(300.0), ..Load::default() };
     let mut writer = Writer::start(&fixture.shop_url, &load);
     fixture.admin().await?.batch_execute(TROUBLE).await.context("write undeliverable events")?;

@@ -101,7 +101,7 @@ fn the_example_reads_back_to_the_defaults() {
     // system's root certificates.
     let rabbitmq: Vec<String> = example()
         .lines()
-        .filter(|line| line.contains("amqps://"))
+        .filter(|line| line.starts_with("# url") && line.contains("amqps://"))
         .map(|line| line.replace("# ", ""))
         .collect();
     assert_eq!(rabbitmq.len(), 2);

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 pub(super) fn path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name)
+    // Prefer the run-time value, which is also correct if the test binary was built in another checkout.
+    let package = std::env::var("CARGO_MANIFEST_DIR").unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&package).join("../../docs").join(name)
 }
 
 pub(super) fn read(name: &str) -> String {

@@ -1,6 +1,7 @@
 //! Argument handling, exit codes and output of the general commands.
 
 mod commands;
+mod getting_started;
 mod init;
 mod terminal;
 mod without_servers;
