@@ -5,6 +5,7 @@ mod extended;
 mod returns;
 mod routes;
 mod tls;
+mod topology;
 
 use anyhow::Result;
 use postrider_relay::{PublishResult, Verdict, Window};

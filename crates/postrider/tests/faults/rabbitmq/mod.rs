@@ -1,6 +1,7 @@
 //! Failures and limits of the broker.
 
 mod backpressure;
+mod close_codes;
 mod negotiated_limits;
 mod outages;
 mod quorum_loss;

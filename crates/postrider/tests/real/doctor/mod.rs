@@ -5,6 +5,7 @@ mod database;
 mod fixture;
 mod message_ids;
 mod privileges;
+mod queue_settings;
 mod server;
 mod shared_objects;
 
@@ -21,6 +22,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("message_ids.rs"),
     include_str!("privileges.rs"),
     include_str!("server.rs"),
+    include_str!("../../faults/quarantine/auto_retry.rs"),
     include_str!("../../faults/rabbitmq/quorum_loss.rs"),
 ];
 

@@ -5,3 +5,4 @@ mod end_to_end;
 mod fixture;
 mod parked_refusals;
 mod parked_retry;
+mod queue_declare;
