@@ -7,6 +7,7 @@
 //! both tiers, on different server versions.
 
 mod cli;
+mod compatibility;
 mod connections;
 mod doctor;
 mod gaps;

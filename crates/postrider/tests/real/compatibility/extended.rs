@@ -1,0 +1,197 @@
+//! Upgrades the recorded databases with the current binary.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::{Addresses, Postgres, PostgresOptions, Scope};
+
+use super::scenario::wait_states;
+use super::{RECORDED_NAME, releases};
+use crate::support::{TestEnv, expect};
+
+/// Columns, indexes, function definitions and privileges of the schema.
+const DEFINITIONS: &str = "
+select concat_ws(' ', table_name, column_name, udt_name, is_nullable, column_default)
+    from information_schema.columns where table_schema = 'postrider'
+union select indexdef from pg_indexes where schemaname = 'postrider'
+union select pg_get_functiondef(oid) from pg_proc where pronamespace = 'postrider'::regnamespace
+union select concat_ws(' ', grantee, privilege_type, table_name)
+    from information_schema.table_privileges where table_schema = 'postrider'
+union select concat_ws(' ', grantee, privilege_type, table_name, column_name)
+    from information_schema.column_privileges where table_schema = 'postrider'
+union select concat_ws(' ', grantee, routine_name)
+    from information_schema.routine_privileges where routine_schema = 'postrider'";
+
+async fn definitions(env: &TestEnv) -> Result<BTreeSet<String>> {
+    Ok(env.sql.query(DEFINITIONS, &[]).await?.iter().map(|row| row.get(0)).collect())
+}
+
+async fn expect_same_definitions(left: &TestEnv, right: &TestEnv) -> Result<()> {
+    let differences = &definitions(left).await? ^ &definitions(right).await?;
+    ensure!(differences.is_empty(), "the schemas differ: {differences:#?}");
+    Ok(())
+}
+
+async fn empty_database(server: &Postgres) -> Result<TestEnv> {
+    let addresses =
+        Addresses { postgres_port: server.port(), ..Scope::shared("broker").await?.addresses().clone() };
+    TestEnv::uninitialized(Scope::create(addresses, "upgrade").await?).await
+}
+
+/// Starts a server without any roles, and installs everything with the binary alone.
+async fn fresh_installation() -> Result<(Postgres, TestEnv)> {
+    let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
+    let env = empty_database(&server).await?;
+    expect(&env.admin, "init --roles", 0).await?;
+    expect(&env.admin, "init --inbox", 0).await?;
+    env.execute("alter role postrider_relay password 'relay-secret'").await?;
+    Ok((server, env))
+}
+
+/// Loads a release's dump and configuration. A dump contains no slot, so this creates one after the recorded
+/// positions and points the relay's row at this cluster.
+async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
+    let mut env = empty_database(server).await?;
+    let name = env.name().to_owned();
+    env.execute("set check_function_bodies = off").await?;
+    env.execute(&std::fs::read_to_string(release.join("database.dump"))?.replace(RECORDED_NAME, &name))
+        .await?;
+    while env
+        .text("select (max(command_lsn) >= pg_current_wal_lsn())::text from postrider.quarantine")
+        .await?
+        == "true"
+    {
+        env.execute("select pg_current_xact_id(), pg_switch_wal()").await?;
+    }
+    env.execute(&format!("select pg_create_logical_replication_slot('{name}', 'pgoutput')")).await?;
+    env.execute(
+        "update postrider.relay set publication_oid = p.oid, system_identifier = c.system_identifier,
+             watermark = s.confirmed_flush_lsn
+         from pg_publication p, pg_control_system() c, pg_replication_slots s where s.slot_name = slot;
+         do $$ begin update postrider.relay set confirmed_xid = pg_current_xact_id();
+         exception when undefined_column then null; end $$",
+    )
+    .await?;
+    env.admin = env.admin.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
+    env.program = env.program.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
+    env.queue.bind(&env.scope.named("unbound"), "#").await?;
+    Ok(env)
+}
+
+/// Delivers the stored quarantine rows, quarantines a new event, and completes the stored inbox rows.
+async fn complete_stored_work(env: &TestEnv) -> Result<()> {
+    wait_states(env, "parked parked delivered delivered discarded").await?;
+    for command in ["quarantine show --all", "quarantine retry --all", "inbox list", "slot list"] {
+        expect(&env.admin, command, 0).await?;
+    }
+    for n in [3, 1, 2] {
+        let message = env.next_message().await?;
+        let id =
+            env.text(&format!("select id::text from postrider.outbox where payload ->> 'n' = '{n}'")).await?;
+        assert_eq!((message.message_id(), &*message.body), (&*id, format!("{{\"n\" : {n}}}").as_bytes()));
+    }
+    env.expect_empty_queue().await?;
+    env.execute(
+        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, headers)
+         values ('order', 'new', 'placed', '{\"nested\": []}')",
+    )
+    .await?;
+    wait_states(env, "delivered delivered delivered delivered discarded parked").await?;
+    env.execute("set role postrider_consumer; select postrider.inbox_complete('worker', 'processing', 1)")
+        .await?;
+    for (id, content, verdict) in [
+        ("completed", "body", "duplicate"),
+        ("completed", "changed", "mismatch"),
+        ("failed", "body", "process"),
+        ("received", "body", "process"),
+        ("processing", "body", "duplicate"),
+    ] {
+        assert_eq!(
+            env.text(&format!("select postrider.inbox_claim('worker', '{id}', content => '{content}')"))
+                .await?,
+            verdict,
+            "{id}"
+        );
+    }
+    env.execute("reset role").await
+}
+
+async fn upgrade(env: &TestEnv) -> Result<()> {
+    for command in ["init", "init --inbox"] {
+        expect(&env.admin, command, 0).await?;
+        let (second_run, _) = expect(&env.admin, command, 0).await?;
+        ensure!(!second_run.contains("created"), "{second_run}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
+    let (server, fresh) = fresh_installation().await?;
+    for release in releases()? {
+        for upgrade_first in [false, true] {
+            println!("{}, upgraded first: {upgrade_first}", release.display());
+            let env = restore(&server, &release).await?;
+            if upgrade_first {
+                upgrade(&env).await?;
+            }
+            let mut relay = env.start_relay().await?;
+            complete_stored_work(&env).await.with_context(|| relay.log_text())?;
+            upgrade(&env).await?;
+            env.wait_message(&env.write_event().await?).await.with_context(|| relay.log_text())?;
+            relay.expect_drain().await?;
+            expect_same_definitions(&env, &fresh).await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_printed_sql_files_install_the_same_as_init() -> Result<()> {
+    let (server, fresh) = fresh_installation().await?;
+    fresh.expect_delivery().await?;
+    let manual = empty_database(&server).await?;
+    let names = manual.admin.expect(&["sql"]).await?;
+    for name in names.lines().filter(|name| *name != "outbox_partitioned") {
+        manual.execute(&manual.admin.expect(&["sql", name]).await?).await?;
+    }
+    expect_same_definitions(&manual, &fresh).await?;
+
+    let without_roles = empty_database(&server).await?;
+    expect(&without_roles.admin, "init", 0).await?;
+    let granted = definitions(&without_roles).await?.into_iter().find(|line| line.starts_with("postrider_"));
+    assert_eq!(granted, None, "roles of another database get no privileges");
+    Ok(())
+}
+
+#[tokio::test]
+async fn functions_are_replaced_unless_the_schema_is_newer() -> Result<()> {
+    let partitioned = include_str!("../../../../../sql/outbox_partitioned.sql");
+    let modified = partitioned.replace("\nbegin\n", "\nbegin -- modified\n");
+    let env = TestEnv::with_tables("functions", &modified, &[]).await?;
+    let any_modified = "select exists (select from pg_proc where prosrc like '%-- modified%')::text";
+    assert_eq!(env.text(any_modified).await?, "false");
+
+    env.execute(&modified).await?;
+    env.execute(
+        "create or replace function postrider.schema_version() returns integer language sql as 'select 999'",
+    )
+    .await?;
+    expect(&env.admin, "init", 0).await?;
+    assert_eq!(env.text(any_modified).await?, "true");
+    assert_eq!(env.text("select postrider.schema_version()::text").await?, "999");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_grant_without_effect_is_reported() -> Result<()> {
+    let env = TestEnv::new("grants").await?;
+    env.execute("revoke delete on postrider.command from postrider_relay").await?;
+    let (_, error) = expect(&env.program, "init", 1).await?;
+    ensure!(
+        error.contains("privileges on postrider.command") && error.contains("run it as postgres"),
+        "{error}"
+    );
+    Ok(())
+}
