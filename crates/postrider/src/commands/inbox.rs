@@ -18,7 +18,7 @@ pub(super) const NO_INBOX: &str = "find an inbox in this database: set postgres.
      `postrider init --inbox`";
 
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
-    let admin = Admin::connect(&build::server(config)?).await?;
+    let admin = Admin::connect(&build::server(config)?.allow_pooler()).await?;
     if !admin.has_inbox().await? {
         bail!(NO_INBOX);
     }

@@ -16,7 +16,7 @@ use crate::output::table::{print, print_stderr};
 pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
     let server = build::server(config)?;
     if init.inbox {
-        let admin = Admin::connect(&server).await?;
+        let admin = Admin::connect(&server.allow_pooler()).await?;
         if init.dry_run {
             print_plan(&admin.inbox_plan().await?)?;
         } else {

@@ -79,7 +79,7 @@ impl InboxCheck {
             );
             return Ok(Self { admin: None, consumer, unknown_consumer: false });
         }
-        let admin = Admin::connect(&build::server(config)?).await?;
+        let admin = Admin::connect(&build::server(config)?.allow_pooler()).await?;
         if admin.has_inbox().await? {
             let unknown_consumer = match &consumer {
                 Some(name) => admin.inbox_rows(&all_states(Some(name), None), 1).await?.is_empty(),
