@@ -11,6 +11,7 @@ use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
@@ -28,10 +29,20 @@ pub(crate) struct Response {
 
 /// Requests `path` from `address` (`host:port`) and waits for the response headers.
 pub(crate) async fn get(address: &str, path: &str, headers: &HeaderMap) -> io::Result<Response> {
+    get_over(TcpStream::connect(address).await?, address, path, headers).await
+}
+
+/// Like [`get`], but over an established stream, which may be encrypted.
+async fn get_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    address: &str,
+    path: &str,
+    headers: &HeaderMap,
+) -> io::Result<Response> {
     let request = Request::get(path).header(HOST, address).body(Empty::<Bytes>::new());
     let mut request = request.map_err(io::Error::other)?;
     request.headers_mut().extend(headers.clone());
-    let stream = TokioIo::new(TcpStream::connect(address).await?);
+    let stream = TokioIo::new(stream);
     let (mut sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
     let mut task = JoinSet::new();
     task.spawn(connection);

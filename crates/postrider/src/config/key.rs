@@ -130,9 +130,17 @@ impl ValueType {
                 Ok(number) if (*min..=*max).contains(&number) => Ok(Value::Float(number)),
                 _ => Err(String::new()),
             },
-            ValueType::Bool => text.trim().parse().map(Value::Boolean).map_err(|_| String::new()),
-            ValueType::OneOf(choices) if choices.contains(&text) => Ok(Value::String(text.to_owned())),
-            ValueType::OneOf(_) => Err(preset::unsupported_hint(text).to_owned()),
+            ValueType::Bool => match &*text.trim().to_ascii_lowercase() {
+                "true" | "yes" | "on" | "1" => Ok(Value::Boolean(true)),
+                "false" | "no" | "off" | "0" => Ok(Value::Boolean(false)),
+                _ => Err(String::new()),
+            },
+            ValueType::OneOf(choices) => {
+                match choices.iter().find(|choice| choice.eq_ignore_ascii_case(text.trim())) {
+                    Some(&choice) => Ok(Value::String(choice.to_owned())),
+                    None => Err(preset::unsupported_hint(text).to_owned()),
+                }
+            }
         }
     }
 
@@ -184,7 +192,12 @@ mod tests {
             ("retry.jitter", "1.1", Err("expected a number from 0.0 to 1.0, got \"1.1\"")),
             ("retry.jitter", "NaN", Err("expected a number from 0.0 to 1.0, got \"NaN\"")),
             ("rabbitmq.declare", "false", Ok("false")),
-            ("rabbitmq.declare", "no", Err("expected true or false, got \"no\"")),
+            ("rabbitmq.declare", "no", Ok("false")),
+            ("rabbitmq.declare", "TRUE", Ok("true")),
+            ("rabbitmq.declare", "1", Ok("true")),
+            ("rabbitmq.declare", "yes", Ok("true")),
+            ("log.level", "INFO", Ok("\"info\"")),
+            ("rabbitmq.declare", "2", Err("expected true or false, got \"2\"")),
             (
                 "outbox.preset",
                 "wolverine",

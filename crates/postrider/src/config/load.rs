@@ -1,7 +1,9 @@
 //! Loads the configuration from the file, the environment and `--set`. Later sources override earlier ones.
 //!
 //! Unknown names are errors, because ignoring a misspelt key would silently leave the default in effect. The
-//! exception is an unknown section in the environment, where Kubernetes sets `POSTRIDER_PORT` and others.
+//! exceptions are unknown sections in the environment, and the variables that Kubernetes sets for services.
+
+mod variables;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -47,8 +49,11 @@ impl Sources {
         let mut values = defaults();
         let (mut warnings, mut routes) = (Vec::new(), Vec::new());
         let variables = prefixed(self.variables)?;
-        let named =
-            variables.get(&format!("{PREFIX}CONFIG")).filter(|name| !name.is_empty()).map(PathBuf::from);
+        let named = variables
+            .get(&format!("{PREFIX}CONFIG"))
+            .map(|name| variables::clean(name, None))
+            .filter(|name| !name.is_empty())
+            .map(PathBuf::from);
         if let Some(path) = self.file.or(named) {
             let text = std::fs::read_to_string(&path).map_err(|error| {
                 ConfigError(format!("read the configuration file {}: {error}", path.display()))
@@ -59,6 +64,10 @@ impl Sources {
         read_variables(&variables, &mut values, &mut warnings)?;
         for setting in &self.set {
             read_set(setting, &mut values)?;
+        }
+        if let Some((Value::Array(filters), _)) = values.get("outbox.only") {
+            let problems = filters.iter().filter_map(Value::as_str).filter_map(variables::quoted_filter);
+            warnings.extend(problems.map(|problem| format!("outbox.only: {problem}")));
         }
         apply_presets(&mut values);
         let mut config = to_config(&values);
@@ -110,10 +119,20 @@ fn read_variables(
         }
         // Split at the first underscore, since only key names contain more.
         match name.split_once('_').filter(|(section, _)| is_section(section)) {
+            Some((section, name)) if variables::is_service_link(variable) && find(section, name).is_err() => {
+                warnings.push(format!(
+                    "the variable {variable} looks like a Kubernetes service link and is ignored"
+                ));
+            }
             Some((section, name)) => {
                 let key = find(section, name).map_err(|error| error.within(variable))?;
                 let before = values.get(&key.path()).map(|(_, origin)| origin.clone());
-                insert(key, key.parse_text(text), Origin::Variable(variable.clone()), values)?;
+                insert(
+                    key,
+                    variables::parse(key, variables::clean(text, Some(key))),
+                    Origin::Variable(variable.clone()),
+                    values,
+                )?;
                 if let Some(file @ Origin::File { .. }) = before.filter(|_| name == "url") {
                     // The new URL may name another user, to whom the file's password does not belong.
                     let password = format!("{section}.password_file");
@@ -147,7 +166,7 @@ fn read_set(setting: &str, values: &mut Values) -> Result<(), ConfigError> {
         )));
     }
     let key = find(section, name).map_err(|error| error.within("--set"))?;
-    insert(key, key.parse_text(text), Origin::Set, values)
+    insert(key, variables::parse(key, text), Origin::Set, values)
 }
 
 fn read_file(

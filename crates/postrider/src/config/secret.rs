@@ -72,16 +72,12 @@ impl fmt::Debug for SecretUrl {
 /// `password` (PostgreSQL manual, "Connection Strings"). Ambiguous input is masked generously.
 fn passwords(text: &str) -> Vec<(usize, usize)> {
     let at_first = |character| text.find(character).unwrap_or(text.len());
-    if !text.contains("://") && at_first('=') <= at_first('@') {
+    if at_first('=') <= at_first('@').min(at_first(':')) {
         return keyword_passwords(text);
     }
     let authority = text.find("://").map_or(0, |at| at + 3);
-    // A '?' starts the query only if a parameter follows it, and the last '@' before the query ends
-    // the user: so a password with an unescaped '?', '@' or '/' is masked whole.
-    let query = text
-        .match_indices('?')
-        .find(|(at, _)| matches!(text[*at..].find(['=', '@']), Some(sign) if text[at + sign..].starts_with('=')))
-        .map_or(text.len(), |(at, _)| at);
+    // The last '@' before the query ends the login, so a password with an unescaped '@' or '/' is masked whole.
+    let query = authority + postrider_credentials::libpq::query_start(&text[authority..]);
     let mut found = Vec::new();
     if let Some(at) = text[..query].rfind('@').filter(|at| *at > authority)
         && let Some(colon) = text[authority..at].find(':').map(|colon| authority + colon)
@@ -89,8 +85,8 @@ fn passwords(text: &str) -> Vec<(usize, usize)> {
         found.push((colon + 1, at));
     }
     let mut start = query;
-    for parameter in text[query..].split_inclusive(['?', '&']) {
-        let end = start + parameter.trim_end_matches(['?', '&']).len();
+    for parameter in text[query..].split_inclusive('&') {
+        let end = start + parameter.trim_end_matches('&').len();
         if let Some((name, _)) = text[start..end].split_once('=')
             && is_password(name)
         {
@@ -135,7 +131,7 @@ fn value_length(text: &str) -> usize {
 }
 
 fn is_password(name: &str) -> bool {
-    name.to_ascii_lowercase().ends_with("password")
+    percent_encoding::percent_decode_str(name).decode_utf8_lossy().to_ascii_lowercase().ends_with("password")
 }
 
 #[cfg(test)]

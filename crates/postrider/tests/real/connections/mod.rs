@@ -1,7 +1,10 @@
 //! Authentication, TLS, session settings and unreachable servers.
 
+mod inbox_pooler;
+mod libpq;
 mod logins;
 mod outages;
 mod pooler;
 mod session_settings;
+mod settings;
 mod tls;

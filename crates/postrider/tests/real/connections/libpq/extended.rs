@@ -1,0 +1,204 @@
+//! Each case must open the same session as `psql`, fail as it does, or be refused by name.
+
+use anyhow::{Result, ensure};
+use postrider_credentials::libpq::parameter_names;
+
+use super::fixture::Fixture;
+use crate::support::TestEnv;
+
+/// A parameter, the values to try, and other parameters that give it an effect.
+const SUPPORTED: &[(&str, &str, &str)] = &[
+    ("host", "127.0.0.1 $SOCKET", ""),
+    ("hostaddr", "127.0.0.1", "host=$SOCKET password=relay-secret"),
+    ("port", "$PLAIN x", ""),
+    ("dbname", "template1 missing", "password=relay-secret"),
+    ("user", "odd missing", ""),
+    ("password", "relay-secret wr0ng-secret", "passfile=wrong.pgpass"),
+    ("passfile", "wrong.pgpass open.pgpass missing", ""),
+    ("service", "shop system broken missing", "password=relay-secret"),
+    ("options", "-cwork_mem=8MB -cnonsense=1", ""),
+    ("application_name", "billing", "fallback_application_name=other"),
+    ("fallback_application_name", "other", "application_name=billing"),
+    ("connect_timeout", "30 0 x", ""),
+    ("target_session_attrs", "any primary read-write standby read-only", ""),
+    ("target_session_attrs", "read-write", "options=-cdefault_transaction_read_only=on"),
+    ("channel_binding", "disable prefer require x", ""),
+    ("channel_binding", "require", "port=$PLAIN"),
+    ("sslmode", "disable allow prefer require verify-ca verify-full x", ""),
+    ("sslmode", "prefer require verify-full", "port=$PLAIN sslrootcert=root.crt"),
+    ("requiressl", "0 1", "port=$PLAIN"),
+    ("sslnegotiation", "postgres direct", "sslmode=require"),
+    ("sslnegotiation", "direct", ""),
+    ("sslrootcert", "root.crt other.crt system", ""),
+    ("sslcrl", "empty.crl revoked.crl", "sslmode=verify-ca sslrootcert=root.crt"),
+    ("sslcert", "app.crt", "dbname=by_certificate sslkey=app.key sslmode=require"),
+    ("sslkey", "app.key v1.key", "dbname=by_certificate sslcert=app.crt sslmode=require"),
+    ("sslcertmode", "allow disable", "dbname=by_certificate sslcert=app.crt sslkey=app.key"),
+    ("sslsni", "0 1", ""),
+    ("ssl_min_protocol_version", "TLSv1 TLSv1.3", "ssl_max_protocol_version=TLSv1.2"),
+    ("ssl_max_protocol_version", "TLSv1.1 TLSv1.2 tlsv1.3", ""),
+    ("keepalives", "0 x", ""),
+    ("keepalives_idle", "5", ""),
+    ("keepalives_interval", "5", ""),
+    ("keepalives_count", "5", ""),
+    ("tcp_user_timeout", "30000", ""),
+    ("load_balance_hosts", "random x", ""),
+    ("client_encoding", "utf8 LATIN1 auto", ""),
+    ("replication", "false", ""),
+    ("min_protocol_version", "3.0", ""),
+    ("max_protocol_version", "latest x", ""),
+    ("gssencmode", "disable prefer", ""),
+    ("krbsrvname", "postgres", ""),
+    ("gsslib", "gssapi", ""),
+    ("gssdelegation", "1", ""),
+    ("sslcompression", "1", ""),
+    ("sslpassword", "unused", ""),
+];
+
+const REFUSED: &[(&str, &str)] = &[
+    ("require_auth", "scram-sha-256"),
+    ("requirepeer", "postgres"),
+    ("sslcrldir", "."),
+    ("sslkeylogfile", "keys"),
+    ("sslcertmode", "require"),
+    ("gssencmode", "require"),
+    ("min_protocol_version", "3.2"),
+    ("target_session_attrs", "prefer-standby"),
+    ("scram_client_key", "x"),
+    ("scram_server_key", "x"),
+    ("oauth_issuer", "x"),
+    ("oauth_client_id", "x"),
+    ("oauth_client_secret", "x"),
+    ("oauth_scope", "x"),
+];
+
+/// Requires the same result from both clients, and returns whether they connected.
+async fn compare(fixture: &Fixture, url: &str, variables: &str) -> Result<bool> {
+    let (psql, postrider) = (fixture.psql(url, variables).await?, fixture.postrider(url, variables).await?);
+    ensure!(psql.session == postrider.session, "{variables} {url}\npsql: {psql:?}\npostrider: {postrider:?}");
+    Ok(psql.session.is_some())
+}
+
+/// The connection strings and variables that set a parameter directly, by variable, and by service file.
+fn sources(fixture: &Fixture, name: &str, value: &str, others: &str) -> Result<Vec<(String, String)>> {
+    let mut sources = vec![(format!("{others} {name}={value}"), String::new())];
+    let others = if others.is_empty() { "postgres://" } else { others };
+    let variable = parameter_names().find(|(known, _)| *known == name).and_then(|(_, variable)| variable);
+    sources.extend(variable.map(|variable| (others.to_owned(), format!("{variable}={value}"))));
+    // libpq does not know this obsolete parameter in service files.
+    if name != "requiressl" {
+        fixture.home.write("case.conf", &fixture.expand(&format!("[case]\n{name}={value}\n")))?;
+        sources.push((others.to_owned(), "PGSERVICEFILE=case.conf PGSERVICE=case".to_owned()));
+    }
+    Ok(sources)
+}
+
+#[tokio::test]
+async fn every_parameter_acts_as_in_psql_or_is_refused_by_name() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    for (name, _) in parameter_names() {
+        ensure!(
+            SUPPORTED.iter().any(|case| case.0 == name) || REFUSED.iter().any(|case| case.0 == name),
+            "{name} has no case"
+        );
+    }
+    let mut connected = Vec::new();
+    for (name, values, others) in SUPPORTED {
+        for value in values.split(' ') {
+            for (url, variables) in sources(&fixture, name, value, others)? {
+                connected.push(compare(&fixture, &url, &variables).await?);
+            }
+        }
+    }
+    let successes = connected.iter().filter(|connected| **connected).count();
+    println!("{} cases, of which {successes} connect", connected.len());
+    ensure!(successes > connected.len() / 2);
+    for (name, value) in REFUSED {
+        for (url, variables) in sources(&fixture, name, value, "")? {
+            let attempt = fixture.postrider(&url, &variables).await?;
+            ensure!(
+                attempt.session.is_none() && attempt.stderr.contains(name),
+                "{url} {variables}: {attempt:?}"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn precedence_default_files_and_url_forms_match_psql() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    for (url, variables, connects) in [
+        ("sslmode=disable", "PGSSLMODE=verify-full", true),
+        ("sslmode=disable sslmode=require", "", true),
+        ("service=system", "PGSSLMODE=require", true),
+        ("service=system sslmode=require", "", true),
+        ("password=''", "PGPASSWORD=wr0ng-secret", true),
+        ("postgres://", "PGPASSWORD=wr0ng-secret", false),
+        ("postgres://", "PGREQUIRESSL=1 PGSSLMODE=disable PGTZ=UTC PGDATESTYLE=SQL PGGEQO=off", true),
+        ("host=db.test hostaddr=127.0.0.1", "", false),
+        ("dbname=by_certificate sslmode=verify-ca", "HOME=trusting", true),
+        ("postgres://odd:a?Secret=1:%5C@127.0.0.1:$PORT/postgres", "PGPASSFILE=missing", true),
+        ("postgres://127.0.0.1:$PLAIN,127.0.0.1:$PORT/postgres?ssl=true", "", true),
+    ] {
+        assert_eq!(compare(&fixture, url, variables).await?, connects, "{variables} {url}");
+    }
+    for (url, equivalent) in [
+        (
+            "jdbc:postgresql://127.0.0.1:$PORT/postgres?user=odd&ApplicationName=a+b&currentSchema=s",
+            "user=odd application_name='a b'",
+        ),
+        (
+            "jdbc:postgresql://127.0.0.1:$PORT/postgres?ssl=true&sslrootcert=root.crt",
+            "sslmode=verify-full sslrootcert=root.crt",
+        ),
+        ("postgresql+asyncpg://odd@127.0.0.1:$PORT/postgres?ssl=disable", "user=odd sslmode=disable"),
+        ("postgresql://odd@127.0.0.1:$PORT/postgres?schema=public&connection_limit=5", "user=odd"),
+    ] {
+        assert_eq!(
+            fixture.postrider(url, "").await?.session,
+            fixture.psql(equivalent, "").await?.session,
+            "{url}"
+        );
+    }
+    let fallback = fixture.postrider("sslrootcert=other.crt", "").await?;
+    ensure!(fallback.session.is_some() && fallback.stderr.contains("is not encrypted"), "{fallback:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn certificates_are_accepted_and_rejected_as_in_psql() -> Result<()> {
+    let mut fixture = Fixture::start().await?;
+    for (certificate, root) in [("v3", "root"), ("self", "self"), ("expired", "root"), ("v1", "root")] {
+        fixture.use_certificate(certificate).await?;
+        let valid = certificate != "expired";
+        for (url, connects) in [
+            ("sslmode=prefer", true),
+            ("sslmode=require channel_binding=require", true),
+            ("sslmode=require ssl_max_protocol_version=TLSv1.2", true),
+            ("sslmode=require sslrootcert=other.crt", false),
+            (&format!("sslmode=verify-ca sslrootcert={root}.crt"), valid),
+            (&format!("sslmode=verify-full sslrootcert={root}.crt host=db.test"), valid),
+            (&format!("sslmode=verify-full sslrootcert={root}.crt host=other.test"), false),
+        ] {
+            assert_eq!(
+                compare(&fixture, url, "PGHOSTADDR=127.0.0.1 PGPASSWORD=relay-secret").await?,
+                connects,
+                "{certificate}: {url}"
+            );
+        }
+    }
+
+    // The replication connection also uses the variables, the password file and the version 1 certificate.
+    let mut env = TestEnv::on_server(&fixture.tls, "libpq").await?;
+    std::fs::write(fixture.home.folder().join(".pgpass"), "db.test:*:*:postrider_relay:relay-secret")?;
+    let url = format!("{}?host=db.test&hostaddr=127.0.0.1", env.relay_url().replace(":relay-secret", ""));
+    env.program = env
+        .program
+        .clone()
+        .set("postgres.url", url)
+        .env("HOME", fixture.home.folder())
+        .env("PGSSLMODE", "verify-full")
+        .env("PGSSLROOTCERT", fixture.home.folder().join("root.crt"));
+    env.expect_delivery().await
+}

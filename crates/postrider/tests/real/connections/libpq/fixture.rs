@@ -1,0 +1,142 @@
+//! Two private servers, and a way to see which session a client opens on them.
+//!
+//! Clients get an empty environment in which `HOME`, `PGHOST` and `PGPORT` point at this fixture, so that no
+//! default can reach another server.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use testenv::authority::Identity;
+use testenv::process::{Account, WorkDir};
+use testenv::{Postgres, PostgresOptions, Stop, Tls};
+use tokio::process::Command;
+
+use crate::support::{BINARY, assert_no_secrets};
+
+/// Creates certificates as the PostgreSQL manual does, with a common name only, and the client's files. The
+/// certificates `v1` and `app` are X.509 version 1: OpenSSL 3.2 and later write that only with `-x509v1`.
+const SETUP: &str = r"
+set -e; umask 077
+key='-nodes -newkey rsa:2048'
+for ca in root other; do openssl req -x509 $key -subj /CN=root -keyout $ca.key -out $ca.crt; done
+sign() { openssl req -new $key -subj /CN=$2 -keyout $1.key | openssl x509 -req -CA root.crt -CAkey root.key -out $1.crt $3; }
+sign_v1() { openssl req -x509v1 $key -subj /CN=$2 -keyout $1.key -CA root.crt -CAkey root.key -config /dev/null -out $1.crt || sign $1 $2; }
+echo subjectAltName=DNS:db.test > names
+sign_v1 v1 db.test; sign_v1 app app; sign v3 other.test '-extfile names'; sign expired db.test '-days -1'
+openssl x509 -in v1.crt -text | grep -q 'Version: 1'
+openssl req -x509 $key -subj /CN=db.test -keyout self.key -out self.crt
+printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\ndefault_crl_days=2\n' > ca.conf
+touch index; echo 01 > number
+ca='openssl ca -config ca.conf -cert root.crt -keyfile root.key'
+$ca -gencrl -out empty.crl; $ca -revoke v3.crt; $ca -gencrl -out revoked.crl
+printf '%s\n' '# comment' 'db.test:*:*:app:wrong' '127.0.0.1:*:postgres:app:relay-secret' '*:*:*:odd:a?Secret=1\:\\' > .pgpass
+echo '*:*:*:*:wrong' > wrong.pgpass; cp .pgpass open.pgpass; chmod 644 open.pgpass
+printf '[shop]\ndbname=template1\ndbname=ignored\n[broken]\nnonsense\n' > .pg_service.conf
+printf '[shop]\nuser=ignored\n[system]\nsslmode=disable\n' > pg_service.conf
+mkdir -p trusting/.postgresql; cp root.crt trusting/.postgresql
+cp app.crt trusting/.postgresql/postgresql.crt; cp app.key trusting/.postgresql/postgresql.key
+";
+
+pub(super) struct Fixture {
+    /// The default server, which offers TLS.
+    pub(super) tls: Postgres,
+    /// A server without TLS.
+    plain: Postgres,
+    pub(super) home: WorkDir,
+}
+
+/// The result of running one client.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    /// If it succeeded: the server, login method, user, database, application name and TLS version.
+    pub(super) session: Option<String>,
+    pub(super) stderr: String,
+}
+
+impl Fixture {
+    pub(super) async fn start() -> Result<Self> {
+        let home = WorkDir::create("libpq", Account::current())?;
+        let setup = Command::new("sh").args(["-c", SETUP]).current_dir(home.folder()).output().await?;
+        ensure!(setup.status.success(), "{}", String::from_utf8_lossy(&setup.stderr));
+        let start = async |tls| {
+            let settings = vec![("log_connections".to_owned(), "on".to_owned())];
+            let server = Postgres::start(PostgresOptions {
+                fsync: false,
+                tls,
+                settings,
+                ..PostgresOptions::version(18)?
+            })
+            .await?;
+            let roles = r"create role app login superuser password 'relay-secret'; create role odd login password 'a?Secret=1:\'";
+            server.connect("postgres").await?.batch_execute(roles).await?;
+            anyhow::Ok(server)
+        };
+        let mut fixture = Self { tls: start(Tls::Offered).await?, plain: start(Tls::Off).await?, home };
+        let server = &fixture.tls;
+        server.create_database("by_certificate").await?;
+        server.write("data/pg_hba.conf", "local all all trust\nhostssl by_certificate all 127.0.0.1/32 cert\nhost all all 127.0.0.1/32 scram-sha-256\n")?;
+        server.configure(&[(
+            "ssl_ca_file",
+            server.write("clients.crt", &fixture.read("root.crt")?)?.display().to_string(),
+        )])?;
+        fixture.use_certificate("v3").await?;
+        Ok(fixture)
+    }
+
+    fn read(&self, name: &str) -> Result<String> {
+        Ok(std::fs::read_to_string(self.home.folder().join(name))?)
+    }
+
+    pub(super) async fn use_certificate(&mut self, name: &str) -> Result<()> {
+        let identity =
+            Identity { chain: self.read(&format!("{name}.crt"))?, key: self.read(&format!("{name}.key"))? };
+        self.tls.certificates().expect("the server has TLS").replace(&identity)?;
+        self.tls.restart(Stop::Fast).await
+    }
+
+    /// Replaces the placeholders for the servers' ports and socket directory.
+    pub(super) fn expand(&self, text: &str) -> String {
+        text.replace("$PORT", &self.tls.port().to_string())
+            .replace("$PLAIN", &self.plain.port().to_string())
+            .replace("$SOCKET", &self.tls.socket_folder().display().to_string())
+    }
+
+    /// `variables` has the form `NAME=value NAME=value`.
+    pub(super) async fn psql(&self, url: &str, variables: &str) -> Result<Attempt> {
+        self.run(&self.tls.bin().join("psql"), &["-Xwc", "select", "-d", &self.expand(url)], url, variables)
+            .await
+    }
+
+    pub(super) async fn postrider(&self, url: &str, variables: &str) -> Result<Attempt> {
+        let attempt = self.run(Path::new(BINARY), &["slot", "list"], url, variables).await?;
+        assert_no_secrets(&attempt.stderr);
+        Ok(attempt)
+    }
+
+    async fn run(&self, program: &Path, args: &[&str], url: &str, variables: &str) -> Result<Attempt> {
+        let servers = [&self.tls, &self.plain].map(|server| (server, server.log().len()));
+        let variables = self.expand(&format!(
+            "HOME=. PGSYSCONFDIR=. PGHOST=127.0.0.1 PGPORT=$PORT PGUSER=app PGDATABASE=postgres {variables}"
+        ));
+        let mut command = Command::new(program);
+        command
+            .args(args)
+            .current_dir(self.home.folder())
+            .env_clear()
+            .env("POSTRIDER_POSTGRES_URL", self.expand(url));
+        let output =
+            command.envs(variables.split(' ').filter_map(|pair| pair.split_once('='))).output().await?;
+        let mut session = Vec::new();
+        for (server, offset) in servers {
+            for (_, event) in
+                server.log()[offset..].lines().filter_map(|line| line.split_once("connection auth"))
+            {
+                let event = event.split(", cipher").next().unwrap_or(event).replace("=psql", "=postrider");
+                session.push(format!("{} auth{event}", server.port()));
+            }
+        }
+        ensure!(!output.status.success() || !session.is_empty(), "no login was logged for {url}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        Ok(Attempt { session: output.status.success().then(|| session.join("; ")), stderr })
+    }
+}
