@@ -51,6 +51,8 @@ pub(crate) enum Command {
     Init(Init),
     /// Check PostgreSQL and RabbitMQ and suggest a fix for each problem
     Doctor(Doctor),
+    /// Show the messages that recent outbox rows would become, without publishing them
+    Preview(Preview),
     /// Show the state of the slot, the quarantine and the running relay
     Status(Status),
     /// Print the outcome of each event as the relay publishes it
@@ -84,6 +86,9 @@ pub(crate) enum Command {
         /// Print the settings that a preset applies
         #[arg(long, value_name = "NAME", conflicts_with = "example")]
         preset: Option<String>,
+        /// Inspect an existing table and print a configuration for it
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["example", "preset"])]
+        from_table: Option<postrider_postgres::TableName>,
     },
     /// Print a shell completion script
     Completions {
@@ -169,6 +174,18 @@ pub(crate) struct Output {
     /// Print the result as JSON
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Preview {
+    /// How many of the most recently written rows to read from each table
+    #[arg(long, value_name = "ROWS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) limit: u32,
+    /// Also print the message bodies
+    #[arg(long)]
+    pub(crate) payload: bool,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Clone, Copy, Debug, Args)]

@@ -1,13 +1,16 @@
 //! Implementations of all subcommands except `run`.
 
 mod backfill;
+mod column_types;
 mod completions;
 mod config;
 mod doctor;
+mod from_table;
 mod inbox;
 mod init;
 mod live;
 mod parked;
+mod preview;
 mod prune;
 mod quarantine;
 mod queue;
@@ -23,10 +26,12 @@ pub(crate) use config::{config, example, preset};
 pub(crate) use doctor::doctor;
 #[cfg(test)]
 pub(crate) use doctor::findings_reference;
+pub(crate) use from_table::from_table;
 pub(crate) use inbox::inbox;
 pub(crate) use init::init;
 pub(crate) use live::live;
 pub(crate) use parked::parked;
+pub(crate) use preview::preview;
 pub(crate) use prune::prune;
 pub(crate) use quarantine::quarantine;
 pub(crate) use queue::queue;

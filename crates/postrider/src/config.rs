@@ -33,7 +33,7 @@ use crate::config::age::age;
 
 pub(crate) use load::{Loaded, Sources};
 pub(crate) use outbox::{Outbox, TableRoute};
-pub(crate) use preset::print as print_preset;
+pub(crate) use preset::{OUTBOX as OUTBOX_PRESETS, print as print_preset};
 #[cfg(test)]
 pub(crate) use render::keys_reference;
 pub(crate) use render::{descriptions, effective, example};
@@ -220,6 +220,8 @@ pub(crate) struct Prune {
     pub(crate) older_than: Option<Duration>,
     #[serde(rename = "every_s", deserialize_with = "seconds")]
     pub(crate) every: Duration,
+    #[serde(default, deserialize_with = "parse_some")]
+    pub(crate) archive_table: Option<postrider_postgres::TableName>,
 }
 
 /// The `[canary]` section.
@@ -272,6 +274,14 @@ where
 {
     let items = Vec::<String>::deserialize(deserializer)?;
     items.iter().map(|item| item.parse().map_err(serde::de::Error::custom)).collect()
+}
+
+fn parse_some<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: std::str::FromStr<Err: std::fmt::Display>,
+{
+    String::deserialize(deserializer)?.parse().map(Some).map_err(serde::de::Error::custom)
 }
 
 fn milliseconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {

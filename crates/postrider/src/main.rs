@@ -76,6 +76,8 @@ fn start(cli: Cli) -> anyhow::Result<ExitCode> {
 async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
     match command {
         Command::Run => Box::pin(run::run(loaded, recent)).await,
+        Command::Config { from_table: Some(table), .. } => commands::from_table(&loaded.config, &table).await,
+        Command::Preview(preview) => commands::preview(&loaded.config, preview).await,
         Command::Config { .. } => commands::config(&loaded),
         Command::Completions { .. } | Command::Man { .. } | Command::Sql { .. } => {
             unreachable!("handled before the configuration is loaded")

@@ -4,6 +4,7 @@ mod canary;
 mod log_messages;
 pub(crate) mod main_loop;
 mod outbox_pruner;
+mod published_marker;
 mod quarantine_counts;
 mod quarantine_worker;
 pub(crate) mod source;

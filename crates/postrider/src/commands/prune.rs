@@ -33,6 +33,9 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
         }
         tables.push(pruned);
     }
+    if let Some(archive) = &config.prune.archive_table {
+        print_stderr(&format!("postrider: rows deleted from the outbox are kept in {archive}"));
+    }
     if counts_only && !args.dry_run {
         let lines: Vec<_> = tables.iter().map(|pruned| line(pruned, true)).collect();
         print_stderr(&format!(

@@ -24,7 +24,10 @@ pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let postgres = &config.postgres;
     let target = RelayTarget::new(&postgres.slot, &postgres.publication, config.outbox.table.clone())
         .map_err(|e| ConfigError(e.to_string()))?;
-    let target = target.with_columns(mapping(config).required_columns());
+    let published_at = config.outbox.published_at();
+    let marker_column = published_at.map(|setting| relay::EpochUnit::split(setting).0);
+    let target = target.with_columns(mapping(config).required_columns().into_iter().chain(marker_column));
+    let target = target.with_published_at(published_at).with_archive(config.prune.archive_table.clone());
     let target = target.with_uuids(uuids(config)).with_filters(config.outbox.filtered());
     let target = target
         .with_layout(config.outbox.layout.clone())

@@ -45,6 +45,10 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
     ensure(!outbox.table.is_empty(), || {
         format!("read outbox.table from {}: it names no table", values["outbox.table"].1)
     })?;
+    ensure(
+        config.prune.archive_table.as_ref().is_none_or(|archive| !outbox.table.contains(archive)),
+        || "use an outbox table as prune.archive_table: archived rows would be published again".to_owned(),
+    )?;
     mapping::check(config, values)?;
     ensure(retry.first <= retry.max, || {
         format!(

@@ -146,6 +146,14 @@ const OUTBOX_OPTIONS: &[Key] = &[
     ),
     key(
         "outbox",
+        "published_at",
+        COLUMN,
+        Is(""),
+        "Timestamp or boolean column that the relay fills after delivery. A backfill skips the rows in which \
+         it is already set.",
+    ),
+    key(
+        "outbox",
         "message_prefix",
         Text { expected: "a prefix of at most 63 bytes", check: column_name },
         Is(""),
@@ -512,6 +520,13 @@ const PRUNE: &[Key] = &[
         Integer { min: 1, max: 31_536_000 },
         Is("3600"),
         "The interval between pruning runs.",
+    ),
+    key(
+        "prune",
+        "archive_table",
+        Text { expected: "schema.table, with SQL quoting", check: table_name },
+        Unset("public.outbox_archive"),
+        "Move pruned rows to this table instead of deleting them. It needs all columns of the outbox.",
     ),
 ];
 

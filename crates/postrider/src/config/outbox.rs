@@ -20,6 +20,7 @@ pub(crate) struct Outbox {
     pub(crate) extra: Vec<Extra>,
     pub(crate) only: Vec<String>,
     pub(crate) due: String,
+    published_at: String,
     pub(crate) message_prefix: String,
     /// The setting that selects a framework's table layout, such as `outbox.preset = cap`.
     #[serde(skip)]
@@ -31,6 +32,7 @@ impl Outbox {
     pub(super) fn normalize(&mut self) {
         self.names = self.names.map(|name| unquote(name));
         self.due = unquote(&self.due);
+        self.published_at = unquote(&self.published_at);
         self.only = self.filters().map(|(column, text)| format!("{}={text}", unquote(column))).collect();
         for Extra { column, place, .. } in &mut self.extra {
             *column = unquote(column).into();
@@ -72,6 +74,10 @@ impl Outbox {
     /// Returns the index of the `due` column in [`Outbox::extras`].
     pub(crate) fn due(&self) -> Option<usize> {
         (!self.due.is_empty()).then(|| self.extra.len() + self.only.len())
+    }
+
+    pub(crate) fn published_at(&self) -> Option<&str> {
+        Some(&*self.published_at).filter(|setting| !setting.is_empty())
     }
 
     /// Returns the names of the columns in `only`.

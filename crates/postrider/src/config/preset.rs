@@ -24,7 +24,7 @@ const MESSAGE_PRESETS: (&[&str], Presets) = presets!(
 );
 
 /// The valid values of `outbox.preset`.
-pub(super) const OUTBOX: &[&str] = OUTBOX_PRESETS.0;
+pub(crate) const OUTBOX: &[&str] = OUTBOX_PRESETS.0;
 /// The valid values of `message.preset`.
 pub(super) const MESSAGE: &[&str] = MESSAGE_PRESETS.0;
 

@@ -160,3 +160,18 @@ pub(crate) fn pause_cause(cause: HoldCause) -> &'static str {
         HoldCause::Halt => "quarantine.scope is halt",
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::unrouted_hint;
+
+    #[test]
+    fn an_exchange_name_is_a_literal_in_the_suggested_policy() {
+        for (exchange, argument) in
+            [("a.b", r"'^a\.b$'"), ("x'; id; '", r"'^x'\''; id; '\''$'"), ("a\nb", r"$'^a\012b$'")]
+        {
+            let hint = unrouted_hint(exchange, "key");
+            assert!(hint.contains(&format!("set_policy unrouted {argument} ")), "{hint}");
+        }
+    }
+}

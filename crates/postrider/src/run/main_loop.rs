@@ -16,6 +16,7 @@ use tracing::{info, warn};
 
 use super::log_messages;
 use super::outbox_pruner::OutboxPruner;
+use super::published_marker::PublishedMarker;
 use super::quarantine_counts::QuarantineCounts;
 use super::quarantine_worker::QuarantineWorker;
 use super::source::{EventSource, NoSession, SourceEvent};
@@ -79,6 +80,7 @@ pub(crate) struct MainLoop<S> {
     /// The error of the last quarantine job, if it failed.
     quarantine_error: Option<String>,
     quarantine_counts: QuarantineCounts,
+    marker: PublishedMarker,
     pruner: OutboxPruner,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
@@ -115,6 +117,7 @@ impl<S: EventSource> MainLoop<S> {
             quarantine: QuarantineWorker::new(server.clone(), target.clone()),
             quarantine_error: None,
             quarantine_counts: QuarantineCounts::new(server.clone(), target.clone()),
+            marker: PublishedMarker::new(config, &target),
             pruner: OutboxPruner::new(config, server, target),
             health_state,
             metrics,
@@ -162,6 +165,7 @@ impl<S: EventSource> MainLoop<S> {
             event = self.publisher.next() => self.on_broker_event(event),
             (id, result) = self.quarantine.next() => self.on_job_result(id, result)?,
             () = self.pruner.next() => {}
+            never = self.marker.run() => match never {},
             reasons = self.quarantine_counts.next() => self.health_state.update_peers(|peers| peers.quarantine = reasons),
             event = self.source.next(self.relay.accepting()) => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
@@ -203,6 +207,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.quarantine.on_session_start(&session);
                 self.quarantine_counts.on_session_start(&session.server);
                 self.pruner.on_session_start(&session.server);
+                self.marker.on_session_start(&session.server);
                 self.relay.follow_tables(session.tables);
                 self.origin = Origin {
                     system_identifier: session.system_identifier,
@@ -282,6 +287,7 @@ impl<S: EventSource> MainLoop<S> {
         if std::mem::replace(&mut self.session, next).is_open() {
             self.quarantine.reset(None);
             self.pruner.on_session_end();
+            self.marker.on_session_end();
             self.quarantine_counts.on_session_end();
             self.relay.on_session_start(self.now());
         }

@@ -211,6 +211,10 @@ findings! {
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
     "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
     "set up slot synchronization, and drop a former primary's own slot"
+58 ColumnType "column_type" "warning"
+    "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
+     quarantined."
+    "Name another column, or give a numeric time its unit. `postrider preview` also checks the values."
 59 MessageIdCollision "message_id_collision" "warning" [FindingCode::MessageIdCollision]
     "Several outbox tables have independent numeric ids, so different events get the same `message_id`."
     "`message.id = \"{schema}.{table}/{id}\"`, a shared sequence, or a `uuid` column"

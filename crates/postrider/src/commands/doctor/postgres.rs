@@ -5,6 +5,7 @@ use postrider_postgres::{self as postgres, Admin, Error, FatalProblem, FindingCo
 use super::certificates;
 use super::finding::{Finding, Level};
 use super::list::Code;
+use crate::commands::column_types;
 use crate::config::Config;
 use crate::config::build;
 use crate::http::metrics::Side;
@@ -37,6 +38,18 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     // A missing table or privilege has been reported above.
     if let Ok(undelivered) = admin.undelivered(target.slot()).await {
         findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));
+    }
+    for name in target.tables() {
+        // A missing table has been reported above.
+        let Ok(table) = admin.describe_table(name).await else { continue };
+        findings.extend(column_types::check(&config.outbox, name, &table).into_iter().map(|mismatch| {
+            let (level, why) = if mismatch.fails_every_event {
+                (Level::Error, "every event would be quarantined")
+            } else {
+                (Level::Warning, "the relay cannot use its values")
+            };
+            Finding::new(Code::ColumnType, Side::Postgres, level, mismatch.what, why).fix(mismatch.fix)
+        }));
     }
     match admin.certificates().await {
         Ok(chains) => {

@@ -17,6 +17,7 @@ use anyhow::{Context as _, Result, ensure};
 const TEST_SOURCES: &[&str] = &[
     include_str!("../connections/pooler.rs"),
     include_str!("../replication/unsendable_rows.rs"),
+    include_str!("../messages/preview.rs"),
     include_str!("broker.rs"),
     include_str!("database.rs"),
     include_str!("message_ids.rs"),

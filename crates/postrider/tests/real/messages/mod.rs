@@ -1,11 +1,15 @@
 //! How outbox rows become AMQP messages.
 
 mod cloudevents;
+mod column_shapes;
 pub(crate) mod custom_tables;
 mod documented_table;
 mod emit;
 mod extra_routes;
 mod format;
 mod framework_tables;
+mod from_table;
 mod headers_exchange;
 mod payloads;
+mod preview;
+mod untrusted_rows;

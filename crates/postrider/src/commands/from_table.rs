@@ -1,0 +1,54 @@
+//! `postrider config --from-table`: prints a configuration for an existing outbox table.
+
+mod guess;
+
+use std::process::ExitCode;
+
+use postrider_postgres::{Admin, TableName, TableSample};
+
+use crate::config::{Config, OUTBOX_PRESETS, Sources, build};
+use crate::output::table::{escape, print, print_stderr};
+use guess::Proposal;
+
+/// The rows from which the unit of a numeric time and the format of a text payload are inferred.
+const SAMPLE_ROWS: u32 = 20;
+
+/// The columns that these presets read are common in home-made tables, so one more column must identify the
+/// framework.
+const SIGNATURES: [(&str, &str); 2] = [("cap", "StatusName"), ("watermill", "offset")];
+
+/// Exits with 1 if the user has to decide something before the configuration works.
+pub(crate) async fn from_table(config: &Config, name: &TableName) -> anyhow::Result<ExitCode> {
+    let admin = Admin::connect(&build::server(config)?).await?;
+    let mut table = admin.describe_table(name).await?;
+    let mut proposal = Proposal::default();
+    proposal.set("table", name.to_string(), "");
+    if let Some(preset) = matching_preset(&table) {
+        proposal.set(
+            "preset",
+            preset,
+            &format!("guess: the columns match; see `postrider config --preset {preset}`"),
+        );
+    } else {
+        if let Err(error) = admin.read_recent_rows(&mut table, SAMPLE_ROWS).await {
+            print_stderr(&format!("postrider: using only column names and types: {error}"));
+        }
+        proposal.guess(name, &table);
+    }
+    print("# Review the guesses, then check the result with `postrider preview`.\n\n[outbox]\n")?;
+    print(&(proposal.lines.join("\n") + "\n"))?;
+    for decision in &proposal.decisions {
+        print_stderr(&format!("postrider: decision needed: {}", escape(decision)));
+    }
+    Ok(if proposal.decisions.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Returns the first preset whose required columns all exist.
+fn matching_preset(table: &TableSample) -> Option<&'static str> {
+    OUTBOX_PRESETS.iter().copied().filter(|preset| *preset != "none").find(|preset| {
+        let sources = Sources { set: vec![format!("outbox.preset={preset}")], ..Sources::default() };
+        let mapping = build::mapping(&sources.load().expect("built-in presets are valid").config);
+        let signature = SIGNATURES.into_iter().filter(|(name, _)| name == preset).map(|(_, column)| column);
+        mapping.required_columns().into_iter().chain(signature).all(|column| table.column(column).is_some())
+    })
+}

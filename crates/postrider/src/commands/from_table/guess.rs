@@ -1,0 +1,211 @@
+//! Assigns a table's columns to roles by their names, their types and a sample of their values.
+
+use postrider_postgres::{TableColumn, TableName, TableSample, TypeClass};
+use postrider_relay::{Columns, EpochUnit, Role};
+use serde::de::IgnoredAny;
+
+use crate::commands::column_types::expected;
+use crate::output::table::escape;
+
+/// Common column names for a role, best first, in the form that [`find`] compares.
+fn synonyms(role: Role) -> &'static str {
+    match role {
+        Role::Id => "eventid messageid eventuuid uuid id",
+        Role::AggregateType => {
+            "aggregatetype aggregatename entitytype entityname resourcetype streamtype eventabletype"
+        }
+        Role::AggregateId => {
+            "aggregateid aggregatekey aggregateidentifier entityid resourceid streamid eventableid partitionkey \
+             orderingkey messagekey key"
+        }
+        Role::EventType => "eventtype messagetype eventname type event kind name topic subject routingkey",
+        Role::EventVersion => "eventversion schemaversion",
+        Role::Payload => "payload eventpayload eventdata body content data message value",
+        Role::Headers => "headers messageheaders metadata meta",
+        Role::OccurredAt => {
+            "occurredat occurredon eventtime createdat createdon created createddate createtime creationtime \
+             insertedat timestamp"
+        }
+        Role::AggregateSeq => "aggregateseq aggregateversion aggregatesequence streamversion",
+        Role::CorrelationId => "correlationid",
+        Role::CausationId => "causationid",
+        Role::Traceparent => "traceparent",
+        Role::RoutingKey => "routingkey topic",
+        Role::Exchange => "exchange exchangename",
+        Role::ContentType => "contenttype",
+    }
+}
+
+const PUBLISHED: &str = "publishedat publishedon processedat processedon sentat senton dispatchedat deliveredat \
+                         published processed sent dispatched";
+
+/// The lines of the `[outbox]` section, and what the user still has to decide.
+#[derive(Default)]
+pub(super) struct Proposal {
+    pub(super) lines: Vec<String>,
+    pub(super) decisions: Vec<String>,
+}
+
+impl Proposal {
+    pub(super) fn set(&mut self, key: &str, value: impl Into<toml::Value>, comment: &str) {
+        let line = format!("{key} = {}", value.into());
+        self.lines.push(if comment.is_empty() { line } else { format!("{line:40} # {}", escape(comment)) });
+    }
+
+    fn comment(&mut self, text: &str) {
+        self.lines.push(format!("# {}", escape(text)));
+    }
+
+    fn decide(&mut self, decision: String) {
+        self.comment(&format!("DECIDE: {decision}"));
+        self.decisions.push(decision);
+    }
+
+    pub(super) fn guess(&mut self, name: &TableName, table: &TableSample) {
+        let columns = assign(table);
+        let is_used = |column: &TableColumn| {
+            Role::ALL.into_iter().any(|role| columns.get(role).is_some_and(|used| used.name == column.name))
+        };
+        let unused = table.columns.iter().filter(|column| !is_used(column)).map(|column| &*column.name);
+        let unused = unused.collect::<Vec<_>>().join(", ");
+        let mut defaults = Vec::new();
+        for role in Role::ALL {
+            let key = role.as_str();
+            match (role, columns.get(role)) {
+                (Role::OccurredAt, Some(column)) if column.class.is_number() => self.set_epoch(table, column),
+                (_, Some(column)) if column.name == key => self.set(key, key, ""),
+                (_, Some(column)) => self.set(key, &*column.name, &format!("guess ({})", column.type_name)),
+                (Role::Id, None) if columns.aggregate_id.is_some() => {
+                    self.set(key, "", "ids are generated from the WAL position");
+                }
+                (Role::Id | Role::Payload, None) => {
+                    self.decide(format!("set outbox.{key} to one of: {unused}"));
+                }
+                (Role::AggregateId, None) => {
+                    self.set(
+                        "ordered",
+                        false,
+                        "guess: no aggregate; for ordered events, set aggregate_id instead",
+                    );
+                }
+                (Role::AggregateType | Role::EventType, None) => {
+                    defaults.push(format!("{key}={}", name.table));
+                }
+                (_, None) if table.column(key).is_some() => {
+                    self.set(key, "", "the column of this name is not usable");
+                }
+                (_, None) => {}
+            }
+        }
+        if columns.payload.is_some_and(|column| column.class != TypeClass::Json && holds_json(table, column))
+        {
+            defaults.push("content_type=application/json".to_owned());
+        }
+        if !defaults.is_empty() {
+            self.set("defaults", defaults, "guess: values that have no column");
+        }
+        if !unused.is_empty() {
+            self.comment(&format!("Columns that are not published (see outbox.extra): {unused}"));
+        }
+        if let Some(column) =
+            find(table, PUBLISHED, |column| matches!(column.class, TypeClass::Time | TypeClass::Bool))
+        {
+            self.comment("To take over from your own poller and keep its cleanup job working:");
+            self.comment(&format!("published_at = {}", toml::Value::from(&*column.name)));
+        }
+        if columns.headers.is_some_and(|column| column.name != "headers") {
+            self.lines.push("\n[message]".to_owned());
+            self.set("flat_headers", true, "guess: omit nested headers instead of quarantining the event");
+        }
+    }
+
+    /// Picks the unit that puts a sample value between the years 2001 and 2096.
+    fn set_epoch(&mut self, table: &TableSample, column: &TableColumn) {
+        let whole = |value: Vec<u8>| String::from_utf8(value).ok()?.split('.').next()?.parse::<i64>().ok();
+        let unit = values(table, column).filter_map(whole).find_map(|value| {
+            EpochUnit::ALL
+                .into_iter()
+                .find(|unit| (1_000_000_000..4_000_000_000).contains(&(value / unit.per_second)))
+        });
+        let name = &column.name;
+        match unit {
+            Some(unit) => {
+                self.set("occurred_at", format!("{name}{}", unit.suffix), "guess: unit from recent rows");
+            }
+            None => self.set(
+                "occurred_at",
+                "",
+                &format!("no row shows the unit; you can set \"{name}::epoch_ms\""),
+            ),
+        }
+    }
+}
+
+fn assign(table: &TableSample) -> Columns<Option<&TableColumn>> {
+    let mut columns =
+        Columns::from_fn(|role| find(table, synonyms(role), |column| fits(table, column, role)));
+    columns.id = columns.id.or_else(|| table.columns.iter().find(|column| column.is_key));
+    let mut documents = table.columns.iter().filter(|column| {
+        matches!(column.class, TypeClass::Json | TypeClass::Bytes)
+            && columns.headers.is_none_or(|headers| headers.name != column.name)
+    });
+    if let (None, Some(only), None) = (columns.payload, documents.next(), documents.next()) {
+        columns.payload = Some(only);
+    }
+    columns
+}
+
+/// Finds the first of `names` that a suitable column has, ignoring case, underscores and a suffix such as `Utc`.
+fn find<'a>(
+    table: &'a TableSample,
+    names: &str,
+    suits: impl Fn(&TableColumn) -> bool,
+) -> Option<&'a TableColumn> {
+    names.split_whitespace().find_map(|wanted| {
+        table.columns.iter().find(|column| {
+            let name = column.name.to_lowercase().replace('_', "");
+            matches!(name.strip_prefix(wanted), Some("" | "utc" | "ms" | "millis" | "unix" | "json"))
+                && suits(column)
+        })
+    })
+}
+
+fn fits(table: &TableSample, column: &TableColumn, role: Role) -> bool {
+    match (role, column.class) {
+        // A nullable `message_id` is usually filled by a poller, and a numeric `event_id` may be a foreign key.
+        (Role::Id, class) => {
+            column.is_key || column.name.eq_ignore_ascii_case("id") || (column.not_null && !class.is_number())
+        }
+        (Role::EventType | Role::AggregateType, class) => {
+            !matches!(class, TypeClass::Json | TypeClass::Bytes)
+        }
+        (Role::OccurredAt, class) => class == TypeClass::Time || class.is_number(),
+        (Role::EventVersion | Role::AggregateSeq, class) => class == TypeClass::Integer,
+        (Role::Headers, TypeClass::Json | TypeClass::Text | TypeClass::Bytes) => {
+            let is_object =
+                |value: &[u8]| serde_json::from_slice::<Option<serde_json::Map<_, _>>>(value).is_ok();
+            values(table, column).all(|value| is_object(&value))
+        }
+        (_, class) => expected(role).is_none_or(|(classes, _)| classes.contains(&class)),
+    }
+}
+
+/// Whether all sampled values are JSON. Without a sample, text is assumed to be JSON and `bytea` is not.
+fn holds_json(table: &TableSample, column: &TableColumn) -> bool {
+    let mut values = values(table, column).peekable();
+    (values.peek().is_some() || column.class == TypeClass::Text)
+        && values.all(|value| serde_json::from_slice::<IgnoredAny>(&value).is_ok())
+}
+
+/// The sampled values that are not NULL, with `bytea` decoded.
+fn values(table: &TableSample, column: &TableColumn) -> impl Iterator<Item = Vec<u8>> {
+    let index = table.columns.iter().position(|other| other.name == column.name);
+    table.rows.iter().filter_map(move |row| {
+        let printed = row[index?].as_ref()?;
+        if column.class == TypeClass::Bytes {
+            hex::decode(printed.get(2..)?).ok()
+        } else {
+            Some(printed.clone())
+        }
+    })
+}

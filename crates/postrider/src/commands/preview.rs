@@ -1,0 +1,152 @@
+//! `postrider preview`: maps recent outbox rows with the relay's own mapper and prints the messages. It needs no
+//! slot and does not connect to RabbitMQ.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use postrider_postgres::{Admin, TableName, TableSample};
+use postrider_relay::{AggregateKey, Change, Frame, HeaderValue, Mapper, Message, Position, UnmappableRow};
+use serde::Serialize;
+
+use super::column_types;
+use crate::cli::Preview;
+use crate::config::{Config, build};
+use crate::output::payload::Payload;
+use crate::output::table::{escape, print, print_json, print_stderr, properties};
+
+/// One message, or the reason why there is none. Also one element of the `--json` output.
+#[derive(Default, Serialize)]
+struct Entry {
+    table: String,
+    /// `publish`, `quarantine` or `ignore`.
+    action: &'static str,
+    reason: Option<&'static str>,
+    detail: Option<String>,
+    aggregate: Option<String>,
+    /// The destination and the AMQP properties that are set.
+    properties: BTreeMap<&'static str, String>,
+    headers: BTreeMap<String, HeaderValue>,
+    body_bytes: Option<usize>,
+    #[serde(flatten)]
+    payload: Option<Payload>,
+}
+
+/// Exits with 1 if a row would be quarantined or a column is missing or unsuitable.
+pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<ExitCode> {
+    let admin = Admin::connect(&build::server(config)?).await?;
+    let target = build::target(config)?;
+    let (mut entries, mut problems) = (Vec::new(), Vec::new());
+    for name in target.tables() {
+        let mut table = admin.describe_table(name).await?;
+        let mismatches = column_types::check(&config.outbox, name, &table);
+        problems.extend(mismatches.iter().map(|mismatch| format!("{}: {}", mismatch.what, mismatch.fix)));
+        admin.read_recent_rows(&mut table, args.limit).await?;
+        if table.rows.is_empty() {
+            print_stderr(&format!("postrider: {name} has no rows to preview"));
+        }
+        entries.extend(map_rows(config, name, &table, args.payload)?);
+    }
+    problems.extend(
+        admin.inspect(&target).await?.check_columns(&target).err().map(|problem| problem.to_string()),
+    );
+    if args.output.json {
+        print_json(&entries)?;
+    } else {
+        print(&entries.iter().map(Entry::text).collect::<Vec<_>>().join("\n"))?;
+    }
+    for problem in &problems {
+        print_stderr(&format!("postrider: {problem}"));
+    }
+    let is_clean = problems.is_empty() && entries.iter().all(|entry| entry.reason.is_none());
+    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn map_rows(
+    config: &Config,
+    name: &TableName,
+    table: &TableSample,
+    with_payload: bool,
+) -> anyhow::Result<Vec<Entry>> {
+    let mut mapper = Mapper::new(build::mapping(config));
+    mapper.set_commit_time(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().try_into()?);
+    let mut entries = Vec::new();
+    for (index, frame) in (0..).zip(table.frames()) {
+        let Frame::Change(bytes) = frame else { continue };
+        let (aggregate, further, first) = match mapper
+            .read(&bytes, Position { index, ..Position::default() })?
+        {
+            Change::Event(event) => (Some(event.aggregate), event.further, Ok(event.message)),
+            Change::Refused(mut row) => (row.aggregate.take(), std::mem::take(&mut row.further), Err(row)),
+            Change::Ignored(_) => {
+                let detail = Some("the row does not match outbox.only".to_owned());
+                entries.push(Entry { table: name.to_string(), action: "ignore", detail, ..Entry::default() });
+                continue;
+            }
+            _ => continue,
+        };
+        if let Some(event_type) = mapper.take_unlisted_type() {
+            print_stderr(&format!("postrider: message.type_names has no entry for {event_type:?}"));
+        }
+        let aggregate = aggregate.as_ref().map(AggregateKey::parts).map(|(kind, id)| format!("{kind}/{id}"));
+        for result in std::iter::once(first).chain(further.into_iter().rev()) {
+            let entry =
+                result.map_or_else(Entry::unmappable, |message| Entry::message(&message, with_payload));
+            entries.push(Entry { table: name.to_string(), aggregate: aggregate.clone(), ..entry });
+        }
+    }
+    Ok(entries)
+}
+
+impl Entry {
+    fn message(message: &Message, with_payload: bool) -> Entry {
+        let if_set = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let properties = [
+            ("exchange", Some(message.exchange.to_string())),
+            ("routing_key", Some(message.routing_key().to_owned())),
+            ("message_id", if_set(message.message_id())),
+            ("type", if_set(message.event_type())),
+            ("content_type", if_set(message.content_type())),
+            ("correlation_id", message.correlation_id().map(str::to_owned)),
+            ("timestamp", message.timestamp_s.map(|seconds| seconds.to_string())),
+            ("priority", message.priority.map(|priority| priority.to_string())),
+            ("expiration", message.expiration_ms.map(|ms| ms.to_string())),
+        ];
+        Entry {
+            action: "publish",
+            properties: properties.into_iter().filter_map(|(name, value)| Some((name, value?))).collect(),
+            headers: message.headers().map(|(name, value)| (name.to_owned(), value.owned())).collect(),
+            body_bytes: Some(message.body().len()),
+            payload: with_payload.then(|| Some(message.body().to_vec()).into()),
+            ..Entry::default()
+        }
+    }
+
+    fn unmappable(row: UnmappableRow) -> Entry {
+        Entry {
+            action: "quarantine",
+            reason: Some(row.reason.as_str()),
+            detail: Some(row.detail),
+            properties: row.draft.message_id.map(|id| ("message_id", id.into())).into_iter().collect(),
+            ..Entry::default()
+        }
+    }
+
+    fn text(&self) -> String {
+        let summary = [
+            ("table", Some(&*self.table)),
+            ("action", Some(self.action)),
+            ("reason", self.reason),
+            ("detail", self.detail.as_deref()),
+            ("aggregate", self.aggregate.as_deref()),
+        ];
+        let mut lines: Vec<_> =
+            summary.into_iter().filter_map(|(name, value)| Some((name, escape(value?)))).collect();
+        lines.extend(self.properties.iter().map(|(name, value)| (*name, escape(value))));
+        for (name, value) in &self.headers {
+            lines.push(("header", escape(&format!("{name}: {}", serde_json::json!(value)))));
+        }
+        lines.extend(self.body_bytes.map(|bytes| ("body", format!("{bytes} bytes"))));
+        properties(&lines) + &self.payload.as_ref().map(Payload::lines).unwrap_or_default()
+    }
+}
