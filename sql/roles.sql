@@ -26,13 +26,13 @@ grant usage on schema postrider to postrider_relay, postrider_writer, postrider_
 -- Not needed, but useful: with it the relay sees earlier that a link is dead in one direction only.
 --   grant pg_read_all_stats to postrider_relay;
 
--- The events come through the slot, so that the relay needs no right on the outbox itself.
+-- The events come through the slot, so only recover.auto needs to read the outbox itself.
 grant select, insert, update, delete on postrider.relay to postrider_relay;
 -- What was delivered, discarded or followed is deleted after quarantine.retention_days.
 grant select, delete on postrider.command to postrider_relay;
 grant select, insert, update, delete on postrider.quarantine to postrider_relay;
 -- A new slot forgets the rows that an earlier one of its name was to send.
-grant select, delete on postrider.existing to postrider_relay;
+grant select, insert, delete on postrider.existing to postrider_relay;
 
 grant select on postrider.command, postrider.relay, postrider.quarantine to postrider_operator;
 -- To mend what is parked; its state is the relay's, which is asked by a row in postrider.command.
@@ -48,6 +48,8 @@ begin
         -- A row that was written may be deleted at once; an update is no event.
         grant select, insert, delete on postrider.outbox to postrider_writer;
         grant select on postrider.outbox to postrider_operator;
+        -- recover.auto copies missed rows from the outbox to postrider.existing.
+        grant select on postrider.outbox to postrider_relay;
     end if;
     if to_regproc('postrider.emit') is not null then
         -- Everybody may, unless the database's default privileges say otherwise.

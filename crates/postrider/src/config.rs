@@ -51,6 +51,7 @@ pub(crate) struct Config {
     pub(crate) retry: Retry,
     pub(crate) quarantine: Quarantine,
     pub(crate) prune: Prune,
+    pub(crate) recover: Recover,
     pub(crate) canary: Canary,
     pub(crate) http: Http,
     pub(crate) log: Log,
@@ -222,6 +223,15 @@ pub(crate) struct Prune {
     pub(crate) every: Duration,
     #[serde(default, deserialize_with = "parse_some")]
     pub(crate) archive_table: Option<postrider_postgres::TableName>,
+}
+
+/// The `[recover]` section.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Recover {
+    pub(crate) auto: bool,
+    /// Whether a recreated slot is a failover slot.
+    pub(crate) failover: bool,
 }
 
 /// The `[canary]` section.

@@ -31,7 +31,9 @@ impl DeliveredBefore {
         let Some(record) = &inspection.record else { return DeliveredBefore::None };
         let at = record.confirmed_at.clone();
         match (&record.confirmed_xid, at) {
-            (Some(xid), _) if record.system_identifier == inspection.system_identifier => {
+            (Some(xid), _)
+                if record.system_identifier == inspection.system_identifier || inspection.is_upgraded() =>
+            {
                 DeliveredBefore::Transaction(xid.clone())
             }
             // Transaction ids mean nothing after a dump is restored into another cluster.

@@ -2,4 +2,5 @@
 
 pub(crate) mod adopt;
 pub(crate) mod history;
+pub(crate) mod lock;
 pub(crate) mod proof;

@@ -391,7 +391,16 @@ async fn classify_error(
         return problem.into();
     }
     match code {
-        "55006" => Error::Standby { pid: inspection.slot.and_then(|slot| slot.active_pid) },
+        // A file is missing, and the message names a WAL segment.
+"58P01" if message.split(|c: char| !c.is_ascii_hexdigit()).any(|word| word.len() == 24) => FatalProblem {
+            reason: Reason::SlotLost,
+            what: format!("the slot {} is lost: {message}", target.slot()),
+            why: "the server lacks WAL that the slot needs, which happens when a slot is copied to a standby that was \
+                  created later; the fix replaces the slot and sends what is still in the outbox"
+                .to_owned(),
+            cure: vec!["postrider slot drop --yes".to_owned(), "postrider recover".to_owned()],
+}.into(),
+"55006" => Error::Standby { pid: inspection.slot.and_then(|slot| slot.active_pid) },
         // The slot exists, so the undefined object is the publication as of the slot's position.
         "42704" => FatalProblem {
             reason: Reason::PublicationYounger,

@@ -98,6 +98,39 @@ tests:
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderheld
       - {alertname: PostriderNotProgressing, eval_time: 15m, exp_alerts: []}
 
+  - name: one stream does not advance, and another slot only has a late event
+    interval: 1m
+    input_series:
+      - {series: 'postrider_ready{slot="s", reason="stalled"}', values: "1x10"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="s"}', values: "0x10"}
+      - {series: 'postrider_ready{slot="late", reason="stalled"}', values: "1x10"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="late"}', values: "60+60x10"}
+    alert_rule_test:
+      - alertname: PostriderStreamStalled
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, slot: s}
+            exp_annotations:
+              summary: "PostgreSQL sends nothing on slot s"
+              description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstreamstalled
+
+  - name: a relay recovers at startup
+    interval: 1m
+    input_series:
+      - {series: 'postrider_recoveries_total{slot="s"}', values: "1x90"}
+      - {series: 'postrider_recoveries_total{slot="healthy"}', values: "0x90"}
+    alert_rule_test:
+      - alertname: PostriderRecovered
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s}
+            exp_annotations:
+              summary: "The relay of slot s recovered events from the outbox"
+              description: "The slot was lost or had a gap. Events whose rows had already been deleted could not be recovered."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrecovered
+      - {alertname: PostriderRecovered, eval_time: 70m, exp_alerts: []}
+
   - name: one event waits while others flow
     interval: 1m
     input_series:

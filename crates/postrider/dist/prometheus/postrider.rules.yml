@@ -51,6 +51,32 @@ groups:
           description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderheld
 
+      - alert: PostriderStreamStalled
+        expr: |
+          max by (slot) (postrider_ready{reason="stalled"}) == 1
+            unless on (slot) postrider_oldest_unconfirmed_seconds > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "PostgreSQL sends nothing on slot {{ $labels.slot }}"
+          description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstreamstalled
+
+      # The second term catches a recovery that finished before the first scrape.
+      - alert: PostriderRecovered
+        expr: |
+          max by (slot) (
+            increase(postrider_recoveries_total[1h]) > 0
+              or (postrider_recoveries_total > 0 unless postrider_recoveries_total offset 1h)
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: "The relay of slot {{ $labels.slot }} recovered events from the outbox"
+          description: "The slot was lost or had a gap. Events whose rows had already been deleted could not be recovered."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrecovered
+
       - alert: PostriderEventsLate
         expr: max by (slot) (postrider_oldest_unconfirmed_seconds) > 300
         for: 1m

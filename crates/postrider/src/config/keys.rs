@@ -30,6 +30,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         RETRY,
         QUARANTINE,
         PRUNE,
+        RECOVER,
         CANARY,
         HTTP,
         LOG,
@@ -527,6 +528,23 @@ const PRUNE: &[Key] = &[
         Text { expected: "schema.table, with SQL quoting", check: table_name },
         Unset("public.outbox_archive"),
         "Move pruned rows to this table instead of deleting them. It needs all columns of the outbox.",
+    ),
+];
+
+const RECOVER: &[Key] = &[
+    key(
+        "recover",
+        "auto",
+        Bool,
+        Is("false"),
+        "Whether `run` recreates a lost slot and repairs gaps from the outbox table by itself.",
+    ),
+    key(
+        "recover",
+        "failover",
+        Bool,
+        Is("true"),
+        "Whether a slot recreated by `recover.auto` is a failover slot (PostgreSQL 17 and later).",
     ),
 ];
 

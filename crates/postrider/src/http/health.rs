@@ -48,7 +48,7 @@ pub(crate) enum NotReady {
     Starting,
     /// Another relay has the slot.
     Standby,
-    /// PostgreSQL is unreachable or cannot stream the slot.
+    /// PostgreSQL is unreachable or cannot stream the slot, or a recovery is running.
     Postgres,
     /// No connection to the broker.
     Broker,
@@ -56,7 +56,7 @@ pub(crate) enum NotReady {
     Blocked,
     /// An undeliverable event is waiting because quarantining is paused.
     Held,
-    /// An outstanding event is older than `http.stalled_after_ms`.
+    /// An event has been outstanding, or the stream has not advanced, for `http.stalled_after_ms`.
     Stalled,
     /// Reading has paused because waiting events fill an in-flight limit.
     Saturated,

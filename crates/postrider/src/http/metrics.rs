@@ -19,8 +19,8 @@ mod list;
 use list::{
     CANARY_AGE_SECONDS, CANARY_SECONDS, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD, IGNORED,
     IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, OLDEST_UNCONFIRMED_SECONDS, PUBLISH_SECONDS, PUBLISHED,
-    QUARANTINE_EVENTS, QUARANTINED, READY, RETRIED, SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES,
-    SLOT_SAFE_BYTES, SLOT_WAL_STATUS, UNREPORTED_EVENTS, UNROUTED,
+    QUARANTINE_EVENTS, QUARANTINED, READY, RECOVERIES, RETRIED, SESSIONS, SLOT_LAG_BYTES,
+    SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, UNREPORTED_EVENTS, UNROUTED,
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
@@ -140,6 +140,11 @@ impl Metrics {
         self.with_counter(&SESSIONS, &labels, |counter| counter.increment(1));
     }
 
+    /// Counts a recovery started by `recover.auto`.
+    pub(crate) fn count_recovery(&self) {
+        self.with_counter(&RECOVERIES, &[], |counter| counter.increment(1));
+    }
+
     /// Renders all metrics in the Prometheus text format, taking current values from `health`.
     pub(crate) fn render(&self, health: &Health) -> String {
         self.update(health);
@@ -208,7 +213,7 @@ impl Metrics {
     }
 
     fn zero(&self) {
-        for metric in [&PUBLISHED, &UNROUTED, &HEADERS_DROPPED] {
+        for metric in [&PUBLISHED, &UNROUTED, &HEADERS_DROPPED, &RECOVERIES] {
             self.total(metric, &[], 0);
         }
         for reason in Reason::ALL {

@@ -274,6 +274,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.metrics.count_outage(Side::Postgres, "standby");
                 info!(pid, "standby: the replication slot is active for another session");
             }
+            NoSession::Recovering(why) => info!("recovery: {why}"),
             NoSession::Outage(why) => {
                 self.metrics.count_outage(Side::Postgres, "outage");
                 warn!("lost the connection to Postgres, reconnecting: {why}");

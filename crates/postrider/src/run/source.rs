@@ -1,9 +1,10 @@
 //! Event sources: where the main loop gets its frames.
 //!
-//! [`replication`] streams the slot, and [`backfill`] reads rows that were copied from the outbox table. The main
-//! loop sees only [`EventSource`].
+//! [`replication`] streams the slot, and [`backfill`] reads rows that were copied from the outbox table.
+//! [`recovering`] alternates between the two. The main loop sees only [`EventSource`].
 
 pub(crate) mod backfill;
+pub(crate) mod recovering;
 pub(crate) mod replication;
 
 use std::time::Duration;
@@ -120,4 +121,6 @@ pub(crate) enum NoSession {
     Standby { pid: Option<i32> },
     /// PostgreSQL is unreachable or refuses the connection for now.
     Outage(String),
+    /// The source has ended the session in order to start or finish a recovery.
+    Recovering(String),
 }

@@ -10,6 +10,7 @@ mod cli;
 mod compatibility;
 mod connections;
 mod doctor;
+mod failover;
 mod gaps;
 mod inbox;
 mod messages;

@@ -43,6 +43,7 @@ pub(crate) const METRICS: &[Metric] = &[
     CANARY_AGE_SECONDS,
     READY,
     SESSIONS,
+    RECOVERIES,
 ];
 
 pub(super) const PUBLISHED: Metric =
@@ -151,6 +152,8 @@ pub(super) const READY: Metric = gauge(
     &["reason"],
     "1 for the relay's current state, 0 for the others. The state is \"ready\" or a reason from /readyz.",
 );
+pub(super) const RECOVERIES: Metric =
+    counter("postrider_recoveries_total", &[], "Recoveries from the outbox table started by recover.auto.");
 pub(super) const SESSIONS: Metric = counter(
     "postrider_sessions_total",
     &["side", "reason"],

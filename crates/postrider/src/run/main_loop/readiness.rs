@@ -64,7 +64,9 @@ impl<S: EventSource> MainLoop<S> {
             SessionState::Closed(NoSession::Standby { pid: None }) => {
                 (NotReady::Standby, "the slot is held".to_owned())
             }
-            SessionState::Closed(NoSession::Outage(why)) => (NotReady::Postgres, why.clone()),
+            SessionState::Closed(NoSession::Outage(why) | NoSession::Recovering(why)) => {
+                (NotReady::Postgres, why.clone())
+            }
             SessionState::Open | SessionState::CutOff => match snapshot.trouble(self.stalled_after) {
                 Some(trouble) => self.explain(trouble.into(), snapshot),
                 None => self.source.not_ready()?,

@@ -15,7 +15,7 @@ use crate::config::{Config, ConfigError};
 
 /// Reads the pending backfill. Its positions are page numbers and are never acknowledged to the slot.
 pub(crate) struct BackfillSource {
-    slot: Replication,
+    pub(super) slot: Replication,
     reader: Reader,
 }
 
@@ -40,7 +40,33 @@ impl Reader {
 
 impl BackfillSource {
     pub(crate) fn new(config: &Config) -> Result<Self, ConfigError> {
-        Ok(Self { slot: Replication::new(config)?.hold_only(), reader: Reader::Closed })
+        Ok(Self::on_slot(Replication::new(config)?.hold_only()))
+    }
+
+    pub(super) fn on_slot(slot: Replication) -> Self {
+        Self { slot, reader: Reader::Closed }
+    }
+
+    /// Opens the reader when a backfill session starts, and closes it when the session ends.
+    pub(super) fn follow_session(&mut self, event: &SourceEvent) {
+        match event {
+            SourceEvent::Connected(_) if self.slot.is_hold_only() => {
+                let (admin, target) = self.slot.connection().expect("a new session has a connection");
+                self.reader =
+                    Reader::Opening(Box::pin(async move { BackfillReader::open(&admin, &target).await }));
+            }
+            SourceEvent::Disconnected(_) | SourceEvent::Fatal(_) => self.reader = Reader::Closed,
+            _ => {}
+        }
+    }
+
+    /// Takes the reader once all its rows are acknowledged.
+    pub(super) fn take_finished(&mut self) -> Option<Box<BackfillReader>> {
+        match std::mem::replace(&mut self.reader, Reader::Closed) {
+            Reader::Open(rows) if rows.is_sent() => return Some(rows),
+            other => self.reader = other,
+        }
+        None
     }
 }
 
@@ -53,15 +79,7 @@ impl EventSource for BackfillSource {
                 frame.map_or_else(|error| self.slot.fail(error), SourceEvent::Frame)
             }
         };
-        match event {
-            SourceEvent::Connected(_) => {
-                let (admin, target) = self.slot.connection().expect("a new session has a connection");
-                self.reader =
-                    Reader::Opening(Box::pin(async move { BackfillReader::open(&admin, &target).await }));
-            }
-            SourceEvent::Disconnected(_) | SourceEvent::Fatal(_) => self.reader = Reader::Closed,
-            _ => {}
-        }
+        self.follow_session(&event);
         event
     }
 
@@ -90,7 +108,7 @@ impl EventSource for BackfillSource {
     }
 
     fn is_finished(&self) -> bool {
-        matches!(&self.reader, Reader::Open(rows) if rows.is_sent())
+        self.slot.backfill_sent_elsewhere || matches!(&self.reader, Reader::Open(rows) if rows.is_sent())
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {

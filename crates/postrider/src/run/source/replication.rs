@@ -5,9 +5,11 @@
 
 mod check;
 mod connect;
+mod repair;
 mod stall;
 mod unsendable;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -18,8 +20,10 @@ use tokio::time::{sleep_until, timeout};
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::http::health::NotReady;
+use crate::http::metrics::Metrics;
 use check::CheckResult;
 use connect::Outcome;
+use repair::{Repair, SlotStart};
 use stall::StallDetector;
 use unsendable::Unsendable;
 
@@ -43,6 +47,11 @@ pub(crate) struct Replication {
     stalled_after: Duration,
     /// The slot is held for a backfill and is not read.
     hold_only: bool,
+    /// Another relay holds the slot and has completed the backfill.
+    pub(super) backfill_sent_elsewhere: bool,
+    repair: Option<Arc<Repair>>,
+    /// Set from the moment the slot is opened until the session ends.
+    opened_slot: Option<SlotStart>,
     state: State,
     /// The SQL connection. A running check takes it and hands it back.
     admin: Option<Admin>,
@@ -124,6 +133,9 @@ impl Replication {
             report_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,
             hold_only: false,
+            backfill_sent_elsewhere: false,
+            repair: None,
+            opened_slot: None,
             state: State::Waiting(Instant::now()),
             admin: None,
             running_check: None,
@@ -154,6 +166,21 @@ impl Replication {
         Self { hold_only: true, ..self }
     }
 
+    /// Applies `recover.auto`. Any session may then hold the slot for a backfill; see [`Self::is_hold_only`].
+    pub(super) fn with_repair(self, config: &Config, metrics: &Arc<Metrics>) -> Self {
+        Self { repair: Repair::new(config, metrics).map(Arc::new), ..self }
+    }
+
+    /// Whether the latest session holds the slot for a backfill.
+    pub(super) fn is_hold_only(&self) -> bool {
+        self.hold_only
+    }
+
+    /// Ends the session and reconnects, which takes the next step of a recovery.
+    pub(super) fn restart(&mut self, why: &str) -> SourceEvent {
+        SourceEvent::Disconnected(self.retry_later(NoSession::Recovering(why.to_owned())))
+    }
+
     /// The session's SQL connection, unless a check is using it.
     pub(super) fn connection(&self) -> Option<(Admin, RelayTarget)> {
         Some((self.admin.clone()?, self.target.clone()))
@@ -161,7 +188,13 @@ impl Replication {
 
     /// Ends the session or the connection attempt, and schedules the next attempt unless `error` is fatal.
     pub(super) fn fail(&mut self, error: Error) -> SourceEvent {
+        let repair = self.repair.as_ref().zip(self.opened_slot);
         match error {
+            Error::Stop(problem)
+                if repair.is_some_and(|(repair, slot)| repair.on_fatal(problem.reason, slot)) =>
+            {
+                self.restart(&problem.what)
+            }
             Error::Stop(problem) => {
                 self.end_session(State::Failed);
                 SourceEvent::Fatal(problem)
@@ -173,7 +206,9 @@ impl Replication {
 
     fn retry_later(&mut self, cause: NoSession) -> NoSession {
         let (backoff, attempts) = match cause {
-            NoSession::Standby { .. } => (STANDBY_BACKOFF, &mut self.standby_attempts),
+            NoSession::Standby { .. } | NoSession::Recovering(_) => {
+                (STANDBY_BACKOFF, &mut self.standby_attempts)
+            }
             NoSession::Outage(_) => (OUTAGE_BACKOFF, &mut self.outage_attempts),
         };
         *attempts = attempts.saturating_add(1);
@@ -184,7 +219,7 @@ impl Replication {
 
     /// Drops all connections of the session.
     fn end_session(&mut self, next: State) {
-        self.state = next;
+        (self.state, self.opened_slot) = (next, None);
         (self.admin, self.running_check, self.superseded) = (None, None, None);
     }
 

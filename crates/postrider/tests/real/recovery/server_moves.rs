@@ -79,5 +79,5 @@ async fn restored_dump_stops_the_relay() -> Result<()> {
     expect(&copy.program, "run", 1).await?;
     let by_hand = format!("select pg_create_logical_replication_slot('{}', 'pgoutput')", env.name());
     copy.execute(&by_hand).await?;
-    expect_recovery(&copy, "was dropped and created again", &missing).await
+    expect_recovery(&copy, "was recorded on another cluster", &missing).await
 }

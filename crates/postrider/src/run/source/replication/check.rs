@@ -53,6 +53,10 @@ impl Replication {
         self.running_check = Some((id, Box::pin(check)));
     }
 
+    fn needs_repair(&self, inspection: &Inspection) -> bool {
+        !self.hold_only && self.repair.as_ref().is_some_and(|repair| repair.is_due(&self.target, inspection))
+    }
+
     fn observe(&mut self, inspection: &Inspection) {
         self.stall.on_checked(inspection);
         self.warn_if_synchronous(inspection);
@@ -89,6 +93,9 @@ impl Replication {
                 self.warn_about_coverage(&inspection);
                 match problem {
                     Some(error) => self.fail(error),
+                    None if self.needs_repair(&inspection) => {
+                        self.restart("pausing the stream to repair a gap")
+                    }
                     None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
                 }
             }

@@ -1,5 +1,6 @@
 //! Starts a replication session: checks the database, then takes the slot unless another relay has it.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::{
@@ -8,6 +9,7 @@ use postrider_postgres::{
 };
 use tracing::{info, warn};
 
+use super::repair::{Repair, SlotStart};
 use super::stall::StallDetector;
 use super::{Replication, State};
 use crate::run::source::{Fence, Session, SourceEvent};
@@ -21,6 +23,7 @@ struct Attempt {
     server: Server,
     target: RelayTarget,
     hold_only: bool,
+    repair: Option<Arc<Repair>>,
     has_connected: bool,
     delivered: Option<DeliveredPosition>,
     unproven_since: Option<Instant>,
@@ -52,11 +55,11 @@ impl Attempt {
     async fn run(self) -> Result<Outcome, Error> {
         let target = &self.target;
         let admin = Admin::connect(&self.server).await?;
-        if !self.follow_promotion(&admin).await? {
-            return Ok(Outcome::Unproven);
+        if let Some(outcome) = self.prepare_slot(&admin).await? {
+            return Ok(outcome);
         }
         let inspection = Box::new(admin.check(target, None).await?);
-        if !self.hold_only {
+        if !self.hold_only && self.repair.is_none() {
             inspection.check_backfill_done(target)?;
         }
         // A missing column is fatal only at startup. Later, the events that need it are quarantined.
@@ -66,17 +69,39 @@ impl Attempt {
                 warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
             }
         }
-        let holder = match inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
-            Some(pid) => Some(pid),
-            None => admin.unsendable_lock(target.slot()).await?.map(|lock| lock.pid),
-        };
-        Ok(match holder {
+        Ok(match slot_holder(&admin, target.slot(), &inspection).await? {
             Some(pid) => Outcome::Standby { pid, inspection },
             None => Outcome::SlotFree(admin, inspection),
         })
     }
 
-    /// Adopts the slot if the server was promoted. Returns false if the attempt has to be repeated later.
+    /// Follows a promotion and applies `recover.auto`. Returns an outcome if the attempt ends here.
+    async fn prepare_slot(&self, admin: &Admin) -> Result<Option<Outcome>, Error> {
+        let (target, slot) = (&self.target, self.target.slot());
+        if self.repair.is_some() {
+            let inspection = Box::new(admin.inspect(target).await?);
+            if let Some(pid) = slot_holder(admin, slot, &inspection).await? {
+                return match inspection.check(target) {
+                    Ok(()) => Ok(Some(Outcome::Standby { pid, inspection })),
+                    // The slot can look wrong while another relay is still creating it.
+                    Err(problem) if Repair::fixes(problem.reason) => Err(Error::Standby { pid: Some(pid) }),
+                    Err(problem) => Err(problem.into()),
+                };
+            }
+            // An early return closes the connection, which releases the lock.
+            admin.lock_recovery(slot).await?;
+        }
+        if !self.follow_promotion(admin).await? {
+            return Ok(Some(Outcome::Unproven));
+        }
+        if let Some(repair) = &self.repair {
+            Box::pin(repair.run(admin, target)).await?;
+            admin.unlock_recovery(slot).await?;
+        }
+        Ok(None)
+    }
+
+    /// Adopts the slot if the server was promoted. Returns false if that is not possible yet.
     async fn follow_promotion(&self, admin: &Admin) -> Result<bool, Error> {
         let inspection = admin.inspect(&self.target).await?;
         if !inspection.awaits_adoption(&self.target) {
@@ -101,6 +126,14 @@ impl Attempt {
     }
 }
 
+/// The server process through which another relay streams the slot or waits at an unsendable transaction.
+async fn slot_holder(admin: &Admin, slot: &str, inspection: &Inspection) -> Result<Option<i32>, Error> {
+    Ok(match inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
+        Some(pid) => Some(pid),
+        None => admin.unsendable_lock(slot).await?.map(|lock| lock.pid),
+    })
+}
+
 impl Replication {
     /// Starts a connection attempt. `lock_holder` is the connection that kept other relays away from the slot while
     /// it was blocked; its lock is released first.
@@ -109,6 +142,7 @@ impl Replication {
             server: self.server.clone(),
             target: self.target.clone(),
             hold_only: self.hold_only,
+            repair: self.repair.clone(),
             has_connected: self.has_connected,
             delivered: self.delivered.clone(),
             unproven_since: self.unproven_since,
@@ -136,6 +170,7 @@ impl Replication {
             }
             Outcome::Connected(connected) => self.on_connected(*connected),
             Outcome::Standby { pid, inspection } => {
+                self.backfill_sent_elsewhere = inspection.check_backfill_done(&self.target).is_ok();
                 // Follow the active relay's progress, in case it fails together with the server.
                 self.delivered = DeliveredPosition::of(&inspection);
                 self.fail(Error::Standby { pid: Some(pid) })
@@ -149,6 +184,7 @@ impl Replication {
     }
 
     fn start_stream(&mut self, admin: Admin, inspection: Box<Inspection>) {
+        self.opened_slot = SlotStart::of(&inspection);
         // Warn first, because this setting can make the start of the session hang.
         self.warn_if_synchronous(&inspection);
         let (target, report_every) = (self.target.clone(), self.report_every);
@@ -160,6 +196,9 @@ impl Replication {
     }
 
     fn on_connected(&mut self, Connected { admin, stream, history, inspection }: Connected) -> SourceEvent {
+        if self.repair.is_some() {
+            self.hold_only = inspection.check_backfill_done(&self.target).is_err();
+        }
         let walsender_pid = stream.walsender_pid();
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
         self.warn_about_coverage(&inspection);

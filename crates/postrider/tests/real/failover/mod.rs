@@ -1,0 +1,7 @@
+//! Promotions, upgrades and lost slots, on private PostgreSQL servers.
+
+mod auto_recovery;
+mod cluster;
+mod promotion;
+mod standby_settings;
+mod upgrade;

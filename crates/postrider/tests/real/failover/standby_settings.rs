@@ -1,0 +1,72 @@
+//! The relay reports a stream that does not advance, and standby settings that affect it.
+
+use anyhow::{Context as _, Result};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use testenv::{LIMIT, PostgresOptions, Stop};
+
+use super::cluster::Cluster;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_walsender_makes_the_relay_not_ready() -> Result<()> {
+    let mut cluster = Cluster::single("frozen_walsender", PostgresOptions::default()).await?;
+    cluster.env.set("http.stalled_after_ms", "1000");
+    let mut relay = cluster.start_relay().await?;
+    cluster.deliver(&relay).await?;
+    let walsender = Pid::from_raw(cluster.env.slot().await?.active_pid.context("the slot is active")?);
+    kill(walsender, Signal::SIGSTOP)?;
+    let stalled = async {
+        cluster.write().await?;
+        relay.wait_log("the replication stream has not advanced", LIMIT).await?;
+        relay.wait_reason("stalled", LIMIT).await
+    }
+    .await;
+    kill(walsender, Signal::SIGCONT)?;
+    stalled?;
+    relay.wait_ready(LIMIT).await?;
+    cluster.verify(cluster.deliver(&relay).await?).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn run_and_doctor_warn_if_the_relay_counts_as_a_synchronous_standby() -> Result<()> {
+    let cluster = Cluster::with_standby("synchronous", PostgresOptions::default()).await?;
+    let relay = cluster.start_relay().await?;
+    cluster.set(0, "synchronous_standby_names", "ANY 1 (*)")?;
+    relay.wait_log("the relay counts as a synchronous standby", LIMIT).await?;
+    cluster.expect_finding("the relay counts as a synchronous standby").await?;
+    cluster.verify(cluster.deliver(&relay).await?).await.map(drop)
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unavailable_synchronized_standby_is_reported_as_the_cause_of_a_stall() -> Result<()> {
+        let mut cluster = Cluster::with_standby("standby_down", PostgresOptions::version(18)?).await?;
+        cluster.copy_slot(1).await?;
+        cluster.env.set("http.stalled_after_ms", "1000");
+        cluster.set(0, "synchronized_standby_slots", "node1")?;
+        let mut relay = cluster.start_relay().await?;
+        cluster.deliver(&relay).await?;
+
+        // The relay is not ready even before the next commit.
+        cluster.nodes[1].stop(Stop::Fast).await?;
+        relay.wait_log("node1 in synchronized_standby_slots is inactive", LIMIT).await?;
+        relay.wait_reason("stalled", LIMIT).await?;
+        cluster.expect_finding("node1 in synchronized_standby_slots is inactive").await?;
+        cluster.write().await?;
+        cluster.nodes[1].configure(&[("synchronized_standby_slots", "node1")])?;
+        cluster.nodes[1].start_again().await?;
+        relay.wait_ready(LIMIT).await?;
+
+        // The promoted standby has inherited the setting, but has no such slot.
+        cluster.fail_over(1, Stop::Immediate).await?;
+        cluster.write().await?;
+        relay.wait_log("node1 in synchronized_standby_slots does not exist", LIMIT).await?;
+        relay.wait_reason("stalled", LIMIT).await?;
+        cluster.set(1, "synchronized_standby_slots", "")?;
+        cluster.deliver(&relay).await?;
+        relay.wait_ready(LIMIT).await?;
+        cluster.verify(0.into()).await.map(drop)
+    }
+}
