@@ -16,6 +16,10 @@ impl SlotStream {
     /// acknowledged every transaction received so far, and must apply a timeout.
     pub(super) async fn consume_remaining_wal(&mut self) -> Option<Lsn> {
         let inspection = self.admin.check(&self.target, Some(self.walsender_pid)).await.ok()?;
+        // A checkpoint would declare the rows of an unfinished backfill delivered.
+        if inspection.record.as_ref().is_some_and(|record| record.existing_sent < record.existing_rows) {
+            return None;
+        }
         let position = self.record_and_pass(None).await?;
         // The checkpoint is proven only now. Storing it lets `slot adopt` rule out a gap after the upgrade.
         match inspection.mark.filter(|_| inspection.record.is_some_and(|record| record.marks)) {
