@@ -67,8 +67,8 @@ groups:
       - alert: PostriderRecovered
         expr: |
           max by (slot) (
-            increase(postrider_recoveries_total[1h]) > 0
-              or (postrider_recoveries_total > 0 unless postrider_recoveries_total offset 1h)
+            increase(postrider_recoveries_total[15m]) > 0
+              or (postrider_recoveries_total > 0 unless postrider_recoveries_total offset 15m)
           )
         labels:
           severity: warning

@@ -1,8 +1,11 @@
 //! The faults that trigger alerts, and the runbook's fix for each.
 
 use anyhow::{Context as _, Result};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::eventually;
+use testenv::oracle::Slot;
 
 use super::consumer::Watched;
 use super::fixture::{Fixture, LIMIT};
@@ -15,6 +18,9 @@ pub(super) enum Fault {
     NoBinding,
     NoStandby,
     NoRelay,
+    FrozenWalsender,
+    Gap,
+    LostSlot,
     Replay,
     HandlerFails,
 }
@@ -32,13 +38,16 @@ const KEEP: &str = "96MB";
 const FILL_A_SEGMENT: &str = "select pg_logical_emit_message(false, 'fill', 'x'); select pg_switch_wal()";
 
 impl Fault {
-    pub(super) const ALL: [Fault; 8] = [
+    pub(super) const ALL: [Fault; 11] = [
         Fault::FullQueue,
         Fault::BrokerStopped,
         Fault::BrokerBlocked,
         Fault::NoBinding,
         Fault::NoStandby,
         Fault::NoRelay,
+        Fault::FrozenWalsender,
+        Fault::Gap,
+        Fault::LostSlot,
         Fault::Replay,
         Fault::HandlerFails,
     ];
@@ -51,6 +60,9 @@ impl Fault {
             Fault::NoBinding => "no queue is bound any more",
             Fault::NoStandby => "the standby relay is killed",
             Fault::NoRelay => "both relays are killed",
+            Fault::FrozenWalsender => "the walsender is frozen",
+            Fault::Gap => "the outbox leaves the publication and rejoins it",
+            Fault::LostSlot => "the slot is dropped, with recover.auto on",
             Fault::Replay => "all events are replayed twice",
             Fault::HandlerFails => "a consumer's handler always fails for some events",
         }
@@ -70,6 +82,9 @@ impl Fault {
             Fault::NoBinding => &["PostriderQuarantineGrows", "PostriderHeld"],
             Fault::NoStandby => &["PostriderStandbyMissing"],
             Fault::NoRelay => &["PostriderAbsent"],
+            Fault::FrozenWalsender => &["PostriderStreamStalled"],
+            Fault::Gap => &["PostriderGap"],
+            Fault::LostSlot => &["PostriderRecovered"],
             Fault::Replay => &["PostriderInboxDuplicates"],
             Fault::HandlerFails => &["PostriderInboxRetries", "PostriderInboxFailed"],
         }
@@ -99,12 +114,17 @@ impl Fault {
             Fault::BrokerBlocked => fixture.pair.rabbitmq.block().await,
             Fault::NoBinding => env.queue.unbind(env.name(), "#").await,
             Fault::NoStandby => fixture.relays.pop().context("find the standby")?.1.kill().await,
-            Fault::NoRelay => {
-                // Kill the standby first, so that it cannot take over.
-                while let Some((_, mut relay)) = fixture.relays.pop() {
-                    relay.kill().await?;
-                }
-                Ok(())
+            Fault::NoRelay => fixture.kill_relays().await,
+            Fault::FrozenWalsender => signal_walsender(fixture, Signal::SIGSTOP).await,
+            Fault::Gap => {
+                let alter = format!("alter publication {}", env.name());
+                let rejoin =
+                    format!("{alter} drop table postrider.outbox; {alter} add table postrider.outbox");
+                Ok(env.sql().await?.batch_execute(&rejoin).await?)
+            }
+            Fault::LostSlot => {
+                fixture.env.program = fixture.env.program.clone().set("recover.auto", "true");
+                with_relays_stopped(fixture, &["slot", "drop", "--yes"]).await
             }
             Fault::Replay => {
                 let sql = env.sql().await?;
@@ -144,7 +164,9 @@ impl Fault {
                 fixture.env.admin.expect(&["quarantine", "retry", "--all"]).await.map(drop)
             }
             Fault::NoStandby | Fault::NoRelay => fixture.start().await,
-            Fault::Replay => Ok(()),
+            Fault::FrozenWalsender => signal_walsender(fixture, Signal::SIGCONT).await,
+            Fault::Gap => with_relays_stopped(fixture, &["recover"]).await,
+            Fault::LostSlot | Fault::Replay => Ok(()),
             Fault::HandlerFails => {
                 let sql = env.sql().await?;
                 let failed = "select message_id from postrider.inbox where status = 'failed'";
@@ -158,6 +180,19 @@ impl Fault {
             }
         }
     }
+}
+
+async fn signal_walsender(fixture: &Fixture, signal: Signal) -> Result<()> {
+    let pid = fixture.env.slot().await?.active_pid.context("find the walsender")?;
+    Ok(kill(Pid::from_raw(pid), signal)?)
+}
+
+/// Runs a command that needs the slot to be inactive, then starts the relays again.
+async fn with_relays_stopped(fixture: &mut Fixture, command: &[&str]) -> Result<()> {
+    fixture.kill_relays().await?;
+    Slot::wait_free(&*fixture.env.sql().await?, fixture.env.name(), LIMIT).await?;
+    fixture.env.admin.expect(command).await?;
+    fixture.start().await
 }
 
 /// Declares a queue that holds one message and rejects further ones.

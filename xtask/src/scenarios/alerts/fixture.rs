@@ -39,6 +39,7 @@ impl Fixture {
         let mut env = TestEnv::new(pair.scope("alerts").await?, binary).await?;
         for (key, value) in [
             ("canary.every_s", "1"),
+            ("http.stalled_after_ms", "10000"),
             ("retry.attempts", "2"),
             ("retry.max_ms", "1000"),
             ("quarantine.burst_events", "10"),
@@ -85,6 +86,14 @@ impl Fixture {
         drop(relay);
         self.active_relay()?.wait_ready(LIMIT).await?;
         self.start().await
+    }
+
+    /// Kills the standby first, so that it cannot take over.
+    pub(super) async fn kill_relays(&mut self) -> Result<()> {
+        while let Some((_, mut relay)) = self.relays.pop() {
+            relay.kill().await?;
+        }
+        Ok(())
     }
 
     pub(super) fn active_relay(&mut self) -> Result<&mut Relay> {
