@@ -65,7 +65,11 @@ impl Fixture {
         Ok(Self {
             writer: Writer::start(&admin_url, &load),
             admin_url,
-            program: env.program.set("postgres.url", relay_url).set("recover.auto", "true"),
+            program: env
+                .program
+                .set("postgres.url", relay_url)
+                .set("recover.auto", "true")
+                .set("recover.failover", "false"),
             relays: Vec::new(),
             killed_relays: Vec::new(),
             consumer: Some(Consumer::start(&env.queue).await?),

@@ -105,16 +105,20 @@ impl Patroni {
         let slots =
             "select count(*) from pg_replication_slots where slot_type = 'logical' and wal_status <> 'lost'";
         let streaming = "select count(*) from pg_stat_wal_receiver where status = 'streaming'";
+        // The state must last longer than Patroni's loop. Patroni may still restart a standby to copy the slot,
+        // and it rejects a switchover until the candidate has reported its state.
+        let mut healthy_seconds = 0;
         eventually("two streaming standbys with a copy of the slot", LIMIT, async || {
             sleep(Duration::from_secs(1)).await;
             let (mut slot_counts, mut standbys) = (Vec::new(), 0);
             for member in &self.members {
-                let Ok(count) = member.count(slots).await else { return Ok(None) };
-                slot_counts.push(count);
+                slot_counts.push(member.count(slots).await.ok());
                 standbys += usize::from(member.count(streaming).await.ok() == Some(1));
             }
             slot_counts.dedup();
-            Ok((standbys == MEMBERS - 1 && slot_counts.len() == 1).then_some(()))
+            let healthy = standbys == MEMBERS - 1 && matches!(slot_counts[..], [Some(_)]);
+            healthy_seconds = if healthy { healthy_seconds + 1 } else { 0 };
+            Ok((healthy_seconds > 4).then_some(()))
         })
         .await
     }
