@@ -71,13 +71,20 @@ fn alerts_use_only_existing_metrics() {
     assert!(!known("postrider_inbox_open_nothing") && !known("postrider_nothing"));
 }
 
-#[test]
-fn rules_pass_promtool_checks_and_tests() {
-    for arguments in [["check", "config", "prometheus.yml"], ["test", "rules", "postrider.rules.test.yml"]] {
-        let checked = Command::new("promtool").args(arguments).current_dir(folder()).output();
-        let checked = checked.expect("start promtool: `cargo xtask install` installs it, with prometheus");
-        let output =
-            [checked.stdout, checked.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
-        assert!(checked.status.success(), "promtool {}:\n{}", arguments.join(" "), output.concat());
+mod extended {
+    use super::*;
+
+    #[test]
+    fn rules_pass_promtool_checks_and_tests() {
+        for arguments in
+            [["check", "config", "prometheus.yml"], ["test", "rules", "postrider.rules.test.yml"]]
+        {
+            let checked = Command::new("promtool").args(arguments).current_dir(folder()).output();
+            let checked =
+                checked.expect("start promtool: `cargo xtask install` installs it, with prometheus");
+            let output =
+                [checked.stdout, checked.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+            assert!(checked.status.success(), "promtool {}:\n{}", arguments.join(" "), output.concat());
+        }
     }
 }
