@@ -82,6 +82,8 @@ impl Patroni {
             "--force",
             "--quiet",
             "--set",
+            "ignore_slots=null",
+            "--set",
             &format!("slots.{slot}={definition}"),
         ])
         .await
