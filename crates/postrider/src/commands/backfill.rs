@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use postrider_postgres::{Admin, BackfillProgress, RelayTarget};
+use anyhow::{Context as _, bail};
+use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotOptions, SlotRepair};
 
 use crate::config::Config;
 use crate::http::health::HealthState;
@@ -55,6 +55,27 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
     }
 }
 
+/// Carries out the recovery and sends its rows.
+pub(super) async fn repair(
+    config: &Config,
+    admin: &Admin,
+    target: &RelayTarget,
+    recovery: &Recovery,
+    options: SlotOptions,
+    on_progress: fn(&postrider_postgres::Progress),
+) -> anyhow::Result<ExitCode> {
+    let prepared =
+        admin.prepare_recovery(target, recovery, options, &mut |progress| on_progress(&progress)).await;
+    if let Err(Error::Standby { pid: Some(pid) }) = prepared {
+        bail!("send the rows: server pid {pid} is reading the slot {}; stop that relay first", target.slot());
+    }
+    prepared?;
+    if recovery.slot == SlotRepair::None {
+        print_stderr("postrider: later events of the same aggregates may already have been delivered");
+    }
+    send(config, admin, target).await
+}
+
 /// Delivers the events that the slot holds now. The exit code is 1 if it was interrupted.
 pub(super) async fn drain_slot(
     config: &Config,
@@ -79,7 +100,7 @@ async fn run_source(
     let signals = Signals::listen().context("listen for signals")?;
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
     match Box::pin(MainLoop::new(config, source, health_state, metrics)?.run(signals)).await {
-        Exit::Fatal(problem) => Err(postrider_postgres::Error::Stop(problem).into()),
+        Exit::Fatal(problem) => Err(Error::Stop(problem).into()),
         Exit::Drained { .. } => Ok(()),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::bail;
 use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, Progress};
 
-use super::{backfill, recover};
+use super::backfill;
 use crate::cli::{self, Init, SlotCreation};
 use crate::config::Config;
 use crate::config::build;
@@ -81,7 +81,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         && inspection.check_backfill_done(&target).is_ok()
         && let Some(recovery) = inspection.recovery(&target, rows.columns, Duration::ZERO)?
     {
-        if recover::repair(config, &admin, &target, &recovery, options).await? != ExitCode::SUCCESS {
+        if backfill::repair(config, &admin, &target, &recovery, options, print_progress).await?
+            != ExitCode::SUCCESS
+        {
             return Ok(ExitCode::FAILURE);
         }
     } else if inspection.backfill().is_none() {

@@ -5,9 +5,8 @@
 
 use std::process::ExitCode;
 
-use anyhow::bail;
 use postrider_postgres::{
-    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotOptions, SlotRepair,
+    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair,
 };
 
 use super::{EXIT_USAGE, backfill, init};
@@ -67,7 +66,15 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    let mut exit = repair(&backfill_config, &admin, &target, &recovery, init::options(args.creation)).await?;
+    let mut exit = backfill::repair(
+        &backfill_config,
+        &admin,
+        &target,
+        &recovery,
+        init::options(args.creation),
+        init::print_progress,
+    )
+    .await?;
     if exit == ExitCode::SUCCESS && recovery.slot == SlotRepair::Keep {
         exit = backfill::drain_slot(config, &admin, &target).await?;
     }
@@ -75,27 +82,6 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         print("next: postrider run\n")?;
     }
     Ok(exit)
-}
-
-/// Carries out the recovery and sends its rows.
-pub(super) async fn repair(
-    config: &Config,
-    admin: &Admin,
-    target: &RelayTarget,
-    recovery: &Recovery,
-    options: SlotOptions,
-) -> anyhow::Result<ExitCode> {
-    let prepared = admin
-        .prepare_recovery(target, recovery, options, &mut |progress| init::print_progress(&progress))
-        .await;
-    if let Err(Error::Standby { pid: Some(pid) }) = prepared {
-        bail!("send the rows: server pid {pid} is reading the slot {}; stop that relay first", target.slot());
-    }
-    prepared?;
-    if recovery.slot == SlotRepair::None {
-        print_stderr("postrider: later events of the same aggregates may already have been delivered");
-    }
-    backfill::send(config, admin, target).await
 }
 
 async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow::Result<ExitCode> {
