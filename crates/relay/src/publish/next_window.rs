@@ -203,6 +203,7 @@ impl Scheduler {
             Decision::ExchangeBeingVerified => self.exchanges.wait(message, id),
             Decision::RouteGivenUp(reason) => {
                 let route = message.describe_route();
+                // The query of `quarantine.auto_retry` recognises this text by its first two words.
                 head.fail(reason, format!("not tried, because earlier events on its route failed: {route}"));
                 self.aggregates.resume(id, Next::Ready);
             }

@@ -146,6 +146,7 @@ impl Handler<'_> {
                 if self.was_alone && CloseCause::of(*code) == CloseCause::Route =>
             {
                 event.send_alone = true;
+                // The query of `quarantine.auto_retry` looks for the code after the first colon.
                 let cause = format!("RabbitMQ closed the channel: {code} {text}");
                 return self.on_route_failure(id, event, Reason::ChannelClosed, &cause);
             }
