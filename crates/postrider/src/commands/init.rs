@@ -36,12 +36,16 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
             print_plan(&admin.roles_plan(&target).await?)?;
         }
         if publishes {
-            let BackfillProgress { rows, .. } = admin.count_backfill(&target, &rows).await?;
+            let count = admin.count_backfill(&target, &rows).await?;
+            let rows = count.rows - count.sent;
             print(&format!(
                 "-- existing rows: {rows} would be sent first, unless the slot already exists\n"
             ))?;
         }
         return Ok(ExitCode::SUCCESS);
+    }
+    if init.existing.is_none() && config.outbox.published_at().is_some() {
+        require_backfill_decision(&admin, &target, &rows).await?;
     }
     if publishes {
         // Validate the broker settings before creating anything.
@@ -101,6 +105,23 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         Err(problem) => print_stderr(&format!("fix this before postrider run: {problem}")),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Rows older than a new slot would be marked as published without being sent, so skipping them must be explicit.
+async fn require_backfill_decision(
+    admin: &Admin,
+    target: &postrider_postgres::RelayTarget,
+    rows: &Backfill,
+) -> anyhow::Result<()> {
+    if admin.inspect(target).await?.record.is_some() {
+        return Ok(());
+    }
+    let BackfillProgress { rows, sent } = admin.count_backfill(target, rows).await?;
+    bail!(
+        "decide about the rows in which outbox.published_at is not set (currently {}): use --existing publish to \
+         send them, or --existing skip to mark them without sending",
+        rows - sent
+    )
 }
 
 /// Prints the plan as a script that an administrator can review and run with psql.
