@@ -577,7 +577,7 @@ const HTTP: &[Key] = &[
         "stalled_after_ms",
         Integer { min: 100, max: 86_400_000 },
         Is("60000"),
-        "`/readyz` reports `stalled` when an event has been outstanding for this long.",
+        "`/readyz` reports `stalled` when an event or the stream has been stuck for this long.",
     ),
 ];
 
