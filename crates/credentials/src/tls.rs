@@ -29,7 +29,7 @@ pub enum Trust<'a> {
 pub enum Roots<'a> {
     /// The operating system's trust store.
     System,
-    /// Those in this PEM file, which may also hold the server's own certificate.
+    /// The certificates in this PEM file, which may also hold the server's own certificate.
     File(&'a Path),
 }
 

@@ -156,7 +156,7 @@ struct Shared<C, H> {
 /// }
 /// # #[tokio::main]
 /// # async fn main() -> anyhow::Result<()> {
-/// #     use testenv::consumer::{Parcel, Properties, Queue, QueueKind, publish};
+/// #     use testenv::consumer::{Message, Properties, Queue, QueueKind, publish};
 /// #     let mut scope = testenv::Scope::shared("doc loop").await?;
 /// #     scope.take_vhost().await?;
 /// #     let sql = scope.connect().await?;
@@ -166,8 +166,8 @@ struct Shared<C, H> {
 /// #     let queue = Queue::declare(&urls.broker, "reports", QueueKind::Quorum, &[]).await?;
 /// #     let [id, kind] = ["E-42", "placed"].map(|text| Some(text.to_owned()));
 /// #     let properties = Properties { message_id: id, message_type: kind, ..Properties::default() };
-/// #     let parcel = Parcel { properties, ..Parcel::default() };
-/// #     publish(&urls.broker, "", "reports", vec![parcel.clone(), parcel]).await?;
+/// #     let message = Message { properties, ..Message::default() };
+/// #     publish(&urls.broker, "", "reports", vec![message.clone(), message]).await?;
 /// #     let limit = std::time::Duration::from_secs(60);
 /// #     let handled = testenv::eventually("the queue to be empty", limit, async || {
 /// #         let counter: i64 = sql.query_one("select counter from report", &[]).await?.get(0);

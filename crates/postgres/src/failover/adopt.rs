@@ -39,7 +39,7 @@ impl Inspection {
             && self.check(target).err().is_none_or(|problem| problem.reason == Reason::SlotElsewhere)
     }
 
-    /// Judges the slot of a promoted server by the stored position and by what a running relay knows.
+    /// Assesses the slot of a promoted server by the stored position and by what a running relay knows.
     pub fn continuity(&self, known: Option<&DeliveredPosition>, history: &TimelineHistory) -> Continuity {
         let known = known.and_then(|known| known.after_promotion(&self.system_identifier, history));
         let position = self.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
@@ -51,8 +51,8 @@ impl Inspection {
 }
 
 impl Admin {
-    /// Judges a slot that [`Inspection::check`] has rejected as replaced or recorded elsewhere.
-    pub async fn judge_slot(
+    /// Assesses a slot that [`Inspection::check`] has rejected as replaced or recorded elsewhere.
+    pub async fn assess_slot(
         &self,
         target: &RelayTarget,
         inspection: &Inspection,

@@ -152,7 +152,7 @@ impl TestEnv {
                 "postrider slot adopt --yes" => {
                     let admin = self.admin().await?;
                     let inspection = admin.inspect(&self.target).await?;
-                    let continuity = admin.judge_slot(&self.target, &inspection).await?;
+                    let continuity = admin.assess_slot(&self.target, &inspection).await?;
                     assert!(admin.adopt_slot(&self.target, &inspection, continuity).await?);
                 }
                 "postrider slot create" => {

@@ -36,7 +36,7 @@ pub(super) async fn adopt(
         Err(problem) if matches!(problem.reason, Reason::SlotElsewhere | Reason::SlotReplaced) => problem,
         Err(problem) => return Err(Error::from(problem).into()),
     };
-    let continuity = admin.judge_slot(target, &inspection).await?;
+    let continuity = admin.assess_slot(target, &inspection).await?;
     let gap = continuity == Continuity::Gap;
     let effect = if gap {
         "the slot may skip events, so adopting it records a gap, which `postrider recover` repairs from the outbox"

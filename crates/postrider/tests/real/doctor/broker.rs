@@ -107,10 +107,10 @@ const CASES: [Case; 20] = [
 /// Checks the warnings about expiring certificates, then about clock skew by moving the clock to the year
 /// 4095.
 async fn certificates_and_clocks(doctor: &mut Doctor, broker: &RabbitMq) -> Result<()> {
-    let files = broker.certificates().context("it has certificates")?;
+    let files = broker.certificates().context("find the server's certificates")?;
     let [authority, certificate, key] =
         ["authority.pem", "server.pem", "server.key"].map(|file| files.authority().with_file_name(file));
-    let url = broker.tls_url("guest", "guest", "/").context("it has an amqps port")?;
+    let url = broker.tls_url("guest", "guest", "/").context("find the broker's TLS port")?;
     let (authority, certificate, key) = (authority.display(), certificate.display(), key.display());
     doctor.define("{tls}", format!("{url}?cacertfile={authority}&certfile={certificate}&keyfile={key}"));
     doctor.step("set rabbitmq.url = {tls}").await?;
@@ -159,7 +159,7 @@ mod extended {
         env.admin.expect(&["init"]).await?;
         env.grant().await?;
         let mut doctor = Doctor::new(env);
-        doctor.with_management(&broker.management_url().context("it has the plugin")?);
+        doctor.with_management(&broker.management_url().context("find the management API")?);
         doctor.define("{port}", broker.port().to_string());
         doctor.define("{guest}", broker.guest_url());
         doctor.define("{url}", broker.url("user", PASSWORD, ""));

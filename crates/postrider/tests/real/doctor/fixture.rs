@@ -248,7 +248,7 @@ fn split_arguments(line: &str) -> Vec<String> {
         match character {
             '\'' => quoted = !quoted,
             ' ' if !quoted => args.push(String::new()),
-            other => args.last_mut().expect("one at least").push(other),
+            other => args.last_mut().expect("the list is never empty").push(other),
         }
     }
     args

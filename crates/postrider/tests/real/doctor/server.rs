@@ -118,7 +118,7 @@ async fn check_certificate_expiry(doctor: &mut Doctor, server: &Postgres) -> Res
     let url = doctor.env.relay_url();
     doctor.step(&format!("set postgres.url = {url}?sslmode=require")).await?;
     doctor.wait_resolved(&["PR-007"]).await?;
-    let renewal = Renewal::new(server.certificates().context("it has certificates")?)?;
+    let renewal = Renewal::new(server.certificates().context("find the server's certificates")?)?;
     renewal.install(Validity::Short)?;
     doctor.step("{reload}").await?;
     let finding = doctor.find("PR-007").await?;

@@ -119,7 +119,7 @@ async fn retry_refuses_a_database_without_an_inbox() -> Result<()> {
 
 #[tokio::test]
 async fn mistyped_consumer_name_leaves_known_messages_parked() -> Result<()> {
-    let consumer = ParkingConsumer::new("parked stranger", QueueKind::Classic).await?;
+    let consumer = ParkingConsumer::new("parked outsider", QueueKind::Classic).await?;
     consumer.park(&["E-1"]).await?;
     publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
     consumer.handler.fixed.store(true, SeqCst);

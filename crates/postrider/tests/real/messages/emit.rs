@@ -65,7 +65,7 @@ async fn every_outbox_column_is_an_argument_and_reaches_the_message() -> Result<
 #[tokio::test]
 async fn emit_requires_insert_privilege_and_ignores_search_path() -> Result<()> {
     let env = TestEnv::new("emit rights").await?;
-    let [inserter, unprivileged] = ["inserter", "stranger"].map(|role| env.scope.named(role));
+    let [inserter, unprivileged] = ["inserter", "outsider"].map(|role| env.scope.named(role));
     let count = "select count(*)::text from postrider.outbox";
     // These objects would shadow the real ones if the function used the caller's search path.
     let trap = format!(

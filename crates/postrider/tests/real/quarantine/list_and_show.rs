@@ -197,7 +197,7 @@ async fn show_prints_the_payload_only_on_request() -> Result<()> {
 async fn missing_privileges_and_tables_are_reported_with_a_fix() -> Result<()> {
     let env = TestEnv::with_operator("quarantine rights").await?;
     env.park_some().await?;
-    let unprivileged = env.scope.named("stranger");
+    let unprivileged = env.scope.named("outsider");
     env.execute(&format!("create role {unprivileged} login password '{PASSWORD}'")).await?;
     let url = env.scope.postgres_url(&unprivileged, PASSWORD);
     let program = env.operator().set("postgres.url", url);

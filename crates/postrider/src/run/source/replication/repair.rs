@@ -129,7 +129,7 @@ impl Repair {
             && self.is_due(target, &inspection)
         {
             warn!("adopting the slot because recover.auto is set: {}", problem.what);
-            admin.adopt_slot(target, &inspection, admin.judge_slot(target, &inspection).await?).await?;
+            admin.adopt_slot(target, &inspection, admin.assess_slot(target, &inspection).await?).await?;
         }
         let inspection = admin.inspect(target).await?;
         match inspection.backfill().filter(|_| inspection.check(target).is_ok()).map(BackfillProgress::is_all)
