@@ -289,6 +289,47 @@ mod tests {
     }
 
     #[test]
+    fn only_a_recent_burst_of_reply_requests_means_a_shutdown() {
+        let disconnects = |spacing: Duration, delay: Duration| {
+            let mut reporter = AckReporter::new(SECOND);
+            let mut now = SECOND * 10;
+            for _ in 0..SHUTDOWN_KEEPALIVES {
+                now += spacing;
+                reporter.on_reply_request(now);
+            }
+            reporter.poll(now + delay, Progress::default(), true) == Some(Action::Disconnect)
+        };
+        assert!(disconnects(Duration::ZERO, SECOND));
+        assert!(!disconnects(Duration::ZERO, SECOND * 2));
+        assert!(!disconnects(SECOND / 10, Duration::ZERO));
+    }
+
+    #[test]
+    fn an_idle_relay_checks_after_a_burst_and_disconnects_if_that_fails() {
+        let mut reporter = AckReporter::new(SECOND);
+        let id = check(&mut reporter, START, Progress::default());
+        reporter.on_check(START, id, CheckOutcome::Sound);
+        for _ in 0..SHUTDOWN_KEEPALIVES {
+            assert_eq!(reporter.poll(START, Progress::default(), false), None);
+            reporter.on_reply_request(START);
+        }
+        let id = check(&mut reporter, START, Progress::default());
+        reporter.on_check(START, id, CheckOutcome::Unreachable);
+        assert_eq!(reporter.poll(START, Progress::default(), false), Some(Action::Disconnect));
+    }
+
+    #[test]
+    fn a_check_from_an_earlier_session_verifies_nothing() {
+        let mut reporter = AckReporter::new(SECOND);
+        let stale = check(&mut reporter, START, progress(10, 1));
+        reporter.reset(SECOND);
+        assert_eq!(reporter.deadline(), Some(SECOND));
+        check(&mut reporter, SECOND, progress(20, 1));
+        reporter.on_check(SECOND, stale, CheckOutcome::Sound);
+        assert_eq!(reporter.poll(SECOND, progress(20, 1), false), None);
+    }
+
+    #[test]
     fn a_drain_does_not_wait_for_the_interval() {
         let mut reporter = AckReporter::new(SECOND);
         let id = check(&mut reporter, START, Progress::default());

@@ -315,6 +315,38 @@ mod tests {
     }
 
     #[test]
+    fn age_and_counts_follow_the_oldest_pending_event() {
+        let mut tracker = AckTracker::default();
+        let first = Some((Duration::from_secs(1), 100));
+        tracker.begin(Duration::from_secs(1), Lsn(10), 100).unwrap();
+        assert_eq!(tracker.oldest(), None, "an empty transaction has no age");
+        let early = tracker.track().unwrap();
+        assert_eq!(tracker.oldest(), first);
+        tracker.commit(Lsn(10), Lsn(11)).unwrap();
+        tracker.begin(Duration::from_secs(2), Lsn(20), 200).unwrap();
+        for _ in 0..2 {
+            let late = tracker.track().unwrap();
+            assert_eq!(tracker.oldest(), first);
+            tracker.complete(late);
+        }
+        tracker.commit(Lsn(20), Lsn(21)).unwrap();
+        assert_eq!((tracker.completed(), tracker.progress()), (2, Progress::default()));
+        tracker.complete(early);
+        assert_eq!(tracker.progress(), Progress { watermark: Some(Watermark(Lsn(21))), events: 3 });
+        assert_eq!((tracker.completed(), tracker.oldest()), (3, None));
+    }
+
+    #[test]
+    fn a_handle_from_an_earlier_session_matches_no_new_transaction() {
+        let mut tracker = AckTracker::default();
+        tracker.begin(Duration::ZERO, Lsn(10), 0).unwrap();
+        let stale = tracker.track().unwrap();
+        tracker.reset();
+        tracker.begin(Duration::ZERO, Lsn(10), 0).unwrap();
+        assert!(!tracker.is_open(&stale));
+    }
+
+    #[test]
     fn frames_out_of_order_are_protocol_errors() {
         let mut tracker = AckTracker::default();
         assert_eq!(tracker.track(), Err(ProtocolError::Outside("a row change")));

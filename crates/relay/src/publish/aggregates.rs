@@ -336,3 +336,52 @@ pub(super) enum Taken {
     /// The class has no aggregates.
     Nothing,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsn::Position;
+    use crate::mapping::UnmappableRow;
+    use crate::message::reason::Reason;
+    use crate::publish::AckTarget;
+
+    /// An event for tests in which its content does not matter.
+    fn event() -> OutstandingEvent {
+        let content = Err(UnmappableRow::new(Reason::BadValue, String::new()));
+        let mut event = OutstandingEvent::new(Position::default(), content, Vec::new(), AckTarget::Canary, 0);
+        event.failure = None;
+        event
+    }
+
+    fn take(aggregates: &mut Aggregates, class: SendClass) -> Option<(AggregateId, OutstandingEvent)> {
+        let mut taken = None;
+        aggregates.take(class, 1, |_| true, |id, event| taken = Some((id, event)));
+        taken
+    }
+
+    #[test]
+    fn a_failed_event_is_retried_at_its_deadline() {
+        let mut aggregates = Aggregates::default();
+        aggregates.push(None, event());
+        assert!(aggregates.has(SendClass::New));
+        let (id, mut event) = take(&mut aggregates, SendClass::New).unwrap();
+        event.count_attempt();
+        let due = Duration::from_secs(2);
+        aggregates.requeue(id, event, Next::RetryAt(due));
+        aggregates.wake(due / 2);
+        assert_eq!((aggregates.has(SendClass::Retry), aggregates.deadline()), (false, Some(due)));
+        aggregates.wake(due);
+        assert_eq!((aggregates.has(SendClass::Retry), aggregates.deadline()), (true, None));
+    }
+
+    #[test]
+    fn finished_aggregates_leave_a_bounded_number_of_spare_queues() {
+        let mut aggregates = Aggregates::default();
+        (0..=SPARE_QUEUES).for_each(|_| aggregates.push(None, event()));
+        assert_eq!(aggregates.len(), SPARE_QUEUES + 1);
+        while let Some((id, _)) = take(&mut aggregates, SendClass::New) {
+            aggregates.finish_in_flight(id);
+        }
+        assert_eq!((aggregates.len(), aggregates.spare.len()), (0, SPARE_QUEUES));
+    }
+}

@@ -8,7 +8,8 @@ const TABLE: &str = r#"create table events (
     "Id" serial primary key, "Type" text default 'placed', "Body" json default '{"Kind": "x"}',
     "At" bigint default 1600000000123, meta bytea, "Priority" int, ttl bigint, exchange text)"#;
 
-const SETTINGS: [(&str, &str); 11] = [
+const SETTINGS: [(&str, &str); 12] = [
+    ("retry.attempts", "1"),
     ("outbox.table", "events"),
     ("outbox.ordered", "false"),
     ("outbox.id", "Id"),
@@ -53,7 +54,7 @@ async fn shapes_are_published_and_survive_the_quarantine() -> Result<()> {
 
     env.execute(r#"insert into events ("At") values (extract(epoch from now()) * 1000)"#).await?;
     env.wait_message("e-4").await?;
-    expect(&env.admin, "replay --since 2021-01-01 --yes", 0).await?;
+    expect(&env.admin, "replay --since 2021-01-01", 0).await?;
     assert_eq!(env.next_message().await?.message_id(), "e-4");
     env.expect_empty_queue().await?;
     testenv::eventually("the old delivered rows to be pruned", testenv::LIMIT, async || {
