@@ -319,7 +319,7 @@ const RABBITMQ: &[Key] = &[
     key(
         "rabbitmq",
         "management_url",
-        Url { expected: "an http:// URL", check: management_url },
+        Url { expected: "an http:// or https:// URL", check: management_url },
         Unset("http://localhost:15672"),
         "The management API, used only by `postrider doctor`. The AMQP login is used unless this URL has \
          its own.",

@@ -126,6 +126,21 @@ async fn upgrade(env: &TestEnv) -> Result<()> {
     Ok(())
 }
 
+/// The upgrade itself is not a gap, and a later change of the publication is one.
+async fn expect_gap_detection(env: &TestEnv) -> Result<()> {
+    let has_gaps = async || {
+        let status: serde_json::Value =
+            serde_json::from_str(&expect(&env.program, "status --json", 0).await?.0)?;
+        anyhow::Ok(!status["gaps"].as_array().context("read the gaps")?.is_empty())
+    };
+    assert!(!has_gaps().await?);
+    env.execute(&format!("alter publication {} drop table postrider.outbox", env.name())).await?;
+    env.write_event().await?;
+    env.execute(&format!("alter publication {} add table postrider.outbox", env.name())).await?;
+    assert!(has_gaps().await?);
+    Ok(())
+}
+
 #[tokio::test]
 async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
     let (server, fresh) = fresh_installation().await?;
@@ -142,6 +157,7 @@ async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
             env.wait_message(&env.write_event().await?).await.with_context(|| relay.log_text())?;
             relay.expect_drain().await?;
             expect_same_definitions(&env, &fresh).await?;
+            expect_gap_detection(&env).await?;
         }
     }
     Ok(())
