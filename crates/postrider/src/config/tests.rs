@@ -56,7 +56,9 @@ fn the_two_urls_alone_are_enough() {
         http,
         log,
         routes,
+        recover,
     } = loaded.config;
+    assert!(!recover.auto);
     assert!(routes.is_empty());
     assert_eq!(postgres.url.expect("set").expose(), "postgres://a:b@c/d");
     assert_eq!((&*postgres.slot, &*postgres.publication), ("postrider", "postrider"));
