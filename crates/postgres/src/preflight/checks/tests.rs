@@ -15,6 +15,8 @@ fn target() -> RelayTarget {
 /// A relay shut down cleanly at 0/100, and nothing has changed since.
 fn healthy() -> Inspection {
     Inspection {
+        has_coverage: false,
+        coverage: None,
         database: "shop".to_owned(),
         server_version: "15.4".to_owned(),
         in_recovery: false,
@@ -43,6 +45,7 @@ fn healthy() -> Inspection {
             sent_lsn: None,
         }),
         publication: Some(PublicationFacts {
+            other_operations: Vec::new(),
             oid: 42,
             xmin_age: 10,
             insert: true,
