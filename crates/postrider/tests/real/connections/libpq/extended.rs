@@ -139,7 +139,7 @@ async fn precedence_default_files_and_url_forms_match_psql() -> Result<()> {
         ("host=db.test hostaddr=127.0.0.1", "", false),
         ("dbname=by_certificate sslmode=verify-ca", "HOME=trusting", true),
         ("postgres://odd:a?Secret=1:%5C@127.0.0.1:$PORT/postgres", "PGPASSFILE=missing", true),
-        ("postgres://127.0.0.1:$PLAIN,127.0.0.1:$PORT/postgres?ssl=true", "", true),
+        ("postgres://127.0.0.1:$PORT,127.0.0.1:$PLAIN/postgres?ssl=true", "", true),
     ] {
         assert_eq!(compare(&fixture, url, variables).await?, connects, "{variables} {url}");
     }
