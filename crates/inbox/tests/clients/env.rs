@@ -86,6 +86,13 @@ impl TestEnv {
         publish(self.queue.url(), "", self.queue.name(), messages.into_iter().collect()).await
     }
 
+    /// Deletes the parking queue and waits until the consumer has given up on the message `E-1`.
+    pub(crate) async fn send_unparkable(&self) -> Result<()> {
+        self.parking.delete().await?;
+        self.send([typed("E-1", "poison")]).await?;
+        self.wait_until("select count(*) = 1 from postrider.inbox where status = 'failed'").await
+    }
+
     /// Runs statements in which `ROLE` stands for the consumer's login.
     pub(crate) async fn execute(&self, statements: &str) -> Result<()> {
         Ok(self.admin.batch_execute(&statements.replace("ROLE", &self.role)).await?)

@@ -14,7 +14,7 @@ async fn python() -> Result<()> {
     let checks = r#". .venv/bin/activate
         python -m unittest discover "$CLIENTS/python/tests"
         cd "$CLIENTS/python"
-        pip install --no-compile --requirement requirements-lint.txt
+        pip install --requirement requirements-lint.txt
         ruff check && ruff format --check && mypy"#;
     run_with_database(project.shell(checks)).await?;
 

@@ -158,6 +158,7 @@ impl Project {
             // These save time, and keep the tools from phoning home or leaving build servers behind.
             ("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"),
             ("PIP_DISABLE_PIP_VERSION_CHECK", "1"),
+            ("PIP_COMPILE", "false"),
             ("npm_config_audit", "false"),
             ("DOTNET_CLI_TELEMETRY_OPTOUT", "1"),
             ("DOTNET_CLI_WORKLOAD_UPDATE_NOTIFY_DISABLE", "true"),

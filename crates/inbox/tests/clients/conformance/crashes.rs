@@ -1,5 +1,7 @@
 //! Consumers that are killed or stopped in the middle of their work.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use testenv::consumer::{Message, Value};
 
@@ -35,6 +37,17 @@ pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Loop) -> Re
 
     let _consumer = subject.start(&env).await?;
     env.expect_handled("E-1").await
+}
+
+pub(super) async fn a_kill_before_parking_loses_nothing(subject: Loop) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let consumer = subject.start(&env).await?;
+    env.send_unparkable().await?;
+    // Gives the loop time to see its copy returned.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    drop(consumer);
+    assert_eq!(env.queue.left().await?, 1);
+    Ok(())
 }
 
 /// A standby process takes over twice, each time while the active one holds prefetched messages.

@@ -38,6 +38,7 @@ suite! {
     failures::unusual_properties_can_be_parked,
     crashes::a_kill_before_the_commit_loses_nothing,
     crashes::a_kill_after_the_commit_repeats_nothing,
+    crashes::a_kill_before_parking_loses_nothing,
     crashes::order_survives_a_kill_and_a_shutdown,
     sessions::role_defaults_are_overridden,
     sessions::a_transaction_pooler_works_and_keeps_no_state,

@@ -13,7 +13,7 @@ use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::{LIMIT, Pair, PostgresOptions, RabbitMqOptions, Stop, eventually};
 use tokio::time::sleep;
 
-use crate::env::{TestEnv, message, typed};
+use crate::env::{TestEnv, message};
 use crate::loops::{Consumer, Loop};
 
 /// Long enough for more retries than the drivers have attempts.
@@ -37,7 +37,7 @@ async fn a_database_outage_costs_no_delivery() -> Result<()> {
 
 #[tokio::test]
 async fn a_missing_privilege_or_inbox_costs_no_delivery() -> Result<()> {
-    for_each_loop(0, async |env, _| {
+    for_each_loop(0, async |env, _consumer| {
         env.execute("revoke postrider_consumer from ROLE").await?;
         env.send([message("E-1")]).await?;
         sleep(OUTAGE).await;
@@ -51,8 +51,8 @@ async fn a_missing_privilege_or_inbox_costs_no_delivery() -> Result<()> {
 
 #[tokio::test]
 async fn a_missing_parking_queue_costs_no_delivery() -> Result<()> {
-    for_each_loop(0, async |env, _| {
-        send_unparkable(env).await?;
+    for_each_loop(0, async |env, _consumer| {
+        env.send_unparkable().await?;
         sleep(OUTAGE).await;
         restore_parking(env).await?;
         env.expect_handled("first").await
@@ -65,7 +65,7 @@ async fn a_long_database_outage_costs_one_delivery() -> Result<()> {
     for_each_loop(1, async |env, consumer| {
         env.execute("revoke postrider_consumer from ROLE").await?;
         env.send([message("E-1")]).await?;
-        simulate_consumer_timeouts(consumer).await?;
+        simulate_consumer_timeouts(&consumer).await?;
         env.execute("grant postrider_consumer to ROLE").await?;
         expect_first_attempt(env, "first E-1").await
     })
@@ -75,8 +75,8 @@ async fn a_long_database_outage_costs_one_delivery() -> Result<()> {
 #[tokio::test]
 async fn a_long_parking_outage_costs_one_delivery() -> Result<()> {
     for_each_loop(1, async |env, consumer| {
-        send_unparkable(env).await?;
-        simulate_consumer_timeouts(consumer).await?;
+        env.send_unparkable().await?;
+        simulate_consumer_timeouts(&consumer).await?;
         restore_parking(env).await
     })
     .await
@@ -84,7 +84,7 @@ async fn a_long_parking_outage_costs_one_delivery() -> Result<()> {
 
 #[tokio::test]
 async fn a_deleted_queue_is_consumed_again_when_it_returns() -> Result<()> {
-    for_each_loop(20, async |env, _| {
+    for_each_loop(20, async |env, _consumer| {
         env.queue.delete().await?;
         sleep(OUTAGE).await;
         Queue::declare(env.queue.url(), env.queue.name(), QueueKind::Quorum, &[]).await?;
@@ -122,6 +122,15 @@ async fn a_silent_broker_is_detected() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_silent_broker_does_not_block_shutdown() -> Result<()> {
+    for_each_loop(20, async |_, consumer| {
+        consumer.broker.stall();
+        consumer.stop().await
+    })
+    .await
+}
+
+#[tokio::test]
 async fn a_standby_database_and_a_broker_restart_lose_nothing() -> Result<()> {
     let postgres = PostgresOptions { fsync: false, ..PostgresOptions::default() };
     let mut servers = Pair::start(postgres, RabbitMqOptions::current()?).await?;
@@ -152,11 +161,11 @@ async fn a_standby_database_and_a_broker_restart_lose_nothing() -> Result<()> {
 /// Runs the scenario for every loop once it has handled the message `first`, and names all loops that fail.
 async fn for_each_loop(
     delivery_limit: i32,
-    scenario: impl AsyncFn(&TestEnv, &Consumer) -> Result<()>,
+    scenario: impl AsyncFn(&TestEnv, Consumer) -> Result<()>,
 ) -> Result<()> {
     let run = async |subject| {
         let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(delivery_limit))]).await?;
-        scenario(&env, &start_and_handle_first(subject, &env).await?).await
+        scenario(&env, start_and_handle_first(subject, &env).await?).await
     };
     let results =
         join_all(Loop::ALL.map(async |subject| match AssertUnwindSafe(run(subject)).catch_unwind().await {
@@ -188,12 +197,6 @@ async fn simulate_consumer_timeouts(consumer: &Consumer) -> Result<()> {
         consumer.broker.cut().await?;
     }
     Ok(())
-}
-
-async fn send_unparkable(env: &TestEnv) -> Result<()> {
-    env.parking.delete().await?;
-    env.send([typed("E-1", "poison")]).await?;
-    env.wait_until("select count(*) = 1 from postrider.inbox where status = 'failed'").await
 }
 
 async fn restore_parking(env: &TestEnv) -> Result<()> {
