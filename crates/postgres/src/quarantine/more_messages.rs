@@ -3,7 +3,6 @@
 //! [`read()`] restores everything that [`write()`] is given, except the copy of an unmappable outbox row.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use bytes::Bytes;
 use postrider_relay::quarantine::StoredMessage;
@@ -49,7 +48,7 @@ pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
         let (body, body_hex) = match body.map(|body| (body, std::str::from_utf8(body))) {
             None => (None, None),
             Some((_, Ok(text))) => (Some(text.to_owned()), None),
-            Some((body, Err(_))) => (None, Some(hex(body))),
+            Some((body, Err(_))) => (None, Some(hex::encode(body))),
         };
         let headers = RawValue::from_string(headers::write(
             &stored_message.headers,
@@ -81,9 +80,11 @@ pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
     let stored_message = |message: JsonMessage| {
         let body = match (message.body, message.body_hex) {
             (Some(text), _) => Some(Bytes::from(text)),
-            (None, Some(digits)) => {
-                Some(bytes(&digits).ok_or_else(|| wrong("has a body that is not hexadecimal"))?)
-            }
+            (None, Some(digits)) => Some(
+                hex::decode(digits)
+                    .map(Bytes::from)
+                    .map_err(|_| wrong("has a body that is not hexadecimal"))?,
+            ),
             (None, None) => None,
         };
         Ok(StoredMessage {
@@ -102,19 +103,6 @@ pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
         })
     };
     messages.into_iter().map(stored_message).collect()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut digits, byte| {
-        write!(digits, "{byte:02x}").expect("writing to a String cannot fail");
-        digits
-    })
-}
-
-fn bytes(digits: &str) -> Option<Bytes> {
-    let (pairs, odd) = digits.as_bytes().as_chunks::<2>();
-    let byte = |pair: &[u8; 2]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    if odd.is_empty() { pairs.iter().map(byte).collect() } else { None }
 }
 
 #[cfg(test)]
