@@ -167,6 +167,11 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
+
         #[test]
         fn headers_round_trip_in_order(
             others in proptest::collection::hash_map(any::<String>(), value(), 0..20),

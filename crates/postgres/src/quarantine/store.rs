@@ -224,6 +224,11 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
+
         #[test]
         fn a_time_is_exact_to_the_microsecond(us in -(1_i64 << 57)..1 << 58) {
             prop_assert_eq!(unix_us(time(us)), us);
