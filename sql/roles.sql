@@ -32,7 +32,9 @@ grant select, insert, update, delete on postrider.relay to postrider_relay;
 grant select, delete on postrider.command to postrider_relay;
 grant select, insert, update, delete on postrider.quarantine to postrider_relay;
 -- A new slot forgets the rows that an earlier one of its name was to send.
-grant select, insert, delete on postrider.existing to postrider_relay;
+grant select, delete on postrider.existing to postrider_relay;
+-- Only recover.auto needs this.
+grant insert on postrider.existing to postrider_relay;
 
 grant select on postrider.command, postrider.relay, postrider.quarantine to postrider_operator;
 -- To mend what is parked; its state is the relay's, which is asked by a row in postrider.command.
