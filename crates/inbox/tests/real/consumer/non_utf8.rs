@@ -8,6 +8,7 @@ use testenv::languages;
 use super::fixture::{TestEnv, TestHandler};
 
 /// Publishes four invalid messages between two valid ones, with pika, which allows arbitrary bytes.
+/// The headers are in sorted order, because RabbitMQ 4 reorders them.
 const PUBLISH: &str = "
 import sys, pika
 url, queue, exchange = sys.argv[1:]
@@ -22,7 +23,7 @@ with pika.BlockingConnection(pika.URLParameters(url)) as connection:
     send(b'good', message_id='E-1')
     send(b'id \\xff', message_id=b'E-\\xff')
     send(b'type', message_id='E-2', type=b'\\xe9t\\xe9', headers={'aggregate_id': b'\\xff'})
-    send(b'name', message_id='E-3', headers={b'n\\xff': 'one', 'deep': {b'\\xfe': [1]}})
+    send(b'name', message_id='E-3', headers={'deep': {b'\\xfe': [1]}, b'n\\xff': 'one'})
     send(b'route', message_id='E-4', routing_key=b'key.\\xff')
     send(b'good', message_id='E-5')
 ";
@@ -66,7 +67,7 @@ mod extended {
             found,
             [
                 (&b"id \xff"[..], "E-?", "message_id 452dff"),
-                (b"name", "E-3", "header 6eff, header fe"),
+                (b"name", "E-3", "header fe, header 6eff"),
                 (b"route", "E-4", "routing_key 6b65792eff"),
                 (b"type", "E-2", "type e974e9"),
             ]

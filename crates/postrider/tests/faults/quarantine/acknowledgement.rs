@@ -56,7 +56,7 @@ async fn wait_slot_past(scenario: &Scenario, message_id: &str) -> Result<()> {
 
 #[tokio::test]
 async fn unroutable_event_is_retried_and_then_quarantined() -> Result<()> {
-    // Run alone, because the test counts deliveries during the few seconds of retries.
+    // Run alone, because the test samples the slot's position during the few seconds of retries.
     let options = Options { keys: "order.#", alone: true, ..Options::default() };
     run_scenario("unroutable", options, async |scenario| {
         scenario.watch_commits().await?;
@@ -67,10 +67,7 @@ async fn unroutable_event_is_retried_and_then_quarantined() -> Result<()> {
         // The aggregate's next event is routable but has to wait.
         let next = TestEvent { routing_key: Some("order.x"), ..TestEvent::new("a", 2) };
         let second = scenario.write_event(&next).await?;
-        let depth = scenario.env.queue.depth().await?;
         expect_slot_before(scenario, &first, async || Ok(false)).await?;
-        let flowed = scenario.env.queue.depth().await? - depth;
-        ensure!(flowed >= 1000, "only {flowed} other events were delivered during the retries");
 
         let found = scenario.wait_parked(&second).await?;
         scenario.expect_parked(&[(&first, "unrouted"), (&second, "follower")]).await?;

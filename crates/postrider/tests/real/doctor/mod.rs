@@ -16,6 +16,8 @@ use anyhow::{Context as _, Result, ensure};
 /// The test files that cause findings.
 const TEST_SOURCES: &[&str] = &[
     include_str!("../connections/pooler.rs"),
+    include_str!("../failover/promotion.rs"),
+    include_str!("../failover/standby_settings.rs"),
     include_str!("../replication/unsendable_rows.rs"),
     include_str!("../messages/preview.rs"),
     include_str!("broker.rs"),

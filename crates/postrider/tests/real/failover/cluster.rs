@@ -170,10 +170,13 @@ impl Cluster {
         Ok(relay)
     }
 
-    /// Checks that `doctor` prints `text`.
-    pub(super) async fn expect_finding(&self, text: &str) -> Result<()> {
+    /// Checks that `doctor` reports the finding `number` with `text` in it.
+    pub(super) async fn expect_finding(&self, number: &str, text: &str) -> Result<()> {
         let output = self.program().output(&["doctor", "--json"]).await?;
-        ensure!(output.stdout.contains(text), "doctor does not report {text:?}: {output}");
+        let findings: Vec<serde_json::Value> = serde_json::from_str(&output.stdout)?;
+        let found =
+            findings.iter().any(|finding| finding["number"] == number && finding.to_string().contains(text));
+        ensure!(found, "doctor does not report {number} with {text:?}: {output}");
         Ok(())
     }
 

@@ -17,7 +17,7 @@ async fn with_copied_slot(test: &str) -> Result<Cluster> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_relay_continues_on_a_copied_slot() -> Result<()> {
     let mut cluster = Cluster::with_standby("copied", PostgresOptions::default()).await?;
-    cluster.expect_finding("is missing on the standby").await?;
+    cluster.expect_finding("PR-052", "is missing on the standby").await?;
     cluster.copy_slot(1).await?;
     let relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
@@ -82,7 +82,7 @@ async fn the_relay_leaves_an_unfenced_primary_and_never_returns() -> Result<()> 
     // A new process also finds the higher timeline, although the former primary is listed first.
     relay.terminate(LIMIT).await?;
     cluster.deliver(&cluster.start_relay().await?).await?;
-    cluster.expect_finding("there are two primaries").await?;
+    cluster.expect_finding("PR-051", "there are two primaries").await?;
     cluster.verify(0.into()).await.map(drop)
 }
 
@@ -123,7 +123,7 @@ mod extended {
         cluster.fail_over(1, Stop::Fast).await?;
         cluster.start_as_standby(0).await?;
         cluster.deliver(&relay).await?;
-        cluster.expect_finding("is not synchronized on the standby").await?;
+        cluster.expect_finding("PR-052", "is not synchronized on the standby").await?;
         cluster.fail_over(0, Stop::Fast).await?;
         cluster.deliver(&relay).await?;
         cluster.verify(0.into()).await.map(drop)

@@ -33,7 +33,7 @@ async fn run_and_doctor_warn_if_the_relay_counts_as_a_synchronous_standby() -> R
     let relay = cluster.start_relay().await?;
     cluster.set(0, "synchronous_standby_names", "ANY 1 (*)")?;
     relay.wait_log("the relay counts as a synchronous standby", LIMIT).await?;
-    cluster.expect_finding("the relay counts as a synchronous standby").await?;
+    cluster.expect_finding("PR-050", "the relay counts as a synchronous standby").await?;
     cluster.verify(cluster.deliver(&relay).await?).await.map(drop)
 }
 
@@ -53,7 +53,7 @@ mod extended {
         cluster.nodes[1].stop(Stop::Fast).await?;
         relay.wait_log("node1 in synchronized_standby_slots is inactive", LIMIT).await?;
         relay.wait_reason("stalled", LIMIT).await?;
-        cluster.expect_finding("node1 in synchronized_standby_slots is inactive").await?;
+        cluster.expect_finding("PR-049", "node1 in synchronized_standby_slots is inactive").await?;
         cluster.write().await?;
         cluster.nodes[1].configure(&[("synchronized_standby_slots", "node1")])?;
         cluster.nodes[1].start_again().await?;
