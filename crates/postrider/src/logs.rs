@@ -118,7 +118,7 @@ fn directives(text: &str) -> Result<Targets, String> {
 }
 
 fn level_of(word: &str) -> Result<LevelFilter, String> {
-    Ok(match word {
+    Ok(match word.to_ascii_lowercase().as_str() {
         "off" => LevelFilter::OFF,
         "error" => LevelFilter::ERROR,
         "warn" => LevelFilter::WARN,

@@ -196,7 +196,8 @@ mod tests {
             ("rabbitmq.declare", "TRUE", Ok("true")),
             ("rabbitmq.declare", "1", Ok("true")),
             ("rabbitmq.declare", "yes", Ok("true")),
-            ("log.level", "INFO", Ok("\"info\"")),
+            ("log.level", "INFO", Ok("\"INFO\"")),
+            ("log.format", "JSON", Ok("\"json\"")),
             ("rabbitmq.declare", "2", Err("expected true or false, got \"2\"")),
             (
                 "outbox.preset",
