@@ -1,7 +1,7 @@
 //! The connection settings that both clients use: tokio-postgres for SQL and pgwire-replication for the stream.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use postrider_credentials::Password;
@@ -26,6 +26,8 @@ pub struct Server {
     pub(crate) writable: Writable,
     pub(crate) channel_binding: ChannelBinding,
     pub(crate) timelines: Timelines,
+    /// The key and JSON result of the last coverage check, shared by all connections.
+    pub(crate) last_coverage: Arc<Mutex<Option<(String, String)>>>,
     /// See [`Self::allow_pooler`].
     pub(crate) pooler_allowed: bool,
     /// Overrides any password in `settings`.
@@ -77,6 +79,7 @@ impl Server {
                 _ => ChannelBinding::Prefer,
             },
             timelines: Timelines::default(),
+            last_coverage: Arc::default(),
             pooler_allowed: false,
             password: None,
             settings: Arc::new(settings),

@@ -4,6 +4,7 @@
 //! `sql/coverage.sql`, and this module calls it. The relay checks coverage before every acknowledgement, so a
 //! gap is stored before the slot moves past it.
 
+pub(crate) mod cache;
 pub(crate) mod gap;
 
 use postrider_relay::{FollowedTable, RelationName};
@@ -175,6 +176,10 @@ impl Admin {
 
     /// Checks coverage. Returns `None` if the slot is not recorded. Requires `sql/coverage.sql`.
     pub(crate) async fn coverage(&self, target: &RelayTarget, mode: Mode) -> Result<Option<Coverage>, Error> {
+        self.coverage_json(target, mode).await?.as_deref().map(parse).transpose()
+    }
+
+    async fn coverage_json(&self, target: &RelayTarget, mode: Mode) -> Result<Option<String>, Error> {
         let what = "check the coverage of the outbox";
         let mode = match mode {
             Mode::Read => "read",
@@ -185,9 +190,13 @@ impl Admin {
         let rows = self
             .query(what, Operation::Relay, &statement, &[target.slot(), mode, target.publication()])
             .await?;
-        let json = rows.first().and_then(|row| row.get::<_, Option<&str>>(0));
-        json.map(serde_json::from_str).transpose().map_err(|error| Error::Outage(format!("{what}: {error}")))
+        Ok(rows.first().and_then(|row| row.get(0)))
     }
+}
+
+fn parse(json: &str) -> Result<Coverage, Error> {
+    serde_json::from_str(json)
+        .map_err(|error| Error::Outage(format!("read the coverage of the outbox: {error}")))
 }
 
 /// The target's table names as an SQL array.

@@ -10,7 +10,7 @@ use postrider_relay::Lsn;
 use serde::{Deserialize, Deserializer};
 
 use crate::checkpoint::Checkpoint;
-use crate::coverage::Coverage;
+use crate::coverage::{Coverage, cache};
 use crate::position::{lsn, lsn_or_zero};
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
@@ -61,6 +61,9 @@ pub struct Inspection {
     /// Whether `init` has installed `sql/coverage.sql`.
     #[serde(default)]
     pub has_coverage: bool,
+    /// An opaque value that changes whenever the coverage may have changed.
+    #[serde(default)]
+    pub coverage_version: Option<String>,
     /// The coverage of the outbox tables, if that file is installed and the slot is recorded.
     #[serde(skip)]
     pub coverage: Option<Coverage>,
@@ -254,7 +257,9 @@ pub(crate) fn statement(version: u32, recorded: bool, target: &RelayTarget) -> S
             "(select to_jsonb(r) - 'coverage' - 'gap_details' || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
       'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
     from postrider.relay r where r.slot = {slot}), 'schema', true,
-  'has_coverage', to_regproc('postrider.delivered_below') is not null"
+  'has_coverage', to_regproc('postrider.delivered_below') is not null,
+  'coverage_version', {}",
+            cache::version_expression(version, &slot, &publication)
         )
     } else {
         "null, 'schema', false".to_owned()

@@ -14,7 +14,10 @@ impl Admin {
     pub async fn inspect(&self, target: &RelayTarget) -> Result<Inspection, Error> {
         let mut inspection = self.inspect_catalog(target).await?;
         if inspection.has_coverage && inspection.record.is_some() {
-            inspection.coverage = self.coverage(target, Mode::Read).await?;
+            // The version does not show a new table that takes a missing name.
+            let all_exist = inspection.tables.iter().all(|table| table.exists);
+            let version = inspection.coverage_version.as_deref().filter(|_| all_exist);
+            inspection.coverage = self.cached_coverage(target, version).await?;
         }
         Ok(inspection)
     }

@@ -16,6 +16,7 @@ fn target() -> RelayTarget {
 fn healthy() -> Inspection {
     Inspection {
         has_coverage: false,
+        coverage_version: None,
         coverage: None,
         database: "shop".to_owned(),
         server_version: "15.4".to_owned(),
