@@ -111,7 +111,7 @@ mod versioned {
     use super::*;
 
     #[tokio::test]
-    async fn listing_keeps_the_order_and_warns_about_the_delivery_limit() -> Result<()> {
+    async fn listing_more_often_than_the_delivery_limit_keeps_all_messages_in_order() -> Result<()> {
         let consumer = ParkingConsumer::new("parked looks", QueueKind::Quorum).await?;
         let ids: Vec<String> = (0..40).map(|number| format!("E-{number}")).collect();
         let messages = ids.iter().map(|id| test_message(id)).collect();
