@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 22] = [
+const METRICS: [&str; 24] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_delivery_seconds",
@@ -16,6 +16,7 @@ const METRICS: [&str; 22] = [
     "postrider_events_quarantined_total",
     "postrider_events_retried_total",
     "postrider_events_unrouted_total",
+    "postrider_gaps",
     "postrider_headers_dropped_total",
     "postrider_in_flight_bytes",
     "postrider_in_flight_events",
@@ -23,6 +24,7 @@ const METRICS: [&str; 22] = [
     "postrider_publish_seconds",
     "postrider_quarantine_events",
     "postrider_ready",
+    "postrider_recoveries_total",
     "postrider_sessions_total",
     "postrider_slot_lag_bytes",
     "postrider_slot_retained_bytes",

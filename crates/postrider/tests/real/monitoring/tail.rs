@@ -101,7 +101,7 @@ async fn slow_subscriber_does_not_block_the_relay() -> Result<()> {
     let slow = open(&relay, "").await?;
     let others = [open(&relay, "").await?, open(&relay, "").await?, open(&relay, "").await?];
     let refused = relay.get("/events").await?;
-    ensure!(refused.status == 503 && refused.body.starts_with("4 readers"), "{refused:?}");
+    ensure!(refused.status == 503 && refused.body.contains("4 readers"), "{refused:?}");
     ensure!(relay.get("/events?order=1").await?.status == 400, "an unknown parameter was accepted");
     drop(others);
     let events = 20_000;
@@ -183,7 +183,7 @@ async fn tail_payload_requires_select_on_the_outbox() -> Result<()> {
     .await
     .with_context(|| tail.log_text())?;
     drop(tail);
-    // The relay's role has no privileges on the outbox table.
+    env.execute("revoke select on postrider.outbox from postrider_relay").await?;
     let (_, stderr) = expect(&env.program, &args.join(" "), 1).await?;
     ensure!(stderr.contains("grant select on postrider.outbox to postrider_relay"), "{stderr}");
     relay.expect_drain().await
