@@ -46,7 +46,10 @@ impl Queue {
             QueueKind::Classic => "classic",
             QueueKind::Quorum => "quorum",
         };
-        table.insert("x-queue-type".try_into()?, FieldValue::from(kind));
+        // An explicit type, such as `stream`, takes precedence. amqprs encodes a wrong length if a key is set twice.
+        if arguments.iter().all(|(name, _)| *name != "x-queue-type") {
+            table.insert("x-queue-type".try_into()?, FieldValue::from(kind));
+        }
         for (name, value) in arguments {
             table.insert((*name).try_into()?, value.field()?);
         }
