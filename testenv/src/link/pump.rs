@@ -44,7 +44,7 @@ pub(crate) struct PendingCut {
 
 impl fmt::Debug for PendingCut {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Snare").field("direction", &self.direction).finish_non_exhaustive()
+        out.debug_struct("PendingCut").field("direction", &self.direction).finish_non_exhaustive()
     }
 }
 

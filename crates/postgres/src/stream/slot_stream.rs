@@ -135,10 +135,18 @@ impl SlotStream {
     }
 
     /// Reads the remaining frames of a session that is ending, and its error. Returns `None` if nothing
-    /// arrives for `limit`.
+    /// arrives for `limit`, or if the walsender turns out to be still running, as on a former primary.
     pub async fn drain_until_error(&mut self, limit: Duration) -> Option<(Vec<Frame>, Error)> {
         let mut frames = Vec::new();
+        let mut verify_at = Some(Instant::now() + limit);
         loop {
+            // A total timeout would not work: on a slow network, the buffered frames can take arbitrarily long.
+            if verify_at.take_if(|at| *at <= Instant::now()).is_some() {
+                let inspection = timeout(QUERY_TIMEOUT, self.admin.inspect(&self.target)).await.ok()?.ok()?;
+                if inspection.slot.and_then(|slot| slot.active_pid) == Some(self.walsender_pid) {
+                    return None;
+                }
+            }
             match timeout(limit, self.next()).await.ok()? {
                 Ok(frame) => frames.push(frame),
                 Err(error) => return Some((frames, error)),
@@ -392,23 +400,27 @@ async fn classify_error(
     }
     match code {
         // A file is missing, and the message names a WAL segment.
-"58P01" if message.split(|c: char| !c.is_ascii_hexdigit()).any(|word| word.len() == 24) => FatalProblem {
-            reason: Reason::SlotLost,
-            what: format!("the slot {} is lost: {message}", target.slot()),
-            why: "the server lacks WAL that the slot needs, which happens when a slot is copied to a standby that was \
-                  created later; the fix replaces the slot and sends what is still in the outbox"
-                .to_owned(),
-            cure: vec!["postrider slot drop --yes".to_owned(), "postrider recover".to_owned()],
-}.into(),
-"55006" => Error::Standby { pid: inspection.slot.and_then(|slot| slot.active_pid) },
+        "58P01" if message.split(|c: char| !c.is_ascii_hexdigit()).any(|word| word.len() == 24) => {
+            FatalProblem {
+                reason: Reason::SlotLost,
+                what: format!("the slot {} is lost: {message}", target.slot()),
+                why: "the server lacks WAL that the slot needs, which happens when a slot is \
+                      copied to a standby that was created later; the fix replaces the slot and \
+                      sends what is still in the outbox"
+                    .to_owned(),
+                cure: vec!["postrider slot drop --yes".to_owned(), "postrider recover".to_owned()],
+            }
+            .into()
+        }
+        "55006" => Error::Standby { pid: inspection.slot.and_then(|slot| slot.active_pid) },
         // The slot exists, so the undefined object is the publication as of the slot's position.
         "42704" => FatalProblem {
             reason: Reason::PublicationYounger,
             what: format!("the slot {} cannot continue: {message}", target.slot()),
             why: format!(
-                "the publication {} is younger than the WAL that the slot still reads; the relay skips that WAL \
-                 and records a gap",
-quoted(target.publication())
+                "the publication {} is younger than the WAL that the slot still reads; the relay skips \
+                 that WAL and records a gap",
+                quoted(target.publication())
             ),
             cure: vec!["postrider recover".to_owned()],
         }

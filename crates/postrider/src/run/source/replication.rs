@@ -303,10 +303,7 @@ impl EventSource for Replication {
             State::Streaming(mut stream) => {
                 self.running_check = None;
                 State::Ending(Box::pin(async move {
-                    // The outer timeout ends a stream that is still alive, as on a former primary.
-                    let rest =
-                        timeout(FINAL_ERROR_TIMEOUT * 5, stream.drain_until_error(FINAL_ERROR_TIMEOUT)).await;
-                    let (frames, error) = rest.ok().flatten().ok_or(error)?;
+                    let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
                     Unsendable::from_error(error, frames, &stream)
                 }))
             }
