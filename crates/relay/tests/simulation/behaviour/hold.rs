@@ -5,7 +5,7 @@ use std::time::Duration;
 use postrider_relay::{HoldCause, NotReadyReason, QuarantineScope, Verdict};
 
 use super::env::{RETURNED, TestEnv, unroutable};
-use crate::wal::route;
+use crate::wal::{Event, route};
 
 #[test]
 fn a_burst_of_undeliverable_events_is_held_until_one_is_delivered() {
@@ -85,4 +85,16 @@ fn halt_stores_nothing_and_resumes_after_a_delivery() {
     env.advance(Duration::from_secs(40));
     assert_eq!(env.answer_all(|_| Verdict::Confirmed).len(), 21);
     assert_eq!(env.relay.snapshot(env.now()).hold, None);
+}
+
+#[test]
+fn an_unmappable_event_is_quarantined_when_the_hold_ends() {
+    let mut env = TestEnv::new(|settings| settings.burst_events = 1);
+    env.wal.commit((1..=2).map(|aggregate| Some(Event { aggregate, seq: 1, poison: true })).collect());
+    env.stream();
+    env.windows();
+    assert_eq!((env.table.rows.len(), env.relay.snapshot(env.now()).held_events), (1, 1));
+    env.commit(3, 1);
+    env.answer_all(|_| Verdict::Confirmed);
+    assert_eq!((env.table.rows.len(), env.relay.snapshot(env.now()).held_events), (2, 0));
 }
