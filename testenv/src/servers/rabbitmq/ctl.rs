@@ -122,9 +122,10 @@ impl Ctl {
         self.call("rabbit_auth_backend_internal:set_permissions", &arguments).await
     }
 
-    /// Closes every client's connection with code 320 and this reason.
+    /// Closes every client connection of this node with code 320 and this reason.
     pub async fn close_all_connections(&self, reason: &str) -> Result<()> {
-        let all = "rabbit_networking:connections()";
+        // `connections()` asks only running nodes, and a node accepts connections before it counts as running.
+        let all = "rabbit_networking:local_connections()";
         self.eval(&format!("rabbit_networking:close_connections({all}, {reason:?}).")).await.map(drop)
     }
 
