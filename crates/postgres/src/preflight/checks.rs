@@ -297,11 +297,11 @@ impl Inspection {
                 cure.iter().map(|&line| line.to_owned()).collect(),
             ));
         };
+        // An upgrade or a restore also assigns a new OID. The identity check reports that case.
         if let Some(record) = &self.record
             && let Some(slot) = &self.slot
-&& record.publication_oid != publication.oid
-// An upgrade or a restore assigns a new OID. The identity check reports that case.
-&& (record.system_identifier == self.system_identifier || !self.publication_is_older_than(slot))
+            && record.publication_oid != publication.oid
+            && (record.system_identifier == self.system_identifier || !self.publication_is_older_than(slot))
         {
             return Err(fatal_problem(
                 Reason::PublicationReplaced,

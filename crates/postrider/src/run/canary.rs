@@ -100,34 +100,34 @@ impl Canary {
         let mut sent: Option<Instant> = None;
         loop {
             tokio::select! {
-                            id = queue.next() => {
-                                let id = id.map_err(|outage| outage.to_string())?;
-                                if let Some(latency) = self.latency(&id) {
-                                    self.metrics.canary(latency);
-                                    sent = None;
-                                    if logged_error.take().is_some() {
-            info!("the canary's test events arrive again");
-                                    }
-                                }
-                            }
-                            _ = ticks.tick() => {
-                                if sent.is_none_or(|at| at.elapsed() >= LOST_AFTER) {
-                                    if sent.is_some() {
+                id = queue.next() => {
+                    let id = id.map_err(|outage| outage.to_string())?;
+                    if let Some(latency) = self.latency(&id) {
+                        self.metrics.canary(latency);
+                        sent = None;
+                        if logged_error.take().is_some() {
+                            info!("the canary's test events arrive again");
+                        }
+                    }
+                }
+                _ = ticks.tick() => {
+                    if sent.is_none_or(|at| at.elapsed() >= LOST_AFTER) {
+                        if sent.is_some() {
                             // The lost event may have been written to a former primary.
                             admin = Admin::connect(&self.server).await.map_err(|error| error.to_string())?;
                         }
                         sent = Some(Instant::now());
-                                    let id = format!("{}-{}", self.id_prefix, self.started.elapsed().as_micros());
-                                    admin.emit_canary(&self.name, &id).await.map_err(|error| error.to_string())?;
-                                }
-                            }
-                            _ = polls.tick() => {
-                                if !self.is_active() {
-                                    queue.close().await;
-                                    return Ok(());
-                                }
-                            }
-                        }
+                        let id = format!("{}-{}", self.id_prefix, self.started.elapsed().as_micros());
+                        admin.emit_canary(&self.name, &id).await.map_err(|error| error.to_string())?;
+                    }
+                }
+                _ = polls.tick() => {
+                    if !self.is_active() {
+                        queue.close().await;
+                        return Ok(());
+                    }
+                }
+            }
         }
     }
 

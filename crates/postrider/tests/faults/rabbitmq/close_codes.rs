@@ -32,15 +32,17 @@ mod versioned {
     async fn deleting_the_configured_exchange_is_an_outage() -> Result<()> {
         let options = Options::default().set("rabbitmq.declare", "false").set("retry.attempts", "100");
         run_scenario("deleted exchange", options, async |scenario| {
-scenario.start_relay().await?;
-let name = scenario.env.name().to_owned();
-let delete = format!(r#"rabbit_exchange:delete(rabbit_misc:r(<<"/">>, exchange, <<"{name}">>), false, <<"test">>)."#);
-scenario.servers.rabbitmq.ctl().eval(&delete).await?;
-scenario.write_events(0, 5).await?;
-scenario.relay().wait_reason("broker", LIMIT).await?;
-scenario.env.queue.bind(&name, "#").await?;
-scenario.verify().await.map(drop)
-}).await
+            scenario.start_relay().await?;
+            let name = scenario.env.name().to_owned();
+            let exchange = format!(r#"rabbit_misc:r(<<"/">>, exchange, <<"{name}">>)"#);
+            let delete = format!(r#"rabbit_exchange:delete({exchange}, false, <<"test">>)."#);
+            scenario.servers.rabbitmq.ctl().eval(&delete).await?;
+            scenario.write_events(0, 5).await?;
+            scenario.relay().wait_reason("broker", LIMIT).await?;
+            scenario.env.queue.bind(&name, "#").await?;
+            scenario.verify().await.map(drop)
+        })
+        .await
     }
 }
 

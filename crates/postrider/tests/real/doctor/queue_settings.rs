@@ -35,8 +35,9 @@ async fn import_definitions(broker: &RabbitMq) -> Result<()> {
     });
     let names: Vec<_> = (0..201).map(|index| format!("filler{index}")).chain(["last".to_owned()]).collect();
     let exchanges = names.iter().map(|name| {
-json!({"vhost": "/", "name": name, "type": "topic", "durable": true, "auto_delete": false, "arguments": {}})
-});
+        json!({"vhost": "/", "name": name, "type": "topic", "durable": true, "auto_delete": false,
+               "arguments": {}})
+    });
     let bindings = names.iter().map(|name| {
         json!({"vhost": "/", "source": "amq.topic", "destination": name, "destination_type": "exchange",
                "routing_key": "#", "arguments": {}})
