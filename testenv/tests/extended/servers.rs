@@ -73,8 +73,6 @@ async fn a_private_pair_breaks_and_comes_back() -> Result<()> {
     let folder = pair.rabbitmq.log_path().parent().map(Path::to_owned).context("the log has a folder")?;
 
     let connection = amqp(port).await?;
-    // The broker registers a connection only after it has replied, so wait for another round trip.
-    let _channel = connection.open_channel(None).await?;
     pair.rabbitmq.ctl().close_all_connections("a test asks").await?;
     assert!(timeout(LIMIT, gone(&connection)).await.is_ok(), "the client was not disconnected");
 
