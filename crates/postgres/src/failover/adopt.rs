@@ -115,9 +115,10 @@ impl Admin {
                 (position, ", gap_from = '0', gap_to = pg_current_xact_id(), confirmed_xid = null")
             }
         };
+        let coverage = inspection.reset_coverage_after_upgrade();
         let statement = format!(
             "update postrider.relay r set system_identifier = {}, timeline = {timeline}, publication_oid = {},
-               slot_lsn = least(slot_lsn, '{position}'), watermark = '{delivered}', decoded_txns = 0{gap}
+               slot_lsn = least(slot_lsn, '{position}'), watermark = '{delivered}', decoded_txns = 0{gap}{coverage}
              from pg_replication_slots s
              where r.slot = $1::text and s.slot_name = r.slot and s.confirmed_flush_lsn = '{position}'
                and r.system_identifier = {} and r.timeline = {}",

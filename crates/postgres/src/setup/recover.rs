@@ -104,6 +104,14 @@ impl Admin {
         // Record the gap first, so that it survives a crash and covers tables that have left the outbox.
         if recovery.backfill.delivered.as_ref().is_some_and(|delivered| delivered.transaction().is_some()) {
             self.record_slot_gap(target.slot(), "true").await?;
+            if inspection.is_upgraded() {
+                let statement = format!(
+                    "update postrider.relay set system_identifier = {}{} where slot = $1",
+                    literal(&inspection.system_identifier),
+                    inspection.reset_coverage_after_upgrade()
+                );
+                self.execute("record the upgrade", Operation::Relay, &statement, target.slot()).await?;
+            }
         }
         if inspection.has_coverage {
             self.coverage(target, Mode::Record).await?;

@@ -50,6 +50,16 @@ mod extended {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn an_upgrade_without_the_slot_is_recovered_from_the_last_checkpoint() -> Result<()> {
+        let cluster = upgraded("not_migrated").await?;
+        cluster.execute("select pg_drop_replication_slot(slot) from postrider.relay").await?;
+        cluster.write().await?;
+        cluster.admin().expect(&["recover"]).await?;
+        assert_eq!(cluster.verify_recovered().await?.duplicates, 0);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_slot_created_after_the_upgrade_is_adopted_with_a_gap() -> Result<()> {
         let cluster = upgraded("recreated").await?;
         let slot = cluster.env.name();
