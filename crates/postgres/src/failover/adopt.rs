@@ -31,6 +31,12 @@ pub enum Continuity {
 }
 
 impl Inspection {
+    /// An SQL assignment that discards the old cluster's coverage. While that is stored, the transaction ids of a
+    /// gap count as foreign and the gap includes every row.
+    pub(crate) fn reset_coverage_after_upgrade(&self) -> &'static str {
+        if self.has_coverage && self.is_upgraded() { ", coverage = null" } else { "" }
+    }
+
     /// Whether the server was promoted since a relay last used the slot, and nothing else prevents streaming.
     pub fn awaits_adoption(&self, target: &RelayTarget) -> bool {
         // Without the checkpoint columns no gap can be recorded.
