@@ -109,10 +109,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
     let (exclusive, concurrent): (Vec<_>, Vec<_>) =
         checks.into_iter().partition(|check| check.is_exclusive());
     let runtime = Handle::current();
-    std::thread::scope(|scope| {
-        scope.spawn(|| runtime.block_on(checks::run(root, &concurrent, &report)));
-        run_jobs(jobs, shared_pair, &report);
-    });
+    run_jobs(jobs, shared_pair, &report, || runtime.block_on(checks::run(root, &concurrent, &report)));
     checks::run(root, &exclusive, &report).await;
     drop(containers);
     Ok(report.finish())
@@ -120,19 +117,31 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
 
 /// Runs three test processes at a time, because integration tests spend much of their time waiting.
 ///
-/// Two workers take the longest jobs, so that none of those is left to run alone at the end. The third takes the
-/// shortest, so that unit test failures appear early.
-fn run_jobs(jobs: Vec<Job<'_>>, shared_pair: Option<&Path>, report: &Report) {
-    let queue = &Mutex::new(VecDeque::from(jobs));
-    std::thread::scope(|scope| {
-        for pop in [VecDeque::pop_front, VecDeque::pop_front, VecDeque::pop_back] {
-            let next = move || pop(&mut queue.lock().expect("the lock is not poisoned"));
-            scope.spawn(move || {
-                while let Some(job) = next() {
-                    libtest::run_job(&job, shared_pair, report);
-                }
-            });
+/// Two workers take the longest jobs, so that none of those is left to run alone at the end. The third runs the
+/// checks and then the shortest jobs, so that lint and unit test failures appear early.
+fn run_jobs(
+    jobs: Vec<Job<'_>>,
+    shared_pair: Option<&Path>,
+    report: &Report,
+    run_checks: impl FnOnce() + Send,
+) {
+    let queue = Mutex::new(VecDeque::from(jobs));
+    let next = |longest: bool| {
+        let mut queue = queue.lock().expect("the lock is not poisoned");
+        if longest { queue.pop_front() } else { queue.pop_back() }
+    };
+    let work = |longest: bool| {
+        while let Some(job) = next(longest) {
+            libtest::run_job(&job, shared_pair, report);
         }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| work(true));
+        scope.spawn(|| work(true));
+        scope.spawn(|| {
+            run_checks();
+            work(false);
+        });
     });
 }
 

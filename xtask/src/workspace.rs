@@ -1,6 +1,6 @@
 //! Locates the checkout and runs Cargo in it.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,18 +24,7 @@ pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
 
 /// A command for the Cargo that started xtask, so that the same toolchain is used.
 pub(crate) fn cargo() -> Command {
-    command(cargo_path())
-}
-
-/// Like [`cargo`], with a lower CPU priority than tests that run at the same time.
-pub(crate) fn background_cargo() -> Command {
-    let mut nice = command("nice");
-    nice.arg(cargo_path());
-    nice
-}
-
-fn cargo_path() -> OsString {
-    std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
+    command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
 /// A command without the variables that describe the xtask package. Some build scripts track those variables, so

@@ -30,10 +30,8 @@ use crate::servers::url;
 use crate::tls::Certificates;
 use crate::{LIMIT, eventually};
 
-/// Binds Erlang distribution to loopback and disables scheduler busy-waiting, because several nodes share few
-/// cores.
-const ERL_ARGUMENTS: &str =
-    "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none";
+/// Binds Erlang distribution to loopback.
+const ERL_ARGUMENTS: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
 
 /// The name and password of the default user.
 pub const GUEST: &str = "guest";

@@ -58,7 +58,7 @@ impl Check {
 
     async fn run(self, root: &Path, report: &Report) -> Result<()> {
         let cargo = |arguments: &str| {
-            let mut cargo = workspace::background_cargo();
+            let mut cargo = workspace::cargo();
             cargo.arg("--quiet").args(arguments.split(' ')).current_dir(root);
             cargo
         };

@@ -15,6 +15,9 @@ use testenv::{Versions, pair};
 use super::plan::{Group, Job};
 use super::report::Report;
 
+/// Concurrent tests per process. A process can keep private servers until it exits, so it must leave one permit
+/// for the others.
+const THREADS: usize = pair::TURNS - 1;
 /// A test process that prints nothing for this long is considered hung and is killed.
 const SILENCE_LIMIT: Duration = Duration::from_secs(15 * 60);
 
@@ -24,7 +27,7 @@ pub(super) fn run_job(job: &Job<'_>, shared_pair: Option<&Path>, report: &Report
     // Only the JSON format includes a failed test's output before the process ends. The variable unlocks that format
     // in the test binary at run time and has no effect on how the code was compiled.
     command.env("RUSTC_BOOTSTRAP", "1").args(["-Zunstable-options", "--format=json", "--report-time"]);
-    command.arg(format!("--test-threads={}", job.threads())).arg("--exact").args(&job.tests);
+    command.arg(format!("--test-threads={THREADS}")).arg("--exact").args(&job.tests);
     command.envs(shared_pair.map(|path| (pair::SHARED, path)));
     if job.group == Group::CurrentServers {
         command.env(versions::VARIABLE, "current").env_remove(pair::SHARED);

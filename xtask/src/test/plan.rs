@@ -4,12 +4,10 @@
 //! | --- | --- |
 //! | `extended` | Runs in the second tier, as does the binary `clients` |
 //! | `versioned` | Runs again in the second tier, on the current server versions |
-//! | `faults` | Breaks private servers, so it runs in a separate process with fewer threads |
+//! | `faults` | Breaks private servers, so it runs in a separate process |
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-
-use testenv::pair::TURNS;
 
 use super::binaries::TestBinary;
 
@@ -50,12 +48,6 @@ impl Job<'_> {
     pub(super) fn label(&self, test: &str) -> String {
         let suffix = if self.group == Group::CurrentServers { " [current servers]" } else { "" };
         format!("{}/{} {test}{suffix}", self.binary.package, self.binary.target)
-    }
-
-    /// The number of tests to run concurrently.
-    pub(super) fn threads(&self) -> usize {
-        // A process can keep its private servers until it exits, so it must leave one permit for the others.
-        if self.faults { TURNS - 1 } else { 3 }
     }
 
     /// A rough relative duration, used only to order the jobs.

@@ -190,6 +190,8 @@ impl PrivateTool {
             .env_clear()
             .envs(path.map(|path| ("PATH", path)))
             .env("HOME", &self.folder)
+            // Disable busy-waiting in the node, its helper VMs and the tools, because they share few cores.
+            .env("ERL_FLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
             .env("LANG", "C.UTF-8")
             .env("ERL_EPMD_PORT", self.epmd_port.to_string())
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
