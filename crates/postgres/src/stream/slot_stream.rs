@@ -52,9 +52,6 @@ pub struct SlotStream {
 /// The longest delay between [`SlotStream::report`] and the status update that carries it.
 const REPORT_WITHIN: Duration = Duration::from_millis(10);
 
-/// How long a clean stop tries to reach the end of the WAL. It takes milliseconds unless the stream is stalled.
-const CONSUME_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The capacity of pgwire-replication's channel. It is small because an event can be large.
 const BUFFER_EVENTS: usize = 64;
 
@@ -216,10 +213,11 @@ impl SlotStream {
         }
         let deadline = Instant::now() + limit;
         let mut last = last.map(Watermark::lsn);
-        // Only version 17 and later can migrate a slot, and only one without pending events.
+        // Only version 17 and later can migrate a slot, and only one without pending events. Consuming the WAL
+        // takes milliseconds unless the stream is stalled.
         if self.admin.version() >= 17
             && self.last_commit.is_none_or(|commit| Some(commit) < last)
-            && let Ok(Some(end)) = timeout(CONSUME_TIMEOUT.min(limit / 2), self.consume_remaining_wal()).await
+            && let Ok(Some(end)) = timeout(limit / 4, self.consume_remaining_wal()).await
         {
             self.client.update_applied_lsn(pgwire_replication::Lsn::from_u64(end.0));
             last = Some(end);

@@ -40,6 +40,15 @@ async fn run_and_doctor_warn_if_the_relay_counts_as_a_synchronous_standby() -> R
 mod extended {
     use super::*;
 
+    async fn wait_stalled(relay: &testenv::relay::Relay, cause: &str) -> Result<()> {
+        testenv::eventually(cause, LIMIT, async || {
+            let status = relay.status().await?;
+            let names_cause = status["detail"].as_str().is_some_and(|detail| detail.contains(cause));
+            Ok((status["reason"] == "stalled" && names_cause).then_some(()))
+        })
+        .await
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unavailable_synchronized_standby_is_reported_as_the_cause_of_a_stall() -> Result<()> {
         let mut cluster = Cluster::with_standby("standby_down", PostgresOptions::version(18)?).await?;
@@ -51,8 +60,7 @@ mod extended {
 
         // The relay is not ready even before the next commit.
         cluster.nodes[1].stop(Stop::Fast).await?;
-        relay.wait_log("node1 in synchronized_standby_slots is inactive", LIMIT).await?;
-        relay.wait_reason("stalled", LIMIT).await?;
+        wait_stalled(&relay, "node1 in synchronized_standby_slots is inactive").await?;
         cluster.expect_finding("PR-049", "node1 in synchronized_standby_slots is inactive").await?;
         cluster.write().await?;
         cluster.nodes[1].configure(&[("synchronized_standby_slots", "node1")])?;
@@ -62,8 +70,7 @@ mod extended {
         // The promoted standby has inherited the setting, but has no such slot.
         cluster.fail_over(1, Stop::Immediate).await?;
         cluster.write().await?;
-        relay.wait_log("node1 in synchronized_standby_slots does not exist", LIMIT).await?;
-        relay.wait_reason("stalled", LIMIT).await?;
+        wait_stalled(&relay, "node1 in synchronized_standby_slots does not exist").await?;
         cluster.set(1, "synchronized_standby_slots", "")?;
         cluster.deliver(&relay).await?;
         relay.wait_ready(LIMIT).await?;

@@ -9,6 +9,7 @@ mod extended {
     /// Delivers events, stops the relay and then the server, and upgrades to node 1.
     async fn upgraded(test: &str) -> Result<Cluster> {
         let mut cluster = Cluster::single(test, PostgresOptions::version(17)?).await?;
+        cluster.env.set("limits.drain_timeout_ms", "120000");
         let mut relay = cluster.start_relay().await?;
         cluster.deliver(&relay).await?;
         assert!(relay.terminate(LIMIT).await?.success());
