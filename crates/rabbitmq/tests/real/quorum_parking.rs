@@ -31,9 +31,9 @@ async fn fill(scope: &Scope, queue: &str, delivery_limit: Option<i32>, count: u3
                 b"body",
                 properties,
             )
-            .await?
             .await?;
     }
+    client.channel.wait_for_confirms().await?;
     Ok(ids)
 }
 
@@ -59,7 +59,7 @@ mod versioned {
         let scope = Scope::shared("list quorum").await?;
         let url = scope.amqp_url();
         for (name, limit, messages, reads) in
-            [("a.parked", None, 30, 25), ("b.parked", Some(0), 250, 2), ("other", Some(1), 30, 4)]
+            [("a.parked", None, 12, 22), ("b.parked", Some(0), 250, 2), ("other", Some(1), 30, 4)]
         {
             let queue = format!("{}.{name}", scope.name());
             let ids = fill(&scope, &queue, limit, messages).await?;

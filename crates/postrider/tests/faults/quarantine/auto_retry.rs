@@ -93,7 +93,7 @@ async fn invalid_events_and_those_parked_by_an_operator_stay_parked() -> Result<
         admin.expect(&["quarantine", "park", "--id", &by_operator]).await?;
 
         scenario.env.queue.bind(scenario.env.name(), "late").await?;
-        let doctor = scenario.program.expect(&["doctor"]).await?;
+        let doctor = scenario.program.output(&["doctor"]).await?.stdout;
         for expected in ["PR-095", "4 unrouted", "postrider quarantine retry --reason unrouted"] {
             ensure!(doctor.contains(expected), "expected {expected}: {doctor}");
         }

@@ -111,14 +111,20 @@ mod extended {
             let broker = &scenario.servers.rabbitmq;
             // Channels cache permissions until their next tick, which is a minute by default.
             broker.ctl().eval("application:set_env(rabbit, channel_tick_interval, 500).").await?;
-            let file = broker.write("token", "")?;
+            let file = broker.write("token", "not issued yet")?;
+            let next_token = broker.write("next-token", "")?;
             let url = format!("amqp://relay@127.0.0.1:{}", broker.port());
             scenario.program =
                 scenario.program.clone().set("rabbitmq.url", url).set("rabbitmq.password_file", &file);
-            issue_token(broker, &file, 20).await?;
+            issue_token(broker, &next_token, 3600).await?;
             scenario.env.mark().await?;
-            scenario.start_under_load().await?;
-            issue_token(&scenario.servers.rabbitmq, &file, 3600).await?;
+            // The relay is already trying to log in, so a slow start cannot outlast the first token.
+            scenario.relays.push(scenario.program.run()?);
+            scenario.relay().wait_reason("broker", LIMIT).await?;
+            issue_token(&scenario.servers.rabbitmq, &file, 20).await?;
+            scenario.relay().wait_log("connected to RabbitMQ", LIMIT).await?;
+            std::fs::rename(next_token, &file)?;
+            scenario.start_writer();
             scenario.relay().wait_log("has expired", LIMIT).await?;
             scenario.verify().await.map(drop)
         })

@@ -29,6 +29,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many messages are in memory at a time while the rest of the queue is refreshed.
 const REFRESH_BATCH: u16 = 200;
+/// RabbitMQ reports a quorum queue as empty if its leader does not answer within this time.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
+/// Bounds the repetitions on a network where every reply takes longer than that.
+const STATUS_ATTEMPTS: u32 = 10;
 
 pub(super) struct Reader {
     channel: Channel,
@@ -136,16 +140,26 @@ impl Reader {
 
     /// Returns the next delivery, or `None` if the queue is empty.
     async fn receive(&self, consumer: &mut lapin::Consumer) -> Result<Option<Delivery>, ParkingError> {
-        let next = if let Ok(next) = timeout(IDLE_TIMEOUT, consumer.next()).await {
-            next
-        } else {
+        let deadline = Instant::now() + self.timeout;
+        let next = loop {
+            if let Ok(next) = timeout(IDLE_TIMEOUT, consumer.next()).await {
+                break next;
+            }
+            // On a queue that is only slow, `basic.get` would take a message out of turn.
+            if self.status().await?.message_count() > 0 {
+                if Instant::now() < deadline {
+                    continue;
+                }
+                return Err(self
+                    .error("it has messages but delivers none; another consumer may be active".to_owned()));
+            }
             let get = self.channel.basic_get(self.queue.clone(), BasicGetOptions::default());
             if let Some(message) = self.request(get).await? {
                 return Ok(Some(message.delivery));
             }
             // The reply to `basic.get` arrives after any deliveries that were already on their way.
             let Some(next) = consumer.next().now_or_never() else { return Ok(None) };
-            next
+            break next;
         };
         let why = "the broker cancelled the consumer: the queue was deleted, or its node is down";
         let delivery = next.ok_or_else(|| self.error(why.to_owned()))?;
@@ -224,9 +238,20 @@ impl Reader {
         self.request(self.channel.close(200, ShortString::default())).await
     }
 
+    /// Returns the queue's length and number of consumers. A slow reply that reports no messages is repeated.
     async fn status(&self) -> Result<lapin::Queue, ParkingError> {
         let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        self.request(self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default())).await
+        let mut attempts = 1;
+        loop {
+            let asked = Instant::now();
+            let status = self
+                .request(self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default()))
+                .await?;
+            if status.message_count() > 0 || asked.elapsed() < LEADER_TIMEOUT || attempts == STATUS_ATTEMPTS {
+                return Ok(status);
+            }
+            attempts += 1;
+        }
     }
 
     /// Awaits a request with a timeout and classifies its error.
