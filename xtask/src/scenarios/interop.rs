@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
 /// Each consumer has a directory here. It runs as `AMQP_URL=… PROGRAM TYPE…` and prints `ready`, followed by
 /// one line of JSON per message.
 const FOLDER: &str = "testenv/consumers";
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = testenv::LIMIT;
 const EVENTS: i32 = 1000;
 const TYPES: [&str; 3] = ["Shop.Events.OrderPlaced", "Shop.Events.OrderPaid", "Shop.Events.OrderShipped"];
 

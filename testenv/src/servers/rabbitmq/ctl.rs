@@ -13,6 +13,8 @@ use crate::process::seed;
 
 /// The acting user that the broker logs for administrative changes.
 const ACTOR: &str = "testenv";
+/// Keeps idle Erlang schedulers from spinning, because many VMs share few cores.
+const NO_BUSY_WAIT: &str = "+sbwt none +sbwtdcpu none +sbwtdio none";
 
 /// Administration access to a node. Prefer [`Self::eval`], because each `rabbitmqctl` call uses over a second
 /// of CPU.
@@ -190,8 +192,9 @@ impl PrivateTool {
             .env_clear()
             .envs(path.map(|path| ("PATH", path)))
             .env("HOME", &self.folder)
-            // Disable busy-waiting in the node, its helper VMs and the tools, because they share few cores.
-            .env("ERL_FLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
+            .env("ERL_FLAGS", NO_BUSY_WAIT)
+            // The tools of RabbitMQ 4 overwrite `ERL_FLAGS`.
+            .env("RABBITMQ_CTL_ERL_ARGS", NO_BUSY_WAIT)
             .env("LANG", "C.UTF-8")
             .env("ERL_EPMD_PORT", self.epmd_port.to_string())
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
