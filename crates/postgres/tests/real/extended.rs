@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use postrider_postgres::Reason;
 use testenv::{PostgresOptions, install};
 
-use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives, start, watermark};
+use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives, start};
 
 async fn exercise(bin: std::path::PathBuf, major: u32) -> Result<()> {
     let server = start(PostgresOptions { bin: Some(bin), ..options() }).await?;
@@ -25,7 +25,7 @@ async fn exercise(bin: std::path::PathBuf, major: u32) -> Result<()> {
         Ok(slot.sent_lsn.filter(|&sent| sent >= end))
     })
     .await?;
-    assert_eq!(stream.close(Some(watermark(end)), LIMIT).await, Some(end));
+    env.close_at(stream, end).await?;
 
     // The slot is replaced after a relay was killed.
     let (admin, mut stream) = env.run().await?;

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use postrider_postgres::{Admin, Error, Reason, Server};
 use testenv::PostgresOptions;
 
-use crate::support::{LIMIT, RELAY, TestEnv, expect_fatal, options, receives, socket_url, start, watermark};
+use crate::support::{LIMIT, RELAY, TestEnv, expect_fatal, options, receives, socket_url, start};
 
 /// Breaks an initialized database, expects `reason`, and checks that the fix works.
 async fn broken(name: &str, breaking: &str, reason: Reason) -> Result<()> {
@@ -138,7 +138,7 @@ async fn slot_recreated_after_a_drain() -> Result<()> {
     env.insert("read").await?;
     receives(&mut stream, "read").await?;
     let end = env.inspect().await?.wal_lsn;
-    assert_eq!(stream.close(Some(watermark(end)), LIMIT).await, Some(end));
+    env.close_at(stream, end).await?;
     recreate(&env).await?;
     env.expect_problem_and_fix(Reason::SlotReplaced).await
 }

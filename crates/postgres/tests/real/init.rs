@@ -49,11 +49,15 @@ async fn init_creates_objects_in_order_and_is_idempotent() -> Result<()> {
 
     let first = made(&env).await?;
     assert_eq!(first, all(true));
-    env.execute("alter table postrider.outbox add column more text; alter publication postrider set (publish = 'insert, update')").await?;
+    env.execute("alter table postrider.outbox add column more text").await?;
     let before = env.inspect().await?.record;
     let second = made(&env).await?;
     assert_eq!(second, all(false));
     assert_eq!(env.inspect().await?.record, before);
+    // An altered publication is kept too, but it may have hidden events in the meantime.
+    env.execute("alter publication postrider set (publish = 'insert, update')").await?;
+    assert_eq!(made(&env).await?, all(false));
+    assert!(env.inspect().await?.record.is_some_and(|record| record.gap_from.is_some()));
     let plan = env.owner.init_plan(&env.target, INIT).await?;
     assert!(plan.iter().all(|p| p.present), "{plan:?}");
     Ok(())

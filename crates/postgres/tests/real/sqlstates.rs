@@ -35,7 +35,9 @@ async fn connection_limits_are_outages() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_language_of_the_messages_changes_nothing() -> Result<()> {
     let settings = vec![("lc_messages".to_owned(), "C.UTF-8".to_owned())];
-    let server = start(PostgresOptions { settings, ..options() }).await?;
+    // Always use the system's server, because conda-forge builds PostgreSQL without translations.
+    let bin = Some(testenv::Versions::default().postgres_bin()?);
+    let server = start(PostgresOptions { bin, settings, ..options() }).await?;
     let env = TestEnv::ready_on(&server, "german").await?;
     let login = async |url: &str| expect_fatal(Admin::connect(&Server::parse(url)?).await);
     let problem = login(&server.url(RELAY, "wrong", "german")).await?;

@@ -94,9 +94,9 @@ async fn a_report_moves_the_slot_and_the_drain_is_recorded() -> Result<()> {
     assert_eq!(stream.last_acknowledged(), one);
     env.insert("two").await?;
     let two = receive_commit(&mut stream, "two").await?;
-    assert_eq!(stream.close(Some(watermark(two)), LIMIT).await, Some(two));
+    let position = env.close_at(stream, two).await?;
     let inspection = env.inspect().await?;
-    assert_eq!(inspection.record.and_then(|record| record.watermark), Some(two));
+    assert_eq!(inspection.record.and_then(|record| record.watermark), Some(position));
     assert_eq!(inspection.slot.and_then(|slot| slot.active_pid), None);
 
     // Acknowledged transactions are not sent again.

@@ -114,6 +114,15 @@ impl TestEnv {
         Ok((admin, stream))
     }
 
+    /// Acknowledges `lsn`, closes the stream and returns the slot's final position. From PostgreSQL 17 on, a
+    /// clean stop also acknowledges later WAL that contains no events.
+    pub(crate) async fn close_at(&self, stream: SlotStream, lsn: Lsn) -> Result<Lsn> {
+        let position = stream.close(Some(watermark(lsn)), LIMIT).await.context("close the stream")?;
+        let expected = if self.owner.version() >= 17 { position >= lsn } else { position == lsn };
+        assert!(expected, "acknowledged {lsn}, but the slot is at {position}");
+        Ok(position)
+    }
+
     pub(crate) async fn insert(&self, aggregate: &str) -> Result<()> {
         self.sql
             .execute(
