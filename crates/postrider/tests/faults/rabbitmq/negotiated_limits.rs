@@ -130,7 +130,10 @@ mod extended {
 
     #[tokio::test]
     async fn minimum_frame_size_works_and_doctor_reports_it() -> Result<()> {
-        let options = options("8", &[("frame_max", "4096")]);
+        let mut options = options("8", &[("frame_max", "4096")]);
+        // RabbitMQ 4.1 raised the minimum to 8192, so use the system's broker whichever version is selected.
+        let bin = Some(testenv::Versions::default().rabbitmq_bin()?);
+        options.broker = options.broker.map(|broker| RabbitMqOptions { bin, ..broker });
         run_scenario("smallest frames", options, async |scenario| {
             scenario.start_under_load().await?;
             let done = scenario.program.output(&["doctor"]).await?;

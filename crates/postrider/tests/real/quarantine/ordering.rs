@@ -53,6 +53,7 @@ async fn retry_keeps_the_order_while_new_events_arrive() -> Result<()> {
     let found: Vec<_> = rows.iter().map(|row| (row["reason"].clone(), seq(row))).collect();
     let expected = [("unrouted", 2), ("follower", 3), ("follower", 4), ("follower", 5)];
     assert_eq!(found, expected.map(|(reason, seq)| (json!(reason), json!(seq))));
+    consumer.wait_distinct(1, LIMIT).await?;
     assert_eq!(arrived(&consumer.deliveries(), "a"), [1]);
     env.wait_acknowledged().await?;
     relay.expect_drain().await?;

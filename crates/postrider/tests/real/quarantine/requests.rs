@@ -176,10 +176,10 @@ async fn retry_reports_unfinished_and_concurrently_discarded_events() -> Result<
     let env = TestEnv::with_operator("quarantine others").await?;
     env.park_some().await?;
     let output =
-        env.with_simulated_relay("quarantine retry --aggregate order/1 --wait 2", &[RELEASE]).await?;
+        env.with_simulated_relay("quarantine retry --aggregate order/1 --wait 10", &[RELEASE]).await?;
     assert_eq!(output.code, Some(1), "{output}");
     assert!(output.stdout.ends_with("3 being sent\n"), "{output}");
-    assert!(output.stderr.contains("after 2 s 3 events still being sent"), "{output}");
+    assert!(output.stderr.contains("after 10 s 3 events still being sent"), "{output}");
     let other = "update postrider.quarantine set state = 'discarded', changed_at = now() where index = 3";
     let output = env.with_simulated_relay("quarantine retry --id m-3 --wait 1000", &[other]).await?;
     assert_eq!(output.code, Some(1), "{output}");

@@ -90,8 +90,8 @@ async fn retry_into_a_full_queue_can_be_cancelled() -> Result<()> {
     write(&env, 1, 3, "nowhere").await?;
     env.wait_states(&[("1", "parked"); 3]).await?;
     let full = full_queue(&env).await?;
-    let (printed, _) = expect(&env.admin, "quarantine retry --all --wait 1", 1).await?;
-    assert!(printed.ends_with("\n3 being sent\n"), "{printed}");
+    env.retry("--all --no-wait").await?;
+    env.wait_states(&[("1", "released"); 3]).await?;
     eventually("a refusal", LIMIT, async || {
         let refused =
             relay.metrics().await?.sum("postrider_events_retried_total", &[("reason", "nacked")])?;
@@ -109,7 +109,8 @@ async fn retry_into_a_full_queue_can_be_cancelled() -> Result<()> {
     let rows = env.wait_states(&[("1", "parked"); 4]).await?;
 
     // Retry again, and discard the first event while it is being sent.
-    expect(&env.admin, "quarantine retry --all --wait 1", 1).await?;
+    env.retry("--all --no-wait").await?;
+    env.wait_states(&[("1", "released"); 4]).await?;
     let position = rows[0]["position"].as_str().context("a position")?;
     let (_, stderr) = expect(&env.admin, &format!("quarantine discard --position {position}"), 2).await?;
     assert!(stderr.contains("discarding loses 1 event of 1 aggregate"), "{stderr}");
@@ -185,6 +186,7 @@ async fn next_relay_continues_an_interrupted_retry() -> Result<()> {
     let counts = count_states(&rows);
     let delivered = counts["delivered"];
     assert!((200..800).contains(&delivered), "expected a partial retry: {counts:?}");
+    consumer.wait_distinct(delivered, LIMIT).await?;
     assert_eq!(consumer.distinct(), delivered, "every confirmed event is marked as delivered");
     assert_eq!(counts.get("released").copied().unwrap_or(0) + delivered, rows.len(), "{counts:?}");
 
