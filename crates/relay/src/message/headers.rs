@@ -79,6 +79,10 @@ impl Headers {
         if json.trim_ascii() == "null" {
             return Ok(());
         }
+        // Every member counts unless nested ones are dropped, so a huge object need not be parsed at all.
+        if !self.only_flat {
+            check_header_size(json.len())?;
+        }
         let (mut object, mut bytes) = (BTreeMap::new(), 0);
         for_each_member(json, |name, raw| {
             if self.only_flat && raw.starts_with(['{', '[']) {

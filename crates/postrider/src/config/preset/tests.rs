@@ -56,7 +56,7 @@ fn insert(set: &[&str], table: &str, columns: &[(&str, u32, &str)], index: u32) 
 fn print(message: &Message) -> String {
     let mut text = String::new();
     let mut line = |name: &str, value: &str| {
-        writeln!(text, "  {name}: {value}").expect("writing to a String cannot fail")
+        writeln!(text, "  {name}: {value}").expect("writing to a String cannot fail");
     };
     line("exchange", &format!("{:?}", message.exchange));
     line("routing key", &format!("{:?}", message.routing_key()));

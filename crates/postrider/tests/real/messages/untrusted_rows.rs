@@ -43,9 +43,11 @@ mod extended {
             select 'a', '1', 'b', json_object_agg('h' || n, 1) from generate_series(1, 2600000) n
             returning length(headers::text)::text";
         let size: u64 = env.text(insert).await?.parse()?;
-        relay
-            .wait_metric("postrider_events_quarantined_total", &[("reason", "header_too_large")], 1.0)
-            .await?;
+        let count = "select count(*)::text from postrider.quarantine where reason = 'header_too_large'";
+        testenv::eventually("the row to be quarantined", LIMIT, async || {
+            Ok((env.text(count).await? == "1").then_some(()))
+        })
+        .await?;
         let used = relay.usage()?.peak_rss_bytes - before;
         println!("a row of {} MiB raised the peak RSS by {} MiB", size >> 20, used >> 20);
         // The bound is `limits.in_flight_bytes` plus four times the largest row.
