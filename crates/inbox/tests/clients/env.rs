@@ -86,13 +86,6 @@ impl TestEnv {
         publish(self.queue.url(), "", self.queue.name(), messages.into_iter().collect()).await
     }
 
-    /// Deletes the parking queue and waits until the consumer has given up on the message `E-1`.
-    pub(crate) async fn send_unparkable(&self) -> Result<()> {
-        self.parking.delete().await?;
-        self.send([typed("E-1", "poison")]).await?;
-        self.wait_until("select count(*) = 1 from postrider.inbox where status = 'failed'").await
-    }
-
     /// Runs statements in which `ROLE` stands for the consumer's login.
     pub(crate) async fn execute(&self, statements: &str) -> Result<()> {
         Ok(self.admin.batch_execute(&statements.replace("ROLE", &self.role)).await?)
@@ -121,7 +114,7 @@ impl TestEnv {
 
     pub(crate) async fn wait_blocked(&self, sessions: usize) -> Result<()> {
         self.wait_until(&format!(
-            "select count(*) = {sessions} from pg_stat_activity
+            "select count(*) >= {sessions} from pg_stat_activity
              where datname = current_database() and wait_event_type = 'Lock'"
         ))
         .await

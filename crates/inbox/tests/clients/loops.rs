@@ -13,10 +13,12 @@
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
-use testenv::{LIMIT, Link, Protocol, Worker, eventually};
+use anyhow::{Context as _, Result};
+use testenv::{Direction, LIMIT, Link, Protocol, Worker, eventually};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
-use crate::env::{Program, TestEnv};
+use crate::env::{Program, TestEnv, typed};
 use crate::project::{Language, Project, run};
 use crate::rust_driver::{DriverSettings, RustDriver};
 
@@ -97,6 +99,21 @@ impl Consumer {
             Ok((self.broker.connections().await? > 0).then_some(()))
         })
         .await
+    }
+
+    /// Deletes the parking queue, sends the poison message `E-1`, and waits until parking has failed twice.
+    /// The second attempt shows that the loop has dealt with the first failure.
+    pub(crate) async fn send_unparkable(&self, env: &TestEnv) -> Result<()> {
+        let (counter, mut returns) = watch::channel(0_u32);
+        // The predicate only counts `basic.return` frames and never cuts.
+        let _armed = self.broker.cut_inside_frame(Direction::ToClient, move |frame| {
+            counter.send_modify(|count| *count += u32::from(frame.is_method(60, 50)));
+            false
+        });
+        env.parking.delete().await?;
+        env.send([typed("E-1", "poison")]).await?;
+        timeout(LIMIT, returns.wait_for(|count| *count >= 2)).await.context("wait for two returns")??;
+        Ok(())
     }
 
     /// Asks the loop to stop and waits until it has returned.

@@ -1,7 +1,5 @@
 //! Consumers that are killed or stopped in the middle of their work.
 
-use std::time::Duration;
-
 use anyhow::Result;
 use testenv::consumer::{Message, Value};
 
@@ -42,9 +40,7 @@ pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Loop) -> Re
 pub(super) async fn a_kill_before_parking_loses_nothing(subject: Loop) -> Result<()> {
     let env = TestEnv::new().await?;
     let consumer = subject.start(&env).await?;
-    env.send_unparkable().await?;
-    // Gives the loop time to see its copy returned.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    consumer.send_unparkable(&env).await?;
     drop(consumer);
     assert_eq!(env.queue.left().await?, 1);
     Ok(())

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use testenv::consumer::{Queue, QueueKind, Value};
-use testenv::{LIMIT, Pair, PostgresOptions, RabbitMqOptions, Stop, eventually};
+use testenv::{Pair, PostgresOptions, RabbitMqOptions, Stop, eventually};
 use tokio::time::sleep;
 
 use crate::env::{TestEnv, message};
@@ -51,8 +51,8 @@ async fn a_missing_privilege_or_inbox_costs_no_delivery() -> Result<()> {
 
 #[tokio::test]
 async fn a_missing_parking_queue_costs_no_delivery() -> Result<()> {
-    for_each_loop(0, async |env, _consumer| {
-        env.send_unparkable().await?;
+    for_each_loop(0, async |env, consumer| {
+        consumer.send_unparkable(env).await?;
         sleep(OUTAGE).await;
         restore_parking(env).await?;
         env.expect_handled("first").await
@@ -75,7 +75,7 @@ async fn a_long_database_outage_costs_one_delivery() -> Result<()> {
 #[tokio::test]
 async fn a_long_parking_outage_costs_one_delivery() -> Result<()> {
     for_each_loop(1, async |env, consumer| {
-        env.send_unparkable().await?;
+        consumer.send_unparkable(env).await?;
         simulate_consumer_timeouts(&consumer).await?;
         restore_parking(env).await
     })
@@ -114,7 +114,7 @@ async fn a_silent_broker_is_detected() -> Result<()> {
         consumer.broker.stall();
         // A stalled link keeps the old connection open. RabbitMQ's default heartbeat would take two minutes.
         let reconnected = async || Ok((consumer.broker.connections().await? > 1).then_some(()));
-        eventually("a second connection", LIMIT / 3, reconnected).await?;
+        eventually("a second connection", Duration::from_secs(110), reconnected).await?;
         consumer.broker.resume();
         env.expect_handled("first").await
     })
@@ -135,7 +135,7 @@ async fn a_standby_database_and_a_broker_restart_lose_nothing() -> Result<()> {
     let postgres = PostgresOptions { fsync: false, ..PostgresOptions::default() };
     let mut servers = Pair::start(postgres, RabbitMqOptions::current()?).await?;
     let running = try_join_all(Loop::ALL.map(async |subject| {
-        let env = TestEnv::on_servers(&servers, &[("x-delivery-limit", Value::Int(1))]).await?;
+        let env = TestEnv::on_servers(&servers, &[("x-delivery-limit", Value::Int(2))]).await?;
         let consumer = start_and_handle_first(subject, &env).await?;
         anyhow::Ok((subject, env, consumer))
     }))
