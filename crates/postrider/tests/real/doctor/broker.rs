@@ -165,7 +165,9 @@ mod extended {
         doctor.define("{url}", broker.url("user", PASSWORD, ""));
         doctor.define("\"QUEUE\"", format!("{:?}", doctor.env.name()));
         doctor.define(" PASSWORD", format!(" {PASSWORD}"));
-        for case in &CASES {
+        // From 4.1 on, a broker with a `frame_max` below 8192 accepts no connection at all.
+        let small_frames = broker.ctl().eval(r#"rabbit_misc:version() < "4.1"."#).await?.trim() == "true";
+        for case in CASES.iter().filter(|case| small_frames || case.number != "PR-071") {
             doctor.check_case(case).await?;
         }
         certificates_and_clocks(&mut doctor, &broker).await?;
