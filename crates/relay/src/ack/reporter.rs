@@ -330,6 +330,16 @@ mod tests {
     }
 
     #[test]
+    fn a_position_is_reported_only_once() {
+        let mut reporter = AckReporter::new(SECOND);
+        for (now, events, expected) in [(START, 1, report(10)), (SECOND, 2, None)] {
+            let id = check(&mut reporter, now, progress(10, events));
+            reporter.on_check(now, id, CheckOutcome::Sound);
+            assert_eq!(reporter.poll(now, progress(10, events), false), expected);
+        }
+    }
+
+    #[test]
     fn a_drain_does_not_wait_for_the_interval() {
         let mut reporter = AckReporter::new(SECOND);
         let id = check(&mut reporter, START, Progress::default());
