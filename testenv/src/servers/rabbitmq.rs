@@ -243,6 +243,12 @@ impl RabbitMq {
                 self.node = None;
                 bail!("rabbitmq-server ended with {status}");
             }
+            // The TLS listener starts after the plain one.
+            if let Some(tls_port) = self.tls_port()
+                && TcpStream::connect(("127.0.0.1", tls_port)).await.is_err()
+            {
+                return Ok(None);
+            }
             Ok(accepts_amqp(port).await.then_some(()))
         });
         let answers = answers.await;
