@@ -87,7 +87,7 @@ mod extended {
                  [{{signing_keys, #{{<<"k">> => {{map, element(2, jose_jwk:to_map(Key))}}}}}}]),
                Token = jose_jwt:sign(Key, #{{<<"alg">> => <<"HS256">>, <<"kid">> => <<"k">>}},
                  #{{<<"sub">> => <<"relay">>, <<"aud">> => <<"mq">>, <<"exp">> => os:system_time(second) + {seconds},
-                   <<"scope">> => <<"mq.configure:*/* mq.write:*/*">>}}),
+                   <<"scope">> => <<"mq.configure:*/* mq.write:*/*/*">>}}),
                ok = file:write_file("{}", element(2, jose_jws:compact(Token)))."#,
             file.display()
         );
