@@ -28,12 +28,12 @@ declare
     schemas jsonb := '{}';
 begin
     if current_setting('server_version_num')::integer >= 150000 then
-        select jsonb_object_agg(n.pnnspid, jsonb_build_array('member', n.oid, n.xmin, n.cmin)) into schemas
+        select jsonb_object_agg(n.pnnspid, jsonb_build_array('member', n.oid, n.xmin)) into schemas
         from pg_publication_namespace n join pg_publication p on p.oid = n.pnpubid where p.pubname = publication;
     end if;
     return (
         with recursive pub as (
-            select p.*, jsonb_build_array('publication', p.oid, p.xmin, p.cmin) as link
+            select p.*, jsonb_build_array('publication', p.oid, p.xmin) as link
             from pg_publication p where p.pubname = publication),
         roots as (
             select distinct on (1) coalesce(named.oid, (
@@ -49,7 +49,7 @@ begin
             select root, root, 0, '[]'::jsonb from roots
             union all
             select a.root, i.inhparent, a.depth + 1,
-                a.links || jsonb_build_array(jsonb_build_array('member', i.inhrelid, i.xmin, i.cmin))
+                a.links || jsonb_build_array(jsonb_build_array('member', i.inhrelid, i.xmin))
             from ancestors a join pg_inherits i on i.inhrelid = a.relation
             where (select relispartition from pg_class where oid = a.relation)),
         memberships as (
@@ -57,13 +57,13 @@ begin
             from ancestors a, pub, lateral (
                 select 1, '[]'::jsonb, false where pub.puballtables
                 union all
-                select 2, jsonb_build_array(jsonb_build_array('member', r.oid, r.xmin, r.cmin)),
+                select 2, jsonb_build_array(jsonb_build_array('member', r.oid, r.xmin)),
                     coalesce(to_jsonb(r) ->> 'prqual', to_jsonb(r) ->> 'prattrs') is not null
                 from pg_publication_rel r where r.prpubid = pub.oid and r.prrelid = a.relation
                 union all
                 -- SET SCHEMA replaces the table's dependency on its schema.
                 select 3, jsonb_build_array(schemas -> d.refobjid::text,
-                    jsonb_build_array('member', d.objid, d.xmin, d.cmin)), false
+                    jsonb_build_array('member', d.objid, d.xmin)), false
                 from pg_depend d where d.classid = 'pg_class'::regclass and d.objid = a.relation
                     and d.refclassid = 'pg_namespace'::regclass and schemas ? d.refobjid::text
                 order by 1 limit 1) m (preference, links, narrowed)
@@ -80,7 +80,7 @@ begin
                 select from ancestors a join roots o on o.root = a.relation where a.root = r.root and a.depth > 0)
             union all
             select t.root, t.name, i.inhrelid,
-                t.links || jsonb_build_array(jsonb_build_array('partition', i.inhrelid, i.xmin, i.cmin)), t.problem
+                t.links || jsonb_build_array(jsonb_build_array('partition', i.inhrelid, i.xmin)), t.problem
             from tree t join pg_inherits i on i.inhparent = t.relation and not i.inhdetachpending
             where (select relispartition from pg_class where oid = i.inhrelid))
         select coalesce(jsonb_object_agg(t.relation, jsonb_strip_nulls(jsonb_build_object(
@@ -100,7 +100,7 @@ create or replace function postrider.table_history(relation oid,
 language sql stable set search_path = pg_catalog, pg_temp as $$
     select postrider.full_xid(a.xmin),
         postrider.full_xid(coalesce(t.xmin, case when c.relfilenode = c.oid then a.xmin else c.xmin end)),
-        coalesce(t.cmin, a.cmin)::text::bigint
+        case when coalesce(t.xmax, a.xmax) = '0' then coalesce(t.cmin, a.cmin)::text::bigint else 0 end
     from pg_class c join pg_attribute a on a.attrelid = c.oid and a.attnum = -1
     left join pg_attribute t on t.attrelid = c.reltoastrelid and t.attnum = -1
     where c.oid = relation
@@ -112,11 +112,17 @@ language plpgsql
 set search_path = pg_catalog, pg_temp set row_security = off set synchronize_seqscans = off as $$
 declare
     linked bigint := postrider.full_xid((link ->> 2)::xid);
-    command bigint := link ->> 3;
+    command bigint;
     history record := postrider.table_history(relation);
     original boolean := pg_relation_filenode(relation) = relation;
     empty boolean;
 begin
+    -- Find the command that created the link. A rolled-back change overwrites cmin; then assume the last command.
+    select coalesce(max(l.cmin::text::bigint), 4294967295) into command from (
+        select xmin, xmax, cmin from pg_inherits where inhrelid = (link ->> 1)::oid and link ->> 0 = 'partition'
+        union all select xmin, xmax, cmin from pg_publication_rel where oid = (link ->> 1)::oid
+        union all select xmin, xmax, cmin from pg_type where oid = (link ->> 1)::oid) l
+    where l.xmin = (link ->> 2)::xid and l.xmax = '0';
     -- A rewrite or an UPDATE gives rows a new xmin, which hides when they were inserted.
     if history.stored > greatest(linked, history.created) then
         return false;
@@ -194,7 +200,7 @@ begin
         return cause;
     elsif cause = 'table_replaced' then
         -- The relay has read this table since it got the outbox's name, which also renamed its row type.
-        select jsonb_build_array('name', t.oid, t.xmin, t.cmin) into named
+        select jsonb_build_array('name', t.oid, t.xmin) into named
         from pg_class c join pg_type t on t.oid = c.reltype where c.oid = (observed ->> 'root')::oid;
         if not exists (select from jsonb_each(recorded) e where e.value -> 'links' -> 0 = links -> 0)
             or exists (select from jsonb_path_query(observed, publication_links) l
@@ -267,6 +273,7 @@ declare
     former jsonb := '[]';
     gaps jsonb;
     new_gaps jsonb := '[]';
+    departed jsonb := '[]';
 begin
     select coalesce(publication_name, (select pubname::text from pg_publication where oid = publication_oid::oid), publication)
             as publication,
@@ -295,19 +302,33 @@ begin
             select coalesce(jsonb_object_agg(key, value), '{}') || observed into updated from jsonb_each(recorded)
             where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root');
         end if;
-        -- A table or partition that leaves the outbox takes its share of a gap of all tables with it.
-        select new_gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', e.key::bigint, 'table', e.value -> 'table')), '[]')
-        into new_gaps from jsonb_each(recorded) e, jsonb_array_elements(gaps) g
-        where not updated ? e.key and not g ? 'relation' and exists (select from pg_class where oid = e.key::oid);
+        -- The slot may still hold events of a table or partition that has left the outbox.
+        select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'table', value -> 'table',
+            'until', pg_current_wal_insert_lsn(), 'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)), '[]')
+        into departed from jsonb_each(recorded)
+        where not updated ? key or (value ->> 'root' = key and updated -> key ->> 'root' <> key);
+        -- It may also have been unpublished before it was replaced or detached.
+        with roots as materialized (
+            select key, value -> 'links' is distinct from
+                postrider.observe_coverage(relay.publication, array[key::oid::regclass::text], null) -> key -> 'links' as changed
+            from jsonb_each(recorded) where departed <> '[]' and value ->> 'root' = key and value ->> 'table' = any (tables)
+                and exists (select from pg_class where oid = key::oid))
+        select new_gaps || coalesce(jsonb_agg(jsonb_build_object('relation', e.key::bigint, 'table', e.value -> 'table',
+            'cause', 'publication_changed', 'from', relay.checkpoint)), '[]')
+        into new_gaps from jsonb_each(recorded) e join roots on roots.key = e.value ->> 'root'
+        where roots.changed and not updated ? e.key;
+    end if;
+    -- A gap of all tables includes those that have left the outbox since it began.
+    if gaps <> '[]' then
+        select new_gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', f -> 'oid', 'table', f -> 'table')), '[]')
+        into new_gaps from jsonb_array_elements(gaps) g,
+            jsonb_array_elements(departed || case when g ? 'at' then '[]' else former end) f
+        where not g ? 'relation' and g -> 'from' <= f -> 'xid' and exists (select from pg_class where oid = (f ->> 'oid')::oid);
     end if;
     if mode <> 'read' and (updated is distinct from recorded or gaps @? '$[*] ? (!exists(@.at))') then
-        -- The slot may still hold events of a table that has left the outbox.
-        select coalesce(jsonb_agg(f), '[]') into former from (
-            select f from jsonb_array_elements(former) f where not exists (select from pg_replication_slots s
-                where s.slot_name = check_coverage.slot_name and s.restart_lsn > (f ->> 'until')::pg_lsn)
-            union all
-            select jsonb_build_object('oid', key::bigint, 'table', value -> 'table', 'until', pg_current_wal_insert_lsn())
-            from jsonb_each(recorded) where value ->> 'root' = key and updated -> key ->> 'root' is distinct from key) kept;
+        select coalesce(jsonb_agg(f), '[]') || departed into former from jsonb_array_elements(former) f
+        where (f ->> 'xid')::bigint >= relay.checkpoint or not exists (select from pg_replication_slots s
+            where s.slot_name = check_coverage.slot_name and s.restart_lsn > (f ->> 'until')::pg_lsn);
         -- This assigns the transaction ID that ends the new gaps, so it must come after the observation.
         update postrider.relay r set coverage = r.coverage
         where r.slot = slot_name and r.coverage is not distinct from relay.coverage;

@@ -62,6 +62,24 @@ async fn rows_stay_in_their_gap_through_later_changes() -> Result<()> {
 }
 
 #[tokio::test]
+async fn unsent_rows_of_a_replaced_table_are_recovered() -> Result<()> {
+    for (publish, slot_is_lost) in [("set table n", false), ("add table n", true)] {
+        let env = with_outbox("replaced table", PLAIN).await?;
+        env.execute(&format!("create table n (like o including all); alter publication p {publish}")).await?;
+        let id = env.write_event_into("o").await?;
+        env.execute("alter table o rename to old; alter table n rename to o").await?;
+        expect(&env.admin, "init", 0).await?;
+        if slot_is_lost {
+            expect(&env.admin, "slot drop --yes", 0).await?;
+        }
+        expect(&env.admin, "recover", 0).await?;
+        assert_eq!(env.next_message().await?.message_id(), id);
+        assert_eq!(env.gap_causes().await?, "");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn recover_waits_for_a_transaction_that_inserted_during_the_gap() -> Result<()> {
     let env = with_outbox("open writer", PLAIN).await?;
     let writer = env.sql().await?;

@@ -113,6 +113,7 @@ async fn routine_work_and_safe_migrations_are_no_gap() -> Result<()> {
         (PLAIN, "CREATE | PUBLISH n | SWAP | INSERT"),
         (PARTITIONED, "create table n partition of o default; LOAD | drop table first"),
         (PARTITIONED, "CREATE; ATTACH | LOAD | alter table o detach partition first concurrently"),
+        (PARTITIONED, "INSERT | begin; CREATE; drop table first; alter publication p drop table o; rollback"),
         (PARTITIONED, "CREATE | ATTACH | LOAD"),
     ] {
         let env = with_outbox("no gap", setup).await?;
