@@ -17,6 +17,8 @@ use tokio::time::sleep;
 const REQUIREMENTS: &str = include_str!("requirements.txt");
 const MEMBERS: usize = 3;
 const CONFIG_FILE: &str = "patroni.yml";
+/// A killed primary needs crash recovery, `pg_rewind` and several restarts to rejoin.
+const REJOIN_LIMIT: Duration = Duration::from_secs(600);
 /// The polling interval that determines how precisely a promotion is timed.
 const PROMOTION_POLL: Duration = Duration::from_millis(20);
 
@@ -52,6 +54,8 @@ impl Patroni {
         let members =
             (0..MEMBERS).map(|index| Member::create(index, bin, &etcd_ports[0])).collect::<Result<_>>()?;
         let python = languages::python()?;
+        // Patroni imports itself again for each server start, and its user cannot write the bytecode cache.
+        testenv::process::run(Command::new(&python).args(["-m", "compileall", "-q"]).arg(&packages))?;
         let mut cluster = Self {
             members,
             _etcd: etcd,
@@ -110,7 +114,7 @@ impl Patroni {
         // The state must last longer than Patroni's loop. Patroni may still restart a standby to copy the slot,
         // and it rejects a switchover until the candidate has reported its state.
         let mut healthy_seconds = 0;
-        eventually("two streaming standbys with a copy of the slot", LIMIT, async || {
+        eventually("two streaming standbys with a copy of the slot", REJOIN_LIMIT, async || {
             sleep(Duration::from_secs(1)).await;
             let (mut slot_counts, mut standbys) = (Vec::new(), 0);
             for member in &self.members {
