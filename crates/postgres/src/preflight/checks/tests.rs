@@ -291,7 +291,7 @@ fn a_replaced_slot_is_detected() {
         slot(inspection).decoded_txns = Some(4);
     });
     assert_problem(Reason::SlotElsewhere, &[ADOPT], |inspection| {
-        inspection.system_identifier = "8".to_owned()
+        inspection.system_identifier = "8".to_owned();
     });
     assert_problem(Reason::SlotElsewhere, &[ADOPT], |inspection| {
         inspection.timeline = Some(2);
