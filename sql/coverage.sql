@@ -123,6 +123,10 @@ begin
         union all select xmin, xmax, cmin from pg_publication_rel where oid = (link ->> 1)::oid
         union all select xmin, xmax, cmin from pg_type where oid = (link ->> 1)::oid) l
     where l.xmin = (link ->> 2)::xid and l.xmax = '0';
+    -- Command numbers are not in the WAL, so they are all 0 after a crash or a promotion.
+    if history.created = linked and history.stored_command = 0 then
+        command := 4294967295;
+    end if;
     -- A rewrite or an UPDATE gives rows a new xmin, which hides when they were inserted.
     if history.stored > greatest(linked, history.created) then
         return false;
