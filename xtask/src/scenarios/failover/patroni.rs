@@ -133,7 +133,14 @@ impl Patroni {
     pub(super) async fn switch_over(&self) -> Result<Instant> {
         let old = self.primary().await?;
         let arguments = ["switchover", "--force", "--candidate", &self.members[(old + 1) % MEMBERS].name];
-        Ok(tokio::try_join!(self.wait_promotion(old), self.patronictl(&arguments))?.0)
+        let request = eventually("Patroni to accept the switchover", LIMIT, async || {
+            match self.patronictl(&arguments).await {
+                // Patroni rejects a candidate that takes over two seconds to respond, as on a busy machine.
+                Err(error) if error.to_string().contains("no good candidates") => Ok(None),
+                result => result.map(Some),
+            }
+        });
+        Ok(tokio::try_join!(self.wait_promotion(old), request)?.0)
     }
 
     /// Kills the primary and its Patroni, and returns the time of the promotion after the leader lock expires.
