@@ -17,7 +17,12 @@ impl Admin {
             // The version does not show a new table that takes a missing name.
             let all_exist = inspection.tables.iter().all(|table| table.exists);
             let version = inspection.coverage_version.as_deref().filter(|_| all_exist);
-            inspection.coverage = self.cached_coverage(target, version).await?;
+            let coverage = self.cached_coverage(target, version).await?;
+            // The problem may have appeared between the two queries, and the catalog is needed to explain it.
+            if coverage.as_ref().is_some_and(|coverage| coverage.check().is_err()) {
+                inspection = self.inspect_catalog(target).await?;
+            }
+            inspection.coverage = coverage;
         }
         Ok(inspection)
     }
