@@ -5,6 +5,7 @@
 //! another window, so a rejected event cannot be overtaken.
 
 mod aggregates;
+mod bottleneck;
 mod close_code;
 mod event;
 mod exchanges;

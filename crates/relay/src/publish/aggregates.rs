@@ -153,6 +153,11 @@ impl Aggregates {
         self.entries[id.0].queue.front_mut().expect("an aggregate with nothing in flight has a head")
     }
 
+    /// The number of the aggregate's events that are not in flight.
+    pub(super) fn queue_len(&self, id: AggregateId) -> usize {
+        self.entries[id.0].queue.len()
+    }
+
     pub(super) fn key(&self, id: AggregateId) -> Option<&AggregateKey> {
         self.entries[id.0].key.as_ref()
     }

@@ -59,6 +59,13 @@ impl Windows {
         self.in_flight.values().flat_map(|window| &window.items).flatten().map(|(id, event)| (*id, event))
     }
 
+    /// The aggregate of each event in flight that has neither failed nor stalled.
+    pub(super) fn flowing_aggregates(&self) -> impl Iterator<Item = AggregateId> {
+        let flowing =
+            self.in_flight.values().filter(|window| !window.detached && window.class == SendClass::New);
+        flowing.flat_map(|window| &window.items).flatten().map(|(id, _)| *id)
+    }
+
     /// Drops the events of all windows. Their lanes stay busy.
     pub(super) fn discard_session(&mut self) {
         for window in self.in_flight.values_mut() {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Relay;
 use crate::ack::Watermark;
 use crate::context::{Context, Now};
+use crate::message::aggregate_key::AggregateKey;
 use crate::publish::Broker;
 use crate::telemetry::{Counters, HoldCause};
 
@@ -56,6 +57,13 @@ pub struct Snapshot {
 }
 
 impl Relay {
+    /// The aggregate that limits throughput, if there is one, and the number of its events that wait in memory.
+    /// An aggregate that waits for a retry or for the broker does not count. Call this after [`Self::poll`] has
+    /// returned `None`. It visits each unconfirmed event once.
+    pub fn limiting_aggregate(&self) -> Option<(&AggregateKey, usize)> {
+        self.scheduler.limiting_aggregate(&self.cx)
+    }
+
     /// Returns the current status.
     pub fn snapshot(&self, now: Now) -> Snapshot {
         let Context { acks, buffer, telemetry, .. } = &self.cx;
