@@ -1,4 +1,4 @@
-//! A seeded scenario that mixes DDL, publication changes, relay restarts, `prune` and `recover` under load.
+//! A seeded scenario that mixes DDL, capture changes, relay restarts, `prune` and `recover` under load.
 //!
 //! These faults can hide events from the stream, so order and duplicates are not checked. At every check, each
 //! event that the slot has passed must be delivered, quarantined, or still in a table inside a reported gap.
@@ -7,10 +7,9 @@ use std::collections::HashSet;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use tokio_postgres::types::PgLsn;
 
 use crate::consumer::Consumer;
-use crate::oracle::Slot;
+use crate::oracle::{Slot, polled_slots};
 use crate::relay::Relay;
 use crate::writer::{Load, Writer};
 use crate::{LIMIT, Sql, TestEnv, eventually};
@@ -22,6 +21,8 @@ enum Step {
     Sql(&'static [&'static str]),
     /// The same, but skipped unless the outbox is partitioned.
     PartitionSql(&'static [&'static str]),
+    /// A change that stops capture for polling. Events are written before `init` restores it.
+    BreakCapture(&'static str),
     StopRelay,
     KillRelay,
     ReplaceSlot,
@@ -62,6 +63,27 @@ const STEPS: [Step; 17] = [
     Step::Recover,
 ];
 
+/// The steps that replace those on the publication and the slot when the relay polls.
+const POLLING_STEPS: [Step; 4] = [
+    Step::BreakCapture("alter table postrider.outbox disable trigger user"),
+    Step::BreakCapture("do $$ begin execute (select format('drop trigger %I on postrider.outbox', tgname)
+         from pg_trigger where tgrelid = 'postrider.outbox'::regclass); end $$"),
+    Step::BreakCapture("alter table postrider.outbox rename to old_{n};
+         create table postrider.outbox (like postrider.old_{n} including defaults)"),
+    Step::BreakCapture("alter table postrider.outbox rename to old_{n};
+         create table postrider.outbox (like postrider.old_{n} including defaults) partition by list (aggregate_type);
+         create table postrider.orders_{n} partition of postrider.outbox for values in ('order')"),
+];
+
+impl Step {
+    fn needs_wal(self) -> bool {
+        match self {
+            Self::Sql(transactions) => transactions.iter().any(|sql| sql.contains("{p}")),
+            other => matches!(other, Self::ReplaceSlot),
+        }
+    }
+}
+
 struct Scenario<'a> {
     env: &'a TestEnv,
     sql: Sql,
@@ -85,6 +107,10 @@ pub async fn run(env: &TestEnv, seed: u64, rounds: usize) -> Result<usize> {
     scenario.relay.wait_ready(LIMIT).await?;
     let mut random = fastrand::Rng::with_seed(seed);
     let mut steps = STEPS.repeat(rounds);
+    if !polled_slots(&scenario.sql).await?.is_empty() {
+        steps.retain(|step| !step.needs_wal());
+        steps.extend(POLLING_STEPS.repeat(rounds));
+    }
     random.shuffle(&mut steps);
     for (number, step) in steps.into_iter().enumerate() {
         let mut result = scenario.apply(step, number).await;
@@ -121,6 +147,11 @@ impl Scenario<'_> {
                     self.writer.wait_events(5, LIMIT).await?;
                 }
             }
+            Step::BreakCapture(sql) => {
+                self.sql.batch_execute(&sql.replace("{n}", &number.to_string())).await?;
+                self.writer.wait_events(5, LIMIT).await?;
+                admin.expect(&["init"]).await?;
+            }
             Step::StopRelay => self.stop_relay().await?,
             Step::KillRelay if self.relay.is_running()? => self.relay.kill().await?,
             Step::KillRelay => {}
@@ -149,7 +180,7 @@ impl Scenario<'_> {
     /// Lets the slot pass all events committed so far, and accounts for each of them. Returns their number.
     async fn check(&mut self) -> Result<usize> {
         let committed = self.ids("select id::text from shop.ledger").await?;
-        let end: PgLsn = self.sql.query_one("select pg_current_wal_flush_lsn()", &[]).await?.get(0);
+        let end = Slot::end(&self.sql, self.env.name()).await?;
         eventually("the slot to pass all events", LIMIT, async || {
             // The relay exits when it finds the outbox unpublished. Restart it, as a service manager would.
             if !self.relay.is_running()? {

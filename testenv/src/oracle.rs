@@ -6,6 +6,7 @@
 mod commits;
 mod content;
 mod order;
+mod poller;
 mod position;
 mod quarantine;
 mod slot;
@@ -20,6 +21,7 @@ use crate::delivery::Delivery;
 
 pub use crate::compat::oracle::*;
 pub use commits::{Commit, Commits};
+pub(crate) use poller::polled_slots;
 pub use quarantine::{Quarantine, QuarantineRow, State};
 pub use slot::Slot;
 pub use truth::{Event, Truth, WalBounds};
@@ -46,7 +48,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
     let mut floor = DuplicateFloor { faults, seen: 0, persisted: None };
     let mut first_copies: HashMap<&str, &Delivery> = HashMap::new();
     let mut order = order::Order::default();
-    let mut positions = position::Positions::default();
+    let mut positions = position::Positions::new(truth.polled);
     for (index, delivery) in deliveries.iter().enumerate() {
         floor.advance(index);
         if let Some(persisted) = delivery.mark() {

@@ -5,10 +5,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::consumer::{Consumer, Queue, QueueKind};
-use crate::oracle::{Slot, Truth, Verdict, judge};
+use crate::oracle::{Slot, Truth, Verdict, judge, polled_slots};
 use crate::relay::Program;
 use crate::servers::postgres::sql::Sql;
 use crate::servers::scope::Scope;
+use crate::source::Source;
 use crate::writer::{Backlog, Load, Writer, create_shop};
 
 const ROLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sql/roles.sql");
@@ -30,11 +31,16 @@ pub struct TestEnv {
 }
 
 impl TestEnv {
-    /// Runs `postrider init` and creates the roles, the writer's tables and a quorum queue.
+    /// Calls [`Self::with_source`] with [`Source::selected`].
     pub async fn new(scope: Scope, binary: impl AsRef<Path>) -> Result<Self> {
+        Self::with_source(scope, binary, Source::selected()).await
+    }
+
+    /// Runs `postrider init` and creates the roles, the writer's tables and a quorum queue.
+    pub async fn with_source(scope: Scope, binary: impl AsRef<Path>, source: Source) -> Result<Self> {
         let queue = Queue::bound(&scope.amqp_url(), scope.name(), QueueKind::Quorum, scope.name()).await?;
         let env = Self::without_objects(scope, binary, queue);
-        env.admin.expect(&["init"]).await?;
+        env.admin.expect(source.init_arguments()).await?;
         env.grant().await?;
         let sql = env.sql().await?;
         create_shop(&sql).await?;
@@ -62,7 +68,9 @@ impl TestEnv {
         lock.batch_execute("select pg_advisory_lock(7205)").await.context("wait to create roles")?;
         let sql = self.sql().await?;
         sql.batch_execute(&roles).await.context("run sql/roles.sql")?;
-        let password = format!("alter role {RELAY_ROLE} password '{RELAY_PASSWORD}'");
+        // A polling test on the same server may have created the role without this attribute.
+        let replication = if polled_slots(&sql).await?.is_empty() { "replication" } else { "" };
+        let password = format!("alter role {RELAY_ROLE} {replication} password '{RELAY_PASSWORD}'");
         sql.batch_execute(&password).await.context("set the relay's password")
     }
 
@@ -97,7 +105,7 @@ impl TestEnv {
         Truth::of_ledger(&sql).await
     }
 
-    /// Reads the state of the replication slot.
+    /// Reads the state of the replication slot, or of the poller.
     pub async fn slot(&self) -> Result<Slot> {
         let sql = self.sql().await?;
         Slot::read(&sql, self.name()).await?.context("find the relay's slot")

@@ -1,4 +1,7 @@
 //! Reads commit LSNs from a second replication slot, independently of the relay.
+//!
+//! With polling, a trigger records the numbers of captured rows instead, and the highest number of each
+//! transaction serves as its commit LSN.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +9,15 @@ use anyhow::{Context as _, Result, bail};
 use tokio_postgres::Client;
 use tokio_postgres::types::PgLsn;
 
+use super::poller::polled_slots;
 use super::truth::Event;
+
+const RECORD_NUMBERS: &str = "
+    create schema oracle;
+    create table oracle.numbers (seq bigint, xid xid8 default pg_current_xact_id());
+    create function oracle.record() returns trigger language plpgsql security definer
+        as 'begin insert into oracle.numbers values (new.seq); return null; end';
+    create trigger oracle after insert on postrider.captured for each row execute function oracle.record()";
 
 /// The commit record of one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +40,9 @@ impl Commits {
     /// Creates the slot for [`Self::read`]. Call it after creating the publication and before the first
     /// event. The slot retains WAL until it is dropped.
     pub async fn watch(sql: &Client, slot: &str) -> Result<()> {
+        if !polled_slots(sql).await?.is_empty() {
+            return sql.batch_execute(RECORD_NUMBERS).await.context("create the oracle's trigger");
+        }
         sql.execute("select pg_create_logical_replication_slot($1::text, 'pgoutput')", &[&slot])
             .await
             .with_context(|| format!("create the oracle's slot {slot}"))?;
@@ -38,6 +52,15 @@ impl Commits {
     /// Reads every commit since [`Self::watch`] (pgoutput's message `C`: PostgreSQL manual, "Logical Replication
     /// Message Formats").
     pub async fn read(sql: &Client, slot: &str, publication: &str) -> Result<Self> {
+        if !polled_slots(sql).await?.is_empty() {
+            let query = "select xid::xid::text::oid, '0/0'::pg_lsn + max(seq), '0/1'::pg_lsn + max(seq)
+                           from oracle.numbers group by numbers.xid";
+            let rows = sql.query(query, &[]).await.context("read the recorded numbers")?;
+            return Ok(rows
+                .iter()
+                .map(|row| Commit { xid: row.get(0), commit_lsn: row.get(1), end_lsn: row.get(2) })
+                .collect());
+        }
         let rows = sql
             .query(
                 "select xid::text, data

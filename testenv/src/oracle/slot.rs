@@ -8,19 +8,20 @@ use tokio_postgres::Client;
 use tokio_postgres::types::PgLsn;
 
 use super::commits::{Commit, Commits};
+use super::poller::polled_slots;
 use super::truth::Truth;
 use super::verdict::Violation;
 use crate::delivery::Delivery;
 use crate::eventually;
 
-/// One row of `pg_replication_slots`.
+/// One row of `pg_replication_slots`, or the equivalent values from `postrider.poller`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
     /// Everything before it is acknowledged.
     pub confirmed_flush_lsn: PgLsn,
     /// The oldest WAL it still needs.
     pub restart_lsn: Option<PgLsn>,
-    /// The walsender that reads it.
+    /// The walsender that reads it. With polling, a hash of the holder of an unexpired lease.
     pub active_pid: Option<i32>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: Option<String>,
@@ -29,14 +30,15 @@ pub struct Slot {
 impl Slot {
     /// Reads the slot; `None` if there is none of that name.
     pub async fn read(sql: &Client, name: &str) -> Result<Option<Self>> {
-        let row = sql
-            .query_opt(
-                "select confirmed_flush_lsn, restart_lsn, active_pid, wal_status
-                   from pg_replication_slots where slot_name = $1",
-                &[&name],
-            )
-            .await
-            .with_context(|| format!("read slot {name}"))?;
+        let query = if polled_slots(sql).await?.iter().any(|slot| slot == name) {
+            "select '0/0'::pg_lsn + confirmed, null::pg_lsn,
+                    case when lease_until > clock_timestamp() then hashtext(holder::text) end, null::text
+               from postrider.poller where slot = $1"
+        } else {
+            "select confirmed_flush_lsn, restart_lsn, active_pid, wal_status
+               from pg_replication_slots where slot_name = $1"
+        };
+        let row = sql.query_opt(query, &[&name]).await.with_context(|| format!("read slot {name}"))?;
         let Some(row) = row else { return Ok(None) };
         Ok(Some(Self {
             confirmed_flush_lsn: row
@@ -46,6 +48,25 @@ impl Slot {
             active_pid: row.get(2),
             wal_status: row.get(3),
         }))
+    }
+
+    /// The position that the slot reaches when everything committed so far is acknowledged.
+    pub async fn end(sql: &Client, name: &str) -> Result<PgLsn> {
+        let row = if polled_slots(sql).await?.iter().any(|slot| slot == name) {
+            let query = "select '0/0'::pg_lsn + greatest(
+                                confirmed, (select max(seq) + 1 from postrider.captured where slot = $1))
+                           from postrider.poller where slot = $1";
+            sql.query_one(query, &[&name]).await
+        } else {
+            sql.query_one("select pg_current_wal_flush_lsn()", &[]).await
+        };
+        Ok(row.with_context(|| format!("read the end position for slot {name}"))?.get(0))
+    }
+
+    /// Waits until everything committed so far is acknowledged.
+    pub async fn wait_caught_up(sql: &Client, name: &str, limit: Duration) -> Result<Self> {
+        let end = Self::end(sql, name).await?;
+        Self::wait(sql, name, &format!("at {end}"), limit, |slot| slot.confirmed_flush_lsn >= end).await
     }
 
     /// Waits until the slot satisfies `condition`, and returns it.

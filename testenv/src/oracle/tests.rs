@@ -337,3 +337,14 @@ fn the_report_lists_examples() {
     assert!(text.contains("lost                          4"), "{text}");
     assert!(text.contains("order/7 #1 (a1): committed, never delivered"), "{text}");
 }
+
+#[test]
+fn polled_positions_must_be_unique_and_rise_within_an_aggregate() {
+    for (numbers, expected) in [([2, 3, 5, 6, 1], ""), ([2, 3, 5, 6, 3], "A:b1"), ([2, 5, 3, 6, 1], "A:a3")] {
+        let mut deliveries = deliveries(&ALL);
+        for (delivery, number) in deliveries.iter_mut().zip(numbers) {
+            position(delivery, &format!("0/{number}/0"));
+        }
+        assert_eq!(summarize(&judge(&truth().polled(), &deliveries, &[])), expected);
+    }
+}

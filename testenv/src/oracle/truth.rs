@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio_postgres::Client;
 use tokio_postgres::types::PgLsn;
 
+use super::poller::polled_slots;
 use super::quarantine::{Quarantine, QuarantineRow, State};
 use crate::delivery::Delivery;
 
@@ -15,6 +16,7 @@ pub struct Truth {
     events: HashMap<String, Event>,
     quarantine_row: HashMap<String, QuarantineRow>,
     attempted: u64,
+    pub(super) polled: bool,
 }
 
 /// One committed event, as the ledger or the outbox has it.
@@ -62,7 +64,7 @@ impl Truth {
             )
             .await
             .context("read the ledger")?;
-        let mut truth = Self::default();
+        let mut truth = Self { polled: !polled_slots(sql).await?.is_empty(), ..Self::default() };
         for row in rows {
             let xid: u64 = row.get::<_, &str>(5).parse().context("read a transaction id")?;
             let place = WalBounds {
@@ -120,6 +122,13 @@ impl Truth {
         let named = |row: &QuarantineRow| Some((row.message_id.clone()?, row.clone()));
         self.quarantine_row = quarantine.rows().iter().filter_map(named).collect();
         self
+    }
+
+    /// Declares that some events were polled, so that their positions are not WAL positions.
+    /// [`Self::of_ledger`] does this itself while the database uses polling.
+    #[must_use]
+    pub fn polled(self) -> Self {
+        Self { polled: true, ..self }
     }
 
     /// Removes the events in `deliveries`, leaving those that have yet to arrive.

@@ -13,6 +13,7 @@ use super::Relay;
 use crate::process::guard::Guard;
 use crate::process::log::Log;
 use crate::process::seed;
+use crate::source::Source;
 
 const PREFIX: &str = "POSTRIDER_";
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
@@ -105,7 +106,7 @@ impl Program {
         Ok(output.stdout)
     }
 
-    /// Builds the command without starting it.
+    /// Builds the command without starting it. An `init` that names no source gets [`Source::selected`].
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.path);
         for (name, _) in std::env::vars_os() {
@@ -114,6 +115,11 @@ impl Program {
             }
         }
         command.envs(&self.environment).args(&self.arguments).args(arguments);
+        if arguments.first() == Some(&"init")
+            && !arguments.iter().any(|flag| ["--source", "--inbox"].contains(flag))
+        {
+            command.args(&Source::selected().init_arguments()[1..]);
+        }
         command
     }
 }

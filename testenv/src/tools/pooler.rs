@@ -24,7 +24,7 @@ impl Pooler {
         let settings = format!(
             "[databases]\n* = host=127.0.0.1 port={server_port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
              listen_port = {}\nunix_socket_dir =\nauth_type = trust\nauth_file = {}\npool_mode = transaction\n\
-             ignore_startup_parameters = {ignored}\n",
+             server_round_robin = 1\nignore_startup_parameters = {ignored}\n",
             port.number(),
             users.display()
         );

@@ -12,10 +12,11 @@ mod fixture;
 mod inject;
 mod quarantine;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use testenv::Source;
 use testenv::oracle::judge;
 use testenv::writer::{Load, Writer};
 use tokio::time::sleep;
@@ -37,6 +38,12 @@ pub(crate) struct Arguments {
     /// Transactions per second
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rate: u32,
+    /// Where the relay reads events from: `wal` or `polling`
+    #[arg(long, default_value_t)]
+    source: Source,
+    /// Test this `postrider` binary instead of building one
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
     /// Install missing packages without asking
     #[arg(long)]
     yes: bool,
@@ -44,16 +51,24 @@ pub(crate) struct Arguments {
 
 pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
     crate::install::servers(arguments.yes)?;
-    let binary = crate::workspace::build_relay(root)?;
+    let binary = match &arguments.binary {
+        Some(path) => path.canonicalize().with_context(|| format!("find {}", path.display()))?,
+        None => crate::workspace::build_relay(root)?,
+    };
+    let source = arguments.source;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
-    println!("chaos: seed {seed}, {} minutes of faults", arguments.minutes);
-    let mut fixture = Fixture::new(&binary).await?;
+    println!("chaos: source {source}, seed {seed}, {} minutes of faults", arguments.minutes);
+    let mut fixture = Fixture::new(&binary, source).await?;
     let result = run_faults(&mut fixture, seed, &arguments).await;
     if let Err(error) = result {
         let logs = fixture.save_logs(seed)?;
-        bail!("{error:#}\nreplay it with --seed {seed}; the logs are in {}", logs.display());
+        bail!(
+            "{error:#}\nreplay it with --source {source} --seed {seed}; the logs are in {}",
+            logs.display()
+        );
     }
-    let env = testenv::TestEnv::new(fixture.pair.scope("maintenance").await?, &binary).await?;
+    let env =
+        testenv::TestEnv::with_source(fixture.pair.scope("maintenance").await?, &binary, source).await?;
     let rounds = usize::try_from(arguments.minutes.div_ceil(10))?;
     let events = testenv::maintenance::run(&env, seed, rounds).await?;
     println!("migrations, pruning and recovery: {rounds} rounds, all {events} events delivered");

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::source::Source;
 use crate::tls::Certificates;
 
-/// Server options. The defaults are `fsync = on` and `wal_level = logical`.
+/// Server options. The defaults are `fsync = on` and the `wal_level` of [`Source::selected`].
 #[derive(Clone, Debug)]
 pub struct PostgresOptions {
     /// The directory of the server's programs. `None` uses [`crate::Versions::selected`].
@@ -28,7 +29,7 @@ impl Default for PostgresOptions {
         Self {
             bin: None,
             fsync: true,
-            wal_level: "logical",
+            wal_level: Source::selected().wal_level(),
             wal_sender_timeout_ms: None,
             max_slot_wal_keep_size_mb: None,
             tls: Tls::Off,
@@ -49,6 +50,11 @@ pub enum Tls {
 }
 
 impl PostgresOptions {
+    /// Default options with the `wal_level` of `source`.
+    pub fn for_source(source: Source) -> Self {
+        Self { wal_level: source.wal_level(), ..Self::default() }
+    }
+
     /// Default options for a specific major version. Blocks if that version has to be installed.
     pub fn version(major: u32) -> anyhow::Result<Self> {
         Ok(Self { bin: Some(crate::install::versions::postgres(major)?), ..Self::default() })

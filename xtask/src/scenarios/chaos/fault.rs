@@ -125,7 +125,7 @@ impl Kind {
             Self::PostgresRestartsAtOnce => "Postgres restarts (immediate)",
             Self::PostgresKilled => "Postgres killed",
             Self::PostgresCrashes => "a process of Postgres killed",
-            Self::WalsenderTerminated => "walsender terminated",
+            Self::WalsenderTerminated => "walsender or polling backend terminated",
             Self::PostgresLinkCut => "link to Postgres cut",
             Self::PostgresLinkCutInFrame => "link to Postgres cut inside a frame",
             Self::PostgresLinkSilent => "link to Postgres silent",

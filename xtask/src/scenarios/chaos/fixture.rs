@@ -7,9 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::{Consumer, Delivery};
 use testenv::oracle::Slot;
 use testenv::relay::{Program, Relay};
-use testenv::{Link, Pair, PostgresOptions, Protocol, RabbitMqOptions, TestEnv, eventually};
+use testenv::{Link, Pair, PostgresOptions, Protocol, RabbitMqOptions, Source, TestEnv, eventually};
 use tokio::time::sleep;
-use tokio_postgres::types::PgLsn;
 
 use super::fault::Inner;
 
@@ -18,6 +17,7 @@ pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) struct Fixture {
     pub(super) env: TestEnv,
+    pub(super) source: Source,
     pub(super) postgres_link: Link,
     pub(super) broker_link: Link,
     program: Program,
@@ -32,9 +32,9 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    pub(super) async fn new(binary: &Path) -> Result<Self> {
-        let pair = Pair::start(PostgresOptions::default(), RabbitMqOptions::default()).await?;
-        let env = TestEnv::new(pair.scope("chaos").await?, binary).await?;
+    pub(super) async fn new(binary: &Path, source: Source) -> Result<Self> {
+        let pair = Pair::start(PostgresOptions::for_source(source), RabbitMqOptions::default()).await?;
+        let env = TestEnv::with_source(pair.scope("chaos").await?, binary, source).await?;
         pair.rabbitmq.remember_queues().await?;
         let postgres_link = Link::start(pair.postgres.port(), Protocol::Postgres)?;
         let broker_link = Link::start(pair.rabbitmq.port(), Protocol::Amqp)?;
@@ -50,9 +50,12 @@ impl Fixture {
             .set("rabbitmq.confirm_timeout_ms", "4000")
             .set("retry.max_ms", "1000")
             .set("retry.attempts", "5");
+        let program =
+            if source == Source::Polling { program.set("polling.lease_ms", "4000") } else { program };
         let (relays, deliveries, consumer) = (Vec::new(), Vec::new(), None);
         Ok(Self {
             env,
+            source,
             postgres_link,
             broker_link,
             program,
@@ -91,20 +94,22 @@ impl Fixture {
 
     /// Starts a standby, kills the active relay and waits for the takeover.
     pub(super) async fn fail_over(&mut self) -> Result<()> {
-        let first = self.wait_walsender("read by the first relay", |_| true).await?;
+        // The lease of an earlier relay may still be running.
+        self.relay().wait_ready(LIMIT).await?;
+        let first = self.wait_reader("read by the first relay", |_| true).await?;
         self.start()?;
         self.relay().wait_reason("standby", LIMIT).await?;
         let at = self.relays.len() - 2;
         self.peak_bytes = self.peak_bytes.max(self.relays[at].usage()?.peak_rss_bytes);
         self.relays[at].kill().await?;
-        self.wait_walsender("read by the second relay", |pid| pid != first).await.map(drop)
+        self.wait_reader("read by the second relay", |pid| pid != first).await.map(drop)
     }
 
-    async fn wait_walsender(&self, what: &str, wanted: impl Fn(i32) -> bool) -> Result<i32> {
+    async fn wait_reader(&self, what: &str, wanted: impl Fn(i32) -> bool) -> Result<i32> {
         let sql = self.env.sql().await?;
         let is_read = |slot: &Slot| slot.active_pid.is_some_and(&wanted);
         let slot = Slot::wait(&sql, self.env.name(), what, LIMIT, is_read).await?;
-        slot.active_pid.context("find the slot's walsender")
+        slot.active_pid.context("find the slot's reader")
     }
 
     /// Applies `inner` and restarts the relay without waiting for it to become ready.
@@ -175,10 +180,10 @@ impl Fixture {
         Ok(std::mem::take(&mut self.deliveries))
     }
 
-    /// Waits until the slot has reached the current end of the WAL.
+    /// Waits until everything committed so far is acknowledged.
     pub(super) async fn wait_caught_up(&mut self, limit: Duration) -> Result<()> {
         let sql = self.env.sql().await?;
-        let end: PgLsn = sql.query_one("select pg_current_wal_flush_lsn()", &[]).await?.get(0);
+        let end = Slot::end(&sql, self.env.name()).await?;
         let mut position = None;
         let followed = eventually(format!("the slot to reach {end}"), limit, async || {
             self.ensure_running()?;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use testenv::{ArmedCut, Direction, Frame, Link, Stop};
+use testenv::{ArmedCut, Direction, Frame, Link, Source, Stop};
 
 use super::fault::{Fault, Kind};
 use super::fixture::Fixture;
@@ -23,8 +23,6 @@ const BROKER_FRAMES: [(Direction, FramePredicate); 3] = [
     (Direction::ToServer, |frame| frame.is_method(60, 40)),
     (Direction::ToClient, |frame| frame.is_method(60, 80)),
 ];
-const POSTGRES_FRAMES: [FramePredicate; 3] =
-    [|frame| frame.is_wal(b'I'), |frame| frame.is_wal(b'C'), |frame| frame.is_wal(b'B')];
 
 /// Injects `fault`, then makes the repairs that an operator would make.
 pub(super) async fn inject(fixture: &mut Fixture, number: usize, fault: &Fault) -> Result<()> {
@@ -129,11 +127,20 @@ async fn break_queue(fixture: &mut Fixture, fault: &Fault) -> Result<()> {
 
 async fn break_postgres(fixture: &mut Fixture, fault: &Fault) -> Result<()> {
     match fault.kind {
+        Kind::WalsenderTerminated if fixture.source == Source::Polling => {
+            let terminate =
+                "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'postrider_relay'";
+            Ok(fixture.env.sql().await?.batch_execute(terminate).await?)
+        }
         Kind::WalsenderTerminated => fixture.pair.postgres.terminate_walsenders().await.map(drop),
         Kind::PostgresLinkCut => fixture.postgres_link.cut().await.map(drop),
         Kind::PostgresLinkCutInFrame => {
-            fire(fixture.postgres_link.cut_inside_frame(Direction::ToClient, POSTGRES_FRAMES[fault.variant]))
-                .await;
+            fire(
+                fixture
+                    .postgres_link
+                    .cut_inside_frame(Direction::ToClient, fixture.source.event_frames()[fault.variant]),
+            )
+            .await;
             Ok(())
         }
         _ => {
@@ -194,6 +201,8 @@ async fn break_relay(fixture: &mut Fixture, kind: Kind) -> Result<()> {
         }
         _ => {
             fixture.mark().await?;
+            // A relay on hold becomes ready only after a successful retry.
+            quarantine::retry(&fixture.env).await?;
             fixture.fail_over().await
         }
     }
