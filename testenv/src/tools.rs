@@ -2,6 +2,7 @@
 
 pub mod browser;
 pub mod debezium;
+pub mod etcd;
 pub(crate) mod exporter;
 pub mod pooler;
 pub mod prometheus;

@@ -136,7 +136,7 @@ async fn readyz(State(app): State<AppState>, Query(query): Query<ReadyQuery>) ->
 }
 
 async fn metrics(State(app): State<AppState>) -> Response {
-    let page = app.metrics.render(&app.health_state.read());
+    let page = app.metrics.render(&app.health_state.read(), app.health_state.source());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page).into_response()
 }
 

@@ -19,10 +19,11 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// Each minute in the rules is replaced with this many seconds.
 const MINUTE_S: u64 = 2;
 /// Thresholds that would take too long or too much disk space to reach, with their replacements.
-const THRESHOLDS: [(&str, &str); 3] = [
-    ("postrider_oldest_unconfirmed_seconds) > 300", "postrider_oldest_unconfirmed_seconds) > 10"),
-    ("postrider_canary_age_seconds) > 180", "postrider_canary_age_seconds) > 8"),
-    ("postrider_slot_retained_bytes) > 10737418240", "postrider_slot_retained_bytes) > 50331648"),
+const THRESHOLDS: [(&str, &str); 4] = [
+    ("postrider_oldest_pending_seconds > 300", "postrider_oldest_pending_seconds > 10"),
+    ("postrider_oldest_unconfirmed_seconds > 300", "postrider_oldest_unconfirmed_seconds > 10"),
+    ("postrider_canary_age_seconds > 180", "postrider_canary_age_seconds > 8"),
+    ("postrider_slot_retained_bytes > 10737418240", "postrider_slot_retained_bytes > 50331648"),
 ];
 
 /// A running Prometheus and the ports that it scrapes.

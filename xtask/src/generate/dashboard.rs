@@ -64,6 +64,13 @@ const ROWS: &[(&str, &[Panel])] = &[
         ],
     ),
     (
+        "Polling",
+        &[
+            Panel("Pending events", Unit::Number, &["postrider_pending_events"]),
+            Panel("Age of the oldest pending event", Unit::Seconds, &["postrider_oldest_pending_seconds"]),
+        ],
+    ),
+    (
         "Relay and broker",
         &[
             Panel("Publish-to-confirm latency", Unit::Seconds, &["postrider_publish_seconds"]),
@@ -138,8 +145,14 @@ fn dashboard(root: &Path) -> Result<Value> {
             grid.add(panels.len(), |id, place| panel::json(id, &place, title, *unit, &shown));
         }
     }
-    let placed: Vec<&str> =
-        ROWS.iter().flat_map(|(_, panels)| *panels).flat_map(|Panel(.., names)| *names).copied().collect();
+    // Every relay panel shows the label of `postrider_info`.
+    let placed: Vec<&str> = ROWS
+        .iter()
+        .flat_map(|(_, panels)| *panels)
+        .flat_map(|Panel(.., names)| *names)
+        .copied()
+        .chain(["postrider_info"])
+        .collect();
     let rest: Vec<_> = metrics.iter().filter(|metric| !placed.contains(&&*metric.name)).collect();
     if !rest.is_empty() {
         grid.row("More");
@@ -162,20 +175,28 @@ fn dashboard(root: &Path) -> Result<Value> {
         "timezone": "browser",
         "annotations": {"list": []},
         "links": [],
-        "templating": {"list": [
-            {
-                "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
-                "hide": 0, "multi": false, "includeAll": false, "refresh": 1, "regex": "", "options": [],
-            },
-            {
-                "name": "slot", "label": "Slot", "type": "query", "datasource": panel::source(),
-                "query": {"query": "label_values(postrider_ready, slot)", "refId": "slot"},
-                "hide": 0, "multi": true, "includeAll": true, "allValue": ".*", "refresh": 2, "sort": 1, "regex": "",
-                "options": [], "current": {"text": "All", "value": "$__all"},
-            },
-        ]},
+        "templating": {"list": variables()},
         "panels": grid.panels,
     }))
+}
+
+/// The data source, and a filter for each label that identifies a deployment.
+fn variables() -> Vec<Value> {
+    let source = json!({
+        "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
+        "hide": 0, "multi": false, "includeAll": false, "refresh": 1, "regex": "", "options": [],
+    });
+    let filters = panel::DEPLOYMENT.map(|name| {
+        let metric = if name == "database" { "postrider_info" } else { "postrider_ready" };
+        let label = name[..1].to_uppercase() + &name[1..];
+        json!({
+            "name": name, "label": label, "type": "query", "datasource": panel::source(),
+            "query": {"query": format!("label_values({metric}, {name})"), "refId": name},
+            "hide": 0, "multi": true, "includeAll": true, "allValue": ".*", "refresh": 2, "sort": 1, "regex": "",
+            "options": [], "current": {"text": "All", "value": "$__all"},
+        })
+    });
+    [source].into_iter().chain(filters).collect()
 }
 
 /// Lays out panels from left to right and top to bottom.

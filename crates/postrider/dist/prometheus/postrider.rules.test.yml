@@ -49,7 +49,7 @@ tests:
           - exp_labels: {severity: critical, slot: s}
             exp_annotations:
               summary: "No relay runs for slot s"
-              description: "A relay ran within the last day, but none is running now. Events are not delivered and WAL accumulates. Start a relay."
+              description: "A relay ran within the last day, but none is running now. Undelivered events accumulate in PostgreSQL. Start a relay."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderabsent
       - {alertname: PostriderNotProgressing, eval_time: 20m, exp_alerts: []}
       - {alertname: PostriderStandbyMissing, eval_time: 20m, exp_alerts: []}
@@ -112,7 +112,7 @@ tests:
           - exp_labels: {severity: critical, slot: s}
             exp_annotations:
               summary: "PostgreSQL sends nothing on slot s"
-              description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots."
+              description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots or, with polling, an unfinished commit."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstreamstalled
 
   - name: a relay recovers at startup
@@ -293,3 +293,151 @@ tests:
               description: "Some events may not have been sent. Run postrider recover before their rows are deleted."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridergap
       - {alertname: PostriderGap, eval_time: 15m, exp_alerts: []}
+
+  - name: a healthy deployment hides no other with the same job and slot name
+    interval: 1m
+    input_series:
+      - {series: 'postrider_info{slot="s", instance="a", database="healthy"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="a", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_info{slot="s", instance="b", database="healthy"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="b", reason="standby"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="b", reason="ready"}', values: "0x30"}
+      - {series: 'postrider_info{slot="s", instance="c", database="dead"}', values: "1x10 stale"}
+      - {series: 'postrider_ready{slot="s", instance="c", reason="ready"}', values: "1x10 stale"}
+      - {series: 'postrider_info{slot="s", instance="d", database="offline"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="d", reason="broker"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="d", reason="ready"}', values: "0x30"}
+      - {series: 'postrider_info{slot="s", instance="e", database="blocked"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="e", reason="blocked"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="e", reason="ready"}', values: "0x30"}
+      - {series: 'postrider_info{slot="s", instance="f", database="stalled"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="f", reason="stalled"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="f", reason="ready"}', values: "0x30"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="s", instance="a"}', values: "1x30"}
+      - {series: 'postrider_info{slot="s", instance="g", database="alone"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="g", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="g", reason="standby"}', values: "0x30"}
+      - {series: 'postrider_info{slot="s", instance="h", database="alone"}', values: "1x13 stale"}
+      - {series: 'postrider_ready{slot="s", instance="h", reason="standby"}', values: "1x13 stale"}
+    promql_expr_test:
+      - expr: group without (alertstate, severity, slot, status, reason) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="PostriderAbsent", database="dead"}', value: 1}
+          - {labels: '{alertname="PostriderNotProgressing", database="offline"}', value: 1}
+          - {labels: '{alertname="PostriderBlocked", database="blocked"}', value: 1}
+          - {labels: '{alertname="PostriderStreamStalled", database="stalled"}', value: 1}
+          - {labels: '{alertname="PostriderStandbyMissing", database="alone"}', value: 1}
+    alert_rule_test:
+      - alertname: PostriderNotProgressing
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: critical, slot: s, database: offline}
+            exp_annotations:
+              summary: "No events are delivered from slot s in offline"
+              description: "No relay of this slot is ready. Their reasons: broker."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridernotprogressing
+
+  - name: target labels separate deployments with the same database address
+    interval: 1m
+    input_series:
+      - {series: 'postrider_info{slot="s", instance="a", database="db"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="a", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_info{slot="s", cluster="other", instance="a", database="db"}', values: "1x10 stale"}
+      - {series: 'postrider_ready{slot="s", cluster="other", instance="a", reason="ready"}', values: "1x10 stale"}
+      - {series: 'postrider_info{slot="s", namespace="other", instance="a", database="db"}', values: "1x10 stale"}
+      - {series: 'postrider_ready{slot="s", namespace="other", instance="a", reason="ready"}', values: "1x10 stale"}
+      - {series: 'postrider_info{slot="s", job="other", instance="a", database="db"}', values: "1x10 stale"}
+      - {series: 'postrider_ready{slot="s", job="other", instance="a", reason="ready"}', values: "1x10 stale"}
+    promql_expr_test:
+      - expr: group without (alertstate, severity, slot, status, reason) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="PostriderAbsent", database="db", cluster="other"}', value: 1}
+          - {labels: '{alertname="PostriderAbsent", database="db", namespace="other"}', value: 1}
+          - {labels: '{alertname="PostriderAbsent", database="db", job="other"}', value: 1}
+
+  - name: threshold alerts name the database, even after the relay that counted has stopped
+    interval: 1m
+    input_series:
+      - {series: 'postrider_info{slot="s", instance="a", database="healthy"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="a", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_info{slot="s", instance="b", database="db"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="b", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_gaps{slot="s", instance="b"}', values: "1x30"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="s", instance="b"}', values: "400x30"}
+      - {series: 'postrider_canary_age_seconds{slot="s", instance="b"}', values: "400x30"}
+      - {series: 'postrider_slot_retained_bytes{slot="s", instance="b"}', values: "20000000000x30"}
+      - {series: 'postrider_slot_safe_bytes{slot="s", instance="b"}', values: "1x30"}
+      - {series: 'postrider_slot_wal_status{slot="s", instance="b", status="extended"}', values: "1x30"}
+      - {series: 'postrider_recoveries_total{slot="s", instance="b"}', values: "0x20 1x10"}
+      - {series: 'postrider_info{slot="s", instance="c", database="db"}', values: "1x20 stale"}
+      - {series: 'postrider_events_quarantined_total{slot="s", instance="c", reason="unrouted"}', values: "0x18 1 1 stale"}
+    promql_expr_test:
+      - expr: group without (alertstate, severity, slot, status, reason) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="PostriderGap", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderEventsLate", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderCanarySilent", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderSlotRetainsWal", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderSlotNearlyLost", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderSlotNotReserved", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderRecovered", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderQuarantineGrows", database="db"}', value: 1}
+
+  - name: an upgrade that replaces the pod, and a changed postgres.url, raise nothing
+    interval: 1m
+    input_series:
+      - {series: 'postrider_ready{slot="s", instance="old", reason="ready"}', values: "1x5 stale"}
+      - {series: 'postrider_ready{slot="s", instance="new", reason="ready"}', values: "_x6 1x24"}
+      - {series: 'postrider_info{slot="s", instance="new", database="before"}', values: "_x6 1x4 stale"}
+      - {series: 'postrider_info{slot="s", instance="new", database="after"}', values: "_x10 1x20"}
+    promql_expr_test:
+      - expr: group without (alertstate, severity, slot, status, reason) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+
+  - name: two deployments cannot be told apart
+    interval: 1m
+    input_series:
+      - {series: 'postrider_info{slot="s", instance="a", database="localhost/shop"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="a", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_info{slot="s", instance="b", database="localhost/shop"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="b", reason="ready"}', values: "1x30"}
+    alert_rule_test:
+      - alertname: PostriderDeploymentAmbiguous
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s, database: localhost/shop}
+            exp_annotations:
+              summary: "2 deployments report as slot s in localhost/shop"
+              description: "More than one relay with these labels is active, so one can hide the failure of another. Give their scrape targets different database labels."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderdeploymentambiguous
+
+  - name: one polling relay falls behind, and neither raises a slot alert
+    interval: 1m
+    input_series:
+      - {series: 'postrider_info{slot="s", instance="a", database="healthy"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="a", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_oldest_pending_seconds{slot="s", instance="a"}', values: "0.1x30"}
+      - {series: 'postrider_info{slot="s", instance="b", database="db"}', values: "1x30"}
+      - {series: 'postrider_ready{slot="s", instance="b", reason="ready"}', values: "1x30"}
+      - {series: 'postrider_oldest_pending_seconds{slot="s", instance="b"}', values: "0+60x30"}
+      - {series: 'postrider_slot_retained_bytes{slot="s", instance="b"}', values: "0x30"}
+      - {series: 'postrider_slot_safe_bytes{slot="s", instance="b"}', values: "_x20 +Inf +Inf +Inf +Inf +Inf +Inf"}
+      - {series: 'postrider_slot_wal_status{slot="s", instance="b", status="lost"}', values: "0x30"}
+    promql_expr_test:
+      - expr: group without (alertstate, severity, slot, status, reason) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="PostriderPollingBehind", database="db"}', value: 1}
+    alert_rule_test:
+      - alertname: PostriderPollingBehind
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s, database: db}
+            exp_annotations:
+              summary: "Polling for slot s in db is 25m 0s behind"
+              description: "Events accumulate in postrider.captured. Run postrider status to see what the relay is waiting for."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpollingbehind

@@ -2,161 +2,237 @@
 #
 # runbook_url points to the manual that the Debian package installs. If you host it elsewhere, replace the part before
 # the #. Adjust the thresholds to your workload.
+#
+# A deployment is identified by cluster, namespace, job, database and slot. Labels that are not set do no harm.
 # Tests: promtool test rules postrider.rules.test.yml
 
 groups:
   - name: postrider
     rules:
+      # One series for each relay, with its database. The second term keeps the recent counter increases of a relay
+      # that has stopped. The third covers releases without this metric.
+      - record: relay:postrider_info:group
+        expr: |
+          topk by (cluster, namespace, job, instance, slot) (1,
+            postrider_info
+              or on (cluster, namespace, job, instance, slot) last_over_time(postrider_info[15m])
+              or on (cluster, namespace, job, instance, slot)
+                group by (cluster, namespace, job, instance, slot, database) ({__name__=~"postrider.+", slot!=""})
+          )
+
+      - record: relay:postrider_ready:joined
+        expr: postrider_ready * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+
+      # The first "unless" ignores a relay whose postgres.url has changed. The last ignores the history of relays
+      # that had no database label before an upgrade.
       - alert: PostriderAbsent
         expr: |
-          max by (slot) (max_over_time(postrider_ready{reason="ready"}[1d]))
-            unless on (slot) postrider_ready{reason="ready"}
+          max by (cluster, namespace, job, database, slot) (
+            max_over_time(relay:postrider_ready:joined{reason="ready"}[1d]) unless ignoring (database) relay:postrider_ready:joined
+          )
+            unless on (cluster, namespace, job, database, slot) relay:postrider_ready:joined
+            unless group by (cluster, namespace, job, slot) (relay:postrider_ready:joined)
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "No relay runs for slot {{ $labels.slot }}"
-          description: "A relay ran within the last day, but none is running now. Events are not delivered and WAL accumulates. Start a relay."
+          summary: "No relay runs for slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
+          description: "A relay ran within the last day, but none is running now. Undelivered events accumulate in PostgreSQL. Start a relay."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderabsent
 
       - alert: PostriderNotProgressing
         expr: |
-          max by (slot) (postrider_ready{reason="ready"}) == 0
-            unless on (slot) postrider_ready{reason=~"blocked|held|stalled"} == 1
+          max by (cluster, namespace, job, database, slot) (relay:postrider_ready:joined{reason="ready"}) == 0
+            unless on (cluster, namespace, job, database, slot) relay:postrider_ready:joined{reason=~"blocked|held|stalled"} == 1
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "No events are delivered from slot {{ $labels.slot }}"
-          description: "No relay of this slot is ready. Their reasons:{{ range query (printf `postrider_ready{slot=%q} == 1` $labels.slot) | sortByLabel `reason` }} {{ .Labels.reason }}{{ end }}."
+          summary: "No events are delivered from slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
+          description: "No relay of this slot is ready. Their reasons:{{ range query (printf `relay:postrider_ready:joined{cluster=%q, namespace=%q, job=%q, database=%q, slot=%q} == 1` $labels.cluster $labels.namespace $labels.job $labels.database $labels.slot) | sortByLabel `reason` }} {{ .Labels.reason }}{{ end }}."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridernotprogressing
 
       - alert: PostriderBlocked
-        expr: max by (slot) (postrider_ready{reason="blocked"}) == 1
+        expr: max by (cluster, namespace, job, database, slot) (relay:postrider_ready:joined{reason="blocked"}) == 1
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: "RabbitMQ blocks publishing for slot {{ $labels.slot }}"
+          summary: "RabbitMQ blocks publishing for slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
           description: "The broker has blocked the connection because of a memory or disk alarm. Delivery resumes when the alarm clears."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderblocked
 
       - alert: PostriderHeld
-        expr: max by (slot) (postrider_ready{reason="held"}) == 1
+        expr: max by (cluster, namespace, job, database, slot) (relay:postrider_ready:joined{reason="held"}) == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "The relay of slot {{ $labels.slot }} has paused delivery"
+          summary: "The relay of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} has paused delivery"
           description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderheld
 
       - alert: PostriderStreamStalled
         expr: |
-          max by (slot) (postrider_ready{reason="stalled"}) == 1
-            unless on (slot) postrider_oldest_unconfirmed_seconds > 0
+          max by (cluster, namespace, job, database, slot) (
+            relay:postrider_ready:joined{reason="stalled"} == 1
+              unless on (cluster, namespace, job, instance, slot) postrider_oldest_unconfirmed_seconds > 0
+          )
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "PostgreSQL sends nothing on slot {{ $labels.slot }}"
-          description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots."
+          summary: "PostgreSQL sends nothing on slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
+          description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots or, with polling, an unfinished commit."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstreamstalled
 
       # The second term catches a recovery that finished before the first scrape.
       - alert: PostriderRecovered
         expr: |
-          max by (slot) (
-            increase(postrider_recoveries_total[15m]) > 0
-              or (postrider_recoveries_total > 0 unless postrider_recoveries_total offset 15m)
+          max by (cluster, namespace, job, database, slot) (
+            (increase(postrider_recoveries_total[15m]) > 0
+                or (postrider_recoveries_total > 0 unless postrider_recoveries_total offset 15m))
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
           )
         labels:
           severity: warning
         annotations:
-          summary: "The relay of slot {{ $labels.slot }} recovered events from the outbox"
+          summary: "The relay of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} recovered events from the outbox"
           description: "The slot was lost or had a gap. Events whose rows had already been deleted could not be recovered."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrecovered
 
       - alert: PostriderEventsLate
-        expr: max by (slot) (postrider_oldest_unconfirmed_seconds) > 300
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_oldest_unconfirmed_seconds > 300)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "An event of slot {{ $labels.slot }} has been waiting for {{ $value | humanizeDuration }}"
+          summary: "An event of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} has been waiting for {{ $value | humanizeDuration }}"
           description: "The broker has not confirmed the oldest outstanding event. Run postrider tail to see why it is retried."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridereventslate
 
+      - alert: PostriderPollingBehind
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_oldest_pending_seconds > 300)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Polling for slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} is {{ $value | humanizeDuration }} behind"
+          description: "Events accumulate in postrider.captured. Run postrider status to see what the relay is waiting for."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpollingbehind
+
       - alert: PostriderSlotRetainsWal
-        expr: max by (slot) (postrider_slot_retained_bytes) > 10737418240
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_slot_retained_bytes > 10737418240)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "Postgres keeps {{ $value | humanize1024 }}B of WAL for slot {{ $labels.slot }}"
+          summary: "Postgres keeps {{ $value | humanize1024 }}B of WAL for slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
           description: "The disk will fill up if this continues. Run postrider doctor to find out what holds the slot back."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotretainswal
 
       - alert: PostriderSlotNotReserved
-        expr: max by (slot, status) (postrider_slot_wal_status{status!="reserved"}) == 1
+        expr: |
+          max by (cluster, namespace, job, database, slot, status) (
+            (postrider_slot_wal_status{status!="reserved"} == 1)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
         for: 1m
         labels:
           severity: '{{ if eq $labels.status "extended" }}warning{{ else }}critical{{ end }}'
         annotations:
-          summary: "The WAL of slot {{ $labels.slot }} is {{ $labels.status }}"
+          summary: "The WAL of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} is {{ $labels.status }}"
           description: "{{ if eq $labels.status `extended` }}The slot keeps more than max_wal_size.{{ else }}The slot keeps more than max_slot_wal_keep_size allows: the next checkpoint may invalidate it.{{ end }}"
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnotreserved
 
       - alert: PostriderSlotNearlyLost
         expr: |
-          min by (slot) (
-            clamp_min(postrider_slot_safe_bytes / (postrider_slot_safe_bytes + postrider_slot_retained_bytes), 0)
-              < 0.25
+          min by (cluster, namespace, job, database, slot) (
+            (clamp_min(postrider_slot_safe_bytes / (postrider_slot_safe_bytes + postrider_slot_retained_bytes), 0) < 0.25)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
           )
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "Slot {{ $labels.slot }} is about to be invalidated"
+          summary: "Slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} is about to be invalidated"
           description: "Only {{ $value | humanizePercentage }} of max_slot_wal_keep_size is left. Restore delivery or raise the limit."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderslotnearlylost
 
       - alert: PostriderGap
-        expr: max by (slot) (postrider_gaps) > 0
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_gaps > 0)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
         labels:
           severity: critical
         annotations:
-          summary: "Slot {{ $labels.slot }} has a gap"
+          summary: "Slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} has a gap"
           description: "Some events may not have been sent. Run postrider recover before their rows are deleted."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridergap
 
       - alert: PostriderQuarantineGrows
-        expr: sum by (slot, reason) (increase(postrider_events_quarantined_total{reason!="follower"}[15m])) > 0
+        expr: |
+          sum by (cluster, namespace, job, database, slot, reason) (
+            (increase(postrider_events_quarantined_total{reason!="follower"}[15m]) > 0)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
         labels:
           severity: warning
         annotations:
-          summary: "Events of slot {{ $labels.slot }} are being quarantined: {{ $labels.reason }}"
+          summary: "Events of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} are being quarantined: {{ $labels.reason }}"
           description: "These events could not be delivered, and later events of their aggregates wait behind them. Fix the cause, then run postrider quarantine retry."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderquarantinegrows
 
       - alert: PostriderStandbyMissing
         expr: |
-          max by (slot) (postrider_ready{reason="standby"}) == 0
-            and on (slot) avg_over_time((max by (slot) (postrider_ready{reason="standby"}))[1d:1m]) > 0.5
+          max by (cluster, namespace, job, database, slot) (relay:postrider_ready:joined{reason="standby"}) == 0
+            and on (cluster, namespace, job, database, slot)
+              avg_over_time((max by (cluster, namespace, job, database, slot) (relay:postrider_ready:joined{reason="standby"}))[1d:1m]) > 0.5
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "No standby relay for slot {{ $labels.slot }}"
+          summary: "No standby relay for slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
           description: "A standby ran for most of the last day. If the active relay fails now, nothing takes over."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstandbymissing
 
+      - alert: PostriderDeploymentAmbiguous
+        expr: |
+          count by (cluster, namespace, job, database, slot) (
+            group by (cluster, namespace, job, database, slot, instance) (relay:postrider_ready:joined{reason="ready"} == 1)
+          ) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} deployments report as slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
+          description: "More than one relay with these labels is active, so one can hide the failure of another. Give their scrape targets different database labels."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderdeploymentambiguous
+
       - alert: PostriderCanarySilent
-        expr: max by (slot) (postrider_canary_age_seconds) > 180
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_canary_age_seconds > 180)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
         labels:
           severity: critical
         annotations:
-          summary: "No test event of slot {{ $labels.slot }} has arrived for {{ $value | humanizeDuration }}"
+          summary: "No test event of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} has arrived for {{ $value | humanizeDuration }}"
           description: "The canary's test events no longer reach its queue, so the path from PostgreSQL to consumers is interrupted. Run postrider doctor."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridercanarysilent
 
@@ -165,9 +241,9 @@ groups:
     rules:
       - alert: PostriderInboxDuplicates
         expr: |
-          sum by (consumer, queue) (increase(postrider_inbox_duplicates_total[15m])) > 20
-            and sum by (consumer, queue) (increase(postrider_inbox_duplicates_total[15m]))
-              > 0.1 * sum by (consumer, queue) (increase(postrider_inbox_handled_total[15m]))
+          sum by (cluster, namespace, job, consumer, queue) (increase(postrider_inbox_duplicates_total[15m])) > 20
+            and sum by (cluster, namespace, job, consumer, queue) (increase(postrider_inbox_duplicates_total[15m]))
+              > 0.1 * sum by (cluster, namespace, job, consumer, queue) (increase(postrider_inbox_handled_total[15m]))
         for: 5m
         labels:
           severity: warning
@@ -178,9 +254,9 @@ groups:
 
       - alert: PostriderInboxRetries
         expr: |
-          sum by (consumer, queue) (increase(postrider_inbox_retries_total[15m])) > 20
-            and sum by (consumer, queue) (increase(postrider_inbox_retries_total[15m]))
-              > 0.1 * sum by (consumer, queue) (increase(postrider_inbox_handled_total[15m]))
+          sum by (cluster, namespace, job, consumer, queue) (increase(postrider_inbox_retries_total[15m])) > 20
+            and sum by (cluster, namespace, job, consumer, queue) (increase(postrider_inbox_retries_total[15m]))
+              > 0.1 * sum by (cluster, namespace, job, consumer, queue) (increase(postrider_inbox_handled_total[15m]))
         for: 5m
         labels:
           severity: warning
@@ -191,7 +267,7 @@ groups:
 
       # For consumers in any language. inbox.queries.yml reads this metric from the consumer's database.
       - alert: PostriderInboxFailed
-        expr: max by (consumer) (postrider_inbox_open_messages{status="failed"}) > 0
+        expr: max by (cluster, namespace, job, consumer) (postrider_inbox_open_messages{status="failed"}) > 0
         for: 15m
         labels:
           severity: warning

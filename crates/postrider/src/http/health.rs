@@ -2,9 +2,11 @@
 //!
 //! Every iteration of the main loop records a heartbeat, so readers can detect that it hangs.
 
+pub(crate) mod history;
 mod rate;
 #[cfg(test)]
 pub(crate) mod sample;
+mod source;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +19,9 @@ use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
 
 use crate::http::events::Events;
+use crate::http::health::history::{History, Point};
 use crate::http::health::rate::Rate;
+pub(crate) use crate::http::health::source::{Pending, Source};
 
 /// The state of the relay at one moment.
 #[derive(Clone, Debug)]
@@ -34,10 +38,17 @@ pub(crate) struct Health {
 
 impl Health {
     /// Time since the oldest outstanding transaction committed; `None` while the relay is not streaming.
-    pub(crate) fn lag(&self) -> Option<Duration> {
+    pub(crate) fn lag(&self, source: Source) -> Option<Duration> {
         let relay = self.relay.as_ref()?;
         let streams = !matches!(self.ready, Err(NotReady::Starting | NotReady::Standby | NotReady::Postgres));
-        relay.lag.or_else(|| streams.then_some(Duration::ZERO))
+        // Pending events count even if they cannot be read yet.
+        let pending = source.pending().map(Pending::oldest);
+        relay.lag.max(pending).or_else(|| streams.then_some(Duration::ZERO))
+    }
+
+    /// The slot's figures, unless the relay polls and therefore has no replication slot.
+    pub(crate) fn wal(&self, source: Source) -> Option<&SlotFigures> {
+        self.slot.as_ref().filter(|_| source == Source::Wal)
     }
 }
 
@@ -171,7 +182,9 @@ pub(crate) struct HealthState {
     pub(crate) events: Arc<Events>,
     health: watch::Sender<Health>,
     peers: Mutex<Peers>,
+    source: Mutex<Source>,
     published: Mutex<Rate>,
+    history: Mutex<History>,
     started: Instant,
     /// The times of the last heartbeat and of the last change of readiness, in milliseconds after `started`.
     heartbeat_ms: AtomicU64,
@@ -187,7 +200,9 @@ impl HealthState {
             events: Arc::default(),
             health: watch::Sender::new(health),
             peers: Mutex::default(),
+            source: Mutex::default(),
             published: Mutex::default(),
+            history: Mutex::default(),
             started: Instant::now(),
             heartbeat_ms: AtomicU64::new(0),
             since_ms: AtomicU64::new(0),
@@ -200,6 +215,8 @@ impl HealthState {
         if let Some(relay) = &health.relay {
             let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
             published.count(self.started.elapsed(), relay.counters.published);
+            let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+            history.record(self.started.elapsed(), relay.counters.published, health.lag(self.source()));
         }
         let ready = health.ready;
         if self.health.send_replace(health).ready != ready {
@@ -223,6 +240,21 @@ impl HealthState {
 
     pub(crate) fn peers(&self) -> Peers {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Records the current source and, for polling, its backlog.
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the polling source calls it"))]
+    pub(crate) fn set_source(&self, source: Source) {
+        *self.source.lock().unwrap_or_else(PoisonError::into_inner) = source;
+    }
+
+    pub(crate) fn source(&self) -> Source {
+        *self.source.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Throughput and lag over the last minutes, oldest first.
+    pub(crate) fn history(&self) -> Vec<Point> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner).points.iter().copied().collect()
     }
 
     /// Events published per second, averaged over the last ten seconds.

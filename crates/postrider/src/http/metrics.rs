@@ -7,20 +7,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use metrics::{Counter, Gauge, Histogram, with_local_recorder};
+use metrics::{Counter, Gauge, Histogram, IntoLabels, with_local_recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use postrider_postgres::Server;
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{Delivered, Ignored, Reason};
 
-use crate::http::health::{Health, NotReady};
+use crate::http::health::{Health, NotReady, SlotFigures, Source};
 
 mod list;
 
 use list::{
     CANARY_AGE_SECONDS, CANARY_SECONDS, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD, IGNORED,
-    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, OLDEST_UNCONFIRMED_SECONDS, PUBLISH_SECONDS, PUBLISHED,
-    QUARANTINE_EVENTS, QUARANTINED, READY, RECOVERIES, RETRIED, SESSIONS, SLOT_LAG_BYTES,
-    SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, UNREPORTED_EVENTS, UNROUTED,
+    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, OLDEST_PENDING_SECONDS, OLDEST_UNCONFIRMED_SECONDS,
+    PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED, READY, RECOVERIES, RETRIED,
+    SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, UNREPORTED_EVENTS,
+    UNROUTED,
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
@@ -94,6 +96,14 @@ impl Metrics {
         metrics
     }
 
+    /// Names the database in `postrider_info`, by which alerts tell deployments with equal slot names apart.
+    ///
+    /// The name comes from the configuration, so that it is known while the database is unreachable.
+    pub(crate) fn set_database(&self, server: &Server) {
+        let labels = [("database", database_label(server))];
+        with_local_recorder(&self.recorder, || new_gauge(&INFO, &labels).set(1.0));
+    }
+
     /// Records the latencies of events that were confirmed together.
     pub(crate) fn delivered(&self, delivered: &Delivered) {
         let events = delivered.delivery.len();
@@ -146,12 +156,12 @@ impl Metrics {
     }
 
     /// Renders all metrics in the Prometheus text format, taking current values from `health`.
-    pub(crate) fn render(&self, health: &Health) -> String {
-        self.update(health);
+    pub(crate) fn render(&self, health: &Health, source: Source) -> String {
+        self.update(health, source);
         self.handle.render()
     }
 
-    fn update(&self, health: &Health) {
+    fn update(&self, health: &Health, source: Source) {
         for (reason, value) in ready(health) {
             self.set(&READY, &[("reason", reason)], value);
         }
@@ -182,21 +192,24 @@ impl Metrics {
             self.set(&QUARANTINE_EVENTS, &[], float(relay.quarantine_events));
         }
         if let Some(slot) = &health.slot {
-            let figures = [
-                (&GAPS, Some(float(slot.gaps))),
-                (&SLOT_LAG_BYTES, slot.lag_bytes().map(float)),
-                (&SLOT_RETAINED_BYTES, slot.retained_bytes().map(float)),
-                (&SLOT_SAFE_BYTES, Some(slot.safe_bytes.map_or(f64::INFINITY, signed_float))),
-            ];
-            for (metric, value) in figures {
-                if let Some(value) = value {
-                    self.set(metric, &[], value);
-                }
-            }
-            for status in WAL_STATUSES {
-                let current = slot.wal_status.as_deref() == Some(status);
-                self.set(&SLOT_WAL_STATUS, &[("status", status)], f64::from(u8::from(current)));
-            }
+            self.set(&GAPS, &[], float(slot.gaps));
+        }
+        self.update_wal(health.wal(source));
+        let pending = source.pending().unwrap_or_default();
+        self.set(&PENDING_EVENTS, &[], float(pending.events));
+        self.set(&OLDEST_PENDING_SECONDS, &[], pending.oldest().as_secs_f64());
+    }
+
+    /// Without a slot, as after a switch to polling, the gauges have values that raise no alert.
+    fn update_wal(&self, slot: Option<&SlotFigures>) {
+        self.set(&SLOT_LAG_BYTES, &[], slot.and_then(SlotFigures::lag_bytes).map_or(0.0, float));
+        self.set(&SLOT_RETAINED_BYTES, &[], slot.and_then(SlotFigures::retained_bytes).map_or(0.0, float));
+        // Zero would wrongly signal that the slot is about to be invalidated.
+        let safe = slot.and_then(|slot| slot.safe_bytes).map_or(f64::INFINITY, signed_float);
+        self.set(&SLOT_SAFE_BYTES, &[], safe);
+        for status in WAL_STATUSES {
+            let current = slot.and_then(|slot| slot.wal_status.as_deref()) == Some(status);
+            self.set(&SLOT_WAL_STATUS, &[("status", status)], f64::from(u8::from(current)));
         }
     }
 
@@ -232,11 +245,6 @@ impl Metrics {
         {
             self.set(metric, &[], 0.0);
         }
-        for status in WAL_STATUSES {
-            self.set(&SLOT_WAL_STATUS, &[("status", status)], 0.0);
-        }
-        // Zero would wrongly signal that the slot is about to be invalidated.
-        self.set(&SLOT_SAFE_BYTES, &[], f64::INFINITY);
     }
 
     fn total(&self, metric: &Metric, labels: &[(&'static str, &'static str)], total: u64) {
@@ -255,6 +263,15 @@ impl Metrics {
     fn set(&self, metric: &Metric, labels: &[(&'static str, &'static str)], value: f64) {
         with_local_recorder(&self.recorder, || new_gauge(metric, labels).set(value));
     }
+}
+
+/// Returns `host:port/database`. The relays of one deployment may differ in their role and the order of hosts.
+fn database_label(server: &Server) -> String {
+    let (url, database) = (server.redacted(), format!("/{}", server.database()));
+    let address = url.strip_prefix(&format!("postgres://{}@", server.user())).unwrap_or(&url);
+    let mut hosts: Vec<_> = address.strip_suffix(&database).unwrap_or(address).split(',').collect();
+    hosts.sort_unstable();
+    hosts.join(",") + &database
 }
 
 /// Each readiness state with its gauge value: 1 for the current state and 0 for the others.
@@ -280,7 +297,7 @@ fn new_counter(metric: &Metric, labels: &[(&'static str, &'static str)]) -> Coun
 }
 
 #[expect(clippy::disallowed_macros, reason = "this is the one file that makes series")]
-fn new_gauge(metric: &Metric, labels: &[(&'static str, &'static str)]) -> Gauge {
+fn new_gauge(metric: &Metric, labels: impl IntoLabels) -> Gauge {
     metrics::gauge!(metric.name, labels)
 }
 

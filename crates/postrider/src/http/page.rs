@@ -3,6 +3,7 @@
 //! The page is read-only and shows no payloads or secrets. It contains figures, recent log lines and the
 //! masked configuration.
 
+mod charts;
 mod icons;
 mod labels;
 mod markup;
@@ -17,7 +18,7 @@ use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 
 use crate::config::{self, Loaded};
-use crate::http::health::HealthState;
+use crate::http::health::{HealthState, Source};
 use crate::logs::recent::{Recent, unix_s};
 use icons::icon;
 use labels::Severity;
@@ -68,11 +69,13 @@ impl Page {
         let mut page = Markup::default();
         head(&mut page, health_state, &self.slot);
         page.tag("<header><p><b>Postrider</b> slot ").text(&self.slot);
+        page.tag(if health_state.source() == Source::Wal { "" } else { ", polling" });
         page.tag("</p><p class=\"at\">").tag("<time>").text(time(now)).tag("</time></p></header>");
         offline_banner(&mut page);
         page.tag("<main>");
         state(&mut page, health_state, now);
         figures(&mut page, health_state);
+        charts::charts(&mut page, &health_state.history(), health_state.uptime());
         page.tag("<div class=\"columns\"><div>");
         retries(&mut page, health_state);
         quarantine(&mut page, health_state, &self.slot);

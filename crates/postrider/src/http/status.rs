@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::http::health::{HealthState, NotReady, SlotFigures};
+use crate::http::health::{HealthState, NotReady, Pending, SlotFigures};
 
 /// The top-level object. For compatibility, keys may be added but not removed.
 #[derive(Debug, Serialize, Deserialize)]
@@ -14,6 +14,10 @@ pub(crate) struct Status {
     pub(crate) version: String,
     /// The name of the replication slot.
     pub(crate) slot: String,
+    /// `wal` or `polling`. Releases without polling omit it.
+    pub(crate) source: Option<String>,
+    /// The backlog of the polling source; null with the WAL source, or if it is unknown.
+    pub(crate) pending: Option<Pending>,
     /// Whether events are being delivered.
     pub(crate) ready: bool,
     /// The reason from `/readyz` if the relay is not ready.
@@ -152,7 +156,8 @@ impl Status {
         let peers = health_state.peers();
         let text = |lsn: Lsn| lsn.to_string();
         let relay = health.relay.as_ref();
-        let figures = health.slot.as_ref();
+        let source = health_state.source();
+        let figures = health.wal(source);
         let outstanding = relay.map(|relay| Outstanding {
             events: relay.in_flight_events,
             bytes: relay.in_flight_bytes,
@@ -167,6 +172,8 @@ impl Status {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             slot: slot.to_owned(),
+            source: Some(source.as_str().to_owned()),
+            pending: source.pending(),
             ready: health.ready.is_ok(),
             reason: health.ready.err().map(|reason| NotReady::as_str(reason).to_owned()),
             detail: health.detail.clone(),
@@ -192,8 +199,8 @@ impl Status {
                 retained: figures.and_then(SlotFigures::retained_bytes),
                 safe: figures.and_then(|slot| slot.safe_bytes),
             },
-            gaps: figures.map(|slot| slot.gaps),
-            lag_s: health.lag().map(|lag| lag.as_secs_f64()),
+            gaps: health.slot.as_ref().map(|slot| slot.gaps),
+            lag_s: health.lag(source).map(|lag| lag.as_secs_f64()),
             versions: Versions { postgres: peers.postgres, rabbitmq: peers.rabbitmq },
             events: relay.map_or_else(Events::default, |relay| Events {
                 published: relay.counters.published,

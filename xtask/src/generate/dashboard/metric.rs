@@ -18,9 +18,9 @@ pub(super) struct Metric {
 }
 
 impl Metric {
-    /// The label that identifies the source of a series.
-    pub(super) fn origin(&self) -> &'static str {
-        if self.name.starts_with("postrider_inbox_") { "consumer" } else { "slot" }
+    /// Whether the relay exports this metric, rather than a consumer.
+    pub(super) fn is_from_relay(&self) -> bool {
+        !self.name.starts_with("postrider_inbox_")
     }
 }
 

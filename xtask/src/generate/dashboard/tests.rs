@@ -39,18 +39,59 @@ mod extended {
         // promtool checks rule files, so wrap each query in a rule and substitute Grafana's variables.
         let mut rules = "groups:\n  - name: dashboard\n    rules:\n".to_owned();
         for (number, expression) in expressions.iter().enumerate() {
-            let filled = expression.replace("$__rate_interval", "1m").replace("$slot", ".*");
+            let filled = select_all(expression);
             writeln!(rules, "      - {{record: 'panel:{number}', expr: '{filled}'}}")
                 .expect("writing to a string succeeds");
         }
-        let path = std::env::temp_dir().join(format!("postrider-dashboard-{}.yml", std::process::id()));
-        std::fs::write(&path, rules).expect("write the rules");
-        let checked = Command::new("promtool").args(["check", "rules"]).arg(&path).output();
+        let printed = promtool("check", &rules);
+        assert!(printed.contains(&format!("{} rules found", expressions.len())), "{printed}");
+    }
+
+    #[test]
+    fn deployments_with_the_same_slot_name_are_shown_and_selected_separately() {
+        let expressions = expressions(&dashboard(&root()).expect("a dashboard"));
+        let query =
+            expressions.iter().find(|query| query.contains("postrider_slot_safe_bytes")).expect("a panel");
+        let mut input = Vec::new();
+        // An active relay and its standby, another deployment, and a release without `postrider_info`.
+        for (instance, database, value) in [(1, "eu", "5"), (2, "eu", "+Inf"), (3, "us", "7"), (4, "", "9")] {
+            let mut add = |name: &str, labels: &str, value: &str| {
+                let series = format!("postrider_{name}{{slot='s', instance='{instance}', {labels}}}");
+                input.push(json!({"series": series, "values": value}));
+            };
+            add("slot_safe_bytes", "", value);
+            add("ready", "reason='ready'", "1");
+            if !database.is_empty() {
+                add("info", &format!("database='{database}'"), "1");
+            }
+        }
+        let [eu, us, old] = [("database='eu'", 5), ("database='us'", 7), ("", 9)]
+            .map(|(label, value)| json!({"labels": format!("{{slot='s', {label}}}"), "value": value}));
+        let checks = json!([
+            {"expr": select_all(query), "exp_samples": [eu, us, old]},
+            {"expr": select_all(&query.replace("$database", "us")), "exp_samples": [us]},
+        ]);
+        let tests = json!({"tests": [{"interval": "1m", "input_series": input, "promql_expr_test": checks}]});
+        assert!(promtool("test", &tests.to_string()).contains("SUCCESS"));
+    }
+
+    /// Substitutes Grafana's variables with their defaults.
+    fn select_all(expression: &str) -> String {
+        let expression = expression.replace("$__rate_interval", "1m");
+        panel::DEPLOYMENT.iter().fold(expression, |text, label| text.replace(&format!("${label}"), ".*"))
+    }
+
+    /// Runs `promtool VERB rules` on a file with this content. It must succeed.
+    fn promtool(verb: &str, content: &str) -> String {
+        let path =
+            std::env::temp_dir().join(format!("postrider-dashboard-{verb}-{}.yml", std::process::id()));
+        std::fs::write(&path, content).expect("write the rules");
+        let checked = Command::new("promtool").args([verb, "rules"]).arg(&path).output();
         std::fs::remove_file(&path).expect("remove the rules");
         let checked = checked.expect("start promtool: `cargo xtask install` installs it, with prometheus");
         let printed =
             String::from_utf8_lossy(&checked.stdout).into_owned() + &String::from_utf8_lossy(&checked.stderr);
         assert!(checked.status.success(), "{printed}");
-        assert!(printed.contains(&format!("{} rules found", expressions.len())), "{printed}");
+        printed
     }
 }

@@ -11,7 +11,8 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use testenv::postgres::{SUPERUSER, SUPERUSER_PASSWORD};
 use testenv::process::{Account, Daemon, Port, WorkDir};
-use testenv::{LIMIT, Sql, eventually, install, languages};
+use testenv::tools::etcd::Etcd;
+use testenv::{LIMIT, Sql, eventually, languages};
 use tokio::time::sleep;
 
 const REQUIREMENTS: &str = include_str!("requirements.txt");
@@ -25,8 +26,7 @@ const PROMOTION_POLL: Duration = Duration::from_millis(20);
 /// A running cluster. Dropping it kills all its processes.
 pub(super) struct Patroni {
     members: Vec<Member>,
-    _etcd: Daemon,
-    _etcd_ports: [Port; 2],
+    _etcd: Etcd,
     python: PathBuf,
     packages: PathBuf,
     _installation: WorkDir,
@@ -49,21 +49,13 @@ impl Patroni {
         let installation = WorkDir::create("patroni-packages", Account::current())?;
         installation.write("requirements.txt", REQUIREMENTS)?;
         let packages = languages::python_packages(installation.folder())?;
-        let etcd_ports = [Port::free()?, Port::free()?];
-        let etcd = start_etcd(&etcd_ports).await?;
+        let etcd = Etcd::start().await?;
         let members =
-            (0..MEMBERS).map(|index| Member::create(index, bin, &etcd_ports[0])).collect::<Result<_>>()?;
+            (0..MEMBERS).map(|index| Member::create(index, bin, etcd.port())).collect::<Result<_>>()?;
         let python = languages::python()?;
         // Patroni imports itself again for each server start, and its user cannot write the bytecode cache.
         testenv::process::run(Command::new(&python).args(["-m", "compileall", "-q"]).arg(&packages))?;
-        let mut cluster = Self {
-            members,
-            _etcd: etcd,
-            _etcd_ports: etcd_ports,
-            python,
-            packages,
-            _installation: installation,
-        };
+        let mut cluster = Self { members, _etcd: etcd, python, packages, _installation: installation };
         let started = cluster.restore().await;
         started.with_context(|| format!("start Patroni; its logs:\n{}", cluster.logs().join("\n")))?;
         Ok(cluster)
@@ -302,17 +294,6 @@ impl Drop for Member {
         // notices that its data directory is gone.
         let _ = self.kill();
     }
-}
-
-async fn start_etcd([client, peer]: &[Port; 2]) -> Result<Daemon> {
-    let [client_url, peer_url] = [client, peer].map(|port| format!("http://{}", address(port)));
-    let mut command = Command::new(install::conda("etcd=3.4")?.join("bin/etcd"));
-    command.env_clear().args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
-    command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
-    command.arg(format!("--initial-cluster=default={peer_url}"));
-    let mut etcd = Daemon::start(command, WorkDir::create("etcd", Account::current())?)?;
-    etcd.wait_listening(client).await?;
-    Ok(etcd)
 }
 
 fn address(port: &Port) -> String {

@@ -37,6 +37,8 @@ pub(crate) const METRICS: &[Metric] = &[
     SLOT_RETAINED_BYTES,
     SLOT_SAFE_BYTES,
     SLOT_WAL_STATUS,
+    PENDING_EVENTS,
+    OLDEST_PENDING_SECONDS,
     GAPS,
     QUARANTINE_EVENTS,
     CANARY_SECONDS,
@@ -44,6 +46,7 @@ pub(crate) const METRICS: &[Metric] = &[
     READY,
     SESSIONS,
     RECOVERIES,
+    INFO,
 ];
 
 pub(super) const PUBLISHED: Metric =
@@ -120,6 +123,21 @@ pub(super) const SLOT_LAG_BYTES: Metric = gauge(
 );
 pub(super) const SLOT_RETAINED_BYTES: Metric =
     gauge("postrider_slot_retained_bytes", &[], "WAL that the server retains for the slot.");
+pub(super) const PENDING_EVENTS: Metric = gauge(
+    "postrider_pending_events",
+    &[],
+    "Events captured for polling and not yet acknowledged; 0 with the WAL source.",
+);
+pub(super) const OLDEST_PENDING_SECONDS: Metric = gauge(
+    "postrider_oldest_pending_seconds",
+    &[],
+    "The age of the oldest pending event; 0 when none is pending.",
+);
+pub(super) const INFO: Metric = gauge(
+    "postrider_info",
+    &["database"],
+    "Always 1. The label holds the hosts, ports and database name of postgres.url.",
+);
 pub(super) const GAPS: Metric =
     gauge("postrider_gaps", &[], "Open gaps, in which events may not have been delivered.");
 pub(super) const SLOT_SAFE_BYTES: Metric = gauge(

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use postrider_relay::{Lsn, Snapshot};
 
 use super::*;
-use crate::http::health::{SlotFigures, sample};
+use crate::http::health::{Pending, sample};
 
 /// Parses the text format into a map from series (name and labels) to value.
 fn samples(page: &str) -> BTreeMap<&str, &str> {
@@ -17,7 +17,9 @@ fn starting() -> Health {
 
 #[test]
 fn every_series_is_there_from_the_start() {
-    let page = Metrics::new("mine").render(&starting());
+    let metrics = Metrics::new("mine");
+    metrics.set_database(&Server::parse("postgres://me%40corp:secret@b:5433,a:5432/shop").expect("a URL"));
+    let page = metrics.render(&starting(), Source::Wal);
     let samples = samples(&page);
     for metric in METRICS {
         assert!(
@@ -36,6 +38,7 @@ fn every_series_is_there_from_the_start() {
     assert_eq!(names.len(), METRICS.len(), "nothing that is not on the list: {names:?}");
     assert!(samples.keys().all(|series| series.contains("slot=\"mine\"")), "{page}");
     assert_eq!(samples["postrider_events_retried_total{slot=\"mine\",reason=\"nacked\"}"], "0");
+    assert_eq!(samples["postrider_info{slot=\"mine\",database=\"a:5432,b:5433/shop\"}"], "1");
     assert_eq!(samples["postrider_delivery_seconds_count{slot=\"mine\"}"], "0");
     assert_eq!(samples["postrider_slot_safe_bytes{slot=\"mine\"}"], "inf");
     assert_eq!(samples["postrider_ready{slot=\"mine\",reason=\"starting\"}"], "1");
@@ -76,8 +79,12 @@ fn metrics_reflect_the_relay_and_the_slot() {
     metrics.count_outage(Side::Broker, "broken");
     metrics.count_outage(Side::Broker, "broken");
     let health = Health { ready: Ok(()), detail: String::new(), relay: Some(relay), slot: Some(slot) };
-    let first = metrics.render(&health);
-    assert_eq!(samples(&first), samples(&metrics.render(&health)), "a second scrape counts nothing twice");
+    let first = metrics.render(&health, Source::Wal);
+    assert_eq!(
+        samples(&first),
+        samples(&metrics.render(&health, Source::Wal)),
+        "a second scrape counts nothing twice"
+    );
     let samples = samples(&first);
     for (series, value) in [
         ("postrider_events_published_total{slot=\"s\"}", "7"),
@@ -107,5 +114,26 @@ fn metrics_reflect_the_relay_and_the_slot() {
         ("postrider_delivery_seconds_bucket{slot=\"s\",le=\"+Inf\"}", "2"),
     ] {
         assert_eq!(samples.get(series), Some(&value), "{series}: {first}");
+    }
+}
+
+#[test]
+fn switching_the_source_resets_the_gauges_of_the_other() {
+    let metrics = Metrics::new("s");
+    let health =
+        Health { slot: Some(SlotFigures { safe_bytes: Some(5), gaps: 2, ..sample::slot() }), ..starting() };
+    let wal = (Source::Wal, ["3000000", "5", "1", "0", "0", "2"]);
+    let polling = Source::Polling(Some(Pending { events: 7, oldest_seconds: 1.5 }));
+    for (source, expected) in [wal, (polling, ["0", "inf", "0", "7", "1.5", "2"]), wal] {
+        let page = metrics.render(&health, source);
+        let series = [
+            "postrider_slot_retained_bytes{slot=\"s\"}",
+            "postrider_slot_safe_bytes{slot=\"s\"}",
+            "postrider_slot_wal_status{slot=\"s\",status=\"reserved\"}",
+            "postrider_pending_events{slot=\"s\"}",
+            "postrider_oldest_pending_seconds{slot=\"s\"}",
+            "postrider_gaps{slot=\"s\"}",
+        ];
+        assert_eq!(series.map(|name| samples(&page)[name]), expected, "{source:?}");
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn state(ready: Result<(), NotReady>) -> (Severity, &'static str, &'s
         NotReady::Standby => (
             Severity::Idle,
             "Standing by",
-            "Another relay reads the replication slot. This one takes over as soon as the slot is free.",
+            "Another relay is active. This one takes over when that relay stops.",
         ),
         NotReady::Draining => (
             Severity::Idle,
@@ -39,7 +39,7 @@ pub(super) fn state(ready: Result<(), NotReady>) -> (Severity, &'static str, &'s
         NotReady::Postgres => (
             Severity::Bad,
             "Waiting for Postgres",
-            "The relay reconnects automatically and resumes from the replication slot.",
+            "The relay reconnects automatically and resumes from its acknowledged position.",
         ),
         NotReady::Broker => (
             Severity::Bad,
@@ -104,12 +104,18 @@ pub(super) fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0 if time.is_zero() => "0 s".to_owned(),
-        0..10 => format!("{:.1} s", time.as_secs_f64()),
+        0 => format!("{} ms", time.as_millis()),
+        1..10 => format!("{:.1} s", time.as_secs_f64()),
         10..60 => format!("{seconds} s"),
         60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
         3600..86_400 => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
         _ => format!("{} d {} h", seconds / 86_400, seconds / 3600 % 24),
     }
+}
+
+/// Formats a rate, with one decimal if it is small.
+pub(super) fn rate(rate: f64) -> String {
+    if rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") }
 }
 
 /// Formats a number with thousands separators.
@@ -128,7 +134,7 @@ mod tests {
     fn durations_and_numbers_are_formatted() {
         for (milliseconds, text) in [
             (0, "0 s"),
-            (40, "0.0 s"),
+            (40, "40 ms"),
             (9_940, "9.9 s"),
             (59_999, "59 s"),
             (61_000, "1 min 1 s"),

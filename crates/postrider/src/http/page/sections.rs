@@ -61,7 +61,8 @@ pub(super) fn state(page: &mut Markup, health_state: &HealthState, now: i64) {
 /// Lag, throughput and events in flight.
 pub(super) fn figures(page: &mut Markup, health_state: &HealthState) {
     let health = health_state.read();
-    let (relay, slot) = (health.relay.as_ref(), health.slot.as_ref());
+    let source = health_state.source();
+    let (relay, slot) = (health.relay.as_ref(), health.wal(source));
     let size = |count: u64| bytes(i64::try_from(count).unwrap_or(i64::MAX));
     page.tag("<section><h2>Now</h2><table class=\"figures\"><tbody>");
     let behind = slot.and_then(SlotFigures::lag_bytes).map(|lag| format!("{} behind", size(lag)));
@@ -69,11 +70,11 @@ pub(super) fn figures(page: &mut Markup, health_state: &HealthState) {
         slot.and_then(SlotFigures::retained_bytes).map(|kept| format!("{} of WAL retained", size(kept)));
     let safe =
         slot.and_then(|slot| slot.safe_bytes).map(|safe| format!("lost after {} more", bytes(safe.max(0))));
-    let lag = [behind, kept, safe].into_iter().flatten().collect::<Vec<_>>().join(", ");
-    figure(page, "Lag", &or_unknown(health.lag().map(duration)), &lag);
+    let pending = source.pending().map(|pending| format!("{} pending in Postgres", number(pending.events)));
+    let lag = [pending, behind, kept, safe].into_iter().flatten().collect::<Vec<_>>().join(", ");
+    figure(page, "Lag", &or_unknown(health.lag(source).map(duration)), &lag);
     let published = relay.map_or(0, |relay| relay.counters.published);
-    let rate = health_state.published_per_second();
-    let rate = if rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") };
+    let rate = labels::rate(health_state.published_per_second());
     let since = format!("{} since the start", number(published));
     figure(page, "Events per second", &or_unknown(relay.map(|_| rate)), &since);
     let in_flight = relay.map(|relay| number(relay.in_flight_events as u64));

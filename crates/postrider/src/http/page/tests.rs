@@ -4,7 +4,7 @@ use tracing_subscriber::prelude::*;
 
 use super::*;
 use crate::config::Sources;
-use crate::http::health::{Health, NotReady, sample};
+use crate::http::health::{Health, NotReady, Pending, sample};
 
 fn page(set: &[&str]) -> Page {
     let set = set.iter().map(|&setting| setting.to_owned()).collect();
@@ -70,6 +70,11 @@ fn the_page_shows_the_published_figures() {
         assert!(text.contains(expected), "{expected}: {text}");
     }
     assert!(!text.contains("--reason follower"), "{text}");
+
+    health_state.set_source(Source::Polling(Some(Pending { events: 4200, oldest_seconds: 18_000.0 })));
+    let text = body_text(&page.render(&health_state));
+    assert!(text.contains("slot shop, polling"), "{text}");
+    assert!(text.contains("Lag 5 h 0 min 4,200 pending in Postgres Events per second"), "{text}");
 }
 
 #[test]
