@@ -3,6 +3,7 @@
 //! Every iteration of the main loop records a heartbeat, so readers can detect that it hangs.
 
 pub(crate) mod history;
+mod limiting;
 mod rate;
 #[cfg(test)]
 pub(crate) mod sample;
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::http::events::Events;
 use crate::http::health::history::{History, Point};
+pub(crate) use crate::http::health::limiting::LimitingAggregate;
 use crate::http::health::rate::Rate;
 pub(crate) use crate::http::health::source::{Pending, Source};
 
@@ -183,6 +185,7 @@ pub(crate) struct HealthState {
     health: watch::Sender<Health>,
     peers: Mutex<Peers>,
     source: Mutex<Source>,
+    limiting_aggregate: Mutex<Option<LimitingAggregate>>,
     published: Mutex<Rate>,
     history: Mutex<History>,
     started: Instant,
@@ -201,6 +204,7 @@ impl HealthState {
             health: watch::Sender::new(health),
             peers: Mutex::default(),
             source: Mutex::default(),
+            limiting_aggregate: Mutex::default(),
             published: Mutex::default(),
             history: Mutex::default(),
             started: Instant::now(),
@@ -243,13 +247,20 @@ impl HealthState {
     }
 
     /// Records the current source and, for polling, its backlog.
-    #[cfg_attr(not(test), expect(dead_code, reason = "only the polling source calls it"))]
     pub(crate) fn set_source(&self, source: Source) {
         *self.source.lock().unwrap_or_else(PoisonError::into_inner) = source;
     }
 
     pub(crate) fn source(&self) -> Source {
         *self.source.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_limiting_aggregate(&self, aggregate: Option<LimitingAggregate>) {
+        *self.limiting_aggregate.lock().unwrap_or_else(PoisonError::into_inner) = aggregate;
+    }
+
+    pub(crate) fn limiting_aggregate(&self) -> Option<LimitingAggregate> {
+        self.limiting_aggregate.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Throughput and lag over the last minutes, oldest first.

@@ -23,7 +23,9 @@ use crate::logs::recent::{Recent, unix_s};
 use icons::icon;
 use labels::Severity;
 use markup::Markup;
-use sections::{current_state, figures, quarantine, recent_warnings, retries, state, time, versions};
+use sections::{
+    current_state, figures, limiting_aggregate, quarantine, recent_warnings, retries, state, time, versions,
+};
 
 const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");
@@ -76,6 +78,7 @@ impl Page {
         state(&mut page, health_state, now);
         figures(&mut page, health_state);
         charts::charts(&mut page, &health_state.history(), health_state.uptime());
+        limiting_aggregate(&mut page, health_state);
         page.tag("<div class=\"columns\"><div>");
         retries(&mut page, health_state);
         quarantine(&mut page, health_state, &self.slot);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::http::health::{HealthState, NotReady, Pending, SlotFigures};
+use crate::http::health::{HealthState, LimitingAggregate, NotReady, Pending, SlotFigures};
 
 /// The top-level object. For compatibility, keys may be added but not removed.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,6 +37,8 @@ pub(crate) struct Status {
     /// Null before the first session.
     #[serde(default)]
     pub(crate) quarantine: Option<Quarantined>,
+    /// Null unless one aggregate limits throughput.
+    pub(crate) limiting_aggregate: Option<LimitingAggregate>,
     pub(crate) lsn: Positions,
     pub(crate) slot_bytes: Distances,
     /// Seconds since the oldest outstanding transaction committed, which compares the clocks of two machines.
@@ -187,6 +189,7 @@ impl Status {
                 aggregates: relay.parked_aggregates,
                 reasons: peers.quarantine,
             }),
+            limiting_aggregate: health_state.limiting_aggregate(),
             lsn: Positions {
                 reached: relay.and_then(|relay| relay.reached).map(|watermark| text(watermark.lsn())),
                 reported: relay.and_then(|relay| relay.reported).map(|watermark| text(watermark.lsn())),

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::pages;
 use crate::cli::Cli;
-use crate::http::health::{Health, HealthState, Pending, Source, sample};
+use crate::http::health::{Health, HealthState, LimitingAggregate, Pending, Source, sample};
 use crate::http::metrics::{Kind, METRICS};
 use crate::http::status::Status;
 use crate::{commands, config};
@@ -134,6 +134,7 @@ fn status_keys() -> Vec<String> {
         slot: Some(sample::slot()),
     });
     state.set_source(Source::Polling(Some(Pending::default())));
+    state.set_limiting_aggregate(Some(LimitingAggregate::default()));
     state.update_peers(|peers| peers.quarantine = Some(std::collections::BTreeMap::new()));
     let status = serde_json::to_value(Status::new("postrider", &state)).expect("serialise the status");
     let mut keys = Vec::new();

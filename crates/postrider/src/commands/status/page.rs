@@ -6,6 +6,7 @@ use std::fmt::Display;
 use postrider_postgres::Undelivered;
 
 use super::Report;
+use crate::http::health::LimitingAggregate;
 use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
 use crate::output::table;
@@ -102,6 +103,12 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
     let status::Events { published, published_per_s, retried, .. } = &relay.events;
     let rate = format!("{published} events in {} s, now {published_per_s} per second", relay.uptime_s);
     lines.push(("published", rate));
+    if let Some(aggregate) = &relay.limiting_aggregate {
+        let (name, queued) = (table::escape(&aggregate.name()), aggregate.queued_events);
+        lines.push(("limited by", format!("aggregate {name}, with {queued} events queued")));
+        lines.push(("cause", LimitingAggregate::CAUSE.to_owned()));
+        lines.extend(LimitingAggregate::OPTIONS.map(|option| ("option", option.to_owned())));
+    }
     if !retried.is_empty() {
         let attempts: u64 = retried.values().sum();
         lines.push((

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// How far back the history reaches.
-pub(crate) const SPAN: Duration = Duration::from_mins(5);
+pub(crate) const SPAN: Duration = Duration::from_secs(300);
 /// The minimum length of an interval. It equals the page's refresh interval.
 const STEP: Duration = Duration::from_secs(2);
 

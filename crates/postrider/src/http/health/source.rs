@@ -10,7 +10,6 @@ pub(crate) enum Source {
     #[default]
     Wal,
     /// The backlog is unknown on a standby and during an outage.
-    #[cfg_attr(not(test), expect(dead_code, reason = "only the polling source constructs it"))]
     Polling(Option<Pending>),
 }
 

@@ -14,7 +14,8 @@ pub(super) fn charts(page: &mut Markup, points: &[Point], now: Duration) {
     // The time axis grows by whole minutes, so that the charts are useful soon after the start.
     let minutes = (now.as_secs() / 60 + 1).min(SPAN.as_secs() / 60);
     let samples = |value: fn(&Point) -> Option<f64>| -> Vec<Sample> {
-        let age = |point: &Point| now.saturating_sub(point.at).div_duration_f64(Duration::from_mins(minutes));
+        let age =
+            |point: &Point| now.saturating_sub(point.at).div_duration_f64(Duration::from_secs(60 * minutes));
         points
             .iter()
             .map(|point| (100.0 * (1.0 - age(point)), value(point)))
@@ -71,7 +72,7 @@ mod tests {
                 }
             });
         let mut page = Markup::default();
-        charts(&mut page, &points, Duration::from_mins(10));
+        charts(&mut page, &points, Duration::from_secs(600));
         let html = page.finish();
         for expected in [
             "\"M0.0 100L50.0 100L60.0 100L100.0 100\"",

@@ -8,7 +8,7 @@ use postrider_relay::{Reason, rfc3339};
 use super::icons::icon;
 use super::labels::{self, Severity, duration, number};
 use super::markup::Markup;
-use crate::http::health::{HealthState, SlotFigures};
+use crate::http::health::{HealthState, LimitingAggregate, SlotFigures};
 use crate::logs::recent::Recent;
 use crate::output::table::bytes;
 
@@ -97,6 +97,22 @@ fn figure(page: &mut Markup, name: &'static str, value: &str, note: &str) {
     page.tag("<tr><th scope=\"row\">").tag(name);
     page.tag("</th><td><b class=\"n\">").text(value);
     page.tag("</b> <small>").text(note).tag("</small></td></tr>");
+}
+
+/// The aggregate that limits throughput, and what can be done about it.
+pub(super) fn limiting_aggregate(page: &mut Markup, health_state: &HealthState) {
+    // The script matches elements by position, so the wrapper is always present.
+    page.tag("<div>");
+    if let Some(aggregate) = health_state.limiting_aggregate() {
+        page.tag("<section><h2>One aggregate limits throughput</h2><p><b>").text(aggregate.name());
+        page.tag("</b> has <span class=\"n\">").text(number(aggregate.queued_events as u64));
+        page.tag("</span> events queued. ").text(LimitingAggregate::CAUSE).tag("</p><ul>");
+        for option in LimitingAggregate::OPTIONS {
+            page.tag("<li>").text(option).tag("</li>");
+        }
+        page.tag("</ul></section>");
+    }
+    page.tag("</div>");
 }
 
 /// Failed publish attempts by reason.

@@ -7,7 +7,7 @@ use postrider_relay::Snapshot;
 use tracing::warn;
 
 use super::{MainLoop, SessionState};
-use crate::http::health::{Health, NotReady};
+use crate::http::health::{Health, LimitingAggregate, NotReady};
 use crate::run::log_messages;
 use crate::run::source::{EventSource, NoSession};
 
@@ -37,6 +37,7 @@ impl<S: EventSource> MainLoop<S> {
                 warn!("not ready: {detail}");
             }
             self.published = Some((now, ready));
+            self.health_state.set_limiting_aggregate(LimitingAggregate::of(&self.relay));
             let (relay, slot) = (Some(snapshot), self.slot.clone());
             self.health_state.publish(Health { ready, detail, relay, slot });
         }
