@@ -36,7 +36,6 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
     let signals = Signals::listen().context("listen for signals")?;
     let health_state = Arc::new(HealthState::new());
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
-    metrics.set_database(&server);
     let source = Recovering::new(&config, &metrics)?;
     let main_loop = MainLoop::new(&config, source, Arc::clone(&health_state), Arc::clone(&metrics))?;
     // Bind before touching the slot: a port in use usually means that a second relay was started by mistake.
