@@ -93,6 +93,17 @@ begin
 end
 $$;
 
+-- Observes the tables for either source. A polling relay has no publication, and its links are triggers (polling.sql).
+create or replace function postrider.observe_source(slot_name text, publication text, tables text[], recorded jsonb)
+returns jsonb language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+begin
+    if publication is null then
+        return postrider.observe_capture(slot_name, tables, recorded);
+    end if;
+    return postrider.observe_coverage(publication, tables, recorded);
+end
+$$;
+
 -- Returns the transaction that created a table, and the transaction and command that created its current storage. They
 -- are read from the catalog rows of a system column, which no later DDL changes.
 create or replace function postrider.table_history(relation oid,
@@ -278,21 +289,31 @@ declare
     gaps jsonb;
     new_gaps jsonb := '[]';
     departed jsonb := '[]';
+    home jsonb := to_jsonb('postrider.relay'::regclass::oid);
+    restored boolean := false;
+    wal_end pg_lsn := '0/0';
 begin
     select coalesce(publication_name, (select pubname::text from pg_publication where oid = publication_oid::oid), publication)
             as publication,
-        coverage, coalesce(confirmed_xid::text::bigint, 0) as checkpoint, postrider.recorded_gaps(slot) as gaps
+        source, coverage, coalesce(confirmed_xid::text::bigint, 0) as checkpoint, postrider.recorded_gaps(slot) as gaps
     into relay from postrider.relay where slot = slot_name;
     if not found then
         return null;
     end if;
     gaps := relay.gaps;
-    if relay.coverage ->> 'cluster' = this_cluster then
+    if relay.source = 'polling' then
+        relay.publication := null;
+        -- Triggers and pending events survive a dump and restore. Recorded OIDs and transaction IDs do not.
+        restored := (relay.coverage ->> 'cluster' <> this_cluster or relay.coverage -> 'home' <> home) is true;
+    end if;
+    if restored then
+        gaps := case when gaps = '[]' then gaps else '[{"cause": "trigger_changed", "from": 0}]' end;
+    elsif relay.coverage ->> 'cluster' = this_cluster then
         recorded := relay.coverage -> 'relations';
         former := relay.coverage -> 'former';
     end if;
     tables := coalesce(tables, array(select distinct value ->> 'table' from jsonb_each(recorded)));
-    observed := postrider.observe_coverage(relay.publication, tables, recorded);
+    observed := postrider.observe_source(slot_name, relay.publication, tables, recorded);
     updated := observed;
     if observed is distinct from recorded or observed @? '$.*.problem' then
         -- The checkpoint only advances after a successful check, so coverage is proven up to it.
@@ -307,20 +328,29 @@ begin
             where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root');
         end if;
         -- The slot may still hold events of a table or partition that has left the outbox.
+        if relay.source = 'wal' then
+            wal_end := pg_current_wal_insert_lsn();
+        end if;
         select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'table', value -> 'table',
-            'until', pg_current_wal_insert_lsn(), 'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)), '[]')
+            'until', wal_end, 'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)), '[]')
         into departed from jsonb_each(recorded)
         where not updated ? key or (value ->> 'root' = key and updated -> key ->> 'root' <> key);
         -- It may also have been unpublished before it was replaced or detached.
         with roots as materialized (
             select key, value -> 'links' is distinct from
-                postrider.observe_coverage(relay.publication, array[key::oid::regclass::text], null) -> key -> 'links' as changed
+                postrider.observe_source(slot_name, relay.publication, array[key::oid::regclass::text], null)
+                    -> key -> 'links' as changed
             from jsonb_each(recorded) where departed <> '[]' and value ->> 'root' = key and value ->> 'table' = any (tables)
                 and exists (select from pg_class where oid = key::oid))
         select new_gaps || coalesce(jsonb_agg(jsonb_build_object('relation', e.key::bigint, 'table', e.value -> 'table',
             'cause', 'publication_changed', 'from', relay.checkpoint)), '[]')
         into new_gaps from jsonb_each(recorded) e join roots on roots.key = e.value ->> 'root'
         where roots.changed and not updated ? e.key;
+        if relay.source = 'polling' then
+            select coalesce(jsonb_agg(case when g ->> 'cause' = 'publication_changed' or recorded ? (g ->> 'relation')
+                then g || '{"cause": "trigger_changed"}' else g end), '[]')
+            into new_gaps from jsonb_array_elements(new_gaps) g;
+        end if;
     end if;
     -- A gap of all tables includes those that have left the outbox since it began.
     if gaps <> '[]' then
@@ -331,7 +361,7 @@ begin
     end if;
     if mode <> 'read' and (updated is distinct from recorded or gaps @? '$[*] ? (!exists(@.at))') then
         select coalesce(jsonb_agg(f), '[]') || departed into former from jsonb_array_elements(former) f
-        where (f ->> 'xid')::bigint >= relay.checkpoint or not exists (select from pg_replication_slots s
+        where (f ->> 'xid')::bigint >= relay.checkpoint or relay.source = 'wal' and not exists (select from pg_replication_slots s
             where s.slot_name = check_coverage.slot_name and s.restart_lsn > (f ->> 'until')::pg_lsn);
         -- This assigns the transaction ID that ends the new gaps, so it must come after the observation.
         update postrider.relay r set coverage = r.coverage
@@ -339,15 +369,21 @@ begin
         if not found then
             raise serialization_failure using message = 'another session recorded the coverage at the same time';
         end if;
-        perform postrider.store_gaps(slot_name, postrider.recorded_gaps(slot_name) || new_gaps);
+        if restored then
+            update postrider.relay set system_identifier = this_cluster, confirmed_xid = null where slot = slot_name;
+        else
+            gaps := postrider.recorded_gaps(slot_name);
+        end if;
+        perform postrider.store_gaps(slot_name, gaps || new_gaps);
         update postrider.relay
-        set coverage = jsonb_build_object('cluster', this_cluster, 'relations', updated, 'former', former)
+        set coverage = jsonb_build_object('cluster', this_cluster, 'home', home, 'relations', updated, 'former', former)
         where slot = slot_name;
         gaps := postrider.recorded_gaps(slot_name);
     else
         gaps := gaps || new_gaps;
     end if;
     return jsonb_build_object(
+        'source', relay.source,
         'recorded', recorded is not null or mode <> 'read',
         'changed', mode = 'read' and (observed is distinct from recorded or relay.gaps @? '$[*] ? (!exists(@.at))'),
         'former', former,
@@ -367,6 +403,7 @@ $$;
 -- For each relay and each table or partition that it reads, returns the transaction ID below which the relay has
 -- delivered or quarantined every row. A row may be deleted only if that holds for all relays. "held" says why the ID
 -- will not advance by itself. The caller may know that all transactions below known_xid ended before known_lsn.
+-- A polling relay has its own copy of each row, so only its gaps hold rows back.
 create or replace function postrider.delivered_below(own_slot text, own_tables text[] default null,
     known_xid bigint default null, known_lsn pg_lsn default null)
 returns table (slot text, relation oid, below bigint, held text)
@@ -375,9 +412,14 @@ declare
     relay record;
     tables text[];
     coverage jsonb;
+    current_timeline integer;
 begin
+    -- Some providers disable the WAL functions at lower levels.
+    if current_setting('wal_level') = 'logical' then
+        current_timeline := ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer;
+    end if;
     for relay in
-        select r.slot, r.publication, r.coverage ->> 'cluster' = c.id as recorded,
+        select r.slot, r.source, r.coverage -> 'relations' as relations, r.publication, r.coverage ->> 'cluster' = c.id as recorded,
             case when r.existing_sent < r.existing_rows then 'backfill' when s.slot_name is null then 'slot' end as held,
             case when r.existing_sent < r.existing_rows or r.system_identifier <> c.id then 0
                 else greatest(0, r.confirmed_xid::text::bigint, postrider.full_xid(s.catalog_xmin),
@@ -386,10 +428,14 @@ begin
         -- A slot's position counts only while a relay streams from it, or while it is where the last relay left it.
         left join pg_replication_slots s on s.slot_name = r.slot and s.database = current_database()
             and s.wal_status <> 'lost' and coalesce(s.confirmed_flush_lsn <= r.watermark, s.active)
-            and r.timeline = ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer
+            and r.timeline = current_timeline
     loop
         tables := case when relay.slot = own_slot then own_tables end;
-        if tables is null and relay.recorded is not true then
+        if relay.source = 'polling' then
+            tables := coalesce(tables, array(select distinct value ->> 'table' from jsonb_each(relay.relations)));
+            relay.below := pg_snapshot_xmin(pg_current_snapshot())::text::bigint;
+            relay.held := null;
+        elsif tables is null and relay.recorded is not true then
             -- A relay of an earlier version may read any table of its publication.
             select coalesce(array_agg(format('%I.%I', schemaname, tablename)), own_tables, '{postrider.outbox}')
             into tables from pg_publication_tables where pubname = relay.publication;
@@ -410,4 +456,4 @@ $$;
 -- Privileges on the schema and on postrider.relay control access, even where EXECUTE is not granted by default.
 grant execute on function postrider.full_xid, postrider.observe_coverage, postrider.table_history, postrider.was_empty,
     postrider.was_empty_as_owner, postrider.gap_cause, postrider.recorded_gaps, postrider.store_gaps,
-    postrider.check_coverage, postrider.delivered_below to public;
+    postrider.observe_source, postrider.check_coverage, postrider.delivered_below to public;

@@ -80,7 +80,8 @@ begin
         raise exception 'drop_outbox_partition has to see what is new: call it at isolation level read committed';
     end if;
     if not exists (select from pg_replication_slots s
-            where s.slot_name = slot and s.database = current_database() and s.wal_status <> 'lost') then
+            where s.slot_name = slot and s.database = current_database() and s.wal_status <> 'lost')
+        and not exists (select from postrider.relay r where r.slot = drop_outbox_partition.slot and r.source = 'polling') then
         raise exception 'the slot "%" does not exist in this database, or is lost: nothing is dropped', slot;
     end if;
     select jsonb_object_agg(l.relation, l.below) into delivered from (

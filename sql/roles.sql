@@ -9,8 +9,13 @@
 do $$
 begin
     if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_relay') then
-        -- REPLICATION is an attribute and not inherited: the role that logs in must have it.
-        create role postrider_relay login replication;
+        if to_regclass('postrider.poller') is null then
+            -- REPLICATION is an attribute and not inherited: the role that logs in must have it.
+            create role postrider_relay login replication;
+        else
+            -- Polling needs only LOGIN.
+            create user postrider_relay;
+        end if;
     end if;
     if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_writer') then
         create role postrider_writer nologin;
@@ -52,6 +57,11 @@ begin
         grant select on postrider.outbox to postrider_operator;
         -- recover.auto copies missed rows from the outbox to postrider.existing.
         grant select on postrider.outbox to postrider_relay;
+    end if;
+    if to_regclass('postrider.poller') is not null then
+        grant select, update on postrider.poller to postrider_relay;
+        -- Only recover.auto needs INSERT.
+        grant select, delete, insert on postrider.captured to postrider_relay;
     end if;
     if to_regproc('postrider.emit') is not null then
         -- Everybody may, unless the database's default privileges say otherwise.

@@ -56,7 +56,8 @@ create table if not exists postrider.relay (
     coverage          jsonb,                -- the last checked state of the outbox tables (coverage.sql)
     gap_details       jsonb,                -- the table, cause and range of each gap
     gap_from          xid8,                 -- the transactions that span all open gaps: their rows may not
-    gap_to            xid8                  -- have been delivered (`postrider recover`)
+    gap_to            xid8,                 -- have been delivered (`postrider recover`)
+    source            text not null default 'wal'  -- or 'polling', which uses no slot or publication (polling.sql)
 );
 
 -- Of a table that an earlier version made.
@@ -70,7 +71,8 @@ alter table postrider.relay
     add column if not exists coverage jsonb,
     add column if not exists gap_details jsonb,
     add column if not exists gap_from xid8,
-    add column if not exists gap_to xid8;
+    add column if not exists gap_to xid8,
+    add column if not exists source text not null default 'wal';
 
 -- Events that could not be delivered, complete, each at its place in the log; and what became of them. A
 -- row is never deleted before the slot has passed it: an event that is read again and found here is paid.
@@ -171,4 +173,4 @@ end
 $$;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 3 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 4 $$;

@@ -31,6 +31,12 @@ impl Error {
         }
     }
 
+    /// Whether the cause is a lock timeout, a deadlock or a serialization failure, so that a retry may succeed.
+    pub(crate) fn is_conflict(&self) -> bool {
+        let codes = ["(SQLSTATE 55P03)", "(SQLSTATE 40P01)", "(SQLSTATE 40001)"];
+        matches!(self, Error::Outage(text) if codes.iter().any(|code| text.ends_with(code)))
+    }
+
     /// Whether the server has ended the replication session, although the stream has not noticed yet.
     pub fn is_session_over(&self) -> bool {
         matches!(self, Error::Outage(text) if text.starts_with(SESSION_OVER))
@@ -90,7 +96,7 @@ pub enum Reason {
     PublicationReplaced,
     /// The publication may be younger than the slot.
     PublicationYounger,
-    /// The publication does not cover an outbox table.
+    /// The publication does not cover an outbox table, or the table lacks its polling trigger.
     PublicationWithoutTable,
     /// The publication publishes a partitioned outbox under the names of its partitions.
     PublicationByPartition,
@@ -106,7 +112,8 @@ pub enum Reason {
     SlotKind,
     /// The slot is not recorded in `postrider.relay`.
     SlotUnrecorded,
-    /// The slot was moved, or dropped and created again, since a relay last used it.
+    /// The slot was moved, or dropped and created again, since a relay last used it. With polling, the
+    /// sequence was reset.
     SlotReplaced,
     /// The slot was recorded on another server or another timeline.
     SlotElsewhere,

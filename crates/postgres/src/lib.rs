@@ -14,9 +14,10 @@
 //! | `preflight` | checks of the server, publication and slot |
 //! | `stream` | the replication protocol |
 //! | `failover` | continuing with a slot after a promotion or an upgrade |
+//! | `backfill` | sending outbox rows that the source has missed |
+//! | `polling` | [`PollStream`], the source for databases without logical replication |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
-//! | `backfill` | sending outbox rows that the slot will never stream |
-//! | `setup` | `init` and slot management |
+//! | `setup` | `init`, slot management and switching the source |
 //! | `operator` | queries behind the operator commands |
 //! | `prune` | deleting old outbox and inbox rows |
 //! | `doctor` | diagnostics with suggested fixes |
@@ -30,12 +31,14 @@ mod doctor;
 mod error;
 mod failover;
 mod operator;
+mod polling;
 mod position;
 mod preflight;
 mod prune;
 mod quarantine;
 mod schema;
 mod setup;
+mod source;
 mod stream;
 mod target;
 
@@ -49,6 +52,7 @@ pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
 pub use coverage::Coverage;
 pub use coverage::gap::{Gap, GapCause};
+pub use coverage::poller::PollerFacts;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
 pub use failover::adopt::Continuity;
@@ -61,6 +65,8 @@ pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Tot
 pub use operator::replay::{Replay, ReplayPlan};
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
 pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
+pub use polling::PollStream;
+pub use polling::lease::{Lease, LeaseHolder};
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
 pub use preflight::inspect::{
@@ -76,6 +82,7 @@ pub use schema::{ROLES_SQL, SCHEMA_SQL, SQL_FILES};
 pub use setup::plan::Planned;
 pub use setup::recover::{Recovery, SlotRepair};
 pub use setup::slot::{AdvanceTo, Slot};
+pub use source::Source;
 pub use stream::create_slot::SlotOptions;
 pub use stream::progress::{Blocker, Progress};
 pub use stream::slot_stream::SlotStream;

@@ -9,6 +9,7 @@ pub const SCHEMA_SQL: &str = include_str!("../../../sql/schema.sql");
 pub const ROLES_SQL: &str = include_str!("../../../sql/roles.sql");
 
 const COVERAGE_SQL: &str = include_str!("../../../sql/coverage.sql");
+pub(crate) const POLLING_SQL: &str = include_str!("../../../sql/polling.sql");
 pub(crate) const INBOX_SQL: &str = include_str!("../../../sql/inbox.sql");
 pub(crate) const PARTITIONED_SQL: &str = include_str!("../../../sql/outbox_partitioned.sql");
 
@@ -22,6 +23,7 @@ pub const SQL_FILES: &[(&str, &str)] = &[
     ("roles", ROLES_SQL),
     ("inbox", INBOX_SQL),
     ("outbox_partitioned", PARTITIONED_SQL),
+    ("polling", POLLING_SQL),
 ];
 
 /// Returns a row if the schema has a relation named `$1`. Unlike `to_regclass`, it needs no privilege.

@@ -145,6 +145,11 @@ impl RelayTarget {
         &self.mapping
     }
 
+    /// All tables whose inserts the relay reads.
+    pub(crate) fn tables_with_command(&self) -> Vec<TableName> {
+        [self.tables(), &[TableName::ours("command")]].concat()
+    }
+
     pub(crate) fn with_tables(&self, tables: Vec<TableName>) -> RelayTarget {
         RelayTarget { tables, ..self.clone() }
     }

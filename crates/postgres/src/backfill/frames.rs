@@ -1,4 +1,4 @@
-//! Encodes backfill rows as pgoutput messages (PostgreSQL manual, "Logical Replication Message Formats").
+//! Encodes rows read with SQL as pgoutput messages (PostgreSQL manual, "Logical Replication Message Formats").
 
 use bytes::{BufMut, BytesMut};
 use postrider_relay::Frame;

@@ -8,6 +8,7 @@
 //! A copied row keeps its number, and therefore its `postrider_position`, across restarts. That position
 //! sorts after everything streamed earlier and before everything streamed later.
 
+mod captured;
 pub(crate) mod delivered_before;
 pub(crate) mod frames;
 pub(crate) mod outbox_table;

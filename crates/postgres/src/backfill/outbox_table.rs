@@ -118,7 +118,7 @@ impl Admin {
         if !statement.contains("pg_temp.") {
             return Ok(());
         }
-        let created = self.0.client.batch_execute(FUNCTIONS);
+        let created = self.0.client.create_temporary_functions(FUNCTIONS);
         let created = self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, created).await;
         created.map_err(|error| match error {
             Error::Stop(mut problem) if problem.reason == Reason::Rights => {

@@ -204,7 +204,7 @@ impl Reader {
         let failed = |e: tokio_postgres::Error| {
             sqlstate::sql("read the backfill rows", Operation::Relay, &e, &self.admin.0.server)
         };
-        let rows = self.admin.0.client.query_typed_raw(&statement, none).await.map_err(failed)?;
+        let rows = self.admin.0.client.raw.query_typed_raw(&statement, none).await.map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         // No timeout is needed: the periodic slot check detects an unresponsive server and aborts this task.
         while result.is_ok()

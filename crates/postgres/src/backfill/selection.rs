@@ -22,7 +22,7 @@ pub struct Backfill {
 }
 
 /// A [`Backfill`] resolved against the database.
-pub(super) struct Selection {
+pub(crate) struct Selection {
     pub(super) outboxes: Vec<Outbox>,
     /// Whether the schema has `sql/coverage.sql`.
     pub(super) has_coverage: bool,
@@ -49,7 +49,7 @@ impl Selection {
 }
 
 impl Admin {
-    pub(super) async fn select_rows(
+    pub(crate) async fn select_rows(
         &self,
         target: &RelayTarget,
         backfill: &Backfill,

@@ -7,12 +7,12 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Row, Statement};
+use tokio_postgres::{Row, Statement};
 
 use crate::checkpoint::Checkpoints;
+use crate::connect::client::SqlClient;
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
-use crate::connect::session_settings;
 use crate::connect::socket::Endpoint;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::timeline::Primary;
@@ -27,7 +27,9 @@ pub struct Admin(pub(crate) Arc<Session>);
 pub(crate) struct Session {
     pub(crate) server: Server,
     pub(crate) endpoint: Endpoint,
-    pub(crate) client: Client,
+    pub(crate) client: SqlClient,
+    /// Whether `wal_level` is `logical`. Otherwise some providers disable the WAL functions.
+    pub(crate) logical: bool,
     /// The major version, such as 15.
     pub(crate) version: u32,
     pub(crate) encoding: Encoding,
@@ -42,6 +44,8 @@ pub(crate) struct Session {
 
 /// The timeout for short statements.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A commit may run deferred triggers and wait for a synchronous standby.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Admin {
     /// The server it is connected to, for logs.
@@ -79,7 +83,7 @@ impl Admin {
         self.query_nullable(what, operation, statement, &parameters).await
     }
 
-    /// Runs a query with nullable text parameters. If a pooler is allowed, the query gets its own transaction.
+    /// Runs a query with nullable text parameters.
     pub(crate) async fn query_nullable(
         &self,
         what: &str,
@@ -89,17 +93,22 @@ impl Admin {
     ) -> Result<Vec<Row>, Error> {
         let typed: Vec<(&(dyn ToSql + Sync), Type)> =
             parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
-        let client = &self.0.client;
-        let query = Box::pin(async {
-            if !self.0.server.pooler_allowed {
-                return client.query_typed(statement, &typed).await;
-            }
-            client.batch_execute(&session_settings::begin_with_local_settings()).await?;
-            let rows = client.query_typed(statement, &typed).await;
-            // After an error, COMMIT rolls back.
-            client.batch_execute("commit").await.and(rows)
-        });
-        self.with_timeout(what, operation, QUERY_TIMEOUT, query).await
+        self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.query_typed(statement, &typed)).await
+    }
+
+    /// Begins a READ COMMITTED transaction, also through a pooler.
+    pub(crate) async fn begin(&self, what: &str) -> Result<(), Error> {
+        self.with_timeout(what, Operation::Relay, QUERY_TIMEOUT, self.0.client.begin()).await
+    }
+
+    /// Ends a transaction with `commit` or `rollback`.
+    pub(crate) async fn end(&self, what: &str, command: &str) -> Result<(), Error> {
+        self.with_timeout(what, Operation::Relay, COMMIT_TIMEOUT, self.0.client.end(command)).await
+    }
+
+    /// See [`SqlClient::set`].
+    pub(crate) async fn set(&self, what: &str, settings: &[&str]) -> Result<(), Error> {
+        self.with_timeout(what, Operation::Relay, QUERY_TIMEOUT, self.0.client.set(settings)).await
     }
 
     /// Runs statements without parameters or results.

@@ -68,6 +68,11 @@ impl Admin {
         }
     }
 
+    /// Whether the connection string lists hosts besides this one.
+    pub fn has_other_hosts(&self) -> bool {
+        self.other_hosts().next().is_some()
+    }
+
     pub(crate) fn other_hosts(&self) -> impl Iterator<Item = &Host> {
         self.0.server.hosts.iter().filter(|host| !self.is_connected_to(host))
     }

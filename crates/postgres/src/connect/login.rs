@@ -12,6 +12,7 @@ use tokio_postgres::error::SqlState;
 
 use super::admin::{Admin, Session};
 use super::channel_binding::Preconnected;
+use super::client::SqlClient;
 use super::encoding::Encoding;
 use super::server::{Host, Secrets, Server, Writable};
 use super::session_settings;
@@ -19,7 +20,7 @@ use super::socket::{Endpoint, NO_TLS, SocketError};
 use super::sqlstate::{self, Operation, chain};
 use super::timeline::Primary;
 use crate::checkpoint::Checkpoints;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 
 impl Admin {
     /// Tries each address of one host.
@@ -93,8 +94,21 @@ impl LoginFailure {
     }
 }
 
-/// Connects to one endpoint, logs in, and checks that the server accepts writes.
+/// Logs in to one endpoint. If it turns out to be a pooler, logs in again without session settings.
 async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailure> {
+    if !server.pooler_allowed && !server.pooler_detected() {
+        match Box::pin(try_login(server, endpoint.clone(), false)).await {
+            Err(LoginFailure { error: Error::Stop(problem), .. }) if problem.reason == Reason::Pooler => {
+                server.pooler_found.get_or_init(|| ());
+            }
+            result => return result,
+        }
+    }
+    Box::pin(try_login(server, endpoint, true)).await
+}
+
+/// Connects, logs in, and checks that the server accepts writes.
+async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<Admin, LoginFailure> {
     let secrets =
         server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, &e.to_string()))?;
     let (socket, hash) = match endpoint.open(secrets.tls.as_ref()).await {
@@ -118,19 +132,19 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailur
     };
     let mut config = client_config(server, &secrets);
     let without_options = config.clone();
-    if !server.pooler_allowed {
+    if !pooled {
         config.options(server.options_with(&session_settings::for_statements(server.writable)));
     } else if let Some(options) = &server.options {
         config.options(options);
     }
-    let pooled =
+    let found_pooler =
         || LoginFailure { try_other_encryption: false, no_tls: false, error: sqlstate::pooler(&what).into() };
     let (client, connection) = match config.connect_raw(socket, Preconnected(hash)).await {
         Ok(connected) => connected,
-        Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) && !server.pooler_allowed => {
+        Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) && !pooled => {
             // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
             return Err(if login_succeeds(&secrets, &endpoint, &without_options).await {
-                pooled()
+                found_pooler()
             } else {
                 failed(e)
             });
@@ -156,14 +170,14 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailur
     let first = format!(
         "select pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
            current_setting('server_version_num')::integer / 10000, current_setting('search_path') = 'pg_catalog',
-           current_setting('server_encoding'), {}",
-        if server.pooler_allowed { "null" } else { session_settings::AFTER_LOGIN }
+           current_setting('server_encoding'), current_setting('wal_level') = 'logical', {}",
+        if pooled { "null" } else { session_settings::AFTER_LOGIN }
     );
     let row = client.query_typed_one(&first, &[]).await.map_err(failed)?;
     let (standby, read_only, version): (bool, bool, i32) = (row.get(0), row.get(1), row.get(2));
     let (options_arrived, encoding): (bool, Encoding) = (row.get(3), Encoding::of(row.get(4)));
-    if !options_arrived && !server.pooler_allowed {
-        return Err(pooled());
+    if !options_arrived && !pooled {
+        return Err(found_pooler());
     }
     if standby && server.writable != Writable::NotRequired {
         return Err(LoginFailure::outage(&endpoint, IS_STANDBY));
@@ -171,17 +185,21 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailur
     if read_only && server.writable == Writable::ReadWrite {
         return Err(LoginFailure::outage(&endpoint, IS_READ_ONLY));
     }
-    if read_only && !server.pooler_allowed {
+    if read_only && !pooled {
         // A login trigger (PostgreSQL 17) can override the startup options.
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
     let version = u32::try_from(version).unwrap_or_default();
-    let primary = Primary::read(&client).await.map_err(failed)?;
+    let (client, logical) = (SqlClient::new(client, pooled), row.get(5));
+    // Without a slot, the timeline matters only for choosing between hosts.
+    let primary =
+        if logical || server.hosts.len() > 1 { Primary::read(&client).await.map_err(failed)? } else { None };
     let (server, inspect, checkpoints) = (server.clone(), Mutex::default(), Checkpoints::default());
     let session = Session {
         server,
         endpoint,
         client,
+        logical,
         version,
         encoding,
         primary,

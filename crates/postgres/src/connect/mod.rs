@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod certificates;
 pub(crate) mod channel_binding;
+pub(crate) mod client;
 pub(crate) mod encoding;
 pub(crate) mod hosts;
 mod login;

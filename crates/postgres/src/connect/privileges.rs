@@ -67,6 +67,11 @@ pub(crate) fn grants_of(missing: &[&TablePrivilege], role: &str) -> Vec<String> 
     tables.map(|(table, privileges)| grant(&privileges, table, role)).collect()
 }
 
+/// The statements that grant the additional privileges of a polling relay.
+pub(crate) fn polling_grants(role: &str) -> Vec<String> {
+    vec![grant(&["select", "update"], "poller", role), grant(&["select", "delete"], "captured", role)]
+}
+
 /// The statement that grants USAGE on the schema.
 pub(crate) fn usage(role: &str) -> String {
     format!("grant usage on schema postrider to {role}")

@@ -1,7 +1,7 @@
 //! The connection settings that both clients use: tokio-postgres for SQL and pgwire-replication for the stream.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use postrider_credentials::Password;
@@ -30,6 +30,8 @@ pub struct Server {
     pub(crate) last_coverage: Arc<Mutex<Option<(String, String)>>>,
     /// See [`Self::allow_pooler`].
     pub(crate) pooler_allowed: bool,
+    /// Set once a login has found a pooler. Clones share it.
+    pub(super) pooler_found: Arc<OnceLock<()>>,
     /// Overrides any password in `settings`.
     password: Option<Password>,
     settings: Arc<Settings>,
@@ -81,6 +83,7 @@ impl Server {
             timelines: Timelines::default(),
             last_coverage: Arc::default(),
             pooler_allowed: false,
+            pooler_found: Arc::default(),
             password: None,
             settings: Arc::new(settings),
         })
@@ -92,11 +95,15 @@ impl Server {
         Server { password: Some(password), ..self }
     }
 
-    /// Makes connections work through a transaction pooler, by applying settings per transaction instead of per
-    /// session. Such a connection supports only the inbox operations.
+    /// Applies settings per transaction instead of per session, as a transaction pooler requires. Without this call,
+    /// that happens only if the login detects a pooler.
     #[must_use]
     pub fn allow_pooler(self) -> Server {
         Server { pooler_allowed: true, ..self }
+    }
+
+    pub(crate) fn pooler_detected(&self) -> bool {
+        self.pooler_found.get().is_some()
     }
 
     /// Whether a password is configured for any host.

@@ -92,7 +92,7 @@ pub const LEFT: [(&str, &str); 44] = [
     ("event_triggers", "belongs to the owner of the triggers"),
     ("gin_", "no GIN index is used"),
     ("output_plugin_libraries", "the allowed plugins are the administrator's choice"),
-    ("session_replication_role", "no table of ours has a trigger"),
+    ("session_replication_role", "the polling triggers fire in every mode"),
     ("restrict_nonsystem_relation_kind", "we read tables"),
     ("xmlbinary", "bytea is never converted to XML"),
     ("xmloption", "XML is never parsed"),

@@ -15,6 +15,8 @@ pub(crate) enum Operation {
     Replicate,
     /// Reading and writing in the schema `postrider`.
     Relay,
+    /// Keeping the lease and reading `postrider.captured`.
+    Poll,
     /// Copying outbox rows for a backfill.
     Backfill,
     /// Reading the quarantine or submitting a request as an operator.
@@ -102,7 +104,7 @@ fn fatal_reason(operation: Operation, code: &str) -> Option<Reason> {
     match meaning(code) {
         Meaning::Fatal(reason) => Some(reason),
         Meaning::FatalForOwnTables => {
-            matches!(operation, Operation::Relay | Operation::Backfill | Operation::Operate)
+            matches!(operation, Operation::Poll | Operation::Relay | Operation::Backfill | Operation::Operate)
                 .then_some(Reason::NoSchema)
         }
         Meaning::FatalForStream(reason) => (operation == Operation::Replicate).then_some(reason),
@@ -110,14 +112,19 @@ fn fatal_reason(operation: Operation, code: &str) -> Option<Reason> {
     }
 }
 
+/// Ends the explanation of each problem that makes logical replication unavailable.
+pub(crate) const POLLING_HINT: &str =
+    "if you cannot change that, postrider init --source polling works without logical replication";
+
 /// The problem for a connection that goes through a pooler.
 pub(crate) fn pooler(what: &str) -> FatalProblem {
     FatalProblem {
         reason: Reason::Pooler,
         what: format!("{what}: the connection goes through a pooler such as pgbouncer"),
-        why: "the relay needs its own session settings and a replication connection; use the host and \
-            port of the server itself in postgres.url"
-            .to_owned(),
+        why: format!(
+            "reading the WAL needs a replication connection; use the host and port of the server itself in \
+             postgres.url; {POLLING_HINT}"
+        ),
         cure: Vec::new(),
     }
 }
@@ -266,8 +273,12 @@ pub(crate) fn is_row_security_error(message: &str) -> bool {
 fn describe_missing_privilege(operation: Operation, role: &str) -> String {
     match operation {
         Operation::Connect => format!("role {role} may not connect to the database"),
-        Operation::Replicate => format!("role {role} may not replicate; the attribute is not inherited"),
-        Operation::Relay => format!("role {role} lacks a privilege in the schema postrider"),
+        Operation::Replicate => {
+            format!("role {role} may not replicate; the attribute is not inherited; {POLLING_HINT}")
+        }
+        Operation::Poll | Operation::Relay => {
+            format!("role {role} lacks a privilege in the schema postrider")
+        }
         Operation::Backfill => format!(
             "role {role} may not copy the outbox's rows; run this command as an administrator of the \
              database, with the URL used for init (POSTRIDER_POSTGRES_URL overrides the configuration \
@@ -296,6 +307,7 @@ fn suggested_grants(operation: Operation, server: &Server) -> Vec<String> {
         }
         Operation::Replicate => vec![format!("alter role {role} replication")],
         Operation::Relay => privileges::grants(&role),
+        Operation::Poll => [privileges::grants(&role), privileges::polling_grants(&role)].concat(),
         Operation::Backfill => Vec::new(),
         Operation::Operate => vec![format!("grant postrider_operator to {role}")],
         Operation::Create => vec![format!("grant create on database {} to {role}", quoted(&server.database))],

@@ -3,8 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tokio_postgres::Client;
-use tokio_postgres::error::SqlState;
+use super::client::SqlClient;
 
 /// A running primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,17 +15,20 @@ pub(crate) struct Primary {
 }
 
 impl Primary {
-    /// Returns `None` for a standby, and for a server without logical decoding, where some cloud providers disable
-    /// the WAL functions.
-    pub(crate) async fn read(client: &Client) -> Result<Option<Self>, tokio_postgres::Error> {
+    /// Returns `None` for a standby, and if the WAL functions are unavailable.
+    pub(crate) async fn read(client: &SqlClient) -> Result<Option<Self>, tokio_postgres::Error> {
         let query = "
             select (select system_identifier from pg_control_system()),
               ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
               pg_postmaster_start_time()::text
-            where not pg_is_in_recovery() and current_setting('wal_level') = 'logical'";
+            where not pg_is_in_recovery()";
         let rows = match client.query_typed(query, &[]).await {
-            // The inbox commands work without access to these functions.
-            Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => return Ok(None),
+            // Polling and the inbox work without these functions, which may be revoked or disabled by the provider.
+            Err(error)
+                if error.code().is_some_and(|code| ["42501", "55000", "0A000"].contains(&code.code())) =>
+            {
+                return Ok(None);
+            }
             rows => rows?,
         };
         Ok(rows.first().map(|row| Self {

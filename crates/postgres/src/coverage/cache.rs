@@ -21,15 +21,16 @@ pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &
     format!(
         "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(), r.xmin, p.oid, p.xmin,
               {schemas}, t.versions) end
-          from postrider.relay r, pg_publication p, lateral (
+          from postrider.relay r left join pg_publication p on p.pubname = {publication}, lateral (
             select bool_or(c.relispartition and e.value ->> 'root' = e.key) as nested,
               string_agg(concat_ws(':', e.key, c.xmin,
                 (select n.xmin from pg_namespace n where n.oid = c.relnamespace),
                 (select m.xmin from pg_publication_rel m where m.prrelid = c.oid and m.prpubid = p.oid),
+                array(select g.xmin from pg_trigger g where g.tgrelid = c.oid),
                 array(select i.xmin from pg_inherits i where i.inhparent = c.oid)), ' ') as versions
             from jsonb_each(to_jsonb(r) #> '{{coverage,relations}}') e,
               lateral (select oid, xmin, relnamespace, relispartition from pg_class where oid = e.key::oid limit 1) c) t
-          where r.slot = {slot} and p.pubname = {publication})"
+          where r.slot = {slot})"
     )
 }
 

@@ -43,6 +43,8 @@ pub enum GapCause {
     PartitionAttached,
     /// A table or partition was unlogged or foreign.
     NotLogged,
+    /// The polling trigger was disabled or dropped.
+    TriggerChanged,
     /// A later release recorded the gap.
     #[serde(other)]
     Unknown,
@@ -61,6 +63,7 @@ impl fmt::Display for Gap {
                 write!(f, "{name} may have had rows before it was attached to {table}")
             }
             GapCause::NotLogged => write!(f, "rows of {name} may not have been written to the WAL"),
+            GapCause::TriggerChanged => write!(f, "the polling trigger of {table} was disabled or dropped"),
             GapCause::Unknown => write!(f, "rows of {table} may not have been delivered"),
         }
     }

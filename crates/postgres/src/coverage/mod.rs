@@ -6,6 +6,7 @@
 
 pub(crate) mod cache;
 pub(crate) mod gap;
+pub(crate) mod poller;
 
 use postrider_relay::{FollowedTable, RelationName};
 use serde::Deserialize;
@@ -13,8 +14,10 @@ use serde::Deserialize;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::source::Source;
 use crate::target::{RelayTarget, TableName, literal};
 use gap::Gap;
+use poller::PollerFacts;
 
 /// The result of comparing the catalog with the record in `postrider.relay`.
 #[derive(Clone, Debug, Deserialize)]
@@ -29,6 +32,11 @@ pub struct Coverage {
     former: Vec<FormerTable>,
     /// Inheritance children of outbox tables that are not outbox tables themselves.
     children: Vec<String>,
+    #[serde(default)]
+    pub(crate) source: Source,
+    /// Filled in by [`Admin::inspect`] if the source is polling.
+    #[serde(skip)]
+    pub(crate) poller: Option<Box<PollerFacts>>,
 }
 
 /// An outbox table or one of its partitions.
@@ -49,6 +57,7 @@ struct Relation {
 enum Problem {
     Unpublished,
     Ancestor,
+    Uncaptured,
     Unlogged,
     Foreign,
 }
@@ -127,6 +136,13 @@ impl Coverage {
                 "the relay does not recognize its rows; name the parent in outbox.table, or publish only \
                  this partition",
                 None,
+            ),
+            Problem::Uncaptured => (
+                Reason::PublicationWithoutTable,
+                format!("the polling trigger on {name} is missing, disabled, or not set to ENABLE ALWAYS"),
+                "rows inserted without it are a gap; run the fix as the table's owner to restore the trigger \
+                 and send them, or postrider init to restore only the trigger",
+                Some("postrider recover".to_owned()),
             ),
             Problem::Unpublished => (
                 Reason::PublicationWithoutTable,

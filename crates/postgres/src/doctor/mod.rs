@@ -2,6 +2,7 @@
 
 mod hosts;
 mod message_ids;
+mod polling;
 mod privileges;
 mod server_facts;
 mod settings;
@@ -17,6 +18,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{self, Operation, split_sqlstate};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::cloud;
+use crate::source::Source;
 use crate::stream::slot_stream;
 use crate::target::{RelayTarget, quoted};
 use server_facts::ServerFacts;
@@ -110,6 +112,14 @@ impl Admin {
     pub async fn doctor(&self, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
         let facts = self.server_facts(target, columns).await?;
         let mut findings = facts.check_privileges();
+        let source = match self.source(target.slot()).await {
+            // Only a database with the polling tables requires a privilege here.
+            Err(Error::Stop(_)) if !findings.is_empty() => Source::Polling,
+            source => source?,
+        };
+        if source == Source::Wal {
+            self.require_direct_connection()?;
+        }
         match self.inspect(target).await {
             Ok(inspection) => {
                 if let Err(problem) =
@@ -140,20 +150,32 @@ impl Admin {
                 if let Err(problem) = columns.and_then(|()| inspection.check_id_type(target)) {
                     findings.push(fatal_finding(problem));
                 }
-                findings.extend(facts.wal(target, &inspection));
-                findings.extend(facts.standbys(self.version(), target, &inspection));
-                findings.extend(standbys::settings(&inspection));
-                findings.extend(self.check_other_hosts(target.slot()).await);
+                if let Some(poller) = inspection.poller() {
+                    findings.extend(self.polling_findings(target, poller).await?);
+                } else {
+                    findings.extend(facts.wal(target, &inspection));
+                    findings.extend(facts.standbys(self.version(), target, &inspection));
+                    findings.extend(standbys::settings(&inspection));
+                }
+                let hosts = self.check_other_hosts(target.slot()).await.into_iter();
+                findings
+                    .extend(hosts.filter(|finding| {
+                        source == Source::Wal || finding.cause != FindingCode::StandbySlot
+                    }));
             }
             // The missing privilege is already among the findings.
             Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}
             Err(error) => return Err(error),
         }
-        findings.extend(self.replication(target, &facts).await);
+        if source == Source::Wal {
+            findings.extend(self.replication(target, &facts).await);
+            findings.extend(facts.slot_settings());
+            findings.extend(facts.transactions());
+        }
         findings.extend(facts.tables(target));
         findings.extend(self.check_message_ids(target).await?);
         findings.extend(facts.settings());
-        findings.extend(facts.transactions());
+
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         Ok(findings)
     }
@@ -196,7 +218,10 @@ impl Admin {
 
 /// The finding for a server that accepts SQL connections but no replication connection.
 fn no_replication(failed: &str) -> Finding {
-    let why = "streaming needs a replication connection, which a proxy or firewall may be blocking";
+    let why = &format!(
+        "streaming needs a replication connection, which a proxy or firewall may be blocking; {}",
+        sqlstate::POLLING_HINT
+    );
     let what = format!("failed to {failed}");
     Finding { severity: Severity::Error, ..warning(FindingCode::Replication, what, why, Vec::new()) }
 }

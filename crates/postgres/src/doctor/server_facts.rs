@@ -106,7 +106,7 @@ impl Admin {
         target: &RelayTarget,
         columns: &[&str],
     ) -> Result<ServerFacts, Error> {
-        let statement = statement(target, columns);
+        let statement = statement(target, columns, self.0.logical);
         let local_time = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let before = local_time();
         let rows = self.query("examine the server", Operation::Relay, &statement, &[]).await?;
@@ -119,7 +119,8 @@ impl Admin {
     }
 }
 
-fn statement(target: &RelayTarget, columns: &[&str]) -> String {
+fn statement(target: &RelayTarget, columns: &[&str], logical: bool) -> String {
+    let wal_end = if logical { "pg_current_wal_lsn()" } else { "redo_lsn" };
     let array = |items: Vec<String>| format!("array[{}]::text[]", items.join(", "));
     let names = |name: fn(&TableName) -> &str| {
         array(target.tables().iter().map(|table| literal(name(table))).collect())
@@ -160,7 +161,7 @@ select jsonb_build_object(
     where slot_type = 'physical' and not temporary), '[]'),
   'fsync', current_setting('fsync')::boolean,
   'full_page_writes', current_setting('full_page_writes')::boolean,
-  'wal_bytes', (select pg_wal_lsn_diff(pg_current_wal_lsn(), redo_lsn)::bigint from pg_control_checkpoint()),
+  'wal_bytes', (select pg_wal_lsn_diff({wal_end}, redo_lsn)::bigint from pg_control_checkpoint()),
   'wal_seconds', (select extract(epoch from now() - checkpoint_time)::bigint from pg_control_checkpoint()),
   'clock_us', (extract(epoch from clock_timestamp()) * 1000000)::bigint,
   'transactions', coalesce((

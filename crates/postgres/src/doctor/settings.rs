@@ -11,10 +11,11 @@ const SKEW_MIN: Duration = Duration::from_secs(5);
 
 impl ServerFacts {
     pub(super) fn settings(&self) -> Vec<Finding> {
-        [self.sender_timeout(), self.durability(), self.idle_timeout(), self.clock()]
-            .into_iter()
-            .flatten()
-            .collect()
+        self.durability().into_iter().chain(self.clock()).collect()
+    }
+
+    pub(super) fn slot_settings(&self) -> Vec<Finding> {
+        self.sender_timeout().into_iter().chain(self.idle_timeout()).collect()
     }
 
     /// The steps that change a setting without a restart.

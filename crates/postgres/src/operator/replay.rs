@@ -2,7 +2,7 @@
 //!
 //! Each row is embedded in a request in `postrider.command`. The relay receives it through the slot, in order
 //! with other events, and needs no access to the outbox. The request is deleted in the same transaction, so
-//! the copy of the payload exists only in the WAL.
+//! the copy of the payload exists only in the WAL or in `postrider.captured`.
 
 use std::collections::HashSet;
 
@@ -11,7 +11,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::backfill::outbox_table::{self, Outbox};
-use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
@@ -227,18 +227,18 @@ impl Admin {
         let what = "submit the replay requests";
         let mut submitted = 0;
         for batch in plan.rows.chunks(BATCH) {
-            self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, client.batch_execute("begin")).await?;
+            self.begin(what).await?;
             let inserted = self.query_locations(what, &statement, batch).await?;
             let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
             let delete = "delete from postrider.command where id = any($1)";
             let parameters: [(&(dyn ToSql + Sync), Type); 1] = [(&ids, Type::INT8_ARRAY)];
             let deleted = client.execute_typed(delete, &parameters);
             self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, deleted).await?;
-            self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, client.batch_execute("commit")).await?;
+            self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, client.end("commit")).await?;
             submitted += ids.len() as u64;
             on_progress(submitted);
         }
-        Ok((submitted, self.wal_end().await?))
+        Ok((submitted, self.source_end(target.slot()).await?))
     }
 
     /// Counts the replayed events that were quarantined at or after this position.
@@ -250,23 +250,6 @@ impl Admin {
         let rows =
             self.query("count quarantined replays", Operation::Operate, statement, &parameters).await?;
         Ok(rows.first().and_then(|row| row.get::<_, &str>(0).parse().ok()).unwrap_or_default())
-    }
-
-    /// The current WAL insert position.
-    pub async fn wal_end(&self) -> Result<Lsn, Error> {
-        let end = "select pg_current_wal_insert_lsn()::text";
-        let end = self.query("read the WAL position", Operation::Operate, end, &[]).await?;
-        let end = end.first().and_then(|row| row.get::<_, &str>(0).parse().ok());
-        end.ok_or_else(|| Error::Outage("read the WAL position: no result".to_owned()))
-    }
-
-    /// The slot's `confirmed_flush_lsn`, or `None` if the slot does not exist.
-    pub async fn confirmed(&self, target: &RelayTarget) -> Result<Option<Lsn>, Error> {
-        let statement = "select confirmed_flush_lsn::text from pg_replication_slots where slot_name = $1";
-        let rows =
-            self.query("read the slot's position", Operation::Operate, statement, &[target.slot()]).await?;
-        let position = rows.first().and_then(|row| row.get::<_, Option<&str>>(0));
-        Ok(position.and_then(|position| position.parse().ok()))
     }
 }
 

@@ -14,6 +14,7 @@ use crate::error::{Error, Reason};
 use crate::operator::filter::{Condition, Filter};
 use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json};
 use crate::preflight::checks::fatal_problem;
+use crate::source::Source;
 use crate::target::{RelayTarget, quoted};
 
 /// A committed request.
@@ -29,6 +30,7 @@ pub struct SubmittedRequest {
     pub aggregates: u64,
     verb: OperatorAction,
     slot: String,
+    source: Source,
     /// The WAL position when the rows were selected. Later events are not part of the request.
     chosen_lsn: PgLsn,
     /// A WAL position after the request's commit.
@@ -119,9 +121,14 @@ pub(crate) fn affected_states(verb: OperatorAction) -> &'static str {
 
 impl Admin {
     /// Checks that a relay would receive requests: the slot is usable, and the publication includes
-    /// `postrider.command`.
+    /// `postrider.command`. With polling, that table needs its trigger.
     pub async fn check_relay_reads_requests(&self, target: &RelayTarget) -> Result<(), Error> {
         let (slot, publication) = (target.slot(), target.publication());
+        if self.source(slot).await? == Source::Polling
+            && let Some(poller) = self.inspect(target).await?.poller()
+        {
+            return Ok(poller.check_captures_requests()?);
+        }
         let statement = "
             select case when s.slot_name is null then 'missing' when s.wal_status = 'lost' then 'lost' end,
               exists (select from pg_publication_tables t
@@ -153,6 +160,7 @@ impl Admin {
         verb: OperatorAction,
         filter: &Filter,
     ) -> Result<SubmittedRequest, Error> {
+        let source = self.source(slot).await?;
         let mut condition = Condition::of(slot, filter);
         let states = affected_states(verb);
         condition.in_states(states);
@@ -190,14 +198,15 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
      select count(*) as parked from postrider.quarantine q
      where q.slot = $1 and q.aggregate_key = k.key and q.state in ({states}) and q.scope = 'key') q)
     - (select count(*) from chosen c where c.whole),
-  pg_current_wal_insert_lsn()",
-            condition.text()
+  {}",
+            condition.text(),
+            source.end_sql(slot)
         );
         let rows = self.query_quarantine("submit the request", &statement, &condition).await?;
         let row = rows.first().ok_or_else(|| Error::Outage("submit the request: no result".to_owned()))?;
         let number = |column| row.get::<_, i64>(column).cast_unsigned();
         // This needs a second statement, because the position must be after the commit.
-        let written_lsn = self.wal_end().await?;
+        let written_lsn = self.end_of(source, slot).await?;
         Ok(SubmittedRequest {
             commands: row.get(0),
             events: number(1),
@@ -205,6 +214,7 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
             followers: number(3),
             verb,
             slot: slot.to_owned(),
+            source,
             chosen_lsn: row.get(4),
             written_lsn,
         })
@@ -223,8 +233,9 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
             "{NAMED},
              undelivered as ({UNDELIVERED})
              select count(*) filter (where {sent}), count(*) filter (where {untouched}),
-               (select s.confirmed_flush_lsn::text from pg_replication_slots s where s.slot_name = $1)
-             from undelivered u"
+               {}::text
+             from undelivered u",
+            request.source.confirmed_sql(&request.slot)
         );
         let rows = self.query_request("follow the request", request, &statement).await?;
         let row = rows.first().ok_or_else(|| Error::Outage("follow the request: no answer".to_owned()))?;

@@ -4,6 +4,7 @@
 //! problem reported is the first to fix.
 
 use crate::connect::privileges;
+use crate::connect::sqlstate::POLLING_HINT;
 use crate::coverage::Coverage;
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::cloud;
@@ -19,9 +20,11 @@ const NOT_STREAMED: &str =
     "rows inserted in the meantime are missing from the stream; after the fix, postrider recover sends them";
 
 impl Inspection {
-    /// Checks that a relay may read the slot. Retrying does not resolve an error.
+    /// Checks that a relay may read its source. Retrying does not resolve an error.
     pub fn check(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        self.check_wal_level()?;
+        if self.poller().is_none() {
+            self.check_wal_level()?;
+        }
         for (table, exists) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
             if !exists {
                 return Err(fatal(
@@ -33,6 +36,9 @@ impl Inspection {
             }
         }
         self.check_tables(target)?;
+        if let (Some(coverage), Some(poller)) = (&self.coverage, self.poller()) {
+            return coverage.check().and(poller.check_sequence());
+        }
         self.check_publication(target)?;
         self.coverage.as_ref().map_or(Ok(()), Coverage::check)?;
         let slot = self.check_slot(target)?;
@@ -152,8 +158,8 @@ impl Inspection {
     fn generated_column(&self, target: &RelayTarget, table: &TableName, column: &str) -> FatalProblem {
         let (why, cure) = match self.publication.as_ref().and_then(|publication| publication.generated) {
             None => (
-                "only PostgreSQL 18 and later send generated columns; make it an ordinary column that \
-                 the application or a trigger fills",
+                "only PostgreSQL 18 and later send generated columns, and only through a slot; make it an \
+                 ordinary column that the application or a trigger fills",
                 Some(format!("alter table {table} alter column {} drop expression", quoted(column))),
             ),
             Some(false) => (
@@ -169,7 +175,7 @@ impl Inspection {
         fatal_problem(Reason::MissingColumn, what, why, cure.into_iter().collect())
     }
 
-    fn check_wal_level(&self) -> Result<(), FatalProblem> {
+    pub(crate) fn check_wal_level(&self) -> Result<(), FatalProblem> {
         if self.wal_level == "logical" {
             return Ok(());
         }
@@ -180,8 +186,10 @@ impl Inspection {
         Err(fatal(
             Reason::WalLevel,
             &format!("wal_level is {}", self.wal_level),
-            "a slot needs wal_level = logical; the setting takes effect when the server is restarted, \
-             so restart it after the first step",
+            &format!(
+                "a slot needs wal_level = logical; the setting takes effect when the server is restarted, \
+             so restart it after the first step; {POLLING_HINT}"
+            ),
             &cure,
         ))
     }

@@ -10,6 +10,7 @@ use postrider_relay::Lsn;
 use serde::{Deserialize, Deserializer};
 
 use crate::checkpoint::Checkpoint;
+use crate::coverage::poller::PollerFacts;
 use crate::coverage::{Coverage, cache};
 use crate::position::{lsn, lsn_or_zero};
 use crate::preflight::cloud::{PROVIDER, Provider};
@@ -27,7 +28,7 @@ pub struct Inspection {
     pub in_recovery: bool,
     /// The setting `wal_level`.
     pub wal_level: String,
-    /// The end of the WAL; 0/0 on a standby.
+    /// The end of the WAL; 0/0 on a standby or without logical decoding.
     #[serde(deserialize_with = "lsn_or_zero")]
     pub wal_lsn: Lsn,
     /// The setting `wal_sender_timeout`; None if it is off.
@@ -70,6 +71,13 @@ pub struct Inspection {
     /// The settings for physical standbys that affect the relay.
     #[serde(default)]
     pub standbys: StandbyFacts,
+}
+
+impl Inspection {
+    /// The state of the polling source, if the relay uses it. [`Self::slot`] and [`Self::publication`] are then `None`.
+    pub fn poller(&self) -> Option<&PollerFacts> {
+        self.coverage.as_ref()?.poller.as_deref()
+    }
 }
 
 /// A row of `pg_replication_slots`, with the slot's statistics.
@@ -233,11 +241,17 @@ fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration
     Ok((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)))
 }
 
-/// Builds the query. `recorded` says whether `postrider.relay` exists.
+/// Builds the query. `recorded` says whether `postrider.relay` exists. WAL functions are called only if
+/// `logical` is set.
 ///
 /// Names are inlined as literals so that the server plans the prepared statement once. With parameters it
 /// plans every execution, which takes four times as long as running it.
-pub(crate) fn statement(version: u32, recorded: bool, target: &RelayTarget) -> String {
+pub(crate) fn statement(version: u32, logical: bool, recorded: bool, target: &RelayTarget) -> String {
+    let (written, inserted, file) = if logical {
+        ("pg_current_wal_lsn()", "pg_current_wal_insert_lsn()", "pg_walfile_name(pg_current_wal_lsn())")
+    } else {
+        ("null", "null", "null")
+    };
     let (slot, publication) = (literal(target.slot()), literal(target.publication()));
     let names = |name: fn(&TableName) -> &str| {
         target.tables().iter().map(|table| literal(name(table))).collect::<Vec<_>>().join(", ")
@@ -252,18 +266,7 @@ pub(crate) fn statement(version: u32, recorded: bool, target: &RelayTarget) -> S
     } else {
         ("", "false")
     };
-    let record = if recorded {
-        format!(
-            "(select to_jsonb(r) - 'coverage' - 'gap_details' || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
-      'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
-    from postrider.relay r where r.slot = {slot}), 'schema', true,
-  'has_coverage', to_regproc('postrider.delivered_below') is not null,
-  'coverage_version', {}",
-            cache::version_expression(version, &slot, &publication)
-        )
-    } else {
-        "null, 'schema', false".to_owned()
-    };
+    let record = record_fields(version, recorded, &slot, &publication);
     format!(
         "
 select jsonb_build_object(
@@ -271,11 +274,11 @@ select jsonb_build_object(
   'server_version', current_setting('server_version'),
   'in_recovery', pg_is_in_recovery(),
   'wal_level', current_setting('wal_level'),
-  'wal_lsn', case when not pg_is_in_recovery() then pg_current_wal_lsn() end,
+  'wal_lsn', case when not pg_is_in_recovery() then {written} end,
   'wal_sender_timeout_s', extract(epoch from current_setting('wal_sender_timeout')::interval),
   'system_identifier', (select system_identifier::text from pg_control_system()),
   'timeline', case when not pg_is_in_recovery()
-    then ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer end,
+    then ('x' || left({file}, 8))::bit(32)::integer end,
   'stats_epoch', (select stats_reset from pg_stat_archiver),
   'slot', (
     select to_jsonb(s) || jsonb_build_object('catalog_xmin_age', age(s.catalog_xmin),
@@ -331,7 +334,23 @@ select jsonb_build_object(
   'provider', {PROVIDER},
   'standbys', {STANDBYS},
   'mark', case when not pg_is_in_recovery() then jsonb_build_object(
-    'xid', pg_snapshot_xmin(pg_current_snapshot())::text, 'at', now(), 'wal_lsn', pg_current_wal_insert_lsn()) end,
+    'xid', pg_snapshot_xmin(pg_current_snapshot())::text, 'at', now(), 'wal_lsn', {inserted}) end,
   'record', {record})::text"
     )
+}
+
+/// The value of the key `record`, followed by the other keys that depend on `postrider.relay`.
+fn record_fields(version: u32, recorded: bool, slot: &str, publication: &str) -> String {
+    if recorded {
+        format!(
+            "(select to_jsonb(r) - 'coverage' - 'gap_details' || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
+      'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
+    from postrider.relay r where r.slot = {slot}), 'schema', true,
+  'has_coverage', to_regproc('postrider.delivered_below') is not null,
+  'coverage_version', {}",
+            cache::version_expression(version, slot, publication)
+        )
+    } else {
+        "null, 'schema', false".to_owned()
+    }
 }

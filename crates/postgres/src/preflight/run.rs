@@ -6,7 +6,9 @@ use crate::checkpoint;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::coverage::Mode;
+use crate::coverage::poller::PollerFacts;
 use crate::error::{Error, Reason, SESSION_OVER};
+use crate::source::Source;
 use crate::target::RelayTarget;
 
 impl Admin {
@@ -23,15 +25,69 @@ impl Admin {
                 inspection = self.inspect_catalog(target).await?;
             }
             inspection.coverage = coverage;
+            self.inspect_poller(target, &mut inspection).await?;
         }
         Ok(inspection)
     }
 
-    async fn inspect_catalog(&self, target: &RelayTarget) -> Result<Inspection, Error> {
+    /// If the relay polls, replaces the facts about the slot and publication with those of the polling source.
+    async fn inspect_poller(&self, target: &RelayTarget, inspection: &mut Inspection) -> Result<(), Error> {
+        let Some(coverage) =
+            inspection.coverage.as_mut().filter(|coverage| coverage.source == Source::Polling)
+        else {
+            return Ok(());
+        };
+        let what = "inspect the polling source";
+        let rows = self
+            .query(what, Operation::Poll, "select postrider.polling_status($1)::text", &[target.slot()])
+            .await?;
+        let json = rows.first().and_then(|row| row.get(0));
+        let json =
+            json.ok_or_else(|| Error::Outage(format!("{what}: the relay has no row in postrider.poller")))?;
+        let mut poller: Box<PollerFacts> =
+            serde_json::from_str(json).map_err(|error| Error::Outage(format!("{what}: {error}")))?;
+        poller.has_slot =
+            inspection.slot.take().is_some_and(|slot| slot.database.as_ref() == Some(&inspection.database));
+        inspection.publication = None;
+        if let Some(checkpoint) = &mut inspection.mark {
+            checkpoint.wal_lsn = poller.end;
+        }
+        coverage.poller = Some(poller);
+        Ok(())
+    }
+
+    /// The counterpart of [`Self::check`] for the polling source. The relay that has the lease also records gaps and
+    /// checkpoints.
+    pub async fn check_polling(&self, target: &RelayTarget, has_lease: bool) -> Result<Inspection, Error> {
+        let mut inspection = self.inspect(target).await?;
+        if inspection.poller().is_none() {
+            return Err(Source::Wal.unexpected(target.slot()));
+        }
+        if has_lease {
+            self.record_coverage(target, &mut inspection, Mode::Stream).await?;
+        }
+        // A trigger stays with its table, so a rename does not stop delivery.
+        let renamed = inspection.renamed_target(target).filter(|_| has_lease);
+        let result = match (&inspection.coverage, renamed) {
+            (Some(coverage), Some(_)) => coverage.check(),
+            _ => inspection.check(target),
+        };
+        if let Err(problem) = result.and(inspection.check_privileges()) {
+            self.require_source(target.slot(), Source::Polling).await?;
+            return Err(problem.into());
+        }
+        if has_lease {
+            self.record_checkpoint(target, &inspection, false).await?;
+        }
+        Ok(inspection)
+    }
+
+    pub(crate) async fn inspect_catalog(&self, target: &RelayTarget) -> Result<Inspection, Error> {
         match self.inspect_prepared(target).await {
             // If `postrider.relay` is missing, everything else can still be reported.
             Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
-                self.query_inspection(inspect::statement(self.0.version, false, target).as_str()).await
+                let text = inspect::statement(self.0.version, self.0.logical, false, target);
+                self.query_inspection(self.0.client.query_typed_one(&text, &[])).await
             }
             result => result,
         }
@@ -46,6 +102,9 @@ impl Admin {
         if inspection.in_recovery {
             return Err(Error::Outage(format!("{} is a standby now", self.endpoint())));
         }
+        if inspection.poller().is_some() {
+            return Err(Source::Polling.unexpected(target.slot()));
+        }
         let holder = inspection.slot.as_ref().and_then(|slot| slot.active_pid);
         // Record first, so that the gap is stored even if its cause stops the relay.
         if walsender.is_some() && holder == walsender {
@@ -56,7 +115,13 @@ impl Admin {
             Some(coverage) if walsender.is_some() && inspection.renamed_target(target).is_some() => {
                 coverage.check()?;
             }
-            _ => inspection.check(target)?,
+            _ => {
+                if let Err(problem) = inspection.check(target) {
+                    // A switch to polling may have dropped the slot during the inspection.
+                    self.require_source(target.slot(), Source::Wal).await?;
+                    return Err(problem.into());
+                }
+            }
         }
         inspection.check_privileges()?;
         if holder.is_none() || inspection.coverage.as_ref().is_some_and(|coverage| !coverage.recorded) {
@@ -95,7 +160,11 @@ impl Admin {
         mode: Mode,
     ) -> Result<(), Error> {
         if inspection.coverage.as_ref().is_some_and(|coverage| coverage.changed) {
+            let poller = inspection.coverage.take().and_then(|coverage| coverage.poller);
             inspection.coverage = self.coverage(target, mode).await?;
+            if let Some(coverage) = &mut inspection.coverage {
+                coverage.poller = poller;
+            }
         }
         Ok(())
     }
@@ -108,6 +177,7 @@ impl Admin {
         last: bool,
     ) -> Result<(), Error> {
         let confirmed = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+        let confirmed = confirmed.or(inspection.poller().map(|poller| poller.confirmed));
         let row = inspection.record.as_ref().filter(|row| row.marks);
         let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
         let due =
@@ -119,26 +189,28 @@ impl Admin {
     }
 
     async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {
-        let text = inspect::statement(self.0.version, true, target);
+        let text = inspect::statement(self.0.version, self.0.logical, true, target);
+        if self.0.client.pooled {
+            return self.query_inspection(self.0.client.query_typed_one(&text, &[])).await;
+        }
         let mut prepared = self.0.inspect.lock().await;
         let statement = match &*prepared {
             Some((cached, statement)) if *cached == text => statement.clone(),
             _ => {
-                let prepare = self.0.client.prepare(&text);
+                let prepare = self.0.client.raw.prepare(&text);
                 let statement =
                     self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, prepare).await?;
                 prepared.insert((text, statement)).1.clone()
             }
         };
         drop(prepared);
-        self.query_inspection(&statement).await
+        self.query_inspection(self.0.client.raw.query_one(&statement, &[])).await
     }
 
-    async fn query_inspection<T: tokio_postgres::ToStatement + ?Sized>(
+    async fn query_inspection(
         &self,
-        statement: &T,
+        query: impl Future<Output = Result<tokio_postgres::Row, tokio_postgres::Error>>,
     ) -> Result<Inspection, Error> {
-        let query = self.0.client.query_one(statement, &[]);
         let row = self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await?;
         serde_json::from_str(row.get(0))
             .map_err(|e| Error::Outage(format!("inspect: read the server's answer: {e}")))

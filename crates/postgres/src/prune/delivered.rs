@@ -10,6 +10,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::coverage::{full_xid, table_array};
 use crate::error::Error;
+use crate::source::Source;
 use crate::target::RelayTarget;
 
 /// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
@@ -61,6 +62,11 @@ impl Admin {
         if !inspection.has_coverage {
             inspection.check_no_gap(target)?;
         }
+        if !self.0.logical {
+            // There are no slots to wait for.
+            let xid = inspection.mark.and_then(|checkpoint| checkpoint.xid.parse().ok()).unwrap_or(0);
+            return Ok(DeliveredXid { xid, lsn: Lsn(u64::MAX), has_coverage: true });
+        }
         let now = self.query(WHAT, Operation::Relay, NOW, &[]).await?;
         let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
         let lsn = end.parse().map_err(|error| Error::Outage(format!("{WHAT}: {error}")))?;
@@ -72,6 +78,26 @@ impl Admin {
             tokio::time::sleep(CATCH_UP_POLL).await;
         }
         Ok(DeliveredXid { xid, lsn, has_coverage: inspection.has_coverage })
+    }
+
+    /// Like [`Self::delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
+    /// captured, but they are not published yet.
+    pub(super) async fn published_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
+        let point = self.delivered_xid(target).await?;
+        if self.source(target.slot()).await? == Source::Wal {
+            return Ok(point);
+        }
+        let (end, deadline) =
+            (self.end_of(Source::Polling, target.slot()).await?, Instant::now() + CATCH_UP_TIMEOUT);
+        while self.confirmed(target).await? < Some(end) {
+            if Instant::now() >= deadline {
+                let checkpoint =
+                    self.inspect(target).await?.record.and_then(|row| row.confirmed_xid?.parse().ok());
+                return Ok(DeliveredXid { xid: point.xid.min(checkpoint.unwrap_or(0)), ..point });
+            }
+            tokio::time::sleep(CATCH_UP_POLL).await;
+        }
+        Ok(point)
     }
 
     /// Finds the rows that are behind every relay and outside every gap. A partition that appears after this

@@ -29,7 +29,7 @@ impl Admin {
         filter: Option<&RowFilter>,
     ) -> Result<u64, Error> {
         let Some(setting) = target.published_at() else { return Ok(0) };
-        self.batch(WHAT, Operation::Relay, SETTINGS).await?;
+        self.set(WHAT, SETTINGS).await?;
         let mut marked = 0;
         for outbox in self.outboxes(target, target.mapping()).await? {
             let column = PublishedColumn::find(&outbox, setting)?;
@@ -61,7 +61,7 @@ impl Admin {
         if self.retry_while_locked(WHAT, &format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
             return Ok(0);
         }
-        let delivered = self.delivered_xid(target).await?;
+        let delivered = self.published_xid(target).await?;
         let passed = self.passed_rows(target, outbox, delivered).await?.condition;
         let quarantined = self.quarantined_rows(outbox, delivered).await?;
         let mut inputs = outbox.clone();
@@ -72,6 +72,11 @@ impl Admin {
              select o.tableoid, o.ctid::text, {} {unmarked} and {passed} and not ({quarantined})",
             inputs.bytes(self.0.encoding)
         );
+        // Through a pooler, the cursor is only usable inside one transaction.
+        let pooled = self.0.client.pooled;
+        if pooled {
+            self.begin(WHAT).await?;
+        }
         self.create_helper_functions(WHAT, &declare).await?;
         self.retry_while_locked(WHAT, &declare, &[]).await?;
         // `passed` is checked again, because a ctid may have been reused by a newer row.
@@ -88,6 +93,9 @@ impl Admin {
             let rows = self.retry_while_locked(WHAT, FETCH_BATCH, &[]).await?;
             if rows.is_empty() {
                 self.batch(WHAT, Operation::Relay, "close unmarked").await?;
+                if pooled {
+                    self.end(WHAT, "commit").await?;
+                }
                 return Ok(marked);
             }
             let mut by_partition = BTreeMap::<u32, Vec<&str>>::new();

@@ -37,7 +37,7 @@ pub struct Pruned {
 }
 
 /// Pruning yields to other lock holders, and it is harmless if a crash undoes a deletion.
-pub(super) const SETTINGS: &str = "set lock_timeout = '1s'; set synchronous_commit = off";
+pub(super) const SETTINGS: &[&str] = &["lock_timeout = '1s'", "synchronous_commit = off"];
 
 /// The timeout per statement. One statement may scan a whole partition.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
@@ -101,7 +101,7 @@ impl Admin {
         };
         let mut pruned = Pruned { table: table.to_string(), ..Pruned::default() };
         if !dry_run {
-            self.batch("prepare to prune", Operation::Relay, SETTINGS).await?;
+            self.set("prepare to prune", SETTINGS).await?;
             if facts.daily_partitions {
                 self.drop_partitions(target, retention, &mut pruned).await?;
             }
@@ -155,15 +155,15 @@ impl Admin {
     /// Drops the next partition only if an earlier run has moved all its rows to the archive.
     async fn drop_empty_partition(&self, parameters: &[&str]) -> Result<Vec<Row>, Error> {
         let what = "drop an archived partition of the outbox";
-        self.batch(what, Operation::Relay, "begin").await?;
+        self.begin(what).await?;
         let typed: Vec<_> = parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
         let query = self.0.client.query_typed(DROP_PARTITION, &typed);
         let mut found = match self.with_timeout(what, Operation::Relay, STATEMENT_LIMIT, query).await {
-            Err(Error::Outage(why)) if is_locked(&why) => Vec::new(),
+            Err(error) if error.is_conflict() => Vec::new(),
             found => found?,
         };
         found.retain(|row| row.get::<_, Option<i64>>(1) == Some(0));
-        self.batch(what, Operation::Relay, if found.is_empty() { "rollback" } else { "commit" }).await?;
+        self.end(what, if found.is_empty() { "rollback" } else { "commit" }).await?;
         Ok(found)
     }
 
@@ -180,17 +180,12 @@ impl Admin {
         loop {
             let answer = self.0.client.query_typed(statement, &typed);
             match self.with_timeout(what, Operation::Relay, STATEMENT_LIMIT, answer).await {
-                Err(Error::Outage(why)) if tries < TRIES && is_locked(&why) => tries += 1,
+                Err(error) if tries < TRIES && error.is_conflict() => tries += 1,
                 done => return done,
             }
             sleep(RETRY_PAUSE).await;
         }
     }
-}
-
-/// Whether the error is a lock timeout or a deadlock.
-fn is_locked(why: &str) -> bool {
-    ["(SQLSTATE 55P03)", "(SQLSTATE 40P01)"].iter().any(|code| why.ends_with(code))
 }
 
 /// Adds the required grants to a privilege error. `roles.sql` gives the relay no access to outbox tables.

@@ -2,7 +2,7 @@
 //!
 //! Only the relay that holds the slot may write. Each transaction first locks the slot's row in
 //! `postrider.relay`, which waits for any write of an earlier session. It then rolls back unless the slot's
-//! `active_pid` is this relay's walsender.
+//! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
 mod auto_retry;
 mod headers;
@@ -30,7 +30,9 @@ use crate::connect::admin::Admin;
 use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
 use crate::error::{Error, SESSION_OVER};
+use crate::polling::lease::LeaseHolder;
 use crate::position::{self, RowError};
+use crate::source::{POLLS, Source};
 use crate::target::{RelayTarget, literal};
 
 /// A dedicated connection for the quarantine jobs of one replication session.
@@ -41,6 +43,8 @@ pub struct Quarantine {
     slot: String,
     /// The expected `active_pid` of the slot.
     walsender_pid: Option<i32>,
+    /// The expected holder of the lease, if the relay polls.
+    lease: Option<LeaseHolder>,
     /// False if a transaction may have been left open.
     clean: bool,
 }
@@ -56,12 +60,24 @@ impl Quarantine {
         let admin = Admin::connect(server).await?;
         // These make the server notice a lost client and release its lock. Some platforms do not support
         // them.
-        for setting in ["set client_connection_check_interval = '1s'", "set tcp_user_timeout = '10s'"] {
-            if let Err(e) = admin.batch("watch the connection", Operation::Relay, setting).await {
+        let settings = ["set client_connection_check_interval = '1s'", "set tcp_user_timeout = '10s'"];
+        for setting in settings {
+            if !admin.0.client.pooled
+                && let Err(e) = admin.batch("watch the connection", Operation::Relay, setting).await
+            {
                 tracing::debug!("failed to {e}");
             }
         }
-        Ok(Quarantine { admin, slot: target.slot().to_owned(), walsender_pid, clean: true })
+        Ok(Quarantine { admin, slot: target.slot().to_owned(), walsender_pid, lease: None, clean: true })
+    }
+
+    /// Connects on behalf of the polling relay that has taken the lease as `holder`.
+    pub async fn connect_with_lease(
+        server: &Server,
+        target: &RelayTarget,
+        holder: LeaseHolder,
+    ) -> Result<Quarantine, Error> {
+        Ok(Quarantine { lease: Some(holder), ..Self::connect(server, target, None).await? })
     }
 
     /// Runs one job and commits it. Jobs are idempotent.
@@ -82,7 +98,7 @@ impl Quarantine {
             && text_encoding::is_data_exception(error)
         {
             tracing::debug!("the server rejected a value; retrying row by row: {error}");
-            self.admin.batch(what, Operation::Relay, "rollback").await?;
+            self.admin.end(what, "rollback").await?;
             result = self.with_timeout(job, what, [SCAN_TIMEOUT + more, IDLE_TIMEOUT + more], true).await;
         }
         self.clean = result.is_ok();
@@ -144,17 +160,33 @@ impl Quarantine {
         let (slot, limit_ms) = (literal(&self.slot), limit.as_millis());
         let synchronous = if durable { "on" } else { "off" };
         let (lock_ms, idle_ms) = (LOCK_TIMEOUT.min(limit).as_millis(), idle.as_millis());
+        let (source, holder_and_position) = match self.lease {
+            Some(holder) => (
+                Source::Polling,
+                format!(
+                    "null as pid, '0/0'::pg_lsn + confirmed from postrider.poller p
+                     where slot = {slot} and postrider.has_lease(p, '{holder}')"
+                ),
+            ),
+            None => (
+                Source::Wal,
+                format!(
+                    "active_pid as pid, confirmed_flush_lsn from pg_replication_slots where slot_name = {slot}"
+                ),
+            ),
+        };
+        let (start, polls) = (self.admin.0.client.begin_sql(), source == Source::Polling);
         // Server-side timeouts end an abandoned or frozen transaction, whose lock would block the next relay.
         let begin = format!(
-            "begin isolation level read committed;
+            "{start};
              set local synchronous_commit = {synchronous};
              set local statement_timeout = {limit_ms};
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
-             select slot from postrider.relay where slot = {slot} for update;
-             select active_pid, confirmed_flush_lsn from pg_replication_slots where slot_name = {slot}"
+             select slot from postrider.relay r where slot = {slot} and ({POLLS}) = {polls} for update;
+             select {holder_and_position}"
         );
-        let client = &self.admin.0.client;
+        let (client, pooled) = (&self.admin.0.client.raw, self.admin.0.client.pooled);
         let server = &self.admin.0.server;
         let answer = client
             .simple_query(&begin)
@@ -165,8 +197,8 @@ impl Quarantine {
         let mut confirmed = None;
         for message in &answer {
             match message {
-                SimpleQueryMessage::Row(row) if row.columns().len() == 1 => recorded = true,
-                SimpleQueryMessage::Row(row) => {
+                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => recorded = true,
+                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "pid" => {
                     holder = row.get(0).and_then(|pid| pid.parse::<i32>().ok());
                     confirmed = row.get(1).and_then(|lsn| lsn.parse().ok());
                 }
@@ -174,12 +206,21 @@ impl Quarantine {
             }
         }
         match (recorded, confirmed) {
-            (true, Some(confirmed)) if holder == self.walsender_pid => {
-                Ok(Transaction { client, server, slot: &self.slot, what, confirmed, row_by_row: false })
-            }
+            (true, Some(confirmed)) if holder == self.walsender_pid => Ok(Transaction {
+                client,
+                server,
+                pooled,
+                source,
+                slot: &self.slot,
+                what,
+                confirmed,
+                row_by_row: false,
+            }),
             (recorded, _) => {
-                self.admin.batch(what, Operation::Relay, "rollback").await?;
-                Err(Error::Outage(if holder == self.walsender_pid && !recorded {
+                self.admin.end(what, "rollback").await?;
+                Err(Error::Outage(if polls {
+                    format!("{SESSION_OVER}: {what}: this relay no longer has the lease")
+                } else if holder == self.walsender_pid && !recorded {
                     format!("{what}: the slot {} is not recorded in postrider.relay", self.slot)
                 } else {
                     let held = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
@@ -239,6 +280,8 @@ fn is_durable(job: &Job) -> bool {
 /// An open transaction that holds the lock.
 struct Transaction<'a> {
     client: &'a Client,
+    pooled: bool,
+    source: Source,
     server: &'a Server,
     slot: &'a str,
     what: &'static str,
@@ -290,15 +333,26 @@ impl Transaction<'_> {
         }
         let types = [Type::TEXT, Type::PG_LSN, Type::INT8].into_iter();
         let types: Vec<Type> = types.chain(more.iter().map(|(_, kind)| kind.clone())).collect();
-        let prepared = self.client.prepare_typed(statement, &types).await.map_err(|e| self.failed(&e))?;
+        // A statement name could clash with one that another client of the pooler has left behind.
+        let prepared = if self.pooled {
+            None
+        } else {
+            Some(self.client.prepare_typed(statement, &types).await.map_err(|e| self.failed(&e))?)
+        };
         let mut touched = 0;
         for batch in rows.chunks(PIPELINED) {
             let (commit_lsns, indexes) = position::of_all(batch);
             let runs = commit_lsns.iter().zip(&indexes).map(|(commit_lsn, index)| {
                 let row: [&(dyn ToSql + Sync); 3] = [&self.slot, commit_lsn, index];
                 let all: Vec<_> = row.into_iter().chain(more.iter().map(|(value, _)| *value)).collect();
-                let prepared = &prepared;
-                async move { self.client.execute(prepared, &all).await }
+                let (prepared, types) = (&prepared, &types);
+                async move {
+                    if let Some(prepared) = prepared {
+                        return self.client.execute(prepared, &all).await;
+                    }
+                    let parameters: Vec<_> = all.into_iter().zip(types.iter().cloned()).collect();
+                    self.client.execute_typed(statement, &parameters).await
+                }
             });
             let counts = try_join_all(runs).await.map_err(|e| self.failed(&e))?;
             touched += counts.iter().sum::<u64>();

@@ -2,17 +2,19 @@
 //!
 //! Nothing may be deleted that the slot could send again. A server crash resets the slot to its last saved
 //! state, and the server saves it whenever `restart_lsn` or `catalog_xmin` moves. Rows below `restart_lsn`
-//! and requests older than `catalog_xmin` are therefore safe to delete.
+//! and requests older than `catalog_xmin` are therefore safe to delete. A polling relay never goes back
+//! behind its stored position, and has its own copy of each request.
 
 use std::time::Duration;
 
 use postrider_relay::Position;
 use postrider_relay::quarantine::JobResult;
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::position;
+use crate::source::Source;
 
 /// The number of rows scanned, and of requests deleted, per transaction.
 const ROWS: i64 = 500;
@@ -22,11 +24,12 @@ const PRIVILEGES: &str = "
 select has_table_privilege('postrider.quarantine', 'delete'),
   coalesce(has_table_privilege(to_regclass('postrider.command'), 'delete'), false)";
 
-/// The next $4 positions after ($2, $3). Paging by primary key bounds the work per transaction.
+/// The next $4 positions after ($2, $3). Paging by primary key bounds the work per transaction. $5 is the
+/// position of a polling relay.
 const SCAN: &str = "
 select commit_lsn, index from postrider.quarantine
 where slot = $1 and (commit_lsn, index) > ($2, $3)
-  and commit_lsn < (select s.restart_lsn from pg_replication_slots s where s.slot_name = $1)
+  and commit_lsn < coalesce($5, (select s.restart_lsn from pg_replication_slots s where s.slot_name = $1))
 order by commit_lsn, index limit $4";
 
 /// Deletes finished rows after ($2, $3) up to ($4, $5) that are older than $6 seconds. Skips locked rows.
@@ -37,12 +40,12 @@ delete from postrider.quarantine where ctid = any (array(
     and state in ('delivered', 'discarded') and changed_at < now() - $6 * interval '1 second'
   for update skip locked))";
 
-/// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot.
+/// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.
 const DELETE_REQUESTS: &str = "
 delete from postrider.command where ctid = any (array(
   select c.ctid from postrider.command c
   where c.requested_at < now() - $2 * interval '1 second' and coalesce(c.argument ->> 'slot', $1) = $1
-    and age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1)
+    and ($4 or age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1))
   order by c.id limit $3))";
 
 impl Transaction<'_> {
@@ -57,7 +60,9 @@ impl Transaction<'_> {
         let keep_s = keep.as_secs_f64();
         let mut requests = 0;
         if may_delete_requests {
-            let parameters: [Parameter<'_>; 2] = [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8)];
+            let polls = self.source == Source::Polling;
+            let parameters: [Parameter<'_>; 3] =
+                [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8), (&polls, Type::BOOL)];
             requests = self.execute(DELETE_REQUESTS, &parameters).await?;
         }
         let (mut rows, mut next) = (0, None);
@@ -77,7 +82,8 @@ impl Transaction<'_> {
         let (below, below_index) = after.map_or((0.into(), -1), position::of);
         let from: [Parameter<'_>; 2] = [(&below, Type::PG_LSN), (&below_index, Type::INT8)];
         let (mut scanned, mut last) = (0, None);
-        self.each(SCAN, &[&from[..], &[(&ROWS, Type::INT8)]].concat(), |row| {
+        let polled = (self.source == Source::Polling).then(|| PgLsn::from(self.confirmed.0));
+        self.each(SCAN, &[&from[..], &[(&ROWS, Type::INT8), (&polled, Type::PG_LSN)]].concat(), |row| {
             scanned += 1;
             last = Some(position::position(row, 0)?);
             Ok(())

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
-use crate::connect::session_settings::begin_with_local_settings;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::fatal;
@@ -47,22 +46,26 @@ impl Admin {
 
     /// Runs all pending steps, or none.
     pub(super) async fn apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
-        self.batch("start the installation", Operation::Create, &begin_with_local_settings()).await?;
+        self.begin("start the installation").await?;
         for step in plan.iter().filter(|step| !step.present) {
-            let (what, sql) = (format!("create the {}", step.object), format!("{LOCK}; {}", step.sql));
-            let result = self.0.client.batch_execute(&sql);
-            if let Err(error) = self.with_timeout(&what, Operation::Create, STEP_TIMEOUT, result).await {
+            if let Err(error) = self.run_step(step).await {
                 // If the rollback fails, the connection is gone and the server rolls back.
-                let _ = self.batch("roll back", Operation::Create, "rollback").await;
+                let _ = self.end("roll back", "rollback").await;
                 return Err(self.with_owner_hint(error, step, command).await);
             }
         }
-        self.batch("commit the installation", Operation::Create, "commit").await
+        self.end("commit the installation", "commit").await
+    }
+
+    /// Runs one step in the open transaction.
+    pub(super) async fn run_step(&self, step: &Planned) -> Result<(), Error> {
+        let (what, sql) = (format!("create the {}", step.object), format!("{LOCK}; {}", step.sql));
+        self.with_timeout(&what, Operation::Create, STEP_TIMEOUT, self.0.client.batch_execute(&sql)).await
     }
 
     /// Adds to a privilege error which role should run `command`. This queries the server, so call it outside
     /// the failed transaction.
-    async fn with_owner_hint(&self, error: Error, planned: &Planned, command: &str) -> Error {
+    pub(super) async fn with_owner_hint(&self, error: Error, planned: &Planned, command: &str) -> Error {
         match error {
             Error::Stop(problem) if problem.reason == Reason::Rights => {
                 self.suggest_owner(*problem, planned, command).await.map_or_else(|error| error, Error::from)

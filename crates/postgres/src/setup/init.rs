@@ -7,7 +7,9 @@ use crate::backfill::{self, Backfill};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
+use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
+use crate::source::Source;
 use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
 use crate::target::{RelayTarget, TableName, literal, quoted};
@@ -15,6 +17,9 @@ use crate::target::{RelayTarget, TableName, literal, quoted};
 impl Admin {
     /// Lists the steps of `init` without running them.
     pub async fn init_plan(&self, target: &RelayTarget, options: SlotOptions) -> Result<Vec<Planned>, Error> {
+        if self.source(target.slot()).await? == Source::Polling {
+            return self.polling_plan(target).await;
+        }
         let mut plan = self.plan(Component::Relay(target)).await?;
         plan.push(self.publication(target).await?);
         let inspection = self.inspect(target).await?;
@@ -56,6 +61,10 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
+        if self.source(target.slot()).await? == Source::Polling {
+            return Box::pin(self.init_polling(target, backfill, on_progress)).await;
+        }
+        self.require_direct_connection()?;
         self.create_objects(target, on_progress).await?;
         self.ensure_slot(target, options, backfill, on_progress).await
     }
@@ -66,22 +75,39 @@ impl Admin {
         target: &RelayTarget,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        // Do not create an empty outbox in place of a renamed one. The steps below report any other error.
-        if let Ok(inspection) = self.inspect(target).await {
-            inspection.check_not_renamed(target)?;
-        }
-        self.install(Component::Relay(target), "postrider init", on_progress).await?;
-        // Custom outbox tables are never created here.
-        self.inspect(target).await?.check_tables(target)?;
+        self.install_schema(Component::Relay(target), target, on_progress).await?;
         let publication = self.publication(target).await?;
         self.apply(std::slice::from_ref(&publication), "postrider init").await?;
         on_progress(publication.progress());
         Ok(())
     }
 
+    /// Installs or upgrades the schema, and checks that the outbox tables exist.
+    pub(super) async fn install_schema(
+        &self,
+        component: Component<'_>,
+        target: &RelayTarget,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<Inspection, Error> {
+        // Do not create an empty outbox in place of a renamed one. The steps below report any other error.
+        if let Ok(inspection) = self.inspect(target).await {
+            inspection.check_not_renamed(target)?;
+        }
+        self.install(component, "postrider init", on_progress).await?;
+        // Custom outbox tables are never created here.
+        let inspection = self.inspect(target).await?;
+        inspection.check_tables(target)?;
+        Ok(inspection)
+    }
+
     /// Lists the steps of [`Self::init_roles`] without running them.
     pub async fn roles_plan(&self, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
-        self.plan(Component::Roles(target)).await
+        self.roles_plan_for(target, Source::Wal).await
+    }
+
+    /// Like [`Self::roles_plan`], for a database in which `source` is yet to be installed.
+    pub async fn roles_plan_for(&self, target: &RelayTarget, source: Source) -> Result<Vec<Planned>, Error> {
+        self.plan(Component::Roles(target, source)).await
     }
 
     /// Creates the roles of `roles.sql` and grants their privileges. Call [`Self::init`] first.
@@ -90,7 +116,12 @@ impl Admin {
         target: &RelayTarget,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        self.install(Component::Roles(target), "postrider init --roles", on_progress).await
+        self.install(
+            Component::Roles(target, self.source(target.slot()).await?),
+            "postrider init --roles",
+            on_progress,
+        )
+        .await
     }
 
     /// Lists the steps of [`Self::init_inbox`] without running them.
@@ -111,6 +142,7 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
+        self.require_source(target.slot(), Source::Wal).await?;
         let inspection = self.inspect(target).await?;
         // A promoted slot is left to the relay, which may be able to prove that it has no gap.
         let promoted = inspection.awaits_adoption(target);
@@ -144,7 +176,7 @@ impl Admin {
 
     async fn publication(&self, target: &RelayTarget) -> Result<Planned, Error> {
         let publication = target.publication();
-        let tables = [target.tables(), &[TableName::ours("command")]].concat();
+        let tables = target.tables_with_command();
         let covered: Vec<String> = tables.iter().map(TableName::to_string).collect();
         Ok(Planned {
             object: format!("publication {}", quoted(publication)),

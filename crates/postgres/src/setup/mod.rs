@@ -3,6 +3,8 @@
 mod apply;
 pub(crate) mod init;
 pub(crate) mod plan;
+mod polling;
 pub(crate) mod recover;
 mod script;
 pub(crate) mod slot;
+mod switch;

@@ -9,7 +9,8 @@ use super::script::{CATALOG, Kind, Object, objects};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::schema::{INBOX_SQL, PARTITIONED_SQL, RELAY_SCRIPTS, ROLES_SQL};
+use crate::schema::{INBOX_SQL, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL};
+use crate::source::Source;
 use crate::target::{RelayTarget, TableName};
 
 /// One step of `init`.
@@ -45,8 +46,10 @@ pub(crate) enum Needs {
 pub(super) enum Component<'a> {
     /// The relay's tables and functions, and the grants of roles that are already set up in this database.
     Relay(&'a RelayTarget),
+    /// The same, and `polling.sql`.
+    Polling(&'a RelayTarget),
     /// The roles of `roles.sql` with their grants.
-    Roles(&'a RelayTarget),
+    Roles(&'a RelayTarget, Source),
     Inbox,
 }
 
@@ -59,18 +62,23 @@ impl Admin {
         let catalog = Catalog(rows.iter().map(|row| row.get(0)).collect());
         let mut wanted = match component {
             Component::Inbox => objects(INBOX_SQL),
-            Component::Relay(target) | Component::Roles(target) => catalog.relay_objects(target),
+            Component::Relay(target) | Component::Roles(target, Source::Wal) => {
+                catalog.relay_objects(target, catalog.exists("poller"))
+            }
+            Component::Polling(target) | Component::Roles(target, Source::Polling) => {
+                catalog.relay_objects(target, true)
+            }
         };
         // The version comes last, so that a partly applied `--dry-run` script does not claim to be complete.
         wanted.sort_by_key(is_version);
         let is_newer = wanted.iter().any(|object| is_version(object) && catalog.has_newer(object));
         wanted.retain(|object| match (component, &object.kind) {
             // Roles belong to the whole cluster. Their existence must not give them access to this database.
-            (Component::Relay(_), Kind::Grant(role)) => {
+            (Component::Relay(_) | Component::Polling(_), Kind::Grant(role)) => {
                 role == "public" || catalog.0.contains(&format!("grant usage postrider {role}"))
             }
-            (Component::Relay(_), Kind::Role(_)) => false,
-            (Component::Roles(_), kind) => matches!(kind, Kind::Role(_) | Kind::Grant(_)),
+            (Component::Relay(_) | Component::Polling(_), Kind::Role(_)) => false,
+            (Component::Roles(..), kind) => matches!(kind, Kind::Role(_) | Kind::Grant(_)),
             _ => true,
         });
         Ok(wanted.into_iter().filter_map(|object| catalog.step(object, is_newer)).collect())
@@ -82,13 +90,22 @@ impl Catalog {
         self.0.contains(&format!("exists {name}"))
     }
 
-    fn relay_objects(&self, target: &RelayTarget) -> Vec<Object> {
+    fn relay_objects(&self, target: &RelayTarget, polling: bool) -> Vec<Object> {
         let mut wanted: Vec<Object> = RELAY_SCRIPTS.iter().flat_map(|script| objects(script)).collect();
         if self.exists("drop_outbox_partition") {
             wanted
                 .extend(objects(PARTITIONED_SQL).into_iter().filter(|object| object.kind == Kind::Function));
         }
-        wanted.extend(objects(ROLES_SQL));
+        if polling {
+            wanted.extend(objects(POLLING_SQL));
+            wanted.extend(objects(&ROLES_SQL.replace("login replication", "login")));
+        } else {
+            wanted.extend(
+                objects(ROLES_SQL)
+                    .into_iter()
+                    .filter(|object| !matches!(&*object.name, "poller" | "captured")),
+            );
+        }
         if !target.tables().contains(&TableName::default_outbox()) {
             wanted.retain(|object| !matches!(&*object.name, "outbox" | "emit"));
         }

@@ -16,6 +16,7 @@ use crate::coverage::gap::{Gap, update_gaps};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::{RECOVER, fatal};
 use crate::preflight::inspect::Inspection;
+use crate::source::{POLLS, Source};
 use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
 use crate::target::{RelayTarget, literal};
@@ -68,6 +69,16 @@ impl Inspection {
             let problem = self.check_no_gap(target).err();
             return Ok(problem.map(|problem| Recovery { problem, slot: SlotRepair::None, backfill }));
         };
+        if self.poller().is_some() {
+            if problem.reason != Reason::PublicationWithoutTable {
+                return Err(problem);
+            }
+            return Ok(Some(Recovery {
+                problem,
+                slot: SlotRepair::None,
+                backfill: Backfill { columns, delivered: self.gap() },
+            }));
+        }
         let slot = match problem.reason {
             Reason::NoSlot | Reason::SlotLost => SlotRepair::Replace,
             Reason::SlotReplaced
@@ -89,6 +100,8 @@ impl Inspection {
 impl Admin {
     /// Repairs the slot and copies the missed rows. The caller then sends the backfill, and
     /// [`Admin::finish_backfill`] closes the gaps. No relay may be streaming from the slot.
+    ///
+    /// With polling, this also restores the triggers and closes the gaps, and any relay can deliver the rows.
     pub async fn prepare_recovery(
         &self,
         target: &RelayTarget,
@@ -96,6 +109,10 @@ impl Admin {
         options: SlotOptions,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
+        if recovery.slot == SlotRepair::None && self.source(target.slot()).await? == Source::Polling {
+            return Box::pin(self.recover_polling(target, &recovery.backfill)).await;
+        }
+        self.require_source(target.slot(), Source::Wal).await?;
         if recovery.slot != SlotRepair::None {
             self.create_objects(target, on_progress).await?;
         }
@@ -165,13 +182,14 @@ impl Admin {
     /// Deletes the record of a slot that no longer exists, so that `prune` stops keeping rows for it. Returns
     /// false if there is no such record.
     pub async fn slot_forget(&self, slot: &str) -> Result<bool, Error> {
-        let statement = "
-            with forgotten as (
-              delete from postrider.relay where slot = $1 and not exists (
+        let statement = &format!(
+            "with forgotten as (
+              delete from postrider.relay r where slot = $1 and not {POLLS} and not exists (
                 select from pg_replication_slots where slot_name = $1 and database = current_database())
               returning slot),
             backfill as (delete from postrider.existing where slot in (table forgotten))
-            select from forgotten";
+            select from forgotten"
+        );
         Ok(!self.query("forget the slot", Operation::Relay, statement, &[slot]).await?.is_empty())
     }
 

@@ -390,7 +390,7 @@ async fn classify_error(
         };
     }
     let inspection = match timeout(QUERY_TIMEOUT, admin.inspect(target)).await {
-        Ok(Ok(inspection)) if !inspection.in_recovery => inspection,
+        Ok(Ok(inspection)) if !inspection.in_recovery && inspection.poller().is_none() => inspection,
         _ => return outage(),
     };
     if let Err(problem) = inspection.check(target) {

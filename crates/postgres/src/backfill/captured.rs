@@ -1,0 +1,74 @@
+//! The backfill of a polling relay: rows are copied into `postrider.captured` and delivered like any other event.
+
+use super::COPY_TIMEOUT;
+use super::outbox_table::{self, Column, Outbox};
+use super::selection::Selection;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::source::Source;
+use crate::target::{RelayTarget, double_quoted, literal};
+
+impl Admin {
+    /// Copies the selected rows ahead of all events that no relay has read yet, and closes the gaps.
+    ///
+    /// The caller must have locked the relay's row in the open transaction before it made the selection. Writers
+    /// cannot commit events until that transaction ends.
+    pub(crate) async fn capture_rows(
+        &self,
+        target: &RelayTarget,
+        selection: &Selection,
+    ) -> Result<u64, Error> {
+        let (what, slot) = ("copy the outbox rows", literal(target.slot()));
+        // A round locks the lease before the table, so the same order avoids a deadlock.
+        let lock = format!(
+            "select from postrider.poller where slot = {slot} for update; lock table postrider.captured in exclusive mode"
+        );
+        self.batch(what, Operation::Backfill, &lock).await?;
+        let start = self.end_of(Source::Polling, target.slot()).await?.0;
+
+        let copies: Vec<String> =
+            selection.outboxes.iter().map(|outbox| select_copies(&slot, outbox)).collect();
+        let copy = format!(
+            "with e as materialized ({})
+             insert into postrider.captured (slot, outbox, columns, cells)
+             select {slot}, c.outbox, c.columns, c.cells from ({}) c (number, outbox, columns, cells) order by c.number",
+            outbox_table::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
+            copies.join(" union all ")
+        );
+        self.create_helper_functions(what, &copy).await?;
+        let rows = self
+            .with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.execute_typed(&copy, &[]))
+            .await?;
+
+        let finish = format!(
+            "update postrider.relay set existing_rows = {rows}, existing_sent = {rows}, existing_lsn = {} where slot = {slot};
+             select postrider.store_gaps({slot}, '[]');
+             with moved as (
+               delete from postrider.captured where {rows} > 0 and slot = {slot} and seq < {start}
+                 and seq > (select seen from postrider.poller where slot = {slot})
+               returning *)
+             insert into postrider.captured (slot, outbox, at, columns, cells)
+             select slot, outbox, at, columns, cells from moved order by seq",
+            Source::Polling.end_sql(target.slot())
+        );
+        self.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.batch_execute(&finish))
+            .await?;
+        Ok(rows)
+    }
+}
+
+/// Selects the rows of one table that the query `e` lists, in the form that the trigger stores.
+fn select_copies(slot: &str, outbox: &Outbox) -> String {
+    let list = |item: fn(&Column) -> String| outbox.columns.iter().map(item).collect::<Vec<_>>().join(", ");
+    format!(
+        "select e.number, (select number from postrider.capture_triggers({slot}) where relation = {}::regclass),
+           (select format('%s', row({}))), format('%s', row({}))
+         from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
+        literal(&outbox.name.to_string()),
+        list(|column| format!("{}::text, {}", literal(&column.name), column.type_id)),
+        list(|column| format!("o.{}", double_quoted(&column.name))),
+        outbox.from(),
+        outbox.oid
+    )
+}

@@ -1,0 +1,102 @@
+//! A client that behaves the same on a direct connection and through a transaction pooler.
+//!
+//! A pooler runs each transaction in any server session, so nothing may depend on session state. On a pooled
+//! connection, each statement outside [`SqlClient::begin`] therefore gets its own transaction, which applies the
+//! settings with `SET LOCAL` and creates the temporary functions that the statement uses.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::join3;
+use tokio::sync::Mutex;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Error, Row};
+
+use super::session_settings::begin_with_local_settings;
+
+type Parameters<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
+
+pub(crate) struct SqlClient {
+    /// For callers that manage their own transaction, or that require a direct connection.
+    pub(crate) raw: Client,
+    pub(crate) pooled: bool,
+    in_transaction: AtomicBool,
+    local_settings: OnceLock<String>,
+    temporary_functions: OnceLock<&'static str>,
+    /// A pooler reassigns the server session after each commit, so transactions must not be pipelined.
+    turn: Mutex<()>,
+}
+
+impl SqlClient {
+    pub(super) fn new(raw: Client, pooled: bool) -> Self {
+        let (in_transaction, local_settings, temporary_functions, turn) = Default::default();
+        Self { raw, pooled, in_transaction, local_settings, temporary_functions, turn }
+    }
+
+    pub(crate) async fn query_typed(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
+        self.run(sql, Box::pin(self.raw.query_typed(sql, parameters))).await
+    }
+
+    pub(crate) async fn query_typed_one(&self, sql: &str, parameters: Parameters<'_>) -> Result<Row, Error> {
+        self.run(sql, Box::pin(self.raw.query_typed_one(sql, parameters))).await
+    }
+
+    pub(crate) async fn execute_typed(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {
+        self.run(sql, Box::pin(self.raw.execute_typed(sql, parameters))).await
+    }
+
+    pub(crate) async fn batch_execute(&self, sql: &str) -> Result<(), Error> {
+        self.run(sql, Box::pin(self.raw.batch_execute(sql))).await
+    }
+
+    /// Applies `name = value` settings to all later statements. A connection supports one such list.
+    pub(crate) async fn set(&self, settings: &[&str]) -> Result<(), Error> {
+        let statements = |set: &str| format!("{set} {}", settings.join(&format!("; {set} ")));
+        if self.pooled {
+            self.local_settings.get_or_init(|| statements("set local"));
+            return Ok(());
+        }
+        self.raw.batch_execute(&statements("set")).await
+    }
+
+    /// Creates functions in `pg_temp` for later statements. Inside a transaction, call this after [`Self::begin`].
+    pub(crate) async fn create_temporary_functions(&self, script: &'static str) -> Result<(), Error> {
+        self.batch_execute(script).await?;
+        self.temporary_functions.get_or_init(|| script);
+        Ok(())
+    }
+
+    /// Begins a READ COMMITTED transaction.
+    pub(crate) async fn begin(&self) -> Result<(), Error> {
+        self.in_transaction.store(true, Ordering::Relaxed);
+        self.raw.batch_execute(&self.begin_sql()).await
+    }
+
+    /// Ends the transaction with `commit` or `rollback`.
+    pub(crate) async fn end(&self, command: &str) -> Result<(), Error> {
+        self.in_transaction.store(false, Ordering::Relaxed);
+        self.raw.batch_execute(command).await
+    }
+
+    /// The statements that [`Self::begin`] runs.
+    pub(crate) fn begin_sql(&self) -> String {
+        if !self.pooled {
+            return "begin isolation level read committed".to_owned();
+        }
+        format!("{}; {}", begin_with_local_settings(), self.local_settings.get().map_or("", String::as_str))
+    }
+
+    async fn run<T>(&self, sql: &str, statement: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        if !self.pooled || self.in_transaction.load(Ordering::Relaxed) {
+            return statement.await;
+        }
+        let functions = self.temporary_functions.get().filter(|_| sql.contains("pg_temp."));
+        let begin = format!("{}; {}", self.begin_sql(), functions.unwrap_or(&""));
+        let _turn = self.turn.lock().await;
+        // The three requests are sent at once, in this order. After an error, COMMIT rolls back.
+        let (started, result, committed) =
+            Box::pin(join3(self.raw.batch_execute(&begin), statement, self.raw.batch_execute("commit")))
+                .await;
+        started.and(result).and_then(|value| committed.map(|()| value))
+    }
+}

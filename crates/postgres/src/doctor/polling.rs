@@ -1,0 +1,65 @@
+//! Findings that apply only to the polling source.
+
+use std::time::Duration;
+
+use super::{Finding, FindingCode, Severity, fatal_finding, warning};
+use crate::connect::admin::Admin;
+use crate::connect::privileges;
+use crate::connect::sqlstate::Operation;
+use crate::coverage::poller::PollerFacts;
+use crate::error::Error;
+use crate::target::{RelayTarget, quoted};
+
+const WHAT: &str = "examine the polling source";
+/// A backlog is reported once its oldest event has waited this long.
+const BACKLOG_SECONDS: f64 = 60.0;
+/// A transaction that keeps its numbers for this long is not just committing.
+const COMMIT_TIME: Duration = Duration::from_secs(1);
+
+const LACKS_PRIVILEGE: &str = "
+select from (values ('poller', 'select'), ('poller', 'update'), ('captured', 'select'), ('captured', 'delete')) n (name, privilege)
+where not has_table_privilege('postrider.' || name, privilege)";
+
+impl Admin {
+    pub(super) async fn polling_findings(
+        &self,
+        target: &RelayTarget,
+        poller: &PollerFacts,
+    ) -> Result<Vec<Finding>, Error> {
+        let mut findings = Vec::new();
+        if !self.query(WHAT, Operation::Poll, LACKS_PRIVILEGE, &[]).await?.is_empty() {
+            let role = quoted(&self.0.server.user);
+            let what = format!("role {role} lacks a privilege on postrider.poller or postrider.captured");
+            let why = "the relay keeps its lease and reads its events there";
+            let finding = warning(FindingCode::MissingRight, what, why, privileges::polling_grants(&role));
+            findings.push(Finding { severity: Severity::Error, ..finding });
+        }
+        if let Err(problem) = poller.check_no_slot(target) {
+            findings.push(Finding { severity: Severity::Warning, ..fatal_finding(problem) });
+        }
+        if poller.oldest_pending_seconds > BACKLOG_SECONDS {
+            let PollerFacts { pending_events, oldest_pending_seconds, .. } = poller;
+            let what =
+                format!("{pending_events} events are pending, the oldest for {oldest_pending_seconds:.0} s");
+            let why = "postrider.captured grows while the relay is stopped or falling behind";
+            let fix = if poller.leased { "postrider status" } else { "postrider run" };
+            findings.push(warning(FindingCode::SlotFilling, what, why, vec![fix.to_owned()]));
+        }
+        let before = self.capture_writers().await?;
+        if !before.is_empty() {
+            tokio::time::sleep(COMMIT_TIME).await;
+            for (_, writer) in self.capture_writers().await?.iter().filter(|writer| before.contains(writer)) {
+                let what = format!("{writer} has numbered events but has not committed");
+                let why = "later events wait until it commits or rolls back";
+                findings.push(warning(FindingCode::OpenTransaction, what, why, Vec::new()));
+            }
+        }
+        Ok(findings)
+    }
+
+    async fn capture_writers(&self) -> Result<Vec<(String, String)>, Error> {
+        let statement = "select key, value from jsonb_each_text(postrider.capture_writers())";
+        let rows = self.query(WHAT, Operation::Poll, statement, &[]).await?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+}

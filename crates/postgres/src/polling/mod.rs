@@ -1,0 +1,105 @@
+//! The polling source: reads `postrider.captured` and presents it as a stream of frames. `sql/polling.sql`
+//! explains how rows get there.
+//!
+//! A session has two tasks, each with its own connection. [`rounds`] keeps the [`Lease`], stores acknowledgements and
+//! decides up to which number it is safe to read. [`reader`] reads up to that number when the relay has room. A full
+//! relay therefore keeps its lease.
+
+pub(crate) mod lease;
+mod reader;
+mod record;
+mod rounds;
+
+use std::time::Duration;
+
+use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::error::Error;
+use lease::Lease;
+use reader::Reader;
+use rounds::{Acknowledged, Horizon};
+
+/// The captured events of one relay, from its acknowledged position on. Each event is a transaction of its own.
+///
+/// Dropping the stream abandons the lease. Drop it after any error.
+pub struct PollStream {
+    pages: mpsc::Receiver<Vec<Frame>>,
+    page: std::vec::IntoIter<Frame>,
+    acknowledged: watch::Sender<Acknowledged>,
+    horizon: watch::Receiver<Horizon>,
+    /// The tasks end only with an error, except that the rounds succeed once they have released the lease.
+    tasks: JoinSet<Result<(), Error>>,
+}
+
+impl PollStream {
+    /// Starts polling every `interval`. `tables` comes from [`crate::PollerFacts::followed_tables`]. If `end` is set,
+    /// only lower positions are read.
+    pub async fn start(
+        lease: Lease,
+        interval: Duration,
+        tables: Vec<FollowedTable>,
+        end: Option<Lsn>,
+    ) -> Result<Self, Error> {
+        let reader = Reader::new(lease.on_new_connection().await?, tables, end);
+        let acknowledged = watch::Sender::new(Acknowledged { below: lease.confirmed, is_final: false });
+        let (set_horizon, horizon) = watch::channel(Horizon::new(lease.confirmed - 1));
+        let (send_page, pages) = mpsc::channel(1);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(rounds::run(lease, interval, acknowledged.subscribe(), set_horizon));
+        tasks.spawn(reader.run(horizon.clone(), send_page));
+        Ok(Self { pages, page: Vec::new().into_iter(), acknowledged, horizon, tasks })
+    }
+
+    /// Waits for an error or, if `accepting` is true, for the next frame. Cancel safe.
+    pub async fn next(&mut self, accepting: bool) -> Result<Frame, Error> {
+        loop {
+            if accepting && let Some(frame) = self.page.next() {
+                return Ok(frame);
+            }
+            tokio::select! {
+                biased;
+                ended = self.tasks.join_next() => return Err(match ended {
+                    Some(Ok(Err(error))) => error,
+                    Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                    _ => Error::Outage("polling has stopped".to_owned()),
+                }),
+                Some(page) = self.pages.recv(), if accepting => self.page = page.into_iter(),
+            }
+        }
+    }
+
+    /// Returns a frame that is available without waiting.
+    pub fn try_next(&mut self) -> Option<Frame> {
+        self.page.next()
+    }
+
+    /// Acknowledges the events below the watermark. The next round deletes their rows.
+    pub fn report(&mut self, watermark: Watermark) {
+        let below = watermark.lsn().0.cast_signed();
+        self.acknowledged.send_modify(|acknowledged| acknowledged.below = acknowledged.below.max(below));
+    }
+
+    /// The highest position acknowledged so far. It may not be stored yet.
+    pub fn acknowledged(&self) -> Lsn {
+        Lsn(self.acknowledged.borrow().below.cast_unsigned())
+    }
+
+    /// Describes the open transactions that have held up committed events for longer than `limit`.
+    pub fn blocked_by(&self, limit: Duration) -> Option<String> {
+        self.horizon.borrow().blocked_by(limit)
+    }
+
+    /// Stores the acknowledged position and releases the lease. Returns that position if this took less than `limit`.
+    pub async fn close(mut self, limit: Duration) -> Option<Lsn> {
+        self.acknowledged.send_modify(|acknowledged| acknowledged.is_final = true);
+        // The reader may fail first, because the lease is gone.
+        let released = async {
+            while !matches!(self.tasks.join_next().await?, Ok(Ok(()))) {}
+            Some(self.acknowledged())
+        };
+        timeout(limit, released).await.ok()?
+    }
+}

@@ -1,0 +1,323 @@
+//! Switches a relay between the WAL and polling.
+//!
+//! One transaction locks the tables, waits until the old source has delivered everything, and then changes the
+//! triggers, the publication and the record together. No event is in flight at that moment, so none can be lost or
+//! overtaken. Positions keep rising in both directions, because an event takes one number but many bytes of WAL.
+
+use std::time::{Duration, Instant};
+
+use postrider_relay::Lsn;
+use tokio::time::sleep;
+
+use super::plan::Component;
+use super::polling::start_polling;
+use super::recover::{Recovery, SlotRepair};
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::coverage::Mode;
+use crate::error::{Error, Reason};
+use crate::preflight::checks::fatal;
+use crate::preflight::inspect::Inspection;
+use crate::preflight::relay_row;
+use crate::source::Source;
+use crate::stream::create_slot::SlotOptions;
+use crate::stream::progress::Progress;
+use crate::target::{RelayTarget, TableName, double_quoted, literal, quoted};
+
+const WHAT: &str = "switch the source";
+/// How long writers are paused while the relay catches up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a running relay may take to notice the switch and leave its slot.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_millis(20);
+/// The longest transaction assumed when the rows of a lost slot have to be selected by time.
+const MARGIN: Duration = Duration::from_secs(3600);
+
+/// Returns a row if slot $1 has no insert for publication $2. It consumes nothing.
+const NOTHING_TO_DECODE: &str = "
+select from pg_logical_slot_peek_binary_changes($1, null, 100000, 'proto_version', '1', 'publication_names', $2)
+having count(*) < 100000 and bool_or(get_byte(data, 0) = ascii('I')) is not true";
+
+/// Lists the tables of publication $2, unless a slot other than $1 could be reading it.
+const UNSHARED_TABLES: &str = "
+select r.prrelid::regclass::text from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
+where p.pubname = $2 and pg_has_role(p.pubowner, 'usage')
+  and not exists (select from pg_replication_slots where database = current_database() and slot_name <> $1)
+  and not exists (select from postrider.relay where publication = $2 and slot <> $1)";
+
+impl Admin {
+    /// `inspection` describes a relay that reads the WAL. If its slot is lost, the missed rows are copied instead.
+    pub(super) async fn switch_to_polling(
+        &self,
+        target: &RelayTarget,
+        inspection: &Inspection,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<(), Error> {
+        inspection.check_backfill_done(target)?;
+        self.check_no_generated_column(target, inspection).await?;
+        // Lowering wal_level requires dropping the slot, so it is handled as a lost slot.
+        let decodable = Inspection { wal_level: "logical".to_owned(), ..inspection.clone() };
+        let missed = &match decodable.recovery(target, target.mapping().clone(), MARGIN)? {
+            Some(Recovery { slot: SlotRepair::Replace, backfill, .. }) => Some(backfill),
+            Some(recovery) => return Err(recovery.problem.into()),
+            None => None,
+        };
+        let observer = &self.second_connection().await?;
+        self.pausing_writers(|| async move {
+            self.lock_tables(target, "exclusive").await?;
+            self.require_source_unchanged(target, Source::Wal).await?;
+            let end = if self.0.logical { self.wal_end().await? } else { Lsn(0) };
+            if missed.is_none() {
+                observer.wait_until_delivered(target, Source::Wal, end).await?;
+            }
+            self.lock_relay_row(target).await?;
+            let mut selection = None;
+            match missed {
+                Some(backfill) => selection = Some(self.select_rows(target, backfill).await?),
+                None => self.inspect(target).await?.check_no_gap(target)?,
+            }
+            self.unpublish(target).await?;
+            self.execute(
+                WHAT,
+                Operation::Relay,
+                "delete from postrider.relay where slot = $1",
+                target.slot(),
+            )
+            .await?;
+            self.run_step(&start_polling(target, end)).await?;
+            if let Some(selection) = selection {
+                self.capture_rows(target, &selection).await?;
+            }
+            Ok(())
+        })
+        .await?;
+        on_progress(start_polling(target, Lsn(0)).progress());
+        self.drop_unused_slot(target).await
+    }
+
+    /// Switches a polling relay to the WAL. If that fails, the relay continues to poll and the new slot is dropped.
+    pub async fn switch_to_wal(
+        &self,
+        target: &RelayTarget,
+        options: SlotOptions,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<(), Error> {
+        self.require_direct_connection()?;
+        // A concurrent switch would take this one's new slot for a leftover. The lock ends with the connection.
+        let observer = self.second_connection().await?;
+        observer.lock_recovery(target.slot()).await?;
+        self.require_source(target.slot(), Source::Polling).await?;
+        let inspection = self.install_schema(Component::Polling(target), target, &mut |_| {}).await?;
+        inspection.check_wal_level()?;
+        self.check_running_relay_can_stream(target, &inspection).await?;
+        inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
+
+        self.drop_unused_slot(target).await?;
+        let catalog = self.inspect_catalog(target).await?;
+        if catalog.slot.is_some() {
+            catalog.check_slot(target)?;
+        }
+        if catalog.publication.is_none() {
+            let name = quoted(target.publication());
+            let create = format!(
+                "create publication {name} with (publish = 'insert', publish_via_partition_root = true)"
+            );
+            self.batch(WHAT, Operation::Create, &create).await?;
+        }
+        self.create_slot(target, options, on_progress).await?;
+        let result = self.pausing_writers(|| self.hand_over_to_slot(target, &observer)).await;
+        if result.is_err() {
+            // Use the same connection: if a commit of unknown outcome is still running, this must wait for it.
+            self.drop_unused_slot(target).await?;
+        }
+        result
+    }
+
+    async fn hand_over_to_slot(&self, target: &RelayTarget, observer: &Admin) -> Result<(), Error> {
+        let slot = target.slot();
+        self.lock_tables(target, "access exclusive").await?;
+        self.require_source_unchanged(target, Source::Polling).await?;
+        observer
+            .wait_until_delivered(target, Source::Polling, self.end_of(Source::Polling, slot).await?)
+            .await?;
+        self.lock_relay_row(target).await?;
+
+        self.inspect(target).await?.check_no_gap(target)?;
+        self.check_quarantine_is_below_wal(target).await?;
+        // If the publication already had the tables, the slot holds events that polling has delivered.
+        let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
+        observer.execute(WHAT, Operation::Replicate, advance, slot).await?;
+        self.execute(WHAT, Operation::Create, "select postrider.stop_polling($1)", slot).await?;
+        let all = target.with_tables(target.tables_with_command());
+        for (table, facts) in all.tables().iter().zip(self.inspect_catalog(&all).await?.tables) {
+            if !facts.covered {
+                let add = format!("alter publication {} add table {table}", quoted(target.publication()));
+                self.batch(WHAT, Operation::Create, &add).await?;
+            }
+        }
+        self.query(WHAT, Operation::Relay, relay_row::WRITE, &[slot, target.publication()]).await?;
+        self.coverage(target, Mode::Record).await?;
+        Ok(self.inspect(target).await?.check(target)?)
+    }
+
+    async fn lock_tables(&self, target: &RelayTarget, mode: &str) -> Result<(), Error> {
+        let tables: Vec<String> = target.tables_with_command().iter().map(TableName::to_string).collect();
+        self.batch(
+            "lock the outbox",
+            Operation::Create,
+            &format!("lock table {} in {mode} mode", tables.join(", ")),
+        )
+        .await
+    }
+
+    /// Fails if a concurrent command has already switched the relay.
+    async fn require_source_unchanged(&self, target: &RelayTarget, expected: Source) -> Result<(), Error> {
+        let found = self.source(target.slot()).await?;
+        if found == expected { Ok(()) } else { Err(found.unexpected(target.slot())) }
+    }
+
+    /// Waits until no event below `end` is pending. Call it outside the transaction that holds the locks.
+    async fn wait_until_delivered(
+        &self,
+        target: &RelayTarget,
+        source: Source,
+        end: Lsn,
+    ) -> Result<(), Error> {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        // A commit record makes the server flush the WAL up to `end`.
+        self.query(WHAT, Operation::Relay, "select pg_current_xact_id()", &[]).await?;
+        while Instant::now() < deadline {
+            if self.position(&source.confirmed_sql(target.slot())).await? >= Some(end)
+                || (source == Source::Wal && self.is_idle_slot_empty(target, end).await?)
+            {
+                return Ok(());
+            }
+            sleep(POLL).await;
+        }
+        let what = format!(
+            "the relay {} did not deliver all events within {} s",
+            target.slot(),
+            CATCH_UP_TIMEOUT.as_secs()
+        );
+        let why = "the source was not switched, because new events could overtake the pending ones; start the relay, \
+                   wait until it has caught up, and try again";
+        Err(fatal(Reason::ExistingRows, &what, why, &["postrider status"]).into())
+    }
+
+    /// Whether no relay reads the slot and it has no event below `end`.
+    async fn is_idle_slot_empty(&self, target: &RelayTarget, end: Lsn) -> Result<bool, Error> {
+        let idle = "select from pg_replication_slots where slot_name = $1 and not active and pg_current_wal_flush_lsn() >= $2::pg_lsn";
+        if self.query(WHAT, Operation::Relay, idle, &[target.slot(), &end.to_string()]).await?.is_empty() {
+            return Ok(false);
+        }
+        let publication = double_quoted(target.publication());
+        match self.query(WHAT, Operation::Replicate, NOTHING_TO_DECODE, &[target.slot(), &publication]).await
+        {
+            Err(Error::Standby { .. }) => Ok(false),
+            rows => Ok(!rows?.is_empty()),
+        }
+    }
+
+    /// Removes the tables from the publication, so that the slot does not repeat the first polled events. A shared
+    /// publication is left alone.
+    async fn unpublish(&self, target: &RelayTarget) -> Result<(), Error> {
+        let rows = self
+            .query(WHAT, Operation::Relay, UNSHARED_TABLES, &[target.slot(), target.publication()])
+            .await?;
+        let tables: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+        let ours = target.tables_with_command();
+        if tables.is_empty() || !tables.iter().all(|name| name.parse().is_ok_and(|name| ours.contains(&name)))
+        {
+            return Ok(());
+        }
+        let drop = format!(
+            "alter publication {} drop table only {}",
+            quoted(target.publication()),
+            tables.join(", only ")
+        );
+        self.batch(WHAT, Operation::Create, &drop).await
+    }
+
+    /// Drops the slot of a polling relay, if this database has one.
+    async fn drop_unused_slot(&self, target: &RelayTarget) -> Result<(), Error> {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        loop {
+            let inspection = self.inspect(target).await?;
+            let Some(Err(mut problem)) = inspection.poller().map(|poller| poller.check_no_slot(target))
+            else {
+                return Ok(());
+            };
+            match self.slot_drop(target.slot()).await {
+                Ok(_) => return Ok(()),
+                Err(Error::Standby { .. }) if Instant::now() < deadline => sleep(5 * POLL).await,
+                Err(error) => {
+                    problem.why = format!("it retains WAL until you drop it; failed to {error}");
+                    return Err(problem.into());
+                }
+            }
+        }
+    }
+
+    /// Fails if the active relay would have to stop after the switch.
+    async fn check_running_relay_can_stream(
+        &self,
+        target: &RelayTarget,
+        inspection: &Inspection,
+    ) -> Result<(), Error> {
+        let statement = "
+            select r.rolname::text from postrider.poller p
+            left join pg_stat_activity a on a.pid = p.holder_pid left join pg_roles r on r.oid = a.usesysid
+            where p.slot = $1 and postrider.is_leased(p) and (p.holder_pid is null or not (r.rolreplication or r.rolsuper))";
+        let rows = self.query(WHAT, Operation::Poll, statement, &[target.slot()]).await?;
+        let why = "it could not read the WAL, so the source was not switched";
+        match rows.first().map(|row| row.get::<_, Option<&str>>(0)) {
+            Some(None) => {
+                let fix = "restart the relay with the server itself in postgres.url";
+                Err(fatal(Reason::Pooler, "the running relay connects through a pooler", why, &[fix]).into())
+            }
+            // Managed servers grant replication in ways that the catalog does not show.
+            Some(Some(role)) if inspection.provider.is_none() => {
+                let what = format!("the running relay's role {role} may not replicate");
+                Err(fatal(Reason::Rights, &what, why, &[&format!("alter role {} replication", quoted(role))])
+                    .into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// After a restore into another cluster, the WAL position can be below positions in the quarantine.
+    async fn check_quarantine_is_below_wal(&self, target: &RelayTarget) -> Result<(), Error> {
+        let rows = format!(
+            "from postrider.quarantine where slot = {} and greatest(commit_lsn, command_lsn) >= pg_current_wal_lsn()",
+            literal(target.slot())
+        );
+        if self.query(WHAT, Operation::Relay, &format!("select {rows} limit 1"), &[]).await?.is_empty() {
+            return Ok(());
+        }
+        let what = "the quarantine has positions beyond the end of this server's WAL";
+        let why = "new events would overtake them, so the source was not switched; retry or discard those events, then \
+                   delete their rows";
+        let delete = format!("delete {rows} and state in ('delivered', 'discarded')");
+        Err(fatal(Reason::SlotElsewhere, what, why, &["postrider quarantine list", &delete]).into())
+    }
+
+    /// A PostgreSQL 18 publication can send generated columns, but polling does not.
+    async fn check_no_generated_column(
+        &self,
+        target: &RelayTarget,
+        inspection: &Inspection,
+    ) -> Result<(), Error> {
+        for (outbox, table) in self.outboxes(target, target.mapping()).await?.iter().zip(&inspection.tables) {
+            let mut required = target.columns().iter().filter(|name| table.columns.contains(name));
+            if let Some(name) =
+                required.find(|name| outbox.columns.iter().all(|column| column.name != **name))
+            {
+                let what = format!("the column {name:?} of the table {} is generated", outbox.name);
+                let why = "polling does not send generated columns; make it an ordinary column first";
+                return Err(fatal(Reason::MissingColumn, &what, why, &[]).into());
+            }
+        }
+        Ok(())
+    }
+}
