@@ -124,11 +124,23 @@ pub(crate) struct Init {
     /// Also create the relay, writer and operator roles, and grant their privileges
     #[arg(long, conflicts_with = "inbox")]
     pub(crate) roles: bool,
+    /// Where the relay gets its events, also while it runs (default: the current source, or wal)
+    #[arg(long, value_name = "wal|polling", conflicts_with = "inbox")]
+    pub(crate) source: Option<Source>,
     /// What to do with rows that are already in the outbox (default: skip them)
     #[arg(long, value_name = "publish|skip")]
     pub(crate) existing: Option<Existing>,
     #[command(flatten)]
     pub(crate) creation: SlotCreation,
+}
+
+/// The values of `init --source`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Source {
+    /// Read a logical replication slot
+    Wal,
+    /// Poll a table that triggers fill. Needs no server setting and works through a pooler
+    Polling,
 }
 
 /// What `init` does with rows that were committed before the slot was created.

@@ -52,6 +52,7 @@ pub(crate) struct Config {
     pub(crate) quarantine: Quarantine,
     pub(crate) prune: Prune,
     pub(crate) recover: Recover,
+    pub(crate) polling: Polling,
     pub(crate) canary: Canary,
     pub(crate) http: Http,
     pub(crate) log: Log,
@@ -232,6 +233,16 @@ pub(crate) struct Recover {
     pub(crate) auto: bool,
     /// Whether a recreated slot is a failover slot.
     pub(crate) failover: bool,
+}
+
+/// The `[polling]` section.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Polling {
+    #[serde(rename = "interval_ms", deserialize_with = "milliseconds")]
+    pub(crate) interval: Duration,
+    #[serde(rename = "lease_ms", deserialize_with = "milliseconds")]
+    pub(crate) lease: Duration,
 }
 
 /// The `[canary]` section.

@@ -24,7 +24,7 @@ use crate::http::metrics::Metrics;
 use crate::http::page::Page;
 use crate::logs::recent::Recent;
 use crate::run::main_loop::{Exit, MainLoop};
-use crate::run::source::recovering::Recovering;
+use crate::run::source::recorded::RecordedSource;
 use crate::run::systemd::Notifier;
 use crate::signals::Signals;
 
@@ -36,7 +36,8 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
     let signals = Signals::listen().context("listen for signals")?;
     let health_state = Arc::new(HealthState::new());
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
-    let source = Recovering::new(&config, &metrics)?;
+    metrics.set_database(&server);
+    let source = RecordedSource::new(&config, &health_state, &metrics)?;
     let main_loop = MainLoop::new(&config, source, Arc::clone(&health_state), Arc::clone(&metrics))?;
     // Bind before touching the slot: a port in use usually means that a second relay was started by mistake.
     let http_server = http::listen(&config, Arc::clone(&health_state), Arc::clone(&metrics), page).await?;

@@ -16,16 +16,30 @@ use crate::output::table::{print, print_stderr};
 use crate::run::main_loop::{Exit, MainLoop};
 use crate::run::source::EventSource;
 use crate::run::source::backfill::BackfillSource;
+use crate::run::source::polling::Polling;
 use crate::run::source::replication::Replication;
 use crate::signals::Signals;
 
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
 pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
-    let Some(BackfillProgress { rows, sent }) = admin.inspect(target).await?.backfill() else {
+    let inspection = admin.inspect(target).await?;
+    let Some(BackfillProgress { rows, sent }) = inspection.backfill() else {
         return Ok(ExitCode::SUCCESS);
     };
     let health_state = Arc::new(HealthState::new());
-    if sent < rows {
+    let end = inspection.record.as_ref().and_then(|record| record.existing_lsn).unwrap_or_default();
+    if inspection.poller().is_some_and(|poller| poller.confirmed < end) {
+        // The rows are ordinary pending events. If a relay is running, this only waits for it.
+        let source = Polling::new(config, &health_state)?.until(end);
+        tokio::select! {
+            result = run_source(config, source, Arc::clone(&health_state)) => result?,
+            never = show_progress(&health_state, rows) => match never {},
+        }
+        if admin.confirmed(target).await? < Some(end) {
+            print_stderr("postrider: some existing rows are still pending; postrider run delivers them");
+            return Ok(ExitCode::FAILURE);
+        }
+    } else if sent < rows {
         tokio::select! {
             result = run_source(config, BackfillSource::new(config)?, Arc::clone(&health_state)) => result?,
             never = show_progress(&health_state, rows - sent) => match never {},

@@ -4,7 +4,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, Progress};
+use postrider_postgres::{
+    Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, Progress, RelayTarget, Source,
+};
 
 use super::backfill;
 use crate::cli::{self, Init, SlotCreation};
@@ -30,17 +32,24 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let options = options(init.creation);
     let publishes = init.existing == Some(cli::Existing::Publish);
     let rows = Backfill { columns: config.outbox.columns(), delivered: None };
+    let recorded = admin.source(target.slot()).await?;
+    let source = match init.source {
+        Some(cli::Source::Wal) => Source::Wal,
+        Some(cli::Source::Polling) => Source::Polling,
+        None => recorded,
+    };
+    if source == Source::Polling {
+        build::check_polling(config).map_err(postrider_postgres::Error::from)?;
+    }
+    let switches = source != recorded && admin.inspect(&target).await?.record.is_some();
+    let backfill = publishes.then_some(&rows);
     if init.dry_run {
-        print_plan(&admin.init_plan(&target, options).await?)?;
-        if init.roles {
-            print_plan(&admin.roles_plan(&target).await?)?;
-        }
-        if publishes {
-            let count = admin.count_backfill(&target, &rows).await?;
-            let rows = count.rows - count.sent;
-            print(&format!(
-                "-- existing rows: {rows} would be sent first, unless the slot already exists\n"
-            ))?;
+        if switches {
+            print(
+                "-- the source would be switched, which pauses writers for a few seconds; it has no SQL script\n",
+            )?;
+        } else {
+            dry_run(&admin, &target, init, source, backfill).await?;
         }
         return Ok(ExitCode::SUCCESS);
     }
@@ -61,13 +70,21 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         admin.finish_backfill(&target).await?;
         print(&format!("backfill abandoned: {}\n", unfinished.what))?;
     }
-    admin
-        .init_with_backfill(&target, options, publishes.then_some(&rows), &mut |progress| {
-            print_progress(&progress);
-        })
-        .await?;
+    let on_progress = &mut |progress| print_progress(&progress);
+    match source {
+        Source::Polling => admin.init_polling(&target, backfill, on_progress).await?,
+        Source::Wal if switches => admin.switch_to_wal(&target, options, on_progress).await?,
+        Source::Wal => admin.init_with_backfill(&target, options, backfill, on_progress).await?,
+    }
+    if switches {
+        print(if source == Source::Wal {
+            "source: switched to wal\n"
+        } else {
+            "source: switched to polling\n"
+        })?;
+    }
     if init.roles {
-        admin.init_roles(&target, &mut |progress| print_progress(&progress)).await?;
+        admin.init_roles(&target, on_progress).await?;
     }
     let inspection = admin.inspect(&target).await?;
     let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
@@ -107,10 +124,32 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
+async fn dry_run(
+    admin: &Admin,
+    target: &RelayTarget,
+    init: &Init,
+    source: Source,
+    backfill: Option<&Backfill>,
+) -> anyhow::Result<()> {
+    print_plan(&match source {
+        Source::Wal => admin.init_plan(target, options(init.creation)).await?,
+        Source::Polling => admin.polling_plan(target).await?,
+    })?;
+    if init.roles {
+        print_plan(&admin.roles_plan_for(target, source).await?)?;
+    }
+    if let Some(backfill) = backfill {
+        let count = admin.count_backfill(target, backfill).await?;
+        let rows = count.rows - count.sent;
+        print(&format!("-- existing rows: {rows} would be sent first, unless the slot already exists\n"))?;
+    }
+    Ok(())
+}
+
 /// Rows older than a new slot would be marked as published without being sent, so skipping them must be explicit.
 async fn require_backfill_decision(
     admin: &Admin,
-    target: &postrider_postgres::RelayTarget,
+    target: &RelayTarget,
     rows: &Backfill,
 ) -> anyhow::Result<()> {
     if admin.inspect(target).await?.record.is_some() {

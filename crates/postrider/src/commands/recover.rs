@@ -66,6 +66,9 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
+    if args.include_filtered && inspection.poller().is_some_and(|poller| poller.leased) {
+        anyhow::bail!("send filtered rows: the running relay would apply outbox.only to them; stop it first");
+    }
     let mut exit = backfill::repair(
         &backfill_config,
         &admin,

@@ -61,7 +61,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         return Ok(ExitCode::SUCCESS);
     }
     admin.check_relay_reads_requests(&target).await?;
-    let before = admin.wal_end().await?;
+    let before = admin.source_end(target.slot()).await?;
     let mut progress = Progress::begin("requests submitted", found.len() as u64);
     let mut on_progress = |asked| progress.set_done(asked);
     let (asked, end) = admin.replay(&target, &found, replay.exchange.as_deref(), &mut on_progress).await?;

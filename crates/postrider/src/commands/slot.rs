@@ -266,6 +266,9 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
         ));
         return Ok(ExitCode::from(EXIT_USAGE));
     }
+    if admin.source(name).await? == postrider_postgres::Source::Polling {
+        bail!("forget the relay {name}: it polls; remove it with: select postrider.stop_polling('{name}')");
+    }
     if !admin.slot_forget(name).await? {
         bail!(
             "forget the slot {name}: it is not recorded, or it still exists (run postrider slot drop first)"

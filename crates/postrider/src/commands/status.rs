@@ -9,7 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use postrider_postgres::{Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Undelivered};
+use postrider_postgres::{
+    Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, Undelivered,
+};
 use serde::Serialize;
 
 use crate::cli::Status;
@@ -22,8 +24,12 @@ use crate::output::table;
 /// The collected status, and the output of `--json`.
 #[derive(Serialize)]
 struct Report {
-    /// Null if the slot does not exist or PostgreSQL is unreachable.
+    /// Null if PostgreSQL is unreachable.
+    source: Option<Source>,
+    /// Null if the slot does not exist, the relay polls, or PostgreSQL is unreachable.
     slot: Option<SlotStatus>,
+    /// Null unless the relay polls.
+    polling: Option<PollingStatus>,
     postgres_error: Option<String>,
     /// A problem that prevents a relay from running.
     trouble: Option<Problem>,
@@ -51,6 +57,15 @@ struct SlotStatus {
     lag_bytes: Option<u64>,
     retained_bytes: Option<u64>,
     safe_bytes: Option<i64>,
+}
+
+#[derive(Serialize)]
+struct PollingStatus {
+    /// Whether a relay has the lease.
+    active: bool,
+    confirmed: String,
+    pending_events: u64,
+    oldest_pending_seconds: f64,
 }
 
 #[derive(Serialize)]
@@ -109,7 +124,19 @@ impl<'a> Collector<'a> {
             Err(error) => (None, Some(error)),
         };
         let target = &self.target;
+        let poller = inspection.as_ref().and_then(Inspection::poller);
         Report {
+            source: inspection.is_some().then_some(if poller.is_some() {
+                Source::Polling
+            } else {
+                Source::Wal
+            }),
+            polling: poller.map(|poller| PollingStatus {
+                active: poller.leased,
+                confirmed: poller.confirmed.to_string(),
+                pending_events: poller.pending_events,
+                oldest_pending_seconds: poller.oldest_pending_seconds,
+            }),
             slot: inspection.as_ref().and_then(|inspection| slot_status(target.slot(), inspection)),
             trouble: inspection
                 .as_ref()

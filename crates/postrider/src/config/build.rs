@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider_postgres::{RelayTarget, Retention, Server, TableName, Uuids};
+use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Uuids};
 use postrider_rabbitmq::Endpoint;
 use postrider_relay as relay;
 
@@ -222,4 +222,23 @@ mod tests {
         );
         assert!(!text.contains("hunter2") && text.contains("***"), "{text}");
     }
+}
+
+/// Fails if a configured feature cannot work with the polling source.
+pub(crate) fn check_polling(config: &Config) -> Result<(), FatalProblem> {
+    let (key, off) = if !config.outbox.message_prefix.is_empty() {
+        ("outbox.message_prefix", "\"\"")
+    } else if config.canary.every.is_some() {
+        ("canary.every_s", "0")
+    } else {
+        return Ok(());
+    };
+    Err(FatalProblem {
+        reason: Reason::WalLevel,
+        what: format!("{key} cannot be used with polling"),
+        why: "it relies on logical decoding messages, which exist only in the WAL; turn it off, or use \
+              postrider init --source wal"
+            .to_owned(),
+        cure: vec![format!("set {key} = {off}")],
+    })
 }

@@ -31,6 +31,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         QUARANTINE,
         PRUNE,
         RECOVER,
+        POLLING,
         CANARY,
         HTTP,
         LOG,
@@ -545,6 +546,23 @@ const RECOVER: &[Key] = &[
         Bool,
         Is("true"),
         "Whether a slot recreated by `recover.auto` is a failover slot (PostgreSQL 17 and later).",
+    ),
+];
+
+const POLLING: &[Key] = &[
+    key(
+        "polling",
+        "interval_ms",
+        Integer { min: 5, max: 60_000 },
+        Is("100"),
+        "How often a polling relay looks for new events, capped at a fifth of `lease_ms`.",
+    ),
+    key(
+        "polling",
+        "lease_ms",
+        Integer { min: 1000, max: 300_000 },
+        Is("10000"),
+        "How long a standby waits before it replaces a polling relay that has stopped responding.",
     ),
 ];
 

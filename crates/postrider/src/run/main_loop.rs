@@ -8,7 +8,7 @@ mod readiness;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use postrider_postgres::{Error, FatalProblem, TimelineHistory};
+use postrider_postgres::{Error, FatalProblem};
 use postrider_rabbitmq::{Event, Publisher, State};
 use postrider_relay::quarantine::{JobId, JobResult};
 use postrider_relay::{Effect, Frame, Now, Relay};
@@ -19,7 +19,7 @@ use super::outbox_pruner::OutboxPruner;
 use super::published_marker::PublishedMarker;
 use super::quarantine_counts::QuarantineCounts;
 use super::quarantine_worker::QuarantineWorker;
-use super::source::{EventSource, NoSession, SourceEvent};
+use super::source::{EventSource, NoSession, Origin, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::http::health::{HealthState, NotReady, SlotFigures};
 use crate::http::metrics::{Metrics, Side};
@@ -58,22 +58,14 @@ impl SessionState {
     }
 }
 
-/// The parts of generated message ids. They name the timeline on which an event was committed, so that a duplicate
-/// sent after a promotion keeps its id.
-#[derive(Default)]
-struct Origin {
-    system_identifier: String,
-    history: TimelineHistory,
-    /// The timeline of the transaction being read.
-    timeline: Option<u32>,
-}
-
 /// Owns the state machine and everything that performs I/O for it.
 pub(crate) struct MainLoop<S> {
     relay: Relay,
     source: S,
     session: SessionState,
     origin: Origin,
+    /// The timeline of the transaction being read.
+    timeline: Option<u32>,
     publisher: Publisher,
     broker: Option<State>,
     quarantine: QuarantineWorker,
@@ -111,7 +103,8 @@ impl<S: EventSource> MainLoop<S> {
             relay,
             source,
             session: SessionState::Starting,
-            origin: Origin::default(),
+            origin: Origin::CommitTime,
+            timeline: None,
             publisher: Publisher::start(publisher),
             broker: None,
             quarantine: QuarantineWorker::new(server.clone(), target.clone()),
@@ -209,11 +202,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.pruner.on_session_start(&session.server);
                 self.marker.on_session_start(&session.server);
                 self.relay.follow_tables(session.tables);
-                self.origin = Origin {
-                    system_identifier: session.system_identifier,
-                    history: session.history,
-                    timeline: None,
-                };
+                (self.origin, self.timeline) = (session.origin, None);
                 self.relay.on_session_start(self.now());
             }
             SourceEvent::Checked(id, checked, inspection) => {
@@ -244,10 +233,15 @@ impl<S: EventSource> MainLoop<S> {
         let mut first = Some(first);
         for _ in 0..FRAMES_PER_ITERATION {
             let Some(frame) = first.take().or_else(|| self.source.try_next()) else { return };
-            if let Frame::Begin { commit_lsn, .. } = frame {
-                let timeline = self.origin.history.timeline_at(commit_lsn);
-                if self.origin.timeline.replace(timeline) != Some(timeline) {
-                    self.relay.set_server_identity(&self.origin.system_identifier, timeline);
+            if let Frame::Begin { commit_lsn, committed_us } = frame {
+                match &self.origin {
+                    Origin::Cluster { system_identifier, history } => {
+                        let timeline = history.timeline_at(commit_lsn);
+                        if self.timeline.replace(timeline) != Some(timeline) {
+                            self.relay.set_server_identity(system_identifier, timeline);
+                        }
+                    }
+                    Origin::CommitTime => self.relay.set_server_identity(&committed_us.to_string(), 0),
                 }
             }
             if let Err(error) = self.relay.on_frame(now, frame) {
@@ -274,6 +268,11 @@ impl<S: EventSource> MainLoop<S> {
                 self.metrics.count_outage(Side::Postgres, "standby");
                 info!(pid, "standby: the replication slot is active for another session");
             }
+            NoSession::Leased => {
+                self.metrics.count_outage(Side::Postgres, "standby");
+                info!("standby: another relay has the polling lease");
+            }
+            NoSession::Switching(why) => info!("{why}"),
             NoSession::Recovering(why) => info!("recovery: {why}"),
             NoSession::Outage(why) => {
                 self.metrics.count_outage(Side::Postgres, "outage");

@@ -47,7 +47,11 @@ impl QuarantineWorker {
         let running = async move {
             let mut connection = match connection {
                 Some(connection) => connection,
-                None => Quarantine::connect(&server, &target, fence.walsender_pid()).await?,
+                None => match fence {
+                    Fence::Walsender(pid) => Quarantine::connect(&server, &target, Some(pid)).await?,
+                    Fence::InactiveSlot => Quarantine::connect(&server, &target, None).await?,
+                    Fence::Lease(holder) => Quarantine::connect_with_lease(&server, &target, holder).await?,
+                },
             };
             let result = connection.perform(&job).await?;
             Ok((connection, result))

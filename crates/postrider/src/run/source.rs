@@ -1,16 +1,24 @@
 //! Event sources: where the main loop gets its frames.
 //!
 //! [`replication`] streams the slot, and [`backfill`] reads rows that were copied from the outbox table.
-//! [`recovering`] alternates between the two. The main loop sees only [`EventSource`].
+//! [`recovering`] alternates between the two. [`polling`] needs no slot, and [`recorded`] chooses between the WAL and
+//! polling. The main loop sees only [`EventSource`].
 
 pub(crate) mod backfill;
-pub(crate) mod recovering;
+pub(crate) mod polling;
+mod reconnect;
+pub(crate) mod recorded;
+mod recovering;
+mod repair;
 pub(crate) mod replication;
 
 use std::time::Duration;
 
-use postrider_postgres::{Error, FatalProblem, Inspection, Server, TimelineHistory};
+use postrider_postgres::{
+    Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
+};
 use postrider_relay::{CheckId, CheckOutcome, FollowedTable, Frame, Lsn, Watermark};
+use tracing::warn;
 
 use crate::http::health::NotReady;
 
@@ -89,11 +97,18 @@ pub(crate) struct Session {
     pub(crate) fence: Fence,
     /// Reaches the session's server and no other.
     pub(crate) server: Server,
-    /// The cluster and its timelines, from which message ids are derived for rows that have none.
-    pub(crate) system_identifier: String,
-    pub(crate) history: TimelineHistory,
+    pub(crate) origin: Origin,
     /// The outbox tables by OID, so that their rows are recognized under any name.
     pub(crate) tables: Vec<FollowedTable>,
+}
+
+/// What makes the generated message id of a row without an id unique, besides its position.
+#[derive(Debug)]
+pub(crate) enum Origin {
+    /// The cluster and the timeline of the commit, so that a duplicate sent after a promotion keeps its id.
+    Cluster { system_identifier: String, history: TimelineHistory },
+    /// The commit time, for positions that repeat in other databases and after a failover.
+    CommitTime,
 }
 
 /// The condition that each quarantine job checks, so that a relay that has been replaced cannot write.
@@ -103,15 +118,8 @@ pub(crate) enum Fence {
     Walsender(i32),
     /// The slot is inactive because the server cannot send its next transaction.
     InactiveSlot,
-}
-
-impl Fence {
-    pub(crate) fn walsender_pid(self) -> Option<i32> {
-        match self {
-            Self::Walsender(pid) => Some(pid),
-            Self::InactiveSlot => None,
-        }
-    }
+    /// This session has the polling lease.
+    Lease(LeaseHolder),
 }
 
 /// Why a source has no session.
@@ -119,8 +127,29 @@ impl Fence {
 pub(crate) enum NoSession {
     /// Another relay is active, through the server process `pid`.
     Standby { pid: Option<i32> },
+    /// Another relay has the polling lease.
+    Leased,
+    /// The database records another source than the one in use.
+    Switching(String),
     /// PostgreSQL is unreachable or refuses the connection for now.
     Outage(String),
     /// The source has ended the session in order to start or finish a recovery.
     Recovering(String),
+}
+
+/// A missing column is fatal only at startup. Later, the events that need it are quarantined.
+async fn check_at_startup(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<(), Error> {
+    inspection.check_columns(target)?;
+    for finding in admin.check_message_ids(target).await? {
+        warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
+    }
+    Ok(())
+}
+
+/// Logs each warning once, when it appears.
+fn log_new_warnings(logged: &mut Vec<String>, current: Vec<String>) {
+    for warning in current.iter().filter(|warning| !logged.contains(warning)) {
+        warn!("{warning}");
+    }
+    *logged = current;
 }

@@ -54,7 +54,7 @@ findings! {
     "Start the server, or correct the host in `postgres.url`."
 3 Pooler "pooler" "error" [FindingCode::Stop(Reason::Pooler)]
     "The URL points to a pooler such as PgBouncer, through which the relay cannot stream a slot."
-    "Point `postgres.url` directly at the server."
+    "Point `postgres.url` directly at the server, or use [polling](polling.md)."
 4 Password "postgres_password" "error" [FindingCode::Stop(Reason::Password)]
     "The server rejected the password."
     "`alter role … password`"
@@ -98,7 +98,7 @@ findings! {
     "`postrider init`"
 16 NoTable "outbox_missing" "error" [FindingCode::Stop(Reason::NoTable)]
     "An outbox table does not exist."
-    "`create table`, `alter publication … add table`"
+    "`create table`, `alter publication … add table`; with polling, `postrider recover`"
 17 MissingColumn "column_missing" "error" [FindingCode::Stop(Reason::MissingColumn)]
     "A required column of an outbox table is missing, or is generated and therefore not replicated."
     "`alter table`, or correct the column name in `[outbox]`"
@@ -124,7 +124,7 @@ findings! {
     "`postrider slot drop`, `postrider slot create`"
 24 PublicationWithoutTable "publication_without_outbox" "error" [FindingCode::Stop(Reason::PublicationWithoutTable)]
     "The publication omits an outbox table. As a warning: it omits `postrider.command`, so the relay \
-     receives no retry or replay requests."
+     receives no retry or replay requests. With polling, the table's trigger is missing or disabled."
     "`alter publication … add table`"
 25 PublicationWithoutInsert "publication_without_insert" "error" [FindingCode::Stop(Reason::PublicationWithoutInsert)]
     "The publication does not send inserts."
@@ -142,13 +142,15 @@ findings! {
     "The server has removed WAL that the slot still needed."
     "[`postrider recover`](recovery.md), or `postrider slot drop` and `create`"
 30 SlotKind "slot_kind" "error" [FindingCode::Stop(Reason::SlotKind)]
-    "The slot is physical or temporary, uses another plugin, or belongs to another database."
+    "The slot is physical or temporary, uses another plugin, or belongs to another database. As a warning: a polling \
+     relay has an unused slot."
     "Change `postgres.slot`, or `postrider slot drop` and `create`"
 31 SlotUnrecorded "slot_unrecorded" "error" [FindingCode::Stop(Reason::SlotUnrecorded)]
     "The slot was not created by Postrider, so it is unknown whether it missed events."
     "`postrider init`"
 32 SlotReplaced "slot_replaced" "error" [FindingCode::Stop(Reason::SlotReplaced)]
-    "The slot was moved, or dropped and created again, since a relay last used it."
+    "The slot was moved, or dropped and created again, since a relay last used it. With polling, the sequence was \
+     reset, which `postrider init` fixes."
     "`postrider slot adopt --yes`, then [`postrider recover`](recovery.md)"
 33 SlotElsewhere "slot_elsewhere" "error" [FindingCode::Stop(Reason::SlotElsewhere)]
     "The slot was recorded on another server, or before a promotion, an upgrade or a restore."
@@ -160,7 +162,7 @@ findings! {
     "Some rows may be missing from the stream: there is a [gap](recovery.md#gaps), or an outbox table has inheritance children."
     "`postrider recover`"
 36 SlotFilling "slot_filling" "warning" [FindingCode::SlotFilling]
-    "The slot retains more than half of `max_slot_wal_keep_size`."
+    "The slot retains more than half of `max_slot_wal_keep_size`. With polling, an event has been pending for a minute."
     "Start the relay, or fix what is blocking it."
 37 SlotOverLimit "slot_over_limit" "error" [FindingCode::SlotOverLimit]
     "The slot retains more than `max_slot_wal_keep_size`, so the next checkpoint may invalidate it."

@@ -23,12 +23,23 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     };
     let connected = format!("PostgreSQL {} answers at {}", admin.version(), admin.endpoint());
     let mut findings = vec![Finding::passed(Side::Postgres, connected)];
+    let polls = admin.source(target.slot()).await.is_ok_and(|source| source == postgres::Source::Polling);
+    if polls && let Err(problem) = build::check_polling(config) {
+        findings.push(Finding {
+            cure: problem.cure,
+            ..error_finding(Code::Configuration, problem.what, problem.why)
+        });
+    }
     let needed: Vec<&str> = target.columns().iter().map(String::as_str).collect();
     match admin.doctor(&target, &needed).await {
         Ok(results) => {
             if results.iter().all(|result| result.severity != Severity::Error) {
                 let (slot, publication) = (target.slot(), target.publication());
-                let what = format!("the slot {slot} and the publication {publication} are in place");
+                let what = if polls {
+                    format!("the polling triggers of {slot} are in place")
+                } else {
+                    format!("the slot {slot} and the publication {publication} are in place")
+                };
                 findings.push(Finding::passed(Side::Postgres, what));
             }
             findings.extend(results.into_iter().map(finding));

@@ -34,7 +34,10 @@ pub(super) fn page(report: &Report, name: &str) -> String {
             lines.push(("retained", format!("{} ({safe})", bytes(slot.retained_bytes))));
         }
         (None, Some(error)) => lines.push(("slot", format!("unknown: failed to {error}"))),
-        (None, None) => lines.push(("slot", format!("{name} does not exist"))),
+        (None, None) => match &report.polling {
+            Some(polling) => lines.extend(polling_lines(polling, name)),
+            None => lines.push(("slot", format!("{name} does not exist"))),
+        },
     }
     for trouble in report.trouble.iter().chain(&report.gap_summary) {
         lines.push(("trouble", format!("{}: {}", trouble.what, trouble.why)));
@@ -53,6 +56,19 @@ pub(super) fn page(report: &Report, name: &str) -> String {
         (None, error) => lines.push(("relay", table::or_dash(error.as_ref()))),
     }
     lines.iter().map(|(name, value)| title(&format!("{name:<10}")) + " " + &colorize(name, value)).collect()
+}
+
+fn polling_lines(polling: &super::PollingStatus, name: &str) -> [(&'static str, String); 3] {
+    let lease = if polling.active { "a relay has the lease" } else { "inactive" };
+    let pending = match polling.pending_events {
+        0 => "0 events".to_owned(),
+        events => format!("{events} events, the oldest for {:.1} s", polling.oldest_pending_seconds),
+    };
+    [
+        ("source", format!("polling as {name} ({lease})")),
+        ("position", polling.confirmed.clone()),
+        ("pending", pending),
+    ]
 }
 
 fn colorize(name: &str, value: &str) -> String {
@@ -155,6 +171,8 @@ mod tests {
         };
         let mut report = Report {
             slot: Some(slot),
+            source: None,
+            polling: None,
             postgres_error: None,
             trouble: None,
             gaps: Vec::new(),

@@ -58,12 +58,17 @@ impl<S: EventSource> MainLoop<S> {
     fn not_ready(&self, snapshot: &Snapshot) -> Option<(NotReady, String)> {
         Some(match &self.session {
             _ if snapshot.draining => (NotReady::Draining, "the relay is draining".to_owned()),
-            SessionState::Starting => (NotReady::Starting, "connecting to Postgres".to_owned()),
+            SessionState::Starting | SessionState::Closed(NoSession::Switching(_)) => {
+                (NotReady::Starting, "connecting to Postgres".to_owned())
+            }
             SessionState::Closed(NoSession::Standby { pid: Some(pid) }) => {
                 (NotReady::Standby, format!("the slot is held by process {pid} of the server"))
             }
             SessionState::Closed(NoSession::Standby { pid: None }) => {
                 (NotReady::Standby, "the slot is held".to_owned())
+            }
+            SessionState::Closed(NoSession::Leased) => {
+                (NotReady::Standby, "another relay has the polling lease".to_owned())
             }
             SessionState::Closed(NoSession::Outage(why) | NoSession::Recovering(why)) => {
                 (NotReady::Postgres, why.clone())

@@ -1,4 +1,4 @@
-//! The event source of `postrider run`: the slot, preceded by a backfill whenever `recover.auto` has prepared one.
+//! The WAL source of `postrider run`: the slot, preceded by a backfill whenever `recover.auto` has prepared one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use postrider_postgres::Error;
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 
 use super::backfill::BackfillSource;
+use super::repair::Repair;
 use super::replication::Replication;
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError};
 use crate::http::health::NotReady;
-use crate::http::metrics::Metrics;
 
 /// If the end of a backfill is not stored within this time, its last rows are sent again.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,8 +25,8 @@ pub(crate) struct Recovering {
 }
 
 impl Recovering {
-    pub(crate) fn new(config: &Config, metrics: &Arc<Metrics>) -> Result<Self, ConfigError> {
-        let slot = Replication::new(config)?.with_repair(config, metrics);
+    pub(super) fn new(config: &Config, repair: Option<Arc<Repair>>) -> Result<Self, ConfigError> {
+        let slot = Replication::new(config)?.with_repair(repair);
         Ok(Self { backfill: BackfillSource::on_slot(slot), finishing: None })
     }
 

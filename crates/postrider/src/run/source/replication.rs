@@ -5,7 +5,6 @@
 
 mod check;
 mod connect;
-mod repair;
 mod stall;
 mod unsendable;
 
@@ -14,26 +13,19 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use postrider_postgres::{Admin, AdvanceTo, DeliveredPosition, Error, RelayTarget, Server, SlotStream};
-use postrider_relay::{Backoff, CheckId, Frame, Lsn, Watermark};
+use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tokio::time::{sleep_until, timeout};
 
+use super::reconnect::Reconnect;
+use super::repair::{Repair, SlotStart};
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::http::health::NotReady;
-use crate::http::metrics::Metrics;
 use check::CheckResult;
 use connect::Outcome;
-use repair::{Repair, SlotStart};
 use stall::StallDetector;
 use unsendable::Unsendable;
 
-/// A standby relay retries quickly at first, because the server frees the slot of a killed relay within
-/// milliseconds.
-const STANDBY_BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(20), max: Duration::from_millis(400), jitter: 0.0 };
-/// The maximum is low because it adds to the time from a promotion to the first delivery.
-const OUTAGE_BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(100), max: Duration::from_millis(500), jitter: 0.2 };
 /// How long to wait for the error of a walsender that is known to have exited.
 const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -73,11 +65,8 @@ pub(crate) struct Replication {
     coverage_warnings: Vec<String>,
     /// The source is finished once this position is acknowledged.
     end: Option<Lsn>,
-    /// Failed attempts since the last session, for the two backoffs.
-    outage_attempts: u32,
-    standby_attempts: u32,
+    reconnect: Reconnect,
     has_connected: bool,
-    random: fastrand::Rng,
 }
 
 enum State {
@@ -149,10 +138,8 @@ impl Replication {
             synchronous_warning: None,
             coverage_warnings: Vec::new(),
             end: None,
-            outage_attempts: 0,
-            standby_attempts: 0,
+            reconnect: Reconnect::default(),
             has_connected: false,
-            random: fastrand::Rng::new(),
         })
     }
 
@@ -167,8 +154,8 @@ impl Replication {
     }
 
     /// Applies `recover.auto`. Any session may then hold the slot for a backfill; see [`Self::is_hold_only`].
-    pub(super) fn with_repair(self, config: &Config, metrics: &Arc<Metrics>) -> Self {
-        Self { repair: Repair::new(config, metrics).map(Arc::new), ..self }
+    pub(super) fn with_repair(self, repair: Option<Arc<Repair>>) -> Self {
+        Self { repair, ..self }
     }
 
     /// Whether the latest session holds the slot for a backfill.
@@ -205,15 +192,8 @@ impl Replication {
     }
 
     fn retry_later(&mut self, cause: NoSession) -> NoSession {
-        let (backoff, attempts) = match cause {
-            NoSession::Standby { .. } | NoSession::Recovering(_) => {
-                (STANDBY_BACKOFF, &mut self.standby_attempts)
-            }
-            NoSession::Outage(_) => (OUTAGE_BACKOFF, &mut self.outage_attempts),
-        };
-        *attempts = attempts.saturating_add(1);
-        let wait = backoff.wait(*attempts, &mut self.random);
-        self.end_session(State::Waiting(Instant::now() + wait));
+        let next_attempt = self.reconnect.after(&cause);
+        self.end_session(State::Waiting(next_attempt));
         cause
     }
 

@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use postrider_postgres::{
     Admin, AdvanceTo, Continuity, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
-    StandbyFacts, TimelineHistory,
+    Source, StandbyFacts, TimelineHistory,
 };
 use tracing::{info, warn};
 
-use super::repair::{Repair, SlotStart};
 use super::stall::StallDetector;
 use super::{Replication, State};
-use crate::run::source::{Fence, Session, SourceEvent};
+use crate::run::source::reconnect::Reconnect;
+use crate::run::source::repair::{Repair, SlotStart};
+use crate::run::source::{Fence, Origin, Session, SourceEvent, check_at_startup, log_new_warnings};
 
 /// How long a relay that cannot prove a promoted slot complete waits before it records a gap. The relay that was
 /// active may have the proof, and reconnects several times within this period.
@@ -55,6 +56,7 @@ impl Attempt {
     async fn run(self) -> Result<Outcome, Error> {
         let target = &self.target;
         let admin = Admin::connect(&self.server).await?;
+        admin.require_source(target.slot(), Source::Wal).await?;
         if let Some(outcome) = self.prepare_slot(&admin).await? {
             return Ok(outcome);
         }
@@ -62,12 +64,8 @@ impl Attempt {
         if !self.hold_only && self.repair.is_none() {
             inspection.check_backfill_done(target)?;
         }
-        // A missing column is fatal only at startup. Later, the events that need it are quarantined.
         if !self.has_connected {
-            inspection.check_columns(target)?;
-            for finding in admin.check_message_ids(target).await? {
-                warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
-            }
+            check_at_startup(&admin, target, &inspection).await?;
         }
         Ok(match slot_holder(&admin, target.slot(), &inspection).await? {
             Some(pid) => Outcome::Standby { pid, inspection },
@@ -210,13 +208,12 @@ impl Replication {
         self.delivered = DeliveredPosition::of(&inspection);
         self.stall = StallDetector::default();
         (self.last_check, self.checks_failing_since) = (None, None);
-        (self.outage_attempts, self.standby_attempts) = (0, 0);
+        self.reconnect = Reconnect::default();
         self.has_connected = true;
         SourceEvent::Connected(Box::new(Session {
             fence: Fence::Walsender(walsender_pid),
             server: self.session_server.clone(),
-            system_identifier: inspection.system_identifier,
-            history,
+            origin: Origin::Cluster { system_identifier: inspection.system_identifier, history },
             tables,
         }))
     }
@@ -224,10 +221,7 @@ impl Replication {
     /// Logs each coverage problem when it appears, except during the backfill that repairs it.
     pub(super) fn warn_about_coverage(&mut self, inspection: &Inspection) {
         let warnings = if self.hold_only { Vec::new() } else { inspection.coverage_warnings(&self.target) };
-        for warning in warnings.iter().filter(|warning| !self.coverage_warnings.contains(warning)) {
-            warn!("{warning}");
-        }
-        self.coverage_warnings = warnings;
+        log_new_warnings(&mut self.coverage_warnings, warnings);
     }
 
     /// Logs once for each value of `synchronous_standby_names` that matches the relay.

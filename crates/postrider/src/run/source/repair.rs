@@ -98,7 +98,7 @@ impl Repair {
                 .is_none_or(|at| at.elapsed() >= RETRY_AFTER)
     }
 
-    /// Repairs what is due. The caller must hold the recovery lock.
+    /// Repairs what is due. The caller must hold the recovery lock or the polling lease.
     ///
     /// A problem that needs an operator is only logged. The relay then behaves as it does without `recover.auto`: it
     /// streams if the slot is usable, and exits otherwise.

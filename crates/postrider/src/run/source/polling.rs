@@ -1,0 +1,270 @@
+//! The event source that polls `postrider.captured`.
+//!
+//! A session lasts as long as this relay has the lease. Acknowledging an event only deletes its own captured row, so
+//! it cannot skip anything and need not wait for a check. [`monitor`] checks the triggers in the background instead.
+
+mod monitor;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use postrider_postgres::{
+    Admin, Error, FatalProblem, Inspection, Lease, LeaseHolder, PollStream, RelayTarget, Server, Source,
+};
+use postrider_relay::{CheckId, CheckOutcome, Frame, Lsn, Watermark};
+use tokio::sync::watch;
+use tokio::time::sleep_until;
+use tracing::info;
+
+use super::reconnect::Reconnect;
+use super::repair::Repair;
+use super::{EventSource, Fence, NoSession, Origin, Session, SourceEvent, check_at_startup};
+use crate::config::{self, Config, ConfigError, build};
+use crate::http::health::{self, HealthState, NotReady};
+
+/// Polls while it has the lease, and reconnects with backoff.
+pub(crate) struct Polling {
+    settings: Settings,
+    holder: LeaseHolder,
+    state: State,
+    reconnect: Reconnect,
+    has_connected: bool,
+    /// Another relay has delivered everything below [`Settings::end`].
+    finished_elsewhere: bool,
+}
+
+#[derive(Clone)]
+struct Settings {
+    server: Server,
+    target: RelayTarget,
+    polling: config::Polling,
+    check_every: Duration,
+    stalled_after: Duration,
+    /// An error if the configuration needs the WAL.
+    supported: Result<(), FatalProblem>,
+    repair: Option<Arc<Repair>>,
+    health_state: Arc<HealthState>,
+    /// The source is finished once this position is acknowledged.
+    end: Option<Lsn>,
+}
+
+enum State {
+    /// Waiting for the next attempt. A standby keeps its connection.
+    Waiting(Instant, Option<Admin>),
+    Connecting(BoxFuture<'static, Result<Attempt, Error>>),
+    Active(Box<Active>),
+}
+
+enum Attempt {
+    Connected(Box<Active>, Box<Session>),
+    Standby { admin: Admin, finished: bool },
+}
+
+struct Active {
+    stream: PollStream,
+    /// Completes when the session must end.
+    monitor: BoxFuture<'static, Error>,
+    inspection: watch::Receiver<Box<Inspection>>,
+    requested_check: Option<CheckId>,
+}
+
+impl Settings {
+    async fn connect(
+        self,
+        standby: Option<Admin>,
+        holder: LeaseHolder,
+        is_first: bool,
+    ) -> Result<Attempt, Error> {
+        let target = &self.target;
+        // With several hosts, a kept connection could lead to a former primary.
+        let admin = match standby.filter(|admin| !admin.has_other_hosts()) {
+            Some(admin) => admin,
+            None => Admin::connect(&self.server).await?,
+        };
+        admin.require_source(target.slot(), Source::Polling).await?;
+        self.supported.clone()?;
+        if is_first {
+            check_at_startup(&admin, target, &admin.check_polling(target, false).await?).await?;
+        }
+        let lease = match Lease::acquire(&admin, target, holder, self.polling.lease).await {
+            Err(Error::Standby { .. }) => {
+                let finished = self.end.is_some() && admin.confirmed(target).await? >= self.end;
+                return Ok(Attempt::Standby { admin, finished });
+            }
+            lease => lease?,
+        };
+        admin.check_captured_numbers(target).await?;
+        let inspection = monitor::check(&self, &admin).await?;
+        let tables = inspection.poller().map(|poller| poller.followed_tables(target)).unwrap_or_default();
+        let stream = PollStream::start(lease, self.polling.interval, tables.clone(), self.end).await?;
+        info!(%holder, "this relay has the lease and polls {}", admin.endpoint());
+
+        let server = admin.pinned_server();
+        let (latest, mut inspection) = watch::channel(inspection);
+        inspection.mark_changed();
+        let monitor = Box::pin(monitor::run(
+            Settings { server: server.clone(), ..self },
+            admin.wait_until_superseded(),
+            latest,
+        ));
+        let session = Session { fence: Fence::Lease(holder), server, origin: Origin::CommitTime, tables };
+        Ok(Attempt::Connected(
+            Box::new(Active { stream, monitor, inspection, requested_check: None }),
+            Box::new(session),
+        ))
+    }
+}
+
+impl Active {
+    /// Cancel safe.
+    async fn next(&mut self, accepting: bool) -> Result<SourceEvent, Error> {
+        if let Some(id) = self.requested_check.take() {
+            let latest = self.inspection.borrow_and_update();
+            return Ok(SourceEvent::Checked(
+                id,
+                CheckOutcome::Sound,
+                latest.has_changed().then(|| latest.clone()),
+            ));
+        }
+        tokio::select! {
+            biased;
+            error = &mut self.monitor => Err(error),
+            frame = self.stream.next(accepting) => frame.map(SourceEvent::Frame),
+        }
+    }
+}
+
+impl Polling {
+    /// Creates the source. It connects when [`EventSource::next`] is first called.
+    pub(crate) fn new(config: &Config, health_state: &Arc<HealthState>) -> Result<Self, ConfigError> {
+        let settings = Settings {
+            server: build::server(config)?,
+            target: build::target(config)?,
+            polling: config.polling,
+            check_every: config.postgres.report_every,
+            stalled_after: config.http.stalled_after,
+            supported: build::check_polling(config),
+            repair: None,
+            health_state: Arc::clone(health_state),
+            end: None,
+        };
+        Ok(Self {
+            settings,
+            holder: LeaseHolder { process: fastrand::u64(..), session: 0 },
+            state: State::Waiting(Instant::now(), None),
+            reconnect: Reconnect::default(),
+            has_connected: false,
+            finished_elsewhere: false,
+        })
+    }
+
+    /// Makes the source finish when any relay has acknowledged `end`.
+    pub(crate) fn until(mut self, end: Lsn) -> Self {
+        self.settings.end = Some(end);
+        self
+    }
+
+    /// Applies `recover.auto`.
+    pub(super) fn with_repair(mut self, repair: Option<Arc<Repair>>) -> Self {
+        self.settings.repair = repair;
+        self
+    }
+
+    fn retry_later(&mut self, cause: NoSession, standby: Option<Admin>) -> NoSession {
+        self.state = State::Waiting(self.reconnect.after(&cause), standby);
+        self.settings.health_state.set_source(health::Source::Polling(None));
+        cause
+    }
+
+    fn on_attempt(&mut self, attempt: Attempt) -> SourceEvent {
+        self.has_connected = true;
+        match attempt {
+            Attempt::Connected(active, session) => {
+                (self.state, self.reconnect) = (State::Active(active), Reconnect::default());
+                SourceEvent::Connected(session)
+            }
+            Attempt::Standby { admin, finished } => {
+                self.finished_elsewhere = finished;
+                SourceEvent::Disconnected(self.retry_later(NoSession::Leased, Some(admin)))
+            }
+        }
+    }
+}
+
+impl EventSource for Polling {
+    async fn next(&mut self, accepting: bool) -> SourceEvent {
+        let result = loop {
+            match &mut self.state {
+                State::Waiting(until, standby) => {
+                    sleep_until((*until).into()).await;
+                    self.holder.session += 1;
+                    let attempt =
+                        self.settings.clone().connect(standby.take(), self.holder, !self.has_connected);
+                    self.state = State::Connecting(Box::pin(attempt));
+                }
+                State::Connecting(attempt) => break attempt.await.map(|attempt| self.on_attempt(attempt)),
+                State::Active(active) => break active.next(accepting).await,
+            }
+        };
+        result.unwrap_or_else(|error| {
+            let cause = self.disconnect(&error.to_string());
+            if let Error::Stop(problem) = error {
+                SourceEvent::Fatal(problem)
+            } else {
+                SourceEvent::Disconnected(cause)
+            }
+        })
+    }
+
+    fn try_next(&mut self) -> Option<Frame> {
+        let State::Active(active) = &mut self.state else { return None };
+        active.stream.try_next()
+    }
+
+    fn check(&mut self, id: CheckId) {
+        if let State::Active(active) = &mut self.state {
+            active.requested_check = Some(id);
+        }
+    }
+
+    fn acknowledge(&mut self, watermark: Watermark) {
+        if let State::Active(active) = &mut self.state {
+            active.stream.report(watermark);
+        }
+    }
+
+    fn disconnect(&mut self, why: &str) -> NoSession {
+        self.retry_later(NoSession::Outage(why.to_owned()), None)
+    }
+
+    fn on_fenced(&mut self, error: Error) {
+        if let State::Active(active) = &mut self.state {
+            active.monitor = Box::pin(std::future::ready(error));
+        }
+    }
+
+    fn not_ready(&self) -> Option<(NotReady, String)> {
+        let State::Active(active) = &self.state else { return None };
+        let writers = active.stream.blocked_by(self.settings.stalled_after)?;
+        Some((
+            NotReady::Stalled,
+            format!(
+                "committed events wait for {writers}, which has numbered earlier events; commit it or roll it back"
+            ),
+        ))
+    }
+
+    fn is_finished(&self) -> bool {
+        let State::Active(active) = &self.state else { return self.finished_elsewhere };
+        self.settings.end.is_some_and(|end| active.stream.acknowledged() >= end)
+    }
+
+    async fn close(mut self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
+        if let Some(last) = last {
+            self.acknowledge(last);
+        }
+        let State::Active(active) = self.state else { return None };
+        active.stream.close(limit).await
+    }
+}

@@ -1,0 +1,62 @@
+//! Checks the triggers of a polling session periodically, records gaps, and measures the backlog.
+
+use postrider_postgres::{Admin, Error, Inspection};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::Settings;
+use crate::http::health::{Pending, Source};
+use crate::run::source::log_new_warnings;
+
+/// A single slow check does not end the session, because that would cause duplicates.
+const FAILURES_MAX: u32 = 3;
+
+/// Checks once, and applies `recover.auto`.
+pub(super) async fn check(settings: &Settings, admin: &Admin) -> Result<Box<Inspection>, Error> {
+    let target = &settings.target;
+    let mut inspection = admin.check_polling(target, true).await?;
+    if let Some(repair) = settings.repair.as_ref().filter(|repair| repair.is_due(target, &inspection)) {
+        Box::pin(repair.run(admin, target)).await?;
+        inspection = admin.check_polling(target, true).await?;
+    }
+    let pending = inspection.poller().map(|poller| Pending {
+        events: poller.pending_events,
+        oldest_seconds: poller.oldest_pending_seconds,
+    });
+    settings.health_state.set_source(Source::Polling(pending));
+    Ok(Box::new(inspection))
+}
+
+/// Stores each result in `latest`. Returns when a problem ends the session, or when `superseded` reports that another
+/// host was promoted.
+pub(super) async fn run(
+    settings: Settings,
+    superseded: impl Future<Output = String>,
+    latest: watch::Sender<Box<Inspection>>,
+) -> Error {
+    tokio::select! {
+        why = superseded => Error::Outage(why),
+        error = check_periodically(&settings, &latest) => error,
+    }
+}
+
+async fn check_periodically(settings: &Settings, latest: &watch::Sender<Box<Inspection>>) -> Error {
+    let (mut connection, mut failures, mut logged) = (None, 0, Vec::new());
+    loop {
+        log_new_warnings(&mut logged, latest.borrow().coverage_warnings(&settings.target));
+        sleep(settings.check_every).await;
+        let result = async {
+            let admin = match connection.take() {
+                Some(admin) => admin,
+                None => Admin::connect(&settings.server).await?,
+            };
+            latest.send_replace(check(settings, &admin).await?);
+            Ok(admin)
+        };
+        match result.await {
+            Ok(admin) => (connection, failures) = (Some(admin), 0),
+            Err(Error::Outage(_)) if failures + 1 < FAILURES_MAX => failures += 1,
+            Err(error) => return error,
+        }
+    }
+}
