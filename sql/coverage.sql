@@ -347,7 +347,9 @@ begin
         into new_gaps from jsonb_each(recorded) e join roots on roots.key = e.value ->> 'root'
         where roots.changed and not updated ? e.key;
         if relay.source = 'polling' then
-            select coalesce(jsonb_agg(case when g ->> 'cause' = 'publication_changed' or recorded ? (g ->> 'relation')
+            -- Changing a trigger waits for the table's writers. They may have higher IDs than this transaction.
+            select coalesce(jsonb_agg(jsonb_build_object('to', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)
+                || case when g ->> 'cause' = 'publication_changed' or recorded ? (g ->> 'relation')
                 then g || '{"cause": "trigger_changed"}' else g end), '[]')
             into new_gaps from jsonb_array_elements(new_gaps) g;
         end if;

@@ -15,7 +15,7 @@ use super::recover::{Recovery, SlotRepair};
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::coverage::Mode;
+use crate::coverage::{Mode, table_array};
 use crate::error::{Error, Reason};
 use crate::preflight::checks::fatal;
 use crate::preflight::inspect::Inspection;
@@ -55,6 +55,7 @@ impl Admin {
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
         inspection.check_backfill_done(target)?;
+        self.check_all_tables_are_configured(target).await?;
         self.check_no_generated_column(target, inspection).await?;
         // Lowering wal_level requires dropping the slot, so it is handled as a lost slot.
         let decodable = Inspection { wal_level: "logical".to_owned(), ..inspection.clone() };
@@ -110,6 +111,7 @@ impl Admin {
         self.require_source(target.slot(), Source::Polling).await?;
         let inspection = self.install_schema(Component::Polling(target), target, &mut |_| {}).await?;
         inspection.check_wal_level()?;
+        self.check_all_tables_are_configured(target).await?;
         self.check_running_relay_can_stream(target, &inspection).await?;
         inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
 
@@ -257,6 +259,18 @@ impl Admin {
                 }
             }
         }
+    }
+
+    /// Fails if the relay reads a table that `target` omits, because the new source would not include it.
+    async fn check_all_tables_are_configured(&self, target: &RelayTarget) -> Result<(), Error> {
+        let statement = format!("select e.value ->> 'table' from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
+             where r.slot = $1 and e.value ->> 'table' <> all ({}) and to_regclass(e.value ->> 'table') is not null", table_array(target));
+        let rows = self.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await?;
+        let Some(table) = rows.first().map(|row| row.get::<_, &str>(0)) else { return Ok(()) };
+        let what =
+            format!("the relay {} reads the table {table}, which outbox.table does not list", target.slot());
+        let why = "the source was not switched; run this command with the relay's configuration";
+        Err(fatal(Reason::NoTable, &what, why, &[]).into())
     }
 
     /// Fails if the active relay would have to stop after the switch.

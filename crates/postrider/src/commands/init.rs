@@ -86,10 +86,21 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if init.roles {
         admin.init_roles(&target, on_progress).await?;
     }
+    handle_existing_rows(config, init, &admin, target, rows).await
+}
+
+/// Applies `--existing` once all objects exist, and prints the next command.
+async fn handle_existing_rows(
+    config: &Config,
+    init: &Init,
+    admin: &Admin,
+    target: RelayTarget,
+    rows: Backfill,
+) -> anyhow::Result<ExitCode> {
     let inspection = admin.inspect(&target).await?;
     let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
     let has_added_rows = inspection.gaps().iter().any(is_added_table);
-    if !publishes {
+    if init.existing != Some(cli::Existing::Publish) {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
         if has_added_rows && init.existing == Some(cli::Existing::Skip) {
             for gap in admin.dismiss_gaps(&target, is_added_table).await? {
@@ -102,7 +113,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         && inspection.check_backfill_done(&target).is_ok()
         && let Some(recovery) = inspection.recovery(&target, rows.columns, Duration::ZERO)?
     {
-        if backfill::repair(config, &admin, &target, &recovery, options, print_progress).await?
+        if backfill::repair(config, admin, &target, &recovery, options(init.creation), print_progress).await?
             != ExitCode::SUCCESS
         {
             return Ok(ExitCode::FAILURE);
@@ -113,7 +124,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
              use postrider replay to publish rows from the outbox",
             target.slot()
         );
-    } else if backfill::send(config, &admin, &target).await? != ExitCode::SUCCESS {
+    } else if backfill::send(config, admin, &target).await? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }
     match inspection.check_columns(&target) {
