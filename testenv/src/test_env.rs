@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use crate::consumer::{Consumer, Queue, QueueKind};
 use crate::oracle::{Slot, Truth, Verdict, judge, polled_slots};
 use crate::relay::Program;
+use crate::servers::postgres::fast_password;
 use crate::servers::postgres::sql::Sql;
 use crate::servers::scope::Scope;
 use crate::source::Source;
@@ -70,7 +71,8 @@ impl TestEnv {
         sql.batch_execute(&roles).await.context("run sql/roles.sql")?;
         // A polling test on the same server may have created the role without this attribute.
         let replication = if polled_slots(&sql).await?.is_empty() { "replication" } else { "" };
-        let password = format!("alter role {RELAY_ROLE} {replication} password '{RELAY_PASSWORD}'");
+        let password =
+            format!("alter role {RELAY_ROLE} {replication} password '{}'", fast_password(RELAY_PASSWORD));
         sql.batch_execute(&password).await.context("set the relay's password")
     }
 

@@ -1,6 +1,8 @@
 //! A private PostgreSQL server that keeps its port across restarts.
 
+mod data_folder;
 mod options;
+mod scram;
 pub mod sql;
 
 use std::fs;
@@ -23,6 +25,7 @@ use crate::tls::Certificates;
 use crate::{LIMIT, Versions, eventually};
 
 pub use options::{PostgresOptions, Tls};
+pub use scram::fast_password;
 
 /// The superuser's name. Over TCP, every role authenticates with SCRAM.
 pub const SUPERUSER: &str = "postgres";
@@ -51,7 +54,7 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Runs `initdb` and starts the server.
+    /// Creates a new cluster and starts the server.
     pub async fn start(options: PostgresOptions) -> Result<Self> {
         let bin = match &options.bin {
             Some(bin) => bin.clone(),
@@ -312,33 +315,6 @@ impl Postgres {
             .stdin(Stdio::null());
         self.work_dir.account.run(&mut command);
         command
-    }
-
-    async fn make_data_folder(&self) -> Result<()> {
-        let password = self.work_dir.write("password", SUPERUSER_PASSWORD)?;
-        let mut command = self.program("initdb");
-        command
-            .args([
-                "--username",
-                SUPERUSER,
-                "--encoding",
-                "UTF8",
-                "--locale",
-                "C",
-                "--auth",
-                "trust",
-                "--no-sync",
-            ])
-            .arg("--pwfile")
-            .arg(password)
-            .arg("--pgdata")
-            .arg(self.data_folder());
-        let made = tokio::task::spawn_blocking(move || command.output()).await.context("wait for initdb")?;
-        let made = made.context("start initdb")?;
-        if !made.status.success() {
-            bail!("make a data folder: {}", String::from_utf8_lossy(&made.stderr));
-        }
-        Ok(())
     }
 }
 

@@ -39,7 +39,8 @@ pub(crate) fn options() -> PostgresOptions {
 pub(crate) async fn start(options: PostgresOptions) -> Result<Postgres> {
     let server = Postgres::start(options).await?;
     let sql = Sql::connect(&socket_url(&server, "postgres", "postgres")).await?;
-    sql.batch_execute(&format!("create role {RELAY} login replication password '{RELAY_PASSWORD}'")).await?;
+    let password = testenv::postgres::fast_password(RELAY_PASSWORD);
+    sql.batch_execute(&format!("create role {RELAY} login replication password '{password}'")).await?;
     Ok(server)
 }
 
