@@ -80,18 +80,18 @@ begin
 end
 $$;
 
--- Lists the triggers of a slot, including their copies on partitions.
+-- Lists the triggers of a slot, or of all slots if it is null, including their copies on partitions.
 create or replace function postrider.capture_triggers(slot_name text)
-returns table (relation oid, name name, number integer, id oid, version xid, inherited boolean, intact boolean)
+returns table (relation oid, name name, number integer, id oid, version xid, inherited boolean, intact boolean, owner text)
 language plpgsql stable set search_path = pg_catalog, pg_temp set jit = off as $$
 begin
     return query
         select t.tgrelid, t.tgname, arguments[2]::integer, t.oid, t.xmin, t.tgparentid <> 0,
-            t.tgenabled = 'A' and t.tginitdeferred and t.tgtype = 5 and t.tgqual is null
+            t.tgenabled = 'A' and t.tginitdeferred and t.tgtype = 5 and t.tgqual is null, arguments[1]
         from pg_depend d join pg_trigger t on t.oid = d.objid,
             string_to_array(encode(t.tgargs, 'escape'), chr(92) || '000') arguments
         where d.refclassid = 'pg_proc'::regclass and d.refobjid = to_regproc('postrider.capture')
-            and d.classid = 'pg_trigger'::regclass and arguments[1] = slot_name;
+            and d.classid = 'pg_trigger'::regclass and arguments[1] = coalesce(slot_name, arguments[1]);
 end
 $$;
 
@@ -319,13 +319,25 @@ begin
     if (select source from postrider.relay where slot = slot_name) <> 'polling' then
         raise exception 'the relay "%" reads the WAL; switch it with postrider init --source polling', slot_name;
     end if;
-    insert into postrider.poller (slot, seen, confirmed) values (slot_name, 0, 0) on conflict do nothing;
-    -- Record a broken trigger before repairing it. After a restore, nothing else would show that it was broken.
+    -- A schema-only dump has the triggers without this row.
+    insert into postrider.poller (slot, seen, confirmed, tables)
+    select slot_name, 0, 0, array(
+        select coalesce(min(t.relation::regclass::text), outboxes[1])
+        from generate_series(1, (select max(number) from postrider.capture_triggers(slot_name))) n
+        left join postrider.capture_triggers(slot_name) t on t.number = n and not t.inherited group by n order by n)
+    where is_new;
+    -- After a restore there are no trigger versions to compare, so record a broken trigger before repairing it.
     perform postrider.check_coverage(slot_name,
         array(select distinct value ->> 'table' from jsonb_each(coverage -> 'relations')), 'record')
-    from postrider.relay where slot = slot_name and coverage is not null;
+    from postrider.relay where slot = slot_name and (coverage ->> 'home' <> 'postrider.relay'::regclass::oid::text
+        or coverage ->> 'cluster' <> (select c.system_identifier::text from pg_control_system() c));
 
     foreach outbox in array outboxes || 'postrider.command'::text loop
+        -- Creating a partition copies the trigger, which requires this privilege.
+        for old in select relowner from pg_class where oid = outbox::regclass and relkind = 'p'
+                and not has_function_privilege(relowner, 'postrider.capture()', 'execute') loop
+            execute format('grant execute on function postrider.capture to %s', old.relowner::regrole);
+        end loop;
         relations := array(select relid::oid from pg_partition_tree(outbox::regclass)) || outbox::regclass::oid;
         continue when relations <@ array(select relation from postrider.capture_triggers(slot_name) where intact);
         for old in select * from postrider.capture_triggers(slot_name) where relation = any (relations) and not inherited loop
@@ -340,10 +352,6 @@ begin
             'execute function postrider.capture(%L, %L)', trigger_name, outbox::regclass, slot_name, table_number);
         -- Otherwise it would not fire with session_replication_role = replica.
         execute format('alter table %s enable always trigger %I', outbox::regclass, trigger_name);
-        -- Creating a partition copies the trigger, which requires this privilege.
-        for old in select relowner from pg_class where oid = outbox::regclass and relkind = 'p' loop
-            execute format('grant execute on function postrider.capture to %s', old.relowner::regrole);
-        end loop;
     end loop;
 
     if is_new or postrider.sequence_problem(slot_name, true) is not null then
@@ -371,11 +379,52 @@ begin
 end
 $$;
 
+-- Finishes a backfill. The caller has locked the slot's rows, and has inserted copies of missed outbox rows with numbers
+-- from "start" on. Events that no relay has read yet get new numbers behind the copies, except for those that were
+-- captured before the gap ended and have no copy, because their rows were deleted or are in another table.
+create or replace function postrider.place_copies(slot_name text, start bigint)
+returns void language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $$
+declare
+    own xid := pg_current_xact_id()::xid;
+    keep bigint := (select seen from postrider.poller where slot = slot_name);
+    gap_age integer;
+    after_gap bigint;
+    copies record;
+begin
+    select count(*) as rows, coalesce(max(seq) + 1, 0) as next into copies
+    from postrider.captured where slot = slot_name and seq >= start and xmin = own;
+    select max(age(t.version)) into gap_age from postrider.capture_triggers(slot_name) t
+    where postrider.recorded_gaps(slot_name) @> jsonb_build_array(jsonb_build_object('relation', t.relation::bigint));
+    update postrider.relay set existing_rows = copies.rows, existing_sent = copies.rows,
+        existing_lsn = '0/0'::pg_lsn + copies.next where slot = slot_name;
+    perform postrider.store_gaps(slot_name, '[]');
+    if copies.rows = 0 then
+        return;
+    end if;
+
+    select least(min(seq), start) into after_gap from postrider.captured
+    where slot = slot_name and seq > keep and seq < start and (age(xmin) > gap_age) is not true;
+    if after_gap > keep + 1 then
+        select coalesce(max(uncopied.seq), keep) into keep from (
+            select max(seq) as seq from postrider.captured
+            where slot = slot_name and seq > keep and outbox <> 0 and (seq < after_gap or xmin = own)
+            group by hashtextextended(cells, 0) having max(seq) < after_gap) uncopied;
+    end if;
+
+    -- Only this last step delays the application's commits.
+    lock table postrider.captured in exclusive mode;
+    with moved as (delete from postrider.captured where slot = slot_name and seq > keep and xmin <> own returning *)
+    insert into postrider.captured (slot, outbox, at, columns, cells)
+    select slot, outbox, at, columns, cells from moved order by seq;
+end
+$$;
+
 -- Drops the triggers of a polling relay and deletes its record. Fails if events are pending, unless they may be discarded.
 create or replace function postrider.stop_polling(slot_name text, discard_pending boolean default false)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
     old record;
+    has_triggers boolean := exists (select from postrider.capture_triggers(slot_name));
 begin
     if current_setting('transaction_isolation') <> 'read committed' then
         raise exception 'call stop_polling at isolation level read committed, so that it sees all pending events';
@@ -385,7 +434,7 @@ begin
     end loop;
     delete from postrider.relay where slot = slot_name and source = 'polling';
     delete from postrider.poller where slot = slot_name;
-    if not found then
+    if not found and not has_triggers then
         raise exception 'there is no polling relay "%"', slot_name using hint = 'See postrider.poller.';
     end if;
     delete from postrider.captured where slot = slot_name;
@@ -403,5 +452,5 @@ revoke execute on function postrider.capture from public;
 grant execute on function postrider.base_type, postrider.capture_triggers, postrider.observe_capture, postrider.has_lease,
     postrider.is_leased, postrider.acquire_lease, postrider.capture_writers, postrider.poll, postrider.to_utf8,
     postrider.read_captured, postrider.polling_position, postrider.sequence_problem, postrider.polling_status,
-    postrider.start_polling, postrider.stop_polling to public;
+    postrider.start_polling, postrider.place_copies, postrider.stop_polling to public;
 grant select on postrider.captured_seq_seq to public;

@@ -66,14 +66,27 @@ impl FatalProblem {
 impl Admin {
     /// Reads the recorded source. It is the WAL if nothing is recorded.
     pub async fn source(&self, slot: &str) -> Result<Source, Error> {
-        // Look in the catalog first, so that a database without polling needs no privilege and no schema.
-        let what = "read the relay's source";
-        if self.query(what, Operation::Relay, crate::schema::RELATION, &["poller"]).await?.is_empty() {
+        if !self.has_polling_schema().await? {
             return Ok(Source::Wal);
         }
         let statement = "select from postrider.relay where slot = $1 and source = 'polling'";
-        let rows = self.query(what, Operation::Relay, statement, &[slot]).await?;
+        let rows = self.query("read the relay's source", Operation::Relay, statement, &[slot]).await?;
         Ok(if rows.is_empty() { Source::Wal } else { Source::Polling })
+    }
+
+    /// Whether the database has polling triggers for `slot`. A schema-only dump has them without recording a source.
+    pub async fn has_polling_triggers(&self, slot: &str) -> Result<bool, Error> {
+        let statement = "select from postrider.capture_triggers($1)";
+        Ok(self.has_polling_schema().await?
+            && !self.query("look for triggers", Operation::Relay, statement, &[slot]).await?.is_empty())
+    }
+
+    /// Reads only the catalog, so it needs no privilege.
+    pub(crate) async fn has_polling_schema(&self) -> Result<bool, Error> {
+        Ok(!self
+            .query("read the relay's source", Operation::Relay, crate::schema::RELATION, &["poller"])
+            .await?
+            .is_empty())
     }
 
     /// Fails unless `expected` is the recorded source and this connection can read it.

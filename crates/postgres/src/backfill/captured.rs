@@ -10,20 +10,17 @@ use crate::source::Source;
 use crate::target::{RelayTarget, double_quoted, literal};
 
 impl Admin {
-    /// Copies the selected rows ahead of all events that no relay has read yet, and closes the gaps.
+    /// Copies the selected rows ahead of the later events that no relay has read yet, and closes the gaps.
     ///
-    /// The caller must have locked the relay's row in the open transaction before it made the selection. Writers
-    /// cannot commit events until that transaction ends.
+    /// The caller must have locked the relay's row in the open transaction before it made the selection.
     pub(crate) async fn capture_rows(
         &self,
         target: &RelayTarget,
         selection: &Selection,
     ) -> Result<u64, Error> {
         let (what, slot) = ("copy the outbox rows", literal(target.slot()));
-        // A round locks the lease before the table, so the same order avoids a deadlock.
-        let lock = format!(
-            "select from postrider.poller where slot = {slot} for update; lock table postrider.captured in exclusive mode"
-        );
+        // This keeps the relay from reading further until the copies are in place.
+        let lock = format!("select from postrider.poller where slot = {slot} for update");
         self.batch(what, Operation::Backfill, &lock).await?;
         let start = self.end_of(Source::Polling, target.slot()).await?.0;
 
@@ -41,17 +38,7 @@ impl Admin {
             .with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.execute_typed(&copy, &[]))
             .await?;
 
-        let finish = format!(
-            "update postrider.relay set existing_rows = {rows}, existing_sent = {rows}, existing_lsn = {} where slot = {slot};
-             select postrider.store_gaps({slot}, '[]');
-             with moved as (
-               delete from postrider.captured where {rows} > 0 and slot = {slot} and seq < {start}
-                 and seq > (select seen from postrider.poller where slot = {slot})
-               returning *)
-             insert into postrider.captured (slot, outbox, at, columns, cells)
-             select slot, outbox, at, columns, cells from moved order by seq",
-            Source::Polling.end_sql(target.slot())
-        );
+        let finish = format!("select postrider.place_copies({slot}, {start})");
         self.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.batch_execute(&finish))
             .await?;
         Ok(rows)

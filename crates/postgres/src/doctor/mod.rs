@@ -157,6 +157,7 @@ impl Admin {
                     findings.extend(facts.standbys(self.version(), target, &inspection));
                     findings.extend(standbys::settings(&inspection));
                 }
+                findings.extend(self.unattended_triggers(target).await?);
                 let hosts = self.check_other_hosts(target.slot()).await.into_iter();
                 findings
                     .extend(hosts.filter(|finding| {

@@ -8,7 +8,7 @@ use crate::connect::privileges;
 use crate::connect::sqlstate::Operation;
 use crate::coverage::poller::PollerFacts;
 use crate::error::Error;
-use crate::target::{RelayTarget, quoted};
+use crate::target::{RelayTarget, literal, quoted};
 
 const WHAT: &str = "examine the polling source";
 /// A backlog is reported once its oldest event has waited this long.
@@ -19,6 +19,11 @@ const COMMIT_TIME: Duration = Duration::from_secs(1);
 const LACKS_PRIVILEGE: &str = "
 select from (values ('poller', 'select'), ('poller', 'update'), ('captured', 'select'), ('captured', 'delete')) n (name, privilege)
 where not has_table_privilege('postrider.' || name, privilege)";
+
+/// Lists the relays that have triggers but no record, and those other than $1 that are inactive and have a backlog.
+const UNATTENDED: &str = "
+select t.owner from (select distinct owner from postrider.capture_triggers(null)) t, postrider.polling_status(t.owner) status
+where status is null or (t.owner <> $1 and status -> 'leased' = 'false' and status -> 'pending_events' > '0')";
 
 impl Admin {
     pub(super) async fn polling_findings(
@@ -55,6 +60,26 @@ impl Admin {
             }
         }
         Ok(findings)
+    }
+
+    /// Reports triggers whose rows no relay reads, whichever source the target uses.
+    pub(super) async fn unattended_triggers(&self, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
+        if !self.has_polling_schema().await? {
+            return Ok(Vec::new());
+        }
+        let rows = self.query(WHAT, Operation::Poll, UNATTENDED, &[target.slot()]).await?;
+        let finding = |slot: &str| {
+            let what = format!("triggers capture events for the polling relay {slot}, which is not running");
+            let why = "postrider.captured grows until that relay runs; if it is retired, the fix removes its triggers and \
+                       discards its pending events";
+            warning(
+                FindingCode::SlotFilling,
+                what,
+                why,
+                vec![format!("select postrider.stop_polling({}, discard_pending => true)", literal(slot))],
+            )
+        };
+        Ok(rows.iter().map(|row| finding(row.get(0))).collect())
     }
 
     async fn capture_writers(&self) -> Result<Vec<(String, String)>, Error> {

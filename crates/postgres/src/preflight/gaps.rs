@@ -30,6 +30,11 @@ impl Inspection {
         gap.into_iter().collect()
     }
 
+    /// Names the target's source in messages, such as `the slot postrider`.
+    pub fn source_name(&self, target: &RelayTarget) -> String {
+        format!("the {} {}", if self.poller().is_some() { "polling relay" } else { "slot" }, target.slot())
+    }
+
     /// Fails if there is a gap. A gap does not prevent the relay from running.
     pub fn check_no_gap(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         let causes: BTreeSet<String> = self.gaps().iter().map(Gap::to_string).collect();
@@ -38,7 +43,7 @@ impl Inspection {
         }
         Err(fatal(
             Reason::ExistingRows,
-            &format!("the slot {} has a gap ({})", target.slot(), Vec::from_iter(causes).join("; ")),
+            &format!("{} has a gap ({})", self.source_name(target), Vec::from_iter(causes).join("; ")),
             "some events may not have been sent, and prune keeps their rows; postrider recover sends them from \
              the table, and postrider recover --dismiss --yes accepts their loss",
             &[RECOVER],

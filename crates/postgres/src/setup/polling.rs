@@ -16,9 +16,11 @@ use crate::stream::progress::Progress;
 use crate::target::{RelayTarget, literal};
 
 /// Writers queue behind a lock request. The timeout is also below the default `deadlock_timeout`, so that a deadlock
-/// normally cancels this transaction and not the application's.
+/// normally cancels this transaction and not the application's. The other settings release the locks if this
+/// process freezes or dies; some platforms do not support the last.
 const LOCK_SETTINGS: &str =
-    "set local lock_timeout = '700ms'; set local idle_in_transaction_session_timeout = '10s'";
+    "set local lock_timeout = '700ms'; set local idle_in_transaction_session_timeout = '10s';
+     do $$ begin set local client_connection_check_interval = '1s'; exception when others then null; end $$";
 const LOCK_ATTEMPTS: u32 = 5;
 const LOCK_PAUSE: Duration = Duration::from_millis(300);
 
@@ -59,8 +61,11 @@ impl Admin {
         backfill: &Backfill,
     ) -> Result<(), Error> {
         // Only the tables' owner can restore a trigger, while the relay's role can copy rows.
-        let step = self.inspect(target).await?.check(target).is_err().then(|| start_polling(target, Lsn(0)));
-        self.capture(target, step.as_ref(), Some(backfill)).await
+        if self.inspect(target).await?.check(target).is_err() {
+            // This has its own transaction, so that its table locks are not held during the copy.
+            self.capture(target, Some(&start_polling(target, Lsn(0))), None).await?;
+        }
+        self.capture(target, None, Some(backfill)).await
     }
 
     /// Runs `step` and the backfill in one transaction, so that each row is captured by exactly one of them.

@@ -36,6 +36,11 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let source = match init.source {
         Some(cli::Source::Wal) => Source::Wal,
         Some(cli::Source::Polling) => Source::Polling,
+        None if admin.has_polling_triggers(target.slot()).await?
+            && admin.inspect(&target).await?.record.is_none() =>
+        {
+            Source::Polling
+        }
         None => recorded,
     };
     if source == Source::Polling {
@@ -69,6 +74,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         }
         admin.finish_backfill(&target).await?;
         print(&format!("backfill abandoned: {}\n", unfinished.what))?;
+    }
+    if publishes && source == Source::Polling && recorded == Source::Wal {
+        print_stderr("postrider: inserts into the outbox wait while its existing rows are copied");
     }
     let on_progress = &mut |progress| print_progress(&progress);
     match source {
@@ -120,9 +128,9 @@ async fn handle_existing_rows(
         }
     } else if inspection.backfill().is_none() {
         bail!(
-            "determine which rows are older than the slot {}: it was created without --existing publish; \
+            "determine which rows are older than {}: it was created without --existing publish; \
              use postrider replay to publish rows from the outbox",
-            target.slot()
+            inspection.source_name(&target)
         );
     } else if backfill::send(config, admin, &target).await? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);

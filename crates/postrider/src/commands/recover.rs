@@ -44,7 +44,8 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     let Some(recovery) =
         inspection.recovery(&target, config.outbox.columns(), args.margin).map_err(Error::from)?
     else {
-        let healthy = format!("the slot {} is healthy: there is nothing to recover\n", target.slot());
+        let healthy =
+            format!("{} is healthy: there is nothing to recover\n", inspection.source_name(&target));
         print(if interrupted { "next: postrider run\n" } else { &healthy })?;
         return Ok(ExitCode::SUCCESS);
     };
