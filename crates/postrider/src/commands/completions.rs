@@ -68,7 +68,7 @@ fn extra_sections() -> Roff {
         ("0", "Success."),
         ("1", "The command failed, or the relay stopped on a problem that an operator must fix."),
         ("2", "Invalid arguments or configuration. Nothing was changed."),
-        ("130", "The relay received a second signal during shutdown and exited immediately."),
+        ("130", "The relay received a second signal during shutdown, or parked was interrupted."),
     ] {
         page.control("TP", []);
         page.text([bold(code)]);

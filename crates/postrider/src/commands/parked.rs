@@ -1,8 +1,9 @@
 //! `postrider parked`: lists, shows, retries or discards messages in a consumer's parking queue.
 //!
-//! Messages are read without being acknowledged and requeued at the end, so killing the command loses
-//! nothing.
+//! A quorum queue counts a delivery against each message that is not put back properly. The queue is therefore
+//! closed after an error or a signal too, and `list` and `show` print only after closing it.
 
+mod interrupt;
 mod page;
 mod send_back;
 
@@ -16,87 +17,124 @@ use crate::cli::{ActionArgs, Parked, Selection};
 use crate::config::Config;
 use crate::config::build;
 use crate::output::table::{self, JsonArray};
+use interrupt::InterruptGuard;
 use page::Summary;
 use send_back::{Destination, InboxCheck, Outcome, Report};
 
 pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCode> {
     match command {
-        Parked::List { selection, output } => {
-            list(QueueReader::open(config, selection).await?, output.json).await
-        }
+        Parked::List { selection, output } => list(&inspect(config, selection).await?.0, output.json),
         Parked::Show { payload, selection, output } => {
-            show(QueueReader::open(config, selection).await?, *payload, output.json).await
+            let (messages, counts) = inspect(config, selection).await?;
+            show(&messages, *payload, output.json)?;
+            counts.require_match(selection, ExitCode::SUCCESS)
         }
         Parked::Retry { consumer, to_queue, by_exchange, args } => {
             let selection = args.selection("retry")?;
             let inbox = InboxCheck::open(config, consumer.as_deref()).await?;
             let destination = Destination { to_queue: to_queue.as_deref(), by_exchange: *by_exchange };
-            retry(QueueReader::open(config, selection).await?, &inbox, &destination, args).await
+            let (code, counts) =
+                with_queue(config, selection, async |reader| retry(reader, &inbox, &destination, args).await)
+                    .await?;
+            counts.require_match(selection, code)
         }
         Parked::Discard { yes, unmarked, args } => {
-            let reader = QueueReader::open(config, args.selection("discard")?).await?;
-            if *yes {
-                discard(reader, *unmarked, args).await
+            let selection = args.selection("discard")?;
+            let (code, counts) = if *yes {
+                with_queue(config, selection, async |reader| discard(reader, *unmarked, args).await).await?
             } else {
-                preview_discard(reader, *unmarked, args).await
-            }
+                let (messages, counts) = inspect(config, selection).await?;
+                (preview_discard(&messages, &selection.queue, *unmarked, args)?, counts)
+            };
+            counts.require_match(selection, code)
         }
     }
+}
+
+/// Opens the queue, runs `action`, and puts the remaining messages back whatever its result is.
+async fn with_queue<T>(
+    config: &Config,
+    selection: &Selection,
+    action: impl AsyncFnOnce(&mut QueueReader<'_>) -> anyhow::Result<T>,
+) -> anyhow::Result<(T, Counts)> {
+    let settings = postrider_rabbitmq::Settings {
+        connection_name: "postrider parked".to_owned(),
+        ..build::publisher(config)?
+    };
+    let guard = InterruptGuard::start().context("listen for signals")?;
+    let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, selection.limit)).await?;
+    let mut reader = QueueReader { queue, selection, guard, counts: Counts::default() };
+    let result = Box::pin(action(&mut reader)).await;
+    let (read, waiting) = (reader.counts.read, reader.queue.waiting());
+    let closed = Box::pin(reader.queue.close()).await;
+    let value = result?;
+    closed?;
+    reader.guard.finish();
+    if waiting > read {
+        table::print_stderr(&format!(
+            "postrider: read the first {read} of {waiting} messages; raise --limit to read more"
+        ));
+    }
+    Ok((value, reader.counts))
+}
+
+/// Returns the selected messages, which are already back in the queue.
+async fn inspect(config: &Config, selection: &Selection) -> anyhow::Result<(Vec<ParkedMessage>, Counts)> {
+    with_queue(config, selection, async |reader| {
+        let mut messages = Vec::new();
+        while let Some(message) = reader.next().await? {
+            messages.push(message);
+        }
+        Ok(messages)
+    })
+    .await
 }
 
 /// Reads the selected messages from a parking queue.
 struct QueueReader<'a> {
     queue: ParkingQueue,
     selection: &'a Selection,
-    read: u32,
-    found: u32,
+    guard: InterruptGuard,
+    counts: Counts,
 }
 
-impl<'a> QueueReader<'a> {
-    async fn open(config: &Config, selection: &'a Selection) -> anyhow::Result<Self> {
-        let settings = postrider_rabbitmq::Settings {
-            connection_name: "postrider parked".to_owned(),
-            ..build::publisher(config)?
-        };
-        let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, selection.limit)).await?;
-        Ok(Self { queue, selection, read: 0, found: 0 })
-    }
-
-    /// Returns the next message that matches the selection.
+impl QueueReader<'_> {
+    /// Returns the next message that matches the selection, or `None` at the end and after a signal.
     async fn next(&mut self) -> anyhow::Result<Option<ParkedMessage>> {
+        if self.guard.is_interrupted() {
+            return Ok(None);
+        }
         while let Some(message) = self.queue.next().await? {
-            self.read += 1;
+            self.counts.read += 1;
 
             let ids = &self.selection.id;
             if ids.is_empty() || ids.iter().any(|id| message.message_id() == Some(id)) {
-                self.found += 1;
+                self.counts.found += 1;
                 return Ok(Some(message));
             }
         }
         Ok(None)
     }
+}
 
-    /// Requeues the unacknowledged messages and prints any warnings.
-    async fn close(self) -> anyhow::Result<()> {
-        let Self { queue, read, .. } = self;
-        let waiting = queue.waiting();
-        queue.close().await?;
-        if waiting > read {
-            table::print_stderr(&format!(
-                "postrider: read the first {read} of {waiting} messages; raise --limit to read more"
-            ));
+#[derive(Default)]
+struct Counts {
+    read: u32,
+    found: u32,
+}
+
+impl Counts {
+    /// Returns `code`, or fails if no message matched.
+    fn require_match(&self, selection: &Selection, code: ExitCode) -> anyhow::Result<ExitCode> {
+        if self.found == 0 {
+            bail!("find such a message among the first {} of queue {:?}", self.read, selection.queue);
         }
-
-        Ok(())
+        Ok(code)
     }
 }
 
-async fn list(mut reader: QueueReader<'_>, json: bool) -> anyhow::Result<ExitCode> {
-    let mut messages = Vec::new();
-    while let Some(message) = reader.next().await? {
-        messages.push(Summary::of(&message));
-    }
-    reader.close().await?;
+fn list(messages: &[ParkedMessage], json: bool) -> anyhow::Result<ExitCode> {
+    let messages: Vec<_> = messages.iter().map(Summary::of).collect();
     if json {
         return table::print_json(&messages);
     }
@@ -104,22 +142,19 @@ async fn list(mut reader: QueueReader<'_>, json: bool) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
-async fn show(mut reader: QueueReader<'_>, payload: bool, json: bool) -> anyhow::Result<ExitCode> {
+fn show(messages: &[ParkedMessage], payload: bool, json: bool) -> anyhow::Result<()> {
     let mut array = json.then(JsonArray::default);
-    while let Some(message) = reader.next().await? {
+    for (index, message) in messages.iter().enumerate() {
         match &mut array {
-            Some(array) => array.print(&[page::Details::of(&message, payload)])?,
-            None => table::print(&page::page(&message, payload, reader.found == 1))?,
+            Some(array) => array.print(&[page::Details::of(message, payload)])?,
+            None => table::print(&page::page(message, payload, index == 0))?,
         }
     }
-    if let Some(array) = array {
-        array.end()?;
-    }
-    end(reader).await
+    array.map_or(Ok(()), JsonArray::end)
 }
 
 async fn retry(
-    mut reader: QueueReader<'_>,
+    reader: &mut QueueReader<'_>,
     inbox: &InboxCheck,
     destination: &Destination<'_>,
     args: &ActionArgs,
@@ -138,13 +173,16 @@ async fn retry(
         "send parked messages back; messages not listed as sent stay parked, but a copy may have been \
          published",
     )?;
-    let code = end(reader).await?;
-    Ok(if left > 0 { ExitCode::FAILURE } else { code })
+    Ok(if left > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Deletes the selected messages. Those without the parking header are kept unless `unmarked` is set, because
 /// a mistyped queue name could otherwise empty a consumer's work queue.
-async fn discard(mut reader: QueueReader<'_>, unmarked: bool, args: &ActionArgs) -> anyhow::Result<ExitCode> {
+async fn discard(
+    reader: &mut QueueReader<'_>,
+    unmarked: bool,
+    args: &ActionArgs,
+) -> anyhow::Result<ExitCode> {
     let mut report = Report::new(args.output.json);
     while let Some(message) = reader.next().await? {
         if message.is_marked() || unmarked {
@@ -160,28 +198,25 @@ async fn discard(mut reader: QueueReader<'_>, unmarked: bool, args: &ActionArgs)
         }
     }
     let left = report.end()?;
-    let code = end(reader).await?;
-    Ok(if left > 0 { ExitCode::FAILURE } else { code })
+    Ok(if left > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Reports what `discard --yes` would delete.
-async fn preview_discard(
-    mut reader: QueueReader<'_>,
+fn preview_discard(
+    messages: &[ParkedMessage],
+    queue: &str,
     unmarked: bool,
     args: &ActionArgs,
 ) -> anyhow::Result<ExitCode> {
     let (mut marked, mut others) = (Totals::default(), Totals::default());
-    while let Some(message) = reader.next().await? {
+    for message in messages {
         let totals = if message.is_marked() { &mut marked } else { &mut others };
         totals.messages += 1;
         totals.bytes += message.body().len();
     }
-    if reader.found == 0 {
+    if messages.is_empty() {
         Report::new(args.output.json).end()?;
-        return end(reader).await;
     }
-    let queue = &reader.selection.queue;
-    reader.close().await?;
     if marked.messages > 0 {
         table::print_stderr(&format!(
             "postrider: discarding loses {} parked messages ({}) permanently; add --yes to confirm",
@@ -212,14 +247,4 @@ impl Totals {
     fn size(&self) -> String {
         table::bytes(i64::try_from(self.bytes).unwrap_or(i64::MAX))
     }
-}
-
-/// Closes the reader. Fails if no message matched.
-async fn end(reader: QueueReader<'_>) -> anyhow::Result<ExitCode> {
-    let (found, read, queue) = (reader.found, reader.read, &reader.selection.queue);
-    reader.close().await?;
-    if found == 0 {
-        bail!("find such a message among the first {read} of queue {queue:?}");
-    }
-    Ok(ExitCode::SUCCESS)
 }

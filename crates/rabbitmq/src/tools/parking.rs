@@ -42,6 +42,8 @@ pub struct ParkingQueue {
     waiting: u32,
     /// The delivery tag of the message that `next` returned last.
     cursor: u64,
+    /// How many more messages `next` may return.
+    remaining: u16,
     refresh_on_close: bool,
     limit: Duration,
 }
@@ -52,7 +54,7 @@ impl ParkingQueue {
         let broker = Box::pin(LapinConnection::connect_any(settings)).await?;
         let mut reader = Reader::open(&broker, queue, settings.confirm_timeout).await?;
         let waiting = reader.settled_length().await?;
-        let quorum = reader.is_quorum(&broker.connection).await?;
+        let quorum = reader.is_quorum().await?;
         if quorum {
             reader.check_write_permission().await?;
         }
@@ -62,7 +64,8 @@ impl ParkingQueue {
         // These messages may be on their last delivery. Refresh them now, in case this process is interrupted.
         if quorum && reader.held().any(ParkedMessage::is_redelivered) {
             reader.refresh().await?;
-            reader.fetch(count).await?;
+            let held = u16::try_from(reader.held().count()).unwrap_or(u16::MAX);
+            reader.fetch(count.saturating_sub(held)).await?;
         }
         // A copy has a new exchange and routing key, so a work queue that is read once by mistake is left alone.
         let refresh_on_close = quorum
@@ -76,6 +79,7 @@ impl ParkingQueue {
             sending: None,
             waiting,
             cursor: 0,
+            remaining: limit,
             refresh_on_close,
             limit: settings.confirm_timeout,
         })
@@ -89,9 +93,12 @@ impl ParkingQueue {
     /// Returns the next message, or `None` at the end of the queue or at the limit.
     #[expect(clippy::unused_async, reason = "the signature is part of the public API")]
     pub async fn next(&mut self) -> Result<Option<ParkedMessage>, ParkingError> {
-        let Some(message) = self.reader.held().find(|message| message.tag() > self.cursor) else {
+        let Some(message) =
+            self.reader.held().find(|message| message.tag() > self.cursor).filter(|_| self.remaining > 0)
+        else {
             return Ok(None);
         };
+        self.remaining -= 1;
         self.cursor = message.tag();
         Ok(Some(message.clone()))
     }

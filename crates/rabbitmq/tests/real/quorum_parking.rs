@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result};
 use lapin::BasicProperties;
-use lapin::options::{BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions};
-use lapin::types::AMQPValue;
+use lapin::options::{BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
 use postrider_rabbitmq::{ParkingQueue, SendBackTo};
 use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::{LIMIT, Scope, eventually};
@@ -117,6 +117,38 @@ mod versioned {
             .await?;
         }
         assert_eq!(list(&url, &queue, 100).await?, ids);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn reading_a_full_queue_loses_nothing() -> Result<()> {
+        let scope = Scope::shared("full").await?;
+        let url = scope.amqp_url();
+        // RabbitMQ admits one message more than the length limit. A queue that is even longer cannot take all
+        // copies, so some are requeued once.
+        for (length_limit, delivery_limit) in [(29, 0), (25, 1), (5, 1)] {
+            let queue = format!("{}.{length_limit}.parked", scope.name());
+            let mut ids = fill(&scope, &queue, Some(delivery_limit), 30).await?;
+            let policy = format!(r#"{{"max-length":{length_limit},"overflow":"reject-publish"}}"#);
+            scope.ctl().run(&["set_policy", &queue, &format!("^{queue}$"), &policy]).await?;
+            for limit in [2, 100, 2] {
+                assert_eq!(list(&url, &queue, limit).await?.len(), usize::from(limit).min(30), "{queue}");
+            }
+            let client = TestClient::open(&url).await?;
+            let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+            eventually("the messages to be requeued", LIMIT, async || {
+                let status =
+                    client.channel.queue_declare(queue.as_str().into(), passive, FieldTable::default());
+                Ok((status.await?.message_count() >= 30).then_some(()))
+            })
+            .await?;
+            let mut left = client.take_all(&queue).await?;
+            if delivery_limit > 0 {
+                left.sort();
+                ids.sort();
+            }
+            assert_eq!(left, ids, "{queue}");
+        }
         Ok(())
     }
 

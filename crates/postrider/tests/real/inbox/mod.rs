@@ -3,6 +3,7 @@
 mod commands;
 mod end_to_end;
 mod fixture;
+mod parked_interruptions;
 mod parked_refusals;
 mod parked_retry;
 mod queue_declare;

@@ -4,9 +4,9 @@
 //! separate consumer and requeues different consumers' messages in any order.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
 use lapin::options::{
@@ -35,6 +35,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 const STATUS_ATTEMPTS: u32 = 10;
 
 pub(super) struct Reader {
+    connection: Arc<Connection>,
     channel: Channel,
     queue: ShortString,
     consumer: Option<lapin::Consumer>,
@@ -59,6 +60,7 @@ impl Reader {
             .map_err(|_| Outage::silent("open a channel", limit))?
             .map_err(|error| Outage::lost(&broker.peer, &error))?;
         Ok(Self {
+            connection: Arc::clone(&broker.connection),
             channel,
             queue,
             consumer: None,
@@ -87,11 +89,11 @@ impl Reader {
 
     /// Finds the queue's type without reading a message. AMQP has no request for that, but RabbitMQ names the type
     /// when it rejects a consumer argument that only streams support.
-    pub(super) async fn is_quorum(&self, connection: &Connection) -> Result<bool, ParkingError> {
+    pub(super) async fn is_quorum(&self) -> Result<bool, ParkingError> {
         let mut arguments = FieldTable::default();
         arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
         self.request(async {
-            let channel = connection.create_channel().await?;
+            let channel = self.connection.create_channel().await?;
             let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
             match channel.basic_consume(self.queue.clone(), tag, options, arguments).await {
                 // A long queue name truncates the reply. Treating a classic queue as a quorum queue is safe.
@@ -184,53 +186,66 @@ impl Reader {
 
     /// Moves the held messages, and then all others, to the tail of the queue. This resets their delivery counts
     /// and leaves them in their original order.
+    ///
+    /// Unacknowledged messages do not count towards a length limit. If the queue refuses copies, holding more
+    /// messages therefore makes room. In the end those are the first copies, which stay held.
     pub(super) async fn refresh(&mut self) -> Result<(), ParkingError> {
         self.cancel().await?;
-        let mut unread = self.status().await?.message_count();
+        if self.held.is_empty() {
+            return Ok(());
+        }
+        let mut originals = self.held.len() + self.status().await?.message_count() as usize;
         while !self.held.is_empty() {
-            self.republish_held().await?;
-            let count = u16::try_from(unread).unwrap_or(u16::MAX).min(REFRESH_BATCH);
-            unread -= u32::from(count);
-            self.fetch(count).await?;
+            let copied = self.republish(originals).await.map_err(|error| match error {
+                ParkingError::Queue { why, .. } => self.copy_error(&why),
+                other => other,
+            })?;
+            originals -= copied;
+            if originals == 0 {
+                break;
+            }
+            let (held, ready) = (self.held.len(), self.status().await?.message_count() as usize);
+            let unread = originals.saturating_sub(held);
+            let count = ready.min(if unread > 0 { unread } else { originals });
+            self.fetch(u16::try_from(count).unwrap_or(u16::MAX).min(REFRESH_BATCH)).await?;
             self.cancel().await?;
+            if copied == 0 && self.held.len() == held {
+                return Err(self.copy_error("the queue refuses messages although it is empty"));
+            }
         }
         Ok(())
     }
 
-    /// Publishes a copy of each held message and acknowledges those whose copy is confirmed.
-    async fn republish_held(&mut self) -> Result<(), ParkingError> {
+    /// Publishes copies of the first `count` held messages. Acknowledges those whose copy is confirmed, and returns
+    /// their number.
+    async fn republish(&mut self, count: usize) -> Result<usize, ParkingError> {
+        // A queue that was full goes on refusing the channels that filled it until it is well below its limit.
+        let channel = self.request(open_confirm_channel(Arc::clone(&self.connection))).await?;
         let options = BasicPublishOptions { mandatory: true, immediate: false };
         let mut confirms = Vec::new();
-        for message in self.held.values() {
+        for message in self.held.values().take(count) {
             let (queue, properties) = (self.queue.clone(), message.refreshed_properties());
-            confirms.push(
-                self.request(self.channel.basic_publish(
-                    "".into(),
-                    queue,
-                    options,
-                    message.body(),
-                    properties,
-                ))
-                .await?,
-            );
+            let publish = channel.basic_publish("".into(), queue, options, message.body(), properties);
+            confirms.push((message.tag(), self.request(publish).await?));
         }
-        let confirms = self.request(try_join_all(confirms)).await?;
-        let tags: Vec<u64> = self.held.keys().copied().collect();
-        for (tag, confirm) in tags.into_iter().zip(confirms) {
+        let mut copied = 0;
+        for (tag, confirm) in confirms {
             // lapin may attach a return to the wrong confirm, but a return means that the queue itself is gone.
-            if confirm == Confirmation::Ack(None) {
+            if self.request(confirm).await? == Confirmation::Ack(None) {
                 self.acknowledge(tag).await?;
+                copied += 1;
             }
         }
-        if self.held.is_empty() {
-            return Ok(());
-        }
-        self.close().await?;
-        Err(self.error(format!(
-            "the queue refused copies of {} messages, so this read counts towards their delivery limit; \
-             raise its length limit before reading it again",
+        self.request(channel.close(200, ShortString::default())).await?;
+        Ok(copied)
+    }
+
+    fn copy_error(&self, why: &str) -> ParkingError {
+        self.error(format!(
+            "{why}; {} messages could not be copied, so this read counts towards their delivery limit: fix the \
+             cause before reading the queue again",
             self.held.len()
-        )))
+        ))
     }
 
     /// Closes the channel, which requeues the held messages.
