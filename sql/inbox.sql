@@ -161,6 +161,25 @@ declare
     last     bigint;
     baseline boolean := false;
 begin
+    -- A new message with valid arguments and no sequence number needs one statement. All other cases, including
+    -- a conflict here, are decided below.
+    if inbox_claim.aggregate is null and inbox_claim.seq is null
+        and current_setting('transaction_isolation') = 'read committed'
+        and octet_length(inbox_claim.consumer) between 1 and 255
+        and octet_length(inbox_claim.message_id) between 1 and 255
+        and octet_length(inbox_claim.source) <= 255
+        and (inbox_claim.content_sha256 is null
+            or inbox_claim.content is null and octet_length(inbox_claim.content_sha256) = 32)
+    then
+        insert into postrider.inbox (consumer, source, message_id, content_sha256, status, completed_at)
+            values (inbox_claim.consumer, inbox_claim.source, inbox_claim.message_id,
+                    coalesce(inbox_claim.content_sha256, sha256(inbox_claim.content)),
+                    'completed', clock_timestamp())
+            on conflict do nothing;
+        if found then
+            return 'process';
+        end if;
+    end if;
     perform postrider.inbox_check(inbox_claim.consumer, inbox_claim.message_id, inbox_claim.source);
     if (inbox_claim.aggregate is null) <> (inbox_claim.seq is null)
         or octet_length(inbox_claim.aggregate) not between 1 and 1000 or inbox_claim.seq < 1
@@ -205,7 +224,9 @@ begin
             end if;
             return case when hash <> held.content_sha256 then 'mismatch' else 'duplicate' end;
         end if;
-        perform postrider.inbox_one_phase(held.status, inbox_claim.consumer, inbox_claim.message_id);
+        if held.status is not null then
+            perform postrider.inbox_one_phase(held.status, inbox_claim.consumer, inbox_claim.message_id);
+        end if;
         if not baseline and inbox_claim.seq <= last then
             return 'stale';
         end if;

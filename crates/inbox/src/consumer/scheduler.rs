@@ -3,7 +3,7 @@
 //! Each aggregate has a FIFO queue and at most one message in progress. Messages that arrived ahead of their
 //! sequence number wait separately. Among aggregates, the oldest delivery goes first, so that none starves.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,44 +47,64 @@ struct AggregateQueue {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Scheduler(HashMap<Key, AggregateQueue>);
+pub(super) struct Scheduler {
+    aggregates: HashMap<Key, AggregateQueue>,
+    /// The aggregate and arrival time of each waiting message, by delivery tag. The first entry is usually the next
+    /// to be handled, so a large prefetch does not slow the search down.
+    waiting: BTreeMap<u64, (Key, Instant)>,
+    /// The aggregates that hold early messages.
+    with_gaps: HashSet<Key>,
+}
 
 impl Scheduler {
     pub(super) fn push(&mut self, delivery: Delivery) {
         let key = delivery.event.aggregate().map_or(Key::Alone(delivery.tag), Key::Aggregate);
-        self.0.entry(key).or_default().queue.push_back(delivery);
+        self.waiting.insert(delivery.tag, (key.clone(), delivery.since));
+        self.aggregates.entry(key).or_default().queue.push_back(delivery);
     }
 
     /// Takes the next message that is due. Its aggregate stays busy until the message is settled, rescheduled
     /// or held.
     pub(super) fn next(&mut self, now: Instant) -> Option<(Key, Delivery)> {
-        let ready = self.0.iter().filter_map(|(key, aggregate)| Some((aggregate.next(now)?.tag, key)));
-        let key = ready.min_by_key(|(tag, _)| *tag)?.1.clone();
+        // If nothing is due, a few busy aggregates may have many waiting messages. This avoids visiting them all.
+        self.aggregates.values().find_map(|aggregate| aggregate.next(now))?;
+        let tag = self
+            .waiting
+            .iter()
+            .find_map(|(tag, (key, _))| (self.aggregates[key].next(now)?.tag == *tag).then_some(*tag))?;
+        let (key, _) = self.waiting.remove(&tag)?;
         let aggregate = self.aggregate(&key);
         let delivery = aggregate.take_next(now)?;
         aggregate.busy = true;
+        if aggregate.held.is_empty() {
+            self.with_gaps.remove(&key);
+        }
         Some((key, delivery))
     }
 
     /// Takes the messages of an aggregate whose gap has lasted for `wait`. The aggregate stays busy until
     /// they are rescheduled.
     pub(super) fn next_gap(&mut self, now: Instant, wait: Duration) -> Option<(Key, Vec<Delivery>)> {
-        self.0.iter_mut().find_map(|(key, aggregate)| {
-            (aggregate.gap_at(wait)? <= now).then(|| {
-                aggregate.busy = true;
-                (key.clone(), std::mem::take(&mut aggregate.held).into_values().collect())
-            })
-        })
+        let is_due = |key: &&Key| self.aggregates[*key].gap_at(wait).is_some_and(|at| at <= now);
+        let key = self.with_gaps.iter().find(is_due)?.clone();
+        self.with_gaps.remove(&key);
+        let aggregate = self.aggregate(&key);
+        aggregate.busy = true;
+        let deliveries: Vec<_> = std::mem::take(&mut aggregate.held).into_values().collect();
+        for delivery in &deliveries {
+            self.waiting.remove(&delivery.tag);
+        }
+        Some((key, deliveries))
     }
 
     /// The next time at which a retry or a gap is due.
     pub(super) fn deadline(&self, early_wait: Duration) -> Option<Instant> {
-        self.0.values().filter_map(|aggregate| aggregate.deadline(early_wait)).min()
+        self.aggregates.values().filter_map(|aggregate| aggregate.deadline(early_wait)).min()
     }
 
     /// When the oldest waiting message was received.
     pub(super) fn oldest(&self) -> Option<Instant> {
-        self.0.values().filter_map(AggregateQueue::oldest).min()
+        self.waiting.first_key_value().map(|(_, (_, since))| *since)
     }
 
     /// Finishes the aggregate's current message. The first early message is retried at once, since it may now
@@ -96,12 +116,13 @@ impl Scheduler {
             early.get_mut().not_before = now;
         }
         if aggregate.queue.is_empty() && aggregate.held.is_empty() {
-            self.0.remove(key);
+            self.aggregates.remove(key);
         }
     }
 
     /// Puts messages back at the front of their aggregate's queue, in the given order.
     pub(super) fn reschedule(&mut self, key: &Key, deliveries: Vec<Delivery>) {
+        self.waiting.extend(deliveries.iter().map(|delivery| (delivery.tag, (key.clone(), delivery.since))));
         let aggregate = self.aggregate(key);
         aggregate.busy = false;
         for delivery in deliveries.into_iter().rev() {
@@ -109,18 +130,24 @@ impl Scheduler {
         }
     }
 
-    /// Holds a message that arrived early. Returns the message previously held under the same sequence
-    /// number, if any.
-    pub(super) fn hold(&mut self, key: &Key, mut delivery: Delivery, now: Instant) -> Option<Delivery> {
+    /// Holds a message that arrived early. A message that was held under the same sequence number is queued for
+    /// another try.
+    pub(super) fn hold(&mut self, key: &Key, mut delivery: Delivery, now: Instant) {
+        self.waiting.insert(delivery.tag, (key.clone(), delivery.since));
+        self.with_gaps.insert(key.clone());
         let aggregate = self.aggregate(key);
         aggregate.busy = false;
         delivery.early_since.get_or_insert(now);
         delivery.not_before = now + EARLY_RETRY_INTERVAL;
-        aggregate.held.insert(delivery.event.aggregate_seq.unwrap_or_default(), delivery)
+        if let Some(displaced) =
+            aggregate.held.insert(delivery.event.aggregate_seq.unwrap_or_default(), delivery)
+        {
+            aggregate.queue.push_front(displaced);
+        }
     }
 
     fn aggregate(&mut self, key: &Key) -> &mut AggregateQueue {
-        self.0.get_mut(key).expect("an aggregate with an unsettled message has a queue")
+        self.aggregates.get_mut(key).expect("an aggregate with an unsettled message has a queue")
     }
 }
 
@@ -162,9 +189,5 @@ impl AggregateQueue {
         let retry = self.queue.front().map(|delivery| delivery.not_before);
         let early = self.held.first_key_value().map(|(_, delivery)| delivery.not_before);
         [retry, early, self.gap_at(early_wait)].into_iter().flatten().min()
-    }
-
-    fn oldest(&self) -> Option<Instant> {
-        self.queue.iter().chain(self.held.values()).map(|delivery| delivery.since).min()
     }
 }

@@ -160,16 +160,20 @@ impl<C: Connect, H: Handle> Session<C, H> {
         draining: &mut Option<Draining>,
     ) -> Result<(), BoxError> {
         let settings = &self.shared.settings;
-        let deadline = self.scheduler.deadline(settings.early_wait);
         let overdue = self.scheduler.oldest().map(|since| since + settings.hold_limit);
         let far = Instant::now() + REQUEST_TIMEOUT;
         // While all workers are busy, a due retry must not wake the loop.
         let free = self.tasks.len() < settings.workers;
+        let deadline = if free { self.scheduler.deadline(settings.early_wait) } else { None };
         select! {
             biased;
             () = stop => *draining = Some(self.stopped()),
             // Finish work before accepting deliveries, to free workers.
-            Some(done) = self.tasks.join_next() => self.settle(done?).await?,
+            Some(done) = self.tasks.join_next() => if let Some(tag) = self.settle(done?) {
+                // The next handler runs while lapin's thread writes the acknowledgement.
+                self.start_workers();
+                self.acknowledge(tag).await?;
+            },
             event = self.events.next() => check_event(event)?,
             () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
                 let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
@@ -214,7 +218,9 @@ impl<C: Connect, H: Handle> Session<C, H> {
             Some(done) = self.tasks.join_next() => match done {
                 // The task was aborted at the deadline below.
                 Err(ended) if ended.is_cancelled() => {}
-                done => self.settle(done?).await?,
+                done => if let Some(tag) = self.settle(done?) {
+                    self.acknowledge(tag).await?;
+                },
             },
             event = self.events.next() => check_event(event)?,
             () = sleep_until(draining.until) => self.tasks.abort_all(),
@@ -260,7 +266,8 @@ impl<C: Connect, H: Handle> Session<C, H> {
         Ok(())
     }
 
-    async fn settle(&mut self, done: TaskResult) -> Result<(), BoxError> {
+    /// Applies a worker's result. Returns the delivery tag to acknowledge, if any.
+    fn settle(&mut self, done: TaskResult) -> Option<u64> {
         let now = Instant::now();
         match done {
             TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
@@ -274,19 +281,14 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 match outcome {
                     Outcome::Settled => {
                         self.scheduler.settled(&key, now);
-                        self.acknowledge(delivery.tag).await?;
+                        return Some(delivery.tag);
                     }
                     Outcome::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
-                    Outcome::Early => {
-                        if let Some(other) = self.scheduler.hold(&key, *delivery, now) {
-                            // Two messages share a sequence number. Queue the displaced one for another try.
-                            self.scheduler.reschedule(&key, vec![other]);
-                        }
-                    }
+                    Outcome::Early => self.scheduler.hold(&key, *delivery, now),
                 }
             }
         }
-        Ok(())
+        None
     }
 }
 

@@ -54,6 +54,14 @@ impl Database {
     }
 }
 
+/// Does what [`commit`](crate::commit) does in one round trip. The transaction must not be a nested one.
+pub(super) async fn commit(transaction: Transaction<'_>) -> Result<(), tokio_postgres::Error> {
+    transaction.batch_execute("savepoint postrider_commit; commit").await?;
+    // The destructor would send a ROLLBACK. A top-level transaction owns no memory that could leak.
+    std::mem::forget(transaction);
+    Ok(())
+}
+
 async fn start(client: &mut Client) -> Result<Transaction<'_>, tokio_postgres::Error> {
     client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).read_only(false).start().await
 }

@@ -14,9 +14,10 @@ use super::event::Event;
 use super::handle::{Gap, GapAnswer, Handle, HandleError};
 use super::parking::{Parking, ParkingPublisher, Reason};
 use super::scheduler::Delivery;
+use super::transaction::commit;
 use super::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
-use crate::inbox::{Failed, Message, Verdict, commit, storable_texts};
+use crate::inbox::{Failed, Message, Verdict, storable_texts};
 
 /// The context of one worker task.
 pub(super) struct Worker<C, H> {

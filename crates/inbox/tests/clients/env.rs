@@ -151,7 +151,9 @@ pub(crate) struct Program(pub(crate) Worker);
 impl Drop for Program {
     fn drop(&mut self) {
         let log = self.0.log();
-        eprintln!("{}", log[log.len().saturating_sub(40)..].join("\n"));
+        for line in &log[log.len().saturating_sub(40)..] {
+            eprintln!("{line}");
+        }
     }
 }
 

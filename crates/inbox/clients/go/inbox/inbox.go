@@ -63,11 +63,16 @@ func New(consumer string) Inbox {
 // Claim claims a message. Call it first in the transaction that handles the message. It returns false and
 // no error if the message was already handled.
 func (i Inbox) Claim(ctx context.Context, tx pgx.Tx, m Message) (bool, error) {
-	verdict, err := i.claim(ctx, tx, m)
+	verdict, err := i.claim(m, func(query string, arguments []any, columns ...any) error {
+		return tx.QueryRow(ctx, query, arguments...).Scan(columns...)
+	})
 	return verdict == Process, err
 }
 
-func (i Inbox) claim(ctx context.Context, tx pgx.Tx, m Message) (verdict Verdict, err error) {
+// fetchRow runs a query that returns one row, and stores its columns.
+type fetchRow func(query string, arguments []any, columns ...any) error
+
+func (i Inbox) claim(m Message, fetch fetchRow) (verdict Verdict, err error) {
 	if m.ID == "" || !utf8.ValidString(m.ID) {
 		return "", fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
 	}
@@ -77,8 +82,8 @@ func (i Inbox) claim(ctx context.Context, tx pgx.Tx, m Message) (verdict Verdict
 	}
 	const query = `select postrider.inbox_claim($1, $2, source => $3, content_sha256 => $4,
 		aggregate => $5, seq => $6, start_at_one => $7)`
-	row := tx.QueryRow(ctx, query, i.Consumer, m.ID, i.Source, m.hash(), aggregate, seq, i.StartAtOne)
-	if err := row.Scan(&verdict); err != nil {
+	arguments := []any{i.Consumer, m.ID, i.Source, m.hash(), aggregate, seq, i.StartAtOne}
+	if err := fetch(query, arguments, &verdict); err != nil {
 		return "", err
 	}
 	return verdict, verdict.err()

@@ -39,6 +39,9 @@ type Processor struct {
 
 	mutex sync.Mutex
 	conn  *pgx.Conn
+	// The handlers' view of conn. pgx needs a round trip to create one, so it serves many transactions, which
+	// the processor begins and ends in SQL.
+	tx pgx.Tx
 }
 
 // NewProcessor validates the configuration. The processor connects on first use.
@@ -103,12 +106,8 @@ func (p *Processor) Process(ctx context.Context, m Message, handler Handler) (Ve
 func (p *Processor) Check(ctx context.Context) error {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	tx, err := p.begin(ctx)
-	if err == nil {
-		_, err = p.inbox.claim(ctx, tx, Message{ID: rand.Text()})
-		err = errors.Join(err, tx.Rollback(ctx))
-	}
-	if err != nil {
+	_, err := p.inbox.claim(Message{ID: rand.Text()}, p.inNewTransaction(ctx))
+	if err = errors.Join(err, p.rollback(ctx)); err != nil {
 		p.disconnect()
 	}
 	return err
@@ -123,24 +122,19 @@ func (p *Processor) Close() {
 
 // attempt reports a handler failure as a *RejectedError. Process decides whether it is the last one.
 func (p *Processor) attempt(ctx context.Context, m Message, handler Handler) (Verdict, error) {
-	tx, err := p.begin(ctx)
-	if err != nil {
-		return "", err
-	}
-	verdict, err := p.inbox.claim(ctx, tx, m)
+	verdict, err := p.inbox.claim(m, p.inNewTransaction(ctx))
 	if verdict != Process {
-		return verdict, errors.Join(err, tx.Rollback(ctx))
+		return verdict, errors.Join(err, p.rollback(ctx))
 	}
-	if err = handleAndCommit(ctx, m, handler, tx); err == nil {
+	if err = handleAndCommit(ctx, m, handler, p.tx); err == nil {
 		return verdict, nil
 	}
 	// pgx also closes the connection when the handler's own deadline passes, which is not an outage.
 	if p.conn.IsClosed() && !errors.Is(err, context.DeadlineExceeded) {
 		return "", fmt.Errorf("the connection was lost: %v", err)
 	}
-	if tx.Rollback(ctx) != nil {
-		p.disconnect()
-	}
+	p.tx = nil          // The handler may have closed it.
+	_ = p.rollback(ctx) // If this fails, the failure is recorded on a new connection.
 	return p.recordFailure(ctx, m, err)
 }
 
@@ -156,19 +150,19 @@ func handleAndCommit(ctx context.Context, m Message, handler Handler, tx pgx.Tx)
 	if tx.Conn().PgConn().TxStatus() != 'T' {
 		return errors.New("the handler ignored an SQL error or ended the transaction")
 	}
-	return tx.Commit(ctx)
+	_, err = tx.Exec(ctx, "commit")
+	return err
 }
 
 func (p *Processor) recordFailure(ctx context.Context, m Message, cause error) (Verdict, error) {
-	tx, err := p.begin(ctx)
-	if err != nil {
-		return "", err
-	}
 	const query = "select attempts, first_failed_at from postrider.inbox_record_failure($1, $2, $3, $4)"
 	var attempts *int
 	var since *time.Time
-	err = tx.QueryRow(ctx, query, p.inbox.Consumer, m.ID, describe(cause), p.inbox.Source).Scan(&attempts, &since)
-	switch err = cmp.Or(err, tx.Commit(ctx)); {
+	arguments := []any{p.inbox.Consumer, m.ID, describe(cause), p.inbox.Source}
+	if err := p.inNewTransaction(ctx)(query, arguments, &attempts, &since); err != nil {
+		return "", errors.Join(err, p.rollback(ctx))
+	}
+	switch _, err := p.conn.Exec(ctx, "commit"); {
 	case err != nil:
 		return "", err
 	case attempts == nil: // Another copy was completed in the meantime.
@@ -179,18 +173,46 @@ func (p *Processor) recordFailure(ctx context.Context, m Message, cause error) (
 	return "", &RejectedError{"exhausted", *attempts, *since, cause}
 }
 
-// begin overrides the role's defaults with SET LOCAL, which also works through a transaction pooler.
-func (p *Processor) begin(ctx context.Context) (tx pgx.Tx, err error) {
-	if p.conn == nil {
-		if p.conn, err = pgx.ConnectConfig(ctx, p.database); err != nil {
-			// Not wrapped, so that the SQLSTATE of a refused login is never blamed on the message.
-			return nil, errors.New(err.Error())
+// inNewTransaction sends BEGIN and the query in one round trip. It overrides the role's defaults with SET LOCAL,
+// which also works through a transaction pooler.
+func (p *Processor) inNewTransaction(ctx context.Context) fetchRow {
+	return func(query string, arguments []any, columns ...any) error {
+		if err := p.connect(ctx); err != nil {
+			return err
+		}
+		timeout := min(p.config.StatementTimeout.Milliseconds(), math.MaxInt32)
+		var batch pgx.Batch
+		batch.Queue("begin isolation level read committed read write")
+		batch.Queue(fmt.Sprint("set local statement_timeout = ", timeout))
+		batch.Queue("set local lock_timeout = 0")
+		batch.Queue("set local idle_in_transaction_session_timeout = 0")
+		batch.Queue(query, arguments...).QueryRow(func(row pgx.Row) error { return row.Scan(columns...) })
+		return p.conn.SendBatch(ctx, &batch).Close()
+	}
+}
+
+// rollback ends the open transaction, if there is one.
+func (p *Processor) rollback(ctx context.Context) (err error) {
+	if p.conn != nil && p.conn.PgConn().TxStatus() != 'I' {
+		if _, err = p.conn.Exec(ctx, "rollback"); err != nil {
+			p.disconnect() // The next message must not commit what this one has left behind.
 		}
 	}
-	query := fmt.Sprintf(`begin isolation level read committed read write; set local statement_timeout = %d;
-		set local lock_timeout = 0; set local idle_in_transaction_session_timeout = 0`,
-		min(p.config.StatementTimeout.Milliseconds(), math.MaxInt32))
-	return p.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: query})
+	return err
+}
+
+func (p *Processor) connect(ctx context.Context) (err error) {
+	if p.conn == nil || p.conn.IsClosed() {
+		p.tx = nil
+		if p.conn, err = pgx.ConnectConfig(ctx, p.database); err != nil {
+			// Not wrapped, so that the SQLSTATE of a refused login is never blamed on the message.
+			return errors.New(err.Error())
+		}
+	}
+	if p.tx == nil {
+		p.tx, err = p.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "begin; commit"})
+	}
+	return err
 }
 
 func (p *Processor) disconnect() {

@@ -41,10 +41,7 @@ async fn a_copy_of_a_failed_message_waits_as_well() -> Result<()> {
     let db = InboxDatabase::new("failed copies", LEDGER).await?;
     let inbox = Inbox::new("worker");
     inbox.record_failure(&*db.connect().await?, Message::new("E-42"), "no paper").await?;
-    // An UPDATE is assigned a transaction id before it waits. No row carries that id yet, so it blocks
-    // nobody.
-    let own_xid_lock = ["transactionid ExclusiveLock"];
-    race(&db, &inbox, Message::new("E-42"), First::Commits, Verdict::Duplicate, &own_xid_lock).await
+    race(&db, &inbox, Message::new("E-42"), First::Commits, Verdict::Duplicate).await
 }
 
 #[tokio::test]
@@ -70,7 +67,7 @@ async fn duplicate_of_an_unsequenced_claim_sets_no_baseline() -> Result<()> {
 
 async fn check(message: Message<'_>, first: First, expected: Verdict) -> Result<()> {
     let db = InboxDatabase::new("two copies", LEDGER).await?;
-    race(&db, &Inbox::new("worker"), message, first, expected, &[]).await
+    race(&db, &Inbox::new("worker"), message, first, expected).await
 }
 
 async fn race(
@@ -79,7 +76,6 @@ async fn race(
     message: Message<'_>,
     end: First,
     expected: Verdict,
-    locks: &[&str],
 ) -> Result<()> {
     let (mut first, mut second) = (db.connect().await?, db.connect().await?);
     let (first_pid, second_pid) = (pid(&first).await?, pid(&second).await?);
@@ -89,7 +85,7 @@ async fn race(
 
     let meanwhile = async {
         db.wait_blocked(second_pid).await?;
-        assert_eq!(blocking_locks(&db.connect().await?, second_pid).await?, locks);
+        assert_eq!(blocking_locks(&db.connect().await?, second_pid).await?, [""; 0]);
         match end {
             First::Commits => transaction.commit().await?,
             First::RollsBack => transaction.rollback().await?,

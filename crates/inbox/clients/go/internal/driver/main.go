@@ -26,7 +26,7 @@ func handle(ctx context.Context, m inbox.Message, tx pgx.Tx) error {
 	case "swallow":
 		_, _ = tx.Exec(ctx, "select 1 / 0")
 	case "rollback":
-		_, _ = tx.Exec(ctx, "rollback")
+		_ = tx.Rollback(ctx)
 	}
 	return err
 }
