@@ -3,6 +3,7 @@
 //! The proxy has its own thread, so that a test that blocks does not stall it.
 
 pub(crate) mod cut;
+pub mod delay;
 pub mod frame;
 mod pump;
 pub mod refusal;

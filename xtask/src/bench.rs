@@ -8,6 +8,7 @@ mod depth;
 mod env;
 pub(crate) mod http_load;
 mod pace;
+mod polling;
 pub(crate) mod publisher;
 mod quantile;
 mod steady;
@@ -15,7 +16,7 @@ mod table;
 mod throughput;
 
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Error, Result, ensure};
@@ -23,14 +24,12 @@ use testenv::consumer::QueueKind;
 use testenv::install::Servers;
 
 use backlog::Case;
+use compare::Comparison;
 use env::BenchEnv;
 use pace::Steady;
 
-/// Events per second for the latency runs. At the first rate events travel alone; the second uses at most
-/// half of two slow cores.
-const STEADY: [u32; 2] = [200, 1000];
-
 #[derive(clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub(crate) struct Arguments {
     /// Use a tenth of the events
     #[arg(long)]
@@ -38,17 +37,35 @@ pub(crate) struct Arguments {
     /// Also vary the queue type, transaction size, payload size and number of aggregates
     #[arg(long)]
     all: bool,
+    /// Also measure few aggregates, a busy aggregate, and the settings that relax the order
+    #[arg(long)]
+    skew: bool,
+    /// Round-trip times to the broker in milliseconds, such as 0,2,20
+    #[arg(long, default_value = "0", value_name = "MS", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(..=500))]
+    rtt: Vec<u32>,
+    /// Compare the polling source with the WAL source instead; memory is measured with ten times the events
+    #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "against"])]
+    polling: bool,
+    /// Events per second for the latency runs; --polling uses the last
+    #[arg(long, default_value = "200,1000", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    rate: Vec<u32>,
+    /// Duration of a latency run [default: 20, or 5 with --quick]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=600))]
+    seconds: Option<u32>,
+    /// Measure this relay binary, for example an earlier release
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
     /// Number of events in the backlog
     #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1000..))]
     events: u32,
     /// Number of runs per measurement; the median is reported
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=99))]
     runs: u32,
-    /// Run only the cases whose title contains this word, or `steady` for latency
+    /// Run only the cases whose title contains this word, or `steady` for latency; can be repeated
     #[arg(long, value_name = "WORD")]
-    only: Option<String>,
-    /// Compare messages and throughput with another program instead
-    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["all", "only"])]
+    only: Vec<String>,
+    /// Compare messages and throughput with another program, instead of measuring latency and kills
+    #[arg(long, value_name = "PROGRAM")]
     against: Option<Other>,
     /// Install missing packages without asking
     #[arg(long)]
@@ -65,6 +82,15 @@ enum Other {
 impl Arguments {
     fn events(&self) -> u32 {
         self.events / if self.quick { 10 } else { 1 }
+    }
+
+    fn steady(&self) -> impl Iterator<Item = Steady> {
+        let seconds = self.seconds.unwrap_or(if self.quick { 5 } else { 20 });
+        self.rate.iter().map(move |&rate| Steady { rate, seconds, allow_overrun: false })
+    }
+
+    fn selects(&self, title: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|word| title.contains(word))
     }
 }
 
@@ -88,49 +114,76 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         servers == Servers::Installed,
         "measure: the servers must run on this machine, not in a container"
     );
-    let env = BenchEnv::start().await?;
+    let mut env = BenchEnv::start(arguments.binary.clone()).await?;
     let machine = env.machine().await?;
     println!("{machine}");
-    if let Some(Other::Debezium) = arguments.against {
-        return compare::debezium(&env, arguments.events(), arguments.runs).await;
+    let (events, runs) = (arguments.events(), arguments.runs);
+    if arguments.polling {
+        let steady = arguments.steady().last().context("choose a rate")?;
+        return polling::compare(&env, Case::new(events), steady, runs, Some(events.saturating_mul(10)))
+            .await;
     }
-    let mut cases = cases(&arguments);
-    cases.retain(|case| arguments.only.as_ref().is_none_or(|word| case.to_string().contains(word)));
-    let mut summary = Vec::new();
-    for (number, case) in (1..).zip(&cases) {
-        println!("\n{case}");
-        let database = format!("drain{number}");
-        let readings = throughput::drain(&env, &database, case, arguments.runs, number == 1).await?;
-        table::drain(&readings);
-        summary.push((case.to_string(), readings));
+    let rows = drain_all(&mut env, &arguments).await?;
+    if !rows.is_empty() {
+        println!("\n{machine}; runs per measurement: {runs}\n");
+        table::markdown(&rows);
     }
-    if arguments.all {
-        println!("\n{machine}; runs per measurement: {}\n", arguments.runs);
-        table::markdown(&summary);
-    }
-    if arguments.only.as_ref().is_none_or(|word| "steady".contains(word)) {
-        for rate in STEADY {
-            let steady = Steady { rate, seconds: if arguments.quick { 5 } else { 20 }, allow_overrun: false };
-            table::steady(steady, &steady.measure(&env, arguments.runs).await?);
+    if arguments.against.is_none() && arguments.selects("steady") {
+        for &rtt_ms in &arguments.rtt {
+            env.set_rtt_ms(rtt_ms)?;
+            for steady in arguments.steady() {
+                table::steady(steady, rtt_ms, &steady.measure(&env, runs, arguments.skew).await?);
+            }
         }
     }
     Ok(())
 }
 
+/// Measures each selected case at each round-trip time.
+async fn drain_all(env: &mut BenchEnv, arguments: &Arguments) -> Result<Vec<table::Row>> {
+    let mut comparison = match arguments.against {
+        Some(Other::Debezium) => Comparison::prepare().await?,
+        None => None,
+    };
+    if let Some(comparison) = comparison.as_ref().filter(|_| arguments.selects("messages")) {
+        comparison.messages(env).await?;
+    }
+    let mut rows = Vec::new();
+    for full in cases(arguments).into_iter().filter(|case| arguments.selects(&case.to_string())) {
+        for &rtt_ms in &arguments.rtt {
+            env.set_rtt_ms(rtt_ms)?;
+            let case = full.shortened(rtt_ms);
+            println!("\n{case}, round trip {rtt_ms} ms");
+            let extras = rows.is_empty() && arguments.against.is_none();
+            let runs = throughput::drain(env, "drain", &case, arguments.runs, extras).await?;
+            table::drain(&runs);
+            let mut debezium = Vec::new();
+            if let Some(comparison) = &mut comparison {
+                // Debezium does not wait per aggregate, and a short backlog would not warm up its JVM.
+                debezium = comparison.speed(env, full, arguments.runs).await?;
+                table::print_comparison(&runs.iter().map(|run| run.relay).collect::<Vec<_>>(), &debezium);
+            }
+            rows.push(table::Row { case, rtt_ms, runs, debezium });
+        }
+    }
+    Ok(rows)
+}
+
 /// Runs each measurement once with few events, to check that the benchmark works. The figures are
 /// meaningless.
 pub(crate) async fn smoke() -> Result<()> {
-    let env = BenchEnv::start().await?;
-    let case =
-        Case { queue: QueueKind::Quorum, events: 2000, rows: 1, aggregates: 100, bytes: 300, per_key: 1 };
+    let mut env = BenchEnv::start(None).await?;
+    env.set_rtt_ms(2)?;
+    let case = Case { busy: Some(100), ..Case::new(2000) };
     throughput::drain(&env, "smoke", &case, 1, true).await.context("run the throughput benchmark")?;
-    let steady = Steady { rate: 200, seconds: 1, allow_overrun: true }.measure(&env, 1).await;
-    steady.map(drop).context("run the latency benchmark")
+    let steady = Steady { rate: 200, seconds: 1, allow_overrun: true };
+    steady.measure(&env, 1, false).await.context("run the latency benchmark")?;
+    polling::compare(&env, case, steady, 1, None).await.context("compare the sources")
 }
 
 fn cases(arguments: &Arguments) -> Vec<Case> {
     let events = arguments.events();
-    let main = Case { queue: QueueKind::Quorum, events, rows: 1, aggregates: 10_000, bytes: 300, per_key: 1 };
+    let main = Case::new(events);
     let mut cases = vec![main];
     if arguments.all {
         cases.extend([
@@ -143,11 +196,19 @@ fn cases(arguments: &Arguments) -> Vec<Case> {
             Case { bytes: 1_000_000, events: (events / 250).max(20), ..main },
             Case { queue: QueueKind::Classic, ..main },
             Case { queue: QueueKind::Classic, rows: 1000, ..main },
-            // Few aggregates limit concurrency, so these cases need fewer events.
-            Case { aggregates: 100, events: events / 2, ..main },
-            Case { aggregates: 1, events: events / 50, ..main },
+        ]);
+    }
+    if arguments.all || arguments.skew {
+        let single = Case { aggregates: 1, ..main };
+        cases.extend([
+            Case { busy: Some(10), ..main },
+            Case { aggregates: 100, ..main },
+            Case { aggregates: 10, ..main },
+            single,
             // With several events per aggregate in flight, order holds only while none is rejected.
-            Case { aggregates: 1, events: events / 5, per_key: 64, ..main },
+            Case { per_key: Some(128), ..single },
+            Case { per_key: Some(2048), ..single },
+            Case { per_key: None, ..single },
         ]);
     }
     cases

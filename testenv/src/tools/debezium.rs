@@ -91,12 +91,22 @@ impl Debezium {
 
     /// Starts an engine without waiting for it to begin streaming.
     pub fn start(&self, pair: &Pair, connector: &Connector<'_>) -> Result<Worker> {
+        self.start_with_broker(pair, &pair.rabbitmq.guest_url(), connector)
+    }
+
+    /// Like [`Self::start`], but publishes to `broker_url`, which may name a proxy.
+    pub fn start_with_broker(
+        &self,
+        pair: &Pair,
+        broker_url: &str,
+        connector: &Connector<'_>,
+    ) -> Result<Worker> {
         let Connector { database, slot, publication, exchange, format, properties } = *connector;
         let mut java = Command::new("java");
         java.arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn");
         let class_path = format!("{0}/classes:{0}/jars/*", self.folder.display());
         java.args(["-cp", &class_path, "Router"]);
-        java.args([&pair.rabbitmq.guest_url(), exchange, format]);
+        java.args([broker_url, exchange, format]);
         let port = pair.postgres.port().to_string();
         let own = [
             ("database.port", &*port),

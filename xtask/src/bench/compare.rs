@@ -1,7 +1,7 @@
 //! `--against debezium`: compares messages and throughput with the Debezium engine and its outbox event
 //! router.
 //!
-//! Both programs read the same table, each through its own slot and publication.
+//! Debezium reads the table of its own documentation. For the comparison of messages, the relay reads it too.
 
 mod difference;
 mod messages;
@@ -10,8 +10,9 @@ mod speed;
 use anyhow::{Context as _, Result};
 use testenv::{Debezium, Sql};
 
+use super::backlog::Case;
 use super::env::BenchEnv;
-use super::table;
+use super::throughput::Reading;
 
 /// The basic outbox table of Debezium's documentation.
 const TABLE: &str =
@@ -19,30 +20,43 @@ const TABLE: &str =
     aggregateid varchar(255) not null, type varchar(255) not null, payload jsonb);
     create publication debezium for table public.outbox";
 
-/// Runs the comparison. Without Java or Maven, prints a notice and measures only the relay.
-pub(super) async fn debezium(env: &BenchEnv, events: u32, runs: u32) -> Result<()> {
-    let missing = Debezium::missing();
-    let debezium = if missing.is_empty() {
+/// The engine and its results so far.
+pub(super) struct Comparison {
+    debezium: Debezium,
+    measured: Vec<(Case, u32, Vec<Reading>)>,
+}
+
+impl Comparison {
+    /// Builds the engine. Without Java or Maven, prints a notice and returns `None`.
+    pub(super) async fn prepare() -> Result<Option<Self>> {
+        let missing = Debezium::missing().join(", ");
+        if !missing.is_empty() {
+            println!("\nDebezium is not measured: {missing} not on PATH (a JDK, 17 or later, and Maven)");
+            return Ok(None);
+        }
         let built = tokio::task::spawn_blocking(Debezium::build).await.context("wait for Maven")?;
-        Some(built.context("build Debezium's program")?)
-    } else {
-        println!(
-            "\nwithout Debezium: {} not on PATH (a JDK, 17 or later, and Maven); the relay alone is measured",
-            missing.join(", ")
-        );
-        None
-    };
-    if let Some(debezium) = &debezium {
-        let sql = database(env, "messages").await?;
-        messages::compare(env, debezium, &sql, "messages").await?;
-        env.remove("messages").await?;
+        Ok(Some(Self { debezium: built.context("build Debezium's program")?, measured: Vec::new() }))
     }
-    let sql = database(env, "speed").await?;
-    let comparison = speed::Comparison { env, debezium: debezium.as_ref(), sql, database: "speed", events };
-    println!("\n{comparison}");
-    let (relay, other) = comparison.run(runs).await?;
-    table::print_comparison(&relay, &other);
-    env.remove("speed").await
+
+    pub(super) async fn messages(&self, env: &BenchEnv) -> Result<()> {
+        let sql = database(env, "messages").await?;
+        messages::compare(env, &self.debezium, &sql, "messages").await?;
+        env.remove("messages").await
+    }
+
+    /// Measures throughput. Cases that differ only in the relay's settings share one measurement.
+    pub(super) async fn speed(&mut self, env: &BenchEnv, case: Case, runs: u32) -> Result<Vec<Reading>> {
+        let case = Case { per_key: Some(1), ..case };
+        let known = self.measured.iter().find(|(other, rtt_ms, _)| (*other, *rtt_ms) == (case, env.rtt_ms()));
+        if let Some((.., readings)) = known {
+            return Ok(readings.clone());
+        }
+        let sql = database(env, speed::DATABASE).await?;
+        let readings = speed::drain(env, &self.debezium, &sql, &case, runs).await?;
+        env.remove(speed::DATABASE).await?;
+        self.measured.push((case, env.rtt_ms(), readings.clone()));
+        Ok(readings)
+    }
 }
 
 async fn database(env: &BenchEnv, name: &str) -> Result<Sql> {

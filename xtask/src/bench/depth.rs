@@ -39,24 +39,30 @@ impl Depth {
         Ok(queue.context("inspect the queue")?.message_count())
     }
 
-    /// Waits for `events` messages. Returns messages per second, counted from the first non-empty poll.
+    /// Waits for `events` messages and returns messages per second, which excludes the publisher's startup.
     pub(super) async fn fill(&self, events: u32) -> Result<f64> {
-        let (mut first, mut last) = (None, (Instant::now(), 0));
-        while last.1 < events {
+        self.fill_since(self.first_arrival().await?, events).await
+    }
+
+    /// Waits for a message and returns when the queue was last seen empty.
+    pub(super) async fn first_arrival(&self) -> Result<Instant> {
+        let started = Instant::now();
+        loop {
+            let empty_at = Instant::now();
             sleep(PAUSE).await;
-            let seen = (Instant::now(), self.count().await?);
-            if seen.1 > last.1 {
-                last = seen;
-                first.get_or_insert(seen);
+            if self.count().await? > 0 {
+                return Ok(empty_at);
             }
-            let (count, waited) = (last.1, last.0.elapsed());
-            ensure!(waited < STALL, "fill the queue: {count} of {events}, and no more for {waited:?}");
+            ensure!(started.elapsed() < 4 * STALL, "fill the queue: no message has arrived");
         }
-        let (began, early) = first.context("fill the queue: it was not empty")?;
-        let (ended, all) = last;
+    }
+
+    /// Waits for exactly `events` messages and returns messages per second since `began`.
+    pub(super) async fn fill_since(&self, began: Instant, events: u32) -> Result<f64> {
+        self.reach(events).await?;
+        let (took, all) = (began.elapsed(), self.count().await?);
         ensure!(all == events, "fill the queue: {all} messages of {events} events");
-        ensure!(all > early, "measure {events} events: all had arrived before the first poll");
-        Ok(f64::from(all - early) / ended.duration_since(began).as_secs_f64())
+        Ok(f64::from(events) / took.as_secs_f64())
     }
 
     /// Waits until the queue holds at least `events` messages.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use testenv::consumer::{Queue, QueueKind};
+use testenv::link::delay::Delay;
 use testenv::relay::{Program, Usage};
 use testenv::{Pair, PostgresOptions, RabbitMqOptions, Sql, eventually};
 use tokio::time::sleep;
@@ -14,11 +15,17 @@ use tokio_postgres::types::PgLsn;
 const LIMIT: Duration = Duration::from_secs(60);
 /// The timeout for draining a backlog on a busy machine.
 const DRAIN_LIMIT: Duration = Duration::from_secs(600);
-const QUEUE: &str = "bench";
+pub(super) const QUEUE: &str = "bench";
 /// The relay's default exchange.
 pub(super) const EXCHANGE: &str = "postrider";
 /// The broker counts as idle when it uses less CPU time than this in one second.
 const IDLE_CPU: Duration = Duration::from_millis(50);
+
+/// The number of WAL bytes that the server has written.
+pub(super) async fn wal_position(sql: &Sql) -> Result<f64> {
+    let row = sql.query_one("select (pg_current_wal_insert_lsn() - '0/0')::float8", &[]).await;
+    Ok(row.context("read the WAL position")?.get(0))
+}
 
 /// Both servers, and the relay's binary.
 pub(super) struct BenchEnv {
@@ -26,16 +33,36 @@ pub(super) struct BenchEnv {
     binary: PathBuf,
     /// The process id of the broker's Erlang VM.
     broker: u32,
+    /// The added round-trip time in milliseconds, and the proxy that adds it.
+    delay: Option<(u32, Delay)>,
 }
 
 impl BenchEnv {
-    pub(super) async fn start() -> Result<Self> {
-        let binary = crate::workspace::relay_binary()?;
+    /// Starts the servers. Without `binary`, the relay that was built with this program is measured.
+    pub(super) async fn start(binary: Option<PathBuf>) -> Result<Self> {
+        let binary = binary.map_or_else(crate::workspace::relay_binary, Ok)?;
         let pair = Pair::start(PostgresOptions::default(), RabbitMqOptions::default()).await?;
         let answer = pair.rabbitmq.ctl().eval("os:getpid().").await?;
         let broker = answer.trim().trim_matches('"').parse();
         let broker = broker.with_context(|| format!("read the broker's process id: {answer:?}"))?;
-        Ok(Self { pair, binary, broker })
+        Ok(Self { pair, binary, broker, delay: None })
+    }
+
+    /// Sets the round-trip time of [`Self::broker_url`]. With 0, clients connect directly.
+    pub(super) fn set_rtt_ms(&mut self, rtt_ms: u32) -> Result<()> {
+        let start = || Delay::start(self.pair.rabbitmq.port(), Duration::from_millis(rtt_ms.into()));
+        self.delay = if rtt_ms == 0 { None } else { Some((rtt_ms, start()?)) };
+        Ok(())
+    }
+
+    pub(super) fn rtt_ms(&self) -> u32 {
+        self.delay.as_ref().map_or(0, |(rtt_ms, _)| *rtt_ms)
+    }
+
+    /// The URL for the clients that are measured.
+    pub(super) fn broker_url(&self) -> String {
+        let url = self.pair.rabbitmq.guest_url();
+        self.delay.as_ref().map(|(_, delay)| delay.through(&url)).unwrap_or(url)
     }
 
     /// Describes the commit, hardware, load and server versions.
@@ -69,6 +96,11 @@ impl BenchEnv {
     /// Removes the slots of a database, and then the database.
     pub(super) async fn remove(&self, database: &str) -> Result<()> {
         let sql = self.pair.postgres.connect("postgres").await?;
+        let active = "select from pg_replication_slots where database = $1 and active";
+        eventually("the slots to be free", LIMIT, async || {
+            Ok(sql.query(active, &[&database]).await?.is_empty().then_some(()))
+        })
+        .await?;
         sql.execute(
             "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = $1",
             &[&database],
@@ -90,7 +122,7 @@ impl BenchEnv {
     pub(super) fn program(&self, database: &str, slot: &str) -> Program {
         Program::new(&self.binary)
             .set("postgres.url", self.pair.postgres.admin_url(database))
-            .set("rabbitmq.url", self.pair.rabbitmq.guest_url())
+            .set("rabbitmq.url", self.broker_url())
             .set("postgres.slot", slot)
     }
 

@@ -28,6 +28,8 @@ pub(super) use child::Child;
 use message::Message;
 
 const LANES: usize = 8;
+/// The relay's default for `rabbitmq.lanes` plus `rabbitmq.extra_lanes`.
+const LANES_MAX: usize = 32;
 const WINDOW: usize = 128;
 const LIMIT: Duration = Duration::from_secs(1800);
 const CONFIRM_LIMIT: Duration = Duration::from_secs(30);
@@ -52,7 +54,7 @@ pub(crate) struct Arguments {
 /// Loads the events, prints `ready`, publishes after reading a line from stdin, and exits when stdin closes.
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let messages = message::read(&arguments.postgres).await?;
-    let open = open(&arguments.rabbitmq);
+    let open = open(&arguments.rabbitmq, (arguments.out / WINDOW).clamp(LANES, LANES_MAX));
     let (_connection, lanes) = timeout(CONFIRM_LIMIT, open).await.context("open the lanes in time")??;
     println!("ready");
     stdin().read_line(&mut String::new()).context("wait for the start signal")?;
@@ -68,10 +70,10 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     stdin().read_to_end(&mut Vec::new()).context("wait for the end").map(drop)
 }
 
-async fn open(url: &str) -> Result<(Connection, Vec<Channel>)> {
+async fn open(url: &str, count: usize) -> Result<(Connection, Vec<Channel>)> {
     let connection = Connection::connect(url, ConnectionProperties::default()).await.context("connect")?;
     let mut lanes = Vec::new();
-    for _ in 0..LANES {
+    for _ in 0..count {
         let lane = connection.create_channel().await.context("open a channel")?;
         lane.confirm_select(ConfirmSelectOptions::default()).await.context("ask for confirms")?;
         lanes.push(lane);
@@ -86,11 +88,12 @@ async fn open(url: &str) -> Result<(Connection, Vec<Channel>)> {
 /// Publishes all messages as fast as possible.
 async fn drain(mut lanes: Vec<Channel>, messages: Vec<Message>, out: usize) -> Result<()> {
     lanes.truncate(out.max(1));
-    let window = (out / lanes.len()).clamp(1, WINDOW);
+    let count = lanes.len();
     let messages = Arc::new(messages);
     let next = Arc::new(AtomicUsize::new(0));
     let mut tasks: JoinSet<Result<()>> = JoinSet::new();
-    for lane in lanes {
+    for (number, lane) in lanes.into_iter().enumerate() {
+        let window = ((out + number) / count).clamp(1, WINDOW);
         let (messages, next) = (Arc::clone(&messages), Arc::clone(&next));
         tasks.spawn(async move {
             loop {

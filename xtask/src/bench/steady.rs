@@ -6,12 +6,13 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use testenv::Sql;
 use testenv::consumer::{Consumer, Delivery, Queue, QueueKind};
 use testenv::relay::{Program, Relay};
 use tokio::time::sleep;
 
-use super::backlog::Case;
-use super::env::BenchEnv;
+use super::backlog::{Case, OUTBOX};
+use super::env::{BenchEnv, EXCHANGE, QUEUE};
 use super::pace::{Steady, WARM_UP};
 use super::publisher::Child;
 use super::quantile::Latency;
@@ -19,6 +20,9 @@ use writer::{Writer, Written};
 
 const DATABASE: &str = "steady";
 const LIMIT: Duration = Duration::from_secs(60);
+/// The backlog of the busy aggregate must leave room in the relay's buffer.
+const BUSY_EVENTS_MAX: u32 = 12_000;
+
 /// The results of one run.
 pub(super) struct Run {
     /// The bare publisher, from publish to confirm, with nothing else on the machine.
@@ -27,6 +31,8 @@ pub(super) struct Run {
     pub(super) with_writer: Latency,
     /// The relay.
     pub(super) relay: Relayed,
+    /// The relay while it also works through the backlog of one busy aggregate.
+    pub(super) beside_busy: Option<Relayed>,
 }
 
 /// The relay's latencies.
@@ -42,29 +48,24 @@ pub(super) struct Relayed {
 }
 
 impl Steady {
-    /// Takes each measurement `runs` times.
-    pub(super) async fn measure(self, env: &BenchEnv, runs: u32) -> Result<Vec<Run>> {
+    /// Takes each measurement `runs` times. With `skew`, also measures beside a busy aggregate.
+    pub(super) async fn measure(self, env: &BenchEnv, runs: u32, skew: bool) -> Result<Vec<Run>> {
         let sql = env.database(DATABASE).await?;
         let url = env.pair.postgres.admin_url(DATABASE);
         // Create the tables. The bare publisher's rows are written before the measured slots exist.
         env.relay(DATABASE, DATABASE).await?;
-        let case = Case {
-            queue: QueueKind::Quorum,
-            events: self.events(),
-            rows: 1,
-            aggregates: 10_000,
-            bytes: 300,
-            per_key: 1,
-        };
-        case.write(&sql).await?;
+        Case::new(self.events()).write(&sql, OUTBOX).await?;
         let mut all = Vec::new();
         for run in 1..=runs {
             let alone = self.publisher(env, None).await.context("measure the bare publisher")?;
             let with_writer = self.publisher(env, Some(&url)).await;
             let with_writer = with_writer.context("measure the bare publisher with a writer")?;
             let program = env.relay(DATABASE, &format!("{DATABASE}{run}")).await?;
-            let relay = self.relay(env, &program, &url).await.context("measure the relay")?;
-            all.push(Run { alone, with_writer, relay });
+            let relay = self.relay(env, &program, &url, 0).await.context("measure the relay")?;
+            let busy_events = ((self.seconds + 1) * 1000 / env.rtt_ms().max(1)).min(BUSY_EVENTS_MAX);
+            let beside_busy =
+                if skew { Some(self.relay(env, &program, &url, busy_events).await?) } else { None };
+            all.push(Run { alone, with_writer, relay, beside_busy });
             eprintln!("run {run} of {runs}: done");
         }
         env.remove(DATABASE).await?;
@@ -86,10 +87,22 @@ impl Steady {
         Ok(latency)
     }
 
-    async fn relay(self, env: &BenchEnv, program: &Program, url: &str) -> Result<Relayed> {
+    /// Measures the relay after committing `busy_events` events of one further aggregate.
+    pub(super) async fn relay(
+        self,
+        env: &BenchEnv,
+        program: &Program,
+        url: &str,
+        busy_events: u32,
+    ) -> Result<Relayed> {
         let (queue, consumer) = start_consuming(env).await?;
         let mut relay = program.run()?;
         relay.wait_ready(LIMIT).await?;
+        let busy = format!(
+            "insert into {OUTBOX}
+               from generate_series(1, {busy_events}) n, (values ('busy', json '0')) event (aggregate, payload)"
+        );
+        Sql::connect(url).await?.batch_execute(&busy).await.context("write the busy aggregate")?;
         let began = Instant::now();
         let writer = Writer::start(url, self.rate);
         sleep(WARM_UP).await;
@@ -98,7 +111,7 @@ impl Steady {
         let after = Scrape::of(&relay).await?;
         let written = writer.stop(self.least()).await?;
         self.kept_up(&written)?;
-        let arrived = finish_consuming(queue, consumer, written.len()).await?;
+        let arrived = finish_consuming(queue, consumer, written.len() + busy_events as usize).await?;
         let exit = relay.terminate(LIMIT).await?;
         ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
 
@@ -136,8 +149,9 @@ impl Steady {
     }
 }
 
+/// The consumer is as far from the broker as the publisher, so a delivery travels as long as a confirm.
 async fn start_consuming(env: &BenchEnv) -> Result<(Queue, Consumer)> {
-    let queue = env.queue(QueueKind::Quorum).await?;
+    let queue = Queue::bound(&env.broker_url(), QUEUE, QueueKind::Quorum, EXCHANGE).await?;
     let consumer = Consumer::start(&queue).await?;
     env.wait_idle().await?;
     Ok((queue, consumer))

@@ -1,5 +1,6 @@
 //! Prints benchmark results with one row per figure, one column per run, and the median last.
 
+use super::backlog::Case;
 use super::pace::Steady;
 use super::quantile::{Latency, median};
 use super::steady;
@@ -60,18 +61,30 @@ pub(super) fn print_comparison(relay: &[Reading], debezium: &[Reading]) {
     ratio("peak RSS", |run| run.peak_rss_mib);
 }
 
+/// The results of one case at one round-trip time.
+pub(super) struct Row {
+    pub(super) case: Case,
+    pub(super) rtt_ms: u32,
+    pub(super) runs: Vec<Run>,
+    /// Empty if Debezium was not measured.
+    pub(super) debezium: Vec<Reading>,
+}
+
 /// Prints the medians of all throughput cases as a Markdown table.
-pub(super) fn markdown(cases: &[(String, Vec<Run>)]) {
+pub(super) fn markdown(rows: &[Row]) {
     println!(
-        "| drain | events/s | of the bare publisher | CPU µs per event: relay, walsender, broker | peak RSS, MiB |"
+        "| drain | round trip, ms | events/s | bare publisher | Debezium \
+         | CPU µs per event: relay / walsender / broker | peak RSS, MiB |"
     );
-    println!("| --- | --- | --- | --- | --- |");
-    for (case, runs) in cases {
+    println!("| --- | --- | --- | --- | --- | --- | --- |");
+    for Row { case, rtt_ms, runs, debezium } in rows {
         let figure = |figure: &dyn Fn(&Run) -> f64| median(&runs.iter().map(figure).collect::<Vec<_>>());
+        let rates: Vec<_> = debezium.iter().map(|run| run.events_per_s).collect();
+        let debezium = if rates.is_empty() { String::new() } else { format!("{:.0}", median(&rates)) };
         println!(
-            "| {case} | {:.0} | {:.2} | {:.1}, {:.1}, {:.1} | {:.0} |",
+            "| {case} | {rtt_ms} | {:.0} | {:.0} | {debezium} | {:.0} / {:.0} / {:.0} | {:.0} |",
             figure(&|run| run.relay.events_per_s),
-            figure(&Run::ratio),
+            figure(&|run| run.publisher.events_per_s),
             figure(&|run| run.relay.own_us),
             figure(&|run| run.relay.walsender_us),
             figure(&|run| run.relay.broker_us),
@@ -81,9 +94,11 @@ pub(super) fn markdown(cases: &[(String, Vec<Run>)]) {
 }
 
 /// Prints the results of a latency measurement.
-pub(super) fn steady(plan: Steady, runs: &[steady::Run]) {
-    let Steady { rate, seconds, .. } = plan;
-    println!("\n{} events/s for {seconds} s, quorum queue with a consumer, in milliseconds", thousands(rate));
+pub(super) fn steady(plan: Steady, rtt_ms: u32, runs: &[steady::Run]) {
+    let (rate, seconds) = (thousands(plan.rate), plan.seconds);
+    println!(
+        "\n{rate} events/s for {seconds} s, round trip {rtt_ms} ms, quorum queue with a consumer, in ms"
+    );
     heading(runs.len());
     let lines = |name: &str, latency: &dyn Fn(&steady::Run) -> Latency| {
         let all: Vec<_> = runs.iter().map(latency).collect();
@@ -100,15 +115,21 @@ pub(super) fn steady(plan: Steady, runs: &[steady::Run]) {
     lines("relay: publish → confirm, its own histogram", &|run| run.relay.publish);
     lines("relay: insert answered → at the consumer", &|run| run.relay.answered);
     lines("relay: insert sent → at the consumer", &|run| run.relay.sent);
+    if runs.iter().all(|run| run.beside_busy.is_some()) {
+        lines("beside a busy aggregate: answered → consumer", &|run| {
+            run.beside_busy.as_ref().map(|relay| relay.answered).unwrap_or_default()
+        });
+    }
+    // The histogram's buckets are too wide for a ratio.
     let ratio = |name, latency: fn(&steady::Run) -> Latency| {
-        let all: Vec<_> = runs.iter().map(|run| run.relay.delivery.p99 / latency(run).p99).collect();
+        let all: Vec<_> = runs.iter().map(|run| run.relay.answered.p99 / latency(run).p99).collect();
         line(name, 2, &all);
     };
     ratio("relay / publisher alone, p99", |run| run.alone);
     ratio("relay / publisher with the writer, p99", |run| run.with_writer);
 }
 
-fn heading(runs: usize) {
+pub(super) fn heading(runs: usize) {
     print!("{:<50}", "");
     for run in 1..=runs {
         print!("{:>10}", format!("run {run}"));
@@ -116,7 +137,7 @@ fn heading(runs: usize) {
     println!("{:>10}", "median");
 }
 
-fn line(name: &str, decimals: usize, figures: &[f64]) {
+pub(super) fn line(name: &str, decimals: usize, figures: &[f64]) {
     print!("{name:<50}");
     for figure in figures {
         print!("{figure:>10.decimals$}");

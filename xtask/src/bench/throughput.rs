@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 use tokio_postgres::types::PgLsn;
 
-use super::backlog::Case;
+use super::backlog::{Case, OUTBOX};
 use super::depth::Depth;
 use super::env::BenchEnv;
 use super::publisher::Child;
@@ -91,7 +91,7 @@ pub(super) async fn drain(
             env.relay(database, &slot(name, run)).await?;
         }
     }
-    let end = case.write(&sql).await?;
+    let (end, _) = case.write(&sql, OUTBOX).await?;
     let drain = Drain { env, database, sql, case, end };
     let mut all = Vec::new();
     for run in 1..=runs {
@@ -152,7 +152,7 @@ impl Drain<'_> {
         self.env.acknowledged(&self.sql, slot, self.end).await?;
         Ok(Reading {
             events_per_s: f64::from(self.case.events) / took.as_secs_f64(),
-            walsender_us: self.per_event(used),
+            walsender_us: self.case.us_per_event(used),
             ..Reading::default()
         })
     }
@@ -167,8 +167,8 @@ impl Drain<'_> {
         child.done().await?;
         let reading = Reading {
             events_per_s,
-            own_us: self.per_event(child.usage()?.cpu.saturating_sub(own)),
-            broker_us: self.per_event(self.env.broker_cpu()?.saturating_sub(broker)),
+            own_us: self.case.us_per_event(child.usage()?.cpu.saturating_sub(own)),
+            broker_us: self.case.us_per_event(self.env.broker_cpu()?.saturating_sub(broker)),
             ..Reading::default()
         };
         child.end().await?;
@@ -216,9 +216,9 @@ impl Drain<'_> {
         ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
         Ok(Reading {
             events_per_s,
-            own_us: self.per_event(own.cpu),
-            walsender_us: self.per_event(walsender),
-            broker_us: self.per_event(broker),
+            own_us: self.case.us_per_event(own.cpu),
+            walsender_us: self.case.us_per_event(walsender),
+            broker_us: self.case.us_per_event(broker),
             peak_rss_mib: f64::from(peak_rss) / 1024.0,
         })
     }
@@ -245,7 +245,11 @@ impl Drain<'_> {
     }
 
     fn program(&self, slot: &str) -> Program {
-        self.env.program(self.database, slot).set("rabbitmq.events_per_key", self.case.per_key.to_string())
+        let program = self.env.program(self.database, slot);
+        match self.case.per_key {
+            Some(per_key) => program.set("rabbitmq.events_per_key", per_key.to_string()),
+            None => program.set("outbox.ordered", "false"),
+        }
     }
 
     async fn empty_queue(&self) -> Result<(Queue, Depth)> {
@@ -263,10 +267,6 @@ impl Drain<'_> {
         let first = queue.take().await?.context("take a message out of a full queue")?;
         queue.delete().await?;
         Ok(first)
-    }
-
-    fn per_event(&self, cpu: Duration) -> f64 {
-        cpu.as_secs_f64() * 1e6 / f64::from(self.case.events)
     }
 }
 

@@ -26,7 +26,7 @@ impl Child {
         let mut command = Command::new(std::env::current_exe().context("find this program")?);
         command.arg("bench-publisher");
         command.arg("--postgres").arg(env.pair.postgres.admin_url(database));
-        command.arg("--rabbitmq").arg(env.pair.rabbitmq.guest_url());
+        command.arg("--rabbitmq").arg(env.broker_url());
         command.args(options);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn().context("start the bare publisher")?;
