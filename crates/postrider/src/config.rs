@@ -155,6 +155,7 @@ pub(crate) struct RabbitMq {
     #[serde(deserialize_with = "parse_each")]
     pub(crate) routes: Vec<TableRoute>,
     pub(crate) lanes: usize,
+    pub(crate) extra_lanes: usize,
     pub(crate) window_events: usize,
     pub(crate) events_per_key: usize,
     #[serde(rename = "confirm_timeout_ms", deserialize_with = "milliseconds")]

@@ -4,26 +4,27 @@ mod channels;
 mod clock;
 mod close;
 pub(crate) mod event;
+mod pipeline;
 mod session;
 mod supervisor;
 mod unconfirmed;
 
 use std::time::Duration;
 
-use postrider_relay::Window;
+use postrider_relay::{Window, WindowId};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
 use crate::settings::Settings;
-use event::{Event, SessionEvent, SessionNumber, State};
+use event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
 
 /// Publishes windows over one connection, reconnecting indefinitely.
 ///
 /// Dropping the publisher aborts the connection; [`close`](Self::close) shuts it down cleanly.
 #[derive(Debug)]
 pub struct Publisher {
-    // Both channels stay small: at most `lanes` windows are in flight, each with at most two results.
-    windows: UnboundedSender<(SessionNumber, Window)>,
+    // Both channels stay small: each lane has at most one window in flight, with at most two results.
+    windows: UnboundedSender<SessionWindow>,
     events: UnboundedReceiver<SessionEvent>,
     /// The session last reported to the caller as ready; `None` during an outage.
     session: Option<SessionNumber>,
@@ -37,21 +38,32 @@ impl Publisher {
     ///
     /// If called outside a Tokio runtime, or if the settings have no endpoint or no lane.
     pub fn start(settings: Settings) -> Self {
+        Self::start_with_extra_lanes(settings, 0)
+    }
+
+    /// Like [`start`](Self::start), but opens up to `extra_lanes` more channels when windows have to wait for one.
+    pub fn start_with_extra_lanes(settings: Settings, extra_lanes: usize) -> Self {
         assert!(!settings.endpoints.is_empty(), "a publisher needs an endpoint");
         assert!(settings.lanes > 0, "a publisher needs a lane");
         let (windows, window_receiver) = unbounded_channel();
         let (event_sender, events) = unbounded_channel();
         let mut task = JoinSet::new();
-        task.spawn(supervisor::supervise(settings, window_receiver, event_sender));
+        task.spawn(supervisor::supervise(settings, extra_lanes, window_receiver, event_sender));
         Self { windows, events, session: None, task }
     }
 
     /// Queues a window for the next free lane without blocking. The window is discarded if the last reported
     /// state is [`State::Down`].
     pub fn publish(&mut self, window: Window) {
+        self.publish_after(window, None);
+    }
+
+    /// Like [`publish`](Self::publish), but the window does not overtake `predecessor`. If the predecessor's channel
+    /// has stalled or closed, the window is not sent and ends as [`postrider_relay::WindowEnd::Disconnected`].
+    pub fn publish_after(&mut self, window: Window, predecessor: Option<WindowId>) {
         if let Some(session) = self.session {
             // Sending fails only if the task panicked, which `next` reports.
-            let _ = self.windows.send((session, window));
+            let _ = self.windows.send(SessionWindow { session, window, predecessor });
         }
     }
 

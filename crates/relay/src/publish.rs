@@ -1,8 +1,11 @@
 //! Decides which events are published when, and keeps the events of each aggregate in order.
 //!
 //! Each aggregate is a FIFO queue, whose first event is its *head*. A *window* is a batch of heads, and a *lane* is
-//! an AMQP channel with at most one window in flight. An aggregate with an event in flight is not eligible for
-//! another window, so a rejected event cannot be overtaken.
+//! the capacity for one window in flight. An aggregate with an event in flight is not eligible for another window,
+//! so a rejected event cannot be overtaken.
+//!
+//! Only `events_per_key` above 1 relaxes this. A window that holds a single aggregate can then have a *successor*,
+//! which the publisher sends on the same channel without waiting for confirms.
 
 mod aggregates;
 mod bottleneck;
@@ -10,6 +13,7 @@ mod close_code;
 mod event;
 mod exchanges;
 mod hold;
+mod lanes;
 mod next_window;
 mod protocol;
 mod rate;
@@ -31,6 +35,7 @@ use crate::telemetry::HoldCause;
 use aggregates::{Aggregates, Next, SendClass};
 use exchanges::Exchanges;
 use hold::Hold;
+use lanes::Lanes;
 use rate::RateLimiter;
 use routes::Routes;
 use windows::Windows;
@@ -45,10 +50,16 @@ const WINDOWS_AHEAD: usize = 2;
 
 /// Owns each event from the moment it is queued until it is delivered or withdrawn for the quarantine.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Scheduler {
     broker: Broker,
     aggregates: Aggregates,
     windows: Windows,
+    lanes: Lanes,
+    /// When a partial window that was held back may take an extra lane.
+    paced_until: Option<Duration>,
+    /// Whether the caller keeps a window and its successor on one channel.
+    pipelining: bool,
     routes: Routes,
     exchanges: Exchanges,
     rate: RateLimiter,
@@ -80,6 +91,9 @@ impl Scheduler {
             broker: Broker::Down,
             aggregates: Aggregates::default(),
             windows: Windows::default(),
+            lanes: Lanes::new(settings.lanes, settings.window_events),
+            paced_until: None,
+            pipelining: false,
             routes: Routes::default(),
             exchanges: Exchanges::new(settings.mapping.exchange.constant().unwrap_or_default().into()),
             rate: RateLimiter::new(settings.events_per_second),
@@ -89,6 +103,18 @@ impl Scheduler {
             others_first: false,
             broker_is_suspect: false,
         }
+    }
+
+    pub(crate) fn set_extra_lanes(&mut self, lanes: usize) {
+        self.lanes.extra = lanes;
+    }
+
+    pub(crate) fn set_pipelining(&mut self, enabled: bool) {
+        self.pipelining = enabled;
+    }
+
+    pub(crate) fn predecessor(&self, window: WindowId) -> Option<WindowId> {
+        self.windows.predecessor(window)
     }
 
     /// Discards all events for a new replication session. Failing routes and busy lanes are remembered.
@@ -118,6 +144,7 @@ impl Scheduler {
         }
         self.broker = broker;
         if broker == Broker::Down {
+            self.lanes.on_disconnect();
             self.aggregates.resume_all(self.exchanges.clear());
             for (id, event) in self.windows.take_all().flat_map(|window| window.items).flatten() {
                 if let Some(message) = event.message() {
@@ -160,9 +187,9 @@ impl Scheduler {
     }
 
     pub(crate) fn deadline(&self, cx: &Context) -> Option<Duration> {
-        let has_lane = self.is_broker_ready() && self.windows.busy_lanes() < cx.settings.lanes;
+        let has_lane = self.is_broker_ready() && self.windows.load().lanes < cx.settings.lanes;
         let sends = [self.routes.deadline(), self.rate.deadline()].into_iter().filter(|_| has_lane);
-        sends.chain([self.aggregates.deadline()]).flatten().min()
+        sends.chain([self.aggregates.deadline(), self.paced_until]).flatten().min()
     }
 
     pub(crate) fn is_broker_ready(&self) -> bool {

@@ -11,7 +11,7 @@ use crate::ack::{AckReporter, CheckId, CheckOutcome};
 use crate::context::{BufferUsage, Context, Now};
 use crate::mapping::change::Mapper;
 use crate::outbox::relation::FollowedTable;
-use crate::publish::{Broker, PublishResult, Scheduler};
+use crate::publish::{Broker, PublishResult, Scheduler, WindowId};
 use crate::quarantine::{JobId, JobResult, Quarantine};
 use crate::settings::Settings;
 
@@ -90,6 +90,25 @@ impl Relay {
     /// Sets whether events that were quarantined because of their route are retried without an operator.
     pub fn set_auto_retry(&mut self, enabled: bool) {
         self.quarantine.set_auto_retry(enabled);
+    }
+
+    /// Allows this many windows in flight beyond [`Settings::lanes`]. They are used only while the round trip to
+    /// the broker would otherwise limit throughput or delay new events. The default is 0.
+    pub fn set_extra_lanes(&mut self, lanes: usize) {
+        self.scheduler.set_extra_lanes(lanes);
+    }
+
+    /// Sets whether an aggregate may have several windows in flight, within [`Settings::events_per_key`]. A caller
+    /// that enables this must look up the [`predecessor`](Self::predecessor) of each window.
+    pub fn set_pipelining(&mut self, enabled: bool) {
+        self.scheduler.set_pipelining(enabled);
+    }
+
+    /// The window that `window` must not overtake. If the caller can neither publish both on one channel nor
+    /// tell that the broker has answered all earlier ones, it must not publish `window`, and must report it as
+    /// [`WindowEnd::Disconnected`](crate::WindowEnd::Disconnected).
+    pub fn predecessor(&self, window: WindowId) -> Option<WindowId> {
+        self.scheduler.predecessor(window)
     }
 
     /// Turns [`Effect::Outcomes`] on or off.

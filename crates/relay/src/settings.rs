@@ -10,7 +10,7 @@ use crate::mapping;
 pub struct Settings {
     /// How rows become messages.
     pub mapping: mapping::Settings,
-    /// The maximum number of windows in flight.
+    /// The maximum number of windows in flight, not counting extra lanes.
     pub lanes: usize,
     /// The maximum number of events per window.
     pub window_events: usize,

@@ -52,6 +52,15 @@ pub(super) fn apply_presets(values: &mut Values) {
     }
 }
 
+/// A user who sets the number or size of windows has chosen a limit on unconfirmed events, which the default
+/// for extra lanes must not raise.
+pub(super) fn limit_extra_lanes(values: &mut Values) {
+    let is_set = |path: &str| !is_default(&values[path].1);
+    if !is_set("rabbitmq.extra_lanes") && (is_set("rabbitmq.lanes") || is_set("rabbitmq.window_events")) {
+        values.insert("rabbitmq.extra_lanes".to_owned(), (Value::Integer(0), Origin::Default));
+    }
+}
+
 fn is_default(origin: &Origin) -> bool {
     matches!(origin, Origin::Default | Origin::Preset { .. })
 }

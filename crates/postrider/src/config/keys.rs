@@ -364,7 +364,15 @@ const RABBITMQ: &[Key] = &[
         "lanes",
         Integer { min: 1, max: 256 },
         Is("8"),
-        "The number of AMQP channels that publish concurrently. Each has at most one window in flight.",
+        "The number of windows that can always be in flight. Each lane has an AMQP channel.",
+    ),
+    key(
+        "rabbitmq",
+        "extra_lanes",
+        Integer { min: 0, max: 256 },
+        Is("24"),
+        "Additional lanes that are used when the round trip to the broker would limit throughput or \
+         delay events. Defaults to 0 if `rabbitmq.lanes` or `rabbitmq.window_events` is set.",
     ),
     key(
         "rabbitmq",

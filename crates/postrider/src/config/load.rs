@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use postrider_credentials::Password;
 use toml::Value;
 
-use super::document::{apply_presets, defaults, find, insert, is_section, read_document, to_config};
+use super::document::{
+    apply_presets, defaults, find, insert, is_section, limit_extra_lanes, read_document, to_config,
+};
 use super::keys::KEYS;
 use super::origin::{Origin, Values};
 use super::{Config, ConfigError, SecretUrl, check, route};
@@ -70,6 +72,7 @@ impl Sources {
             warnings.extend(problems.map(|problem| format!("outbox.only: {problem}")));
         }
         apply_presets(&mut values);
+        limit_extra_lanes(&mut values);
         let mut config = to_config(&values);
         config.postgres.password = password(config.postgres.password_file.as_deref(), "postgres")?;
         config.rabbitmq.password = password(config.rabbitmq.password_file.as_deref(), "rabbitmq")?;

@@ -133,6 +133,18 @@ fn later_sources_override_earlier_ones() {
 }
 
 #[test]
+fn explicit_window_limits_turn_extra_lanes_off_by_default() {
+    for (set, expected) in [
+        (&[][..], 24),
+        (&["rabbitmq.lanes=8"], 0),
+        (&["rabbitmq.window_events=16"], 0),
+        (&["rabbitmq.lanes=2", "rabbitmq.extra_lanes=5"], 5),
+    ] {
+        assert_eq!(load(None, &[], set).expect("load").config.rabbitmq.extra_lanes, expected, "{set:?}");
+    }
+}
+
+#[test]
 fn unknown_names_are_rejected_with_a_suggestion() {
     for (variables, set, file, expected) in [
         (

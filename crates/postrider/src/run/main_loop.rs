@@ -99,13 +99,15 @@ impl<S: EventSource> MainLoop<S> {
         let publisher = build::publisher(config)?;
         let mut relay = Relay::new(build::relay(config));
         relay.set_auto_retry(config.quarantine.auto_retry);
+        relay.set_extra_lanes(config.rabbitmq.extra_lanes);
+        relay.set_pipelining(true);
         Ok(Self {
             relay,
             source,
             session: SessionState::Starting,
             origin: Origin::CommitTime,
             timeline: None,
-            publisher: Publisher::start(publisher),
+            publisher: Publisher::start_with_extra_lanes(publisher, config.rabbitmq.extra_lanes),
             broker: None,
             quarantine: QuarantineWorker::new(server.clone(), target.clone()),
             quarantine_error: None,
@@ -169,7 +171,10 @@ impl<S: EventSource> MainLoop<S> {
     fn run_effects(&mut self) {
         while let Some(effect) = self.relay.poll(self.now()) {
             match effect {
-                Effect::Publish(window) => self.publisher.publish(window),
+                Effect::Publish(window) => {
+                    let predecessor = self.relay.predecessor(window.id);
+                    self.publisher.publish_after(window, predecessor);
+                }
                 Effect::Quarantine(id, job) => self.quarantine.start(id, job),
                 Effect::Check(id) => self.source.check(id),
                 Effect::Report(watermark) => self.source.acknowledge(watermark),

@@ -1,17 +1,17 @@
 //! Manages the publishing channels: takes decoded server frames, writes client frames and produces publish
 //! results. It performs no I/O, and the time is passed in.
 //!
-//! A *lane* carries one window at a time on one channel. When a window stalls, it is *detached*: it keeps
-//! waiting on its channel while the lane opens a new one. There are never more detached windows than lanes,
+//! A *lane* carries one window and its successors on one channel. A stalled channel is *detached*: its windows
+//! keep waiting while the lane opens a new channel. There are never more detached channels than lanes,
 //! and never more channels than the broker allows. A window produces at most two results:
 //! [`WindowEnd::Stalled`] and a final one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use postrider_relay::{PublishResult, Verdict, Window, WindowEnd};
+use postrider_relay::{PublishResult, Verdict, Window, WindowEnd, WindowId};
 
-use super::unconfirmed::UnconfirmedBatch;
+use super::pipeline::Pipeline;
 use crate::amqp::decode::ServerFrame;
 use crate::amqp::encode::Frames;
 use crate::amqp::method;
@@ -33,6 +33,8 @@ const UNWRITTEN_MAX: usize = 256 * 1024;
 #[derive(Debug)]
 pub(crate) struct Channels {
     count: usize,
+    /// The number of lanes that may still be added when windows have to wait.
+    extra: usize,
     channel_max: usize,
     frame_max: usize,
     /// The timeout for confirming a window and for opening a channel.
@@ -45,8 +47,10 @@ pub(crate) struct Channels {
     opening_since: Duration,
     /// When a channel was last replaced because its whole window was nacked.
     reopened_at: Duration,
-    /// Windows that wait for a lane.
-    waiting: VecDeque<Window>,
+    /// Windows that wait for a lane, each with its predecessor.
+    waiting: VecDeque<(Window, Option<WindowId>)>,
+    /// The last windows of the channels that most recently became free. Their successors can use any channel.
+    finished: VecDeque<WindowId>,
     /// Channels whose window is only partly encoded.
     writing: VecDeque<u16>,
     answers: VecDeque<PublishResult>,
@@ -65,7 +69,7 @@ struct Channel {
 enum State {
     Opening,
     Free,
-    InFlight(Box<UnconfirmedBatch>),
+    InFlight(Pipeline),
     Closing,
 }
 
@@ -84,6 +88,7 @@ impl Channels {
         }
         Self {
             count,
+            extra: 0,
             channel_max,
             frame_max,
             confirm_timeout,
@@ -93,9 +98,15 @@ impl Channels {
             opening_since: Duration::ZERO,
             reopened_at: Duration::ZERO,
             waiting: VecDeque::new(),
+            finished: VecDeque::new(),
             writing: VecDeque::new(),
             answers: VecDeque::new(),
         }
+    }
+
+    /// Allows up to `extra` more lanes, as long as each lane could still have a detached and a closing channel.
+    pub(crate) fn with_extra_lanes(self, extra: usize) -> Self {
+        Self { extra: extra.min((self.channel_max / 3).saturating_sub(self.count)), ..self }
     }
 
     /// Whether every lane has an open channel.
@@ -104,9 +115,9 @@ impl Channels {
             && !self.by_number.values().any(|channel| matches!(channel.state, State::Opening))
     }
 
-    /// Queues a window for the next free lane.
-    pub(crate) fn publish(&mut self, window: Window) {
-        self.waiting.push_back(window);
+    /// Queues a window for the next free lane, or for the channel of its predecessor.
+    pub(crate) fn publish(&mut self, window: Window, predecessor: Option<WindowId>) {
+        self.waiting.push_back((window, predecessor));
     }
 
     /// Takes the next publish result.
@@ -117,22 +128,66 @@ impl Channels {
     /// Assigns queued windows to free lanes and encodes their messages. Must not be called while the
     /// connection is blocked.
     pub(crate) fn write(&mut self, now: Duration, out: &mut Frames) {
-        while !self.waiting.is_empty()
-            && let Some(number) = self.free.pop()
-        {
-            let window = self.waiting.pop_front().expect("a window waits");
-            let channel = self.by_number.get_mut(&number).expect("a free lane has its channel");
-            channel.state = State::InFlight(Box::new(UnconfirmedBatch::new(window, channel.next_tag, now)));
-            self.writing.push_back(number);
-        }
+        self.assign(now);
+        self.add_lanes(now, out);
         while out.bytes.len() < UNWRITTEN_MAX
             && let Some(&number) = self.writing.front()
         {
             let frame_max = self.frame_max;
-            let batch = self.by_number.get_mut(&number).and_then(Channel::batch);
-            if batch.is_none_or(|batch| batch.write(out, number, frame_max, UNWRITTEN_MAX)) {
+            let pipeline = self.by_number.get_mut(&number).and_then(Channel::pipeline);
+            if pipeline.is_none_or(|pipeline| pipeline.write(out, number, frame_max, UNWRITTEN_MAX)) {
                 self.writing.pop_front();
             }
+        }
+    }
+
+    /// Gives each waiting window a channel, in order, until none is free.
+    fn assign(&mut self, now: Duration) {
+        while let Some((window, predecessor)) = self.waiting.pop_front() {
+            if let Some(predecessor) = predecessor.filter(|id| !self.finished.contains(id)) {
+                self.append(now, window, predecessor);
+            } else if let Some(number) = self.free.pop() {
+                let channel = self.by_number.get_mut(&number).expect("a free lane has its channel");
+                channel.state = State::InFlight(Pipeline::new(window, channel.next_tag, now));
+                self.writing.push_back(number);
+            } else {
+                self.waiting.push_front((window, None));
+                return;
+            }
+        }
+    }
+
+    /// Adds a window to its predecessor's channel. If that channel has stalled or closed, the window is handed
+    /// back unsent, because on another channel it could overtake.
+    fn append(&mut self, now: Duration, window: Window, predecessor: WindowId) {
+        for (number, channel) in &mut self.by_number {
+            if let Some(pipeline) =
+                channel.pipeline().filter(|pipeline| pipeline.last == predecessor && !pipeline.detached)
+            {
+                pipeline.push(window, now);
+                self.writing.push_back(*number);
+                return;
+            }
+        }
+        self.answers.push_back(PublishResult {
+            window: window.id,
+            verdicts: vec![Verdict::Unanswered; window.messages.len()],
+            end: WindowEnd::Disconnected,
+            took: Duration::ZERO,
+        });
+    }
+
+    /// Adds a lane for each waiting window for which no channel is about to open.
+    fn add_lanes(&mut self, now: Duration, out: &mut Frames) {
+        if self.waiting.is_empty() {
+            return;
+        }
+        let needed = self.waiting.iter().filter(|(_, predecessor)| predecessor.is_none()).count();
+        let opening = self.by_number.values().filter(|channel| matches!(channel.state, State::Opening));
+        for _ in 0..needed.saturating_sub(opening.count() + self.without_channel).min(self.extra) {
+            (self.count, self.extra) = (self.count + 1, self.extra - 1);
+            self.channel_lost(now);
+            self.send_opens(out);
         }
     }
 
@@ -140,8 +195,8 @@ impl Channels {
     /// written.
     pub(crate) fn on_write(&mut self, now: Duration) {
         for number in &self.writing {
-            if let Some(batch) = self.by_number.get_mut(number).and_then(Channel::batch) {
-                batch.last_progress = now;
+            if let Some(pipeline) = self.by_number.get_mut(number).and_then(Channel::pipeline) {
+                pipeline.on_progress(now);
             }
         }
     }
@@ -164,9 +219,9 @@ impl Channels {
             ServerFrame::Returned { code } => channel.returning = Some(code),
             ServerFrame::Properties { position } => {
                 if let Some(code) = channel.returning.take()
-                    && let Some(batch) = channel.batch()
+                    && let Some(pipeline) = channel.pipeline()
                 {
-                    batch.on_return(now, code, position);
+                    pipeline.on_return(now, code, position);
                 }
             }
             ServerFrame::ChannelClosed { code, text } => {
@@ -178,9 +233,9 @@ impl Channels {
                 }
                 let channel = self.remove(number);
                 let is_lane = match channel.state {
-                    State::InFlight(batch) => {
-                        self.answers.push_back(batch.answer(WindowEnd::ChannelClosed { code, text }));
-                        !batch.detached
+                    State::InFlight(pipeline) => {
+                        self.answers.extend(pipeline.answers(&WindowEnd::ChannelClosed { code, text }));
+                        !pipeline.detached
                     }
                     State::Opening | State::Free | State::Closing => true,
                 };
@@ -200,17 +255,16 @@ impl Channels {
         &mut self,
         now: Duration,
         number: u16,
-        (tag, multiple): (u64, bool),
+        tags: (u64, bool),
         verdict: Verdict,
         out: &mut Frames,
     ) {
-        let Some(batch) = self.by_number.get_mut(&number).and_then(Channel::batch) else { return };
-        batch.on_confirm(now, tag, multiple, verdict);
-        if !batch.is_complete() {
+        let Some(pipeline) = self.by_number.get_mut(&number).and_then(Channel::pipeline) else { return };
+        pipeline.on_confirm(now, tags, verdict, &mut self.answers);
+        if !pipeline.is_empty() {
             return;
         }
-        self.answers.push_back(batch.answer(WindowEnd::Complete));
-        let (detached, refused) = (batch.detached, batch.all_nacked());
+        let Pipeline { detached, refused, last, .. } = *pipeline;
         if detached {
             self.close(number, out);
         } else if refused && self.should_reopen(now) {
@@ -218,10 +272,12 @@ impl Channels {
             self.close(number, out);
         } else {
             let channel = self.by_number.get_mut(&number).expect("the channel was found above");
-            if let State::InFlight(batch) = std::mem::replace(&mut channel.state, State::Free) {
-                channel.next_tag = batch.next_tag();
+            if let State::InFlight(pipeline) = std::mem::replace(&mut channel.state, State::Free) {
+                channel.next_tag = pipeline.next_tag;
             }
             self.free.push(number);
+            self.finished.push_front(last);
+            self.finished.truncate(self.count + self.extra);
         }
     }
 
@@ -229,26 +285,28 @@ impl Channels {
     /// connection must be replaced. Must not be called while the connection is blocked.
     pub(crate) fn check_timeouts(&mut self, now: Duration, out: &mut Frames) -> Option<Outage> {
         let detached_max = self.count.min((self.channel_max - self.count) / 2);
-        let batches = self.by_number.iter_mut();
-        let batches = batches.filter_map(|(number, channel)| Some((*number, channel.batch()?)));
-        let mut batches: Vec<_> = batches.collect();
-        batches.sort_by_key(|(_, batch)| batch.window);
+        let pipelines = self.by_number.iter_mut();
+        let pipelines = pipelines.filter_map(|(number, channel)| Some((*number, channel.pipeline()?)));
+        let mut pipelines: Vec<_> = pipelines.collect();
+        pipelines.sort_by_key(|(_, pipeline)| pipeline.oldest().window);
         let (mut detached, mut overdue, mut lost) = (0, Vec::new(), 0);
         let mut silent = Vec::new();
-        for (number, batch) in batches {
-            detached += usize::from(batch.detached);
-            if now.saturating_sub(batch.since) > self.confirm_timeout {
-                self.answers.push_back(batch.answer(WindowEnd::Overdue));
-                lost += usize::from(!batch.detached);
+        for (number, pipeline) in pipelines {
+            detached += usize::from(pipeline.detached);
+            if now.saturating_sub(pipeline.oldest().since) > self.confirm_timeout {
+                self.answers.extend(pipeline.answers(&WindowEnd::Overdue));
+                lost += usize::from(!pipeline.detached);
                 overdue.push(number);
-            } else if !batch.detached && now.saturating_sub(batch.last_progress) >= STALL_TIMEOUT {
-                silent.push(batch);
+            } else if !pipeline.detached
+                && now.saturating_sub(pipeline.oldest().last_progress) >= STALL_TIMEOUT
+            {
+                silent.push(pipeline);
             }
         }
-        for batch in silent {
+        for pipeline in silent {
             if detached < detached_max {
-                self.answers.push_back(batch.answer(WindowEnd::Stalled));
-                batch.detached = true;
+                self.answers.extend(pipeline.answers(&WindowEnd::Stalled));
+                pipeline.detached = true;
                 (detached, lost) = (detached + 1, lost + 1);
             }
         }
@@ -272,6 +330,11 @@ impl Channels {
         if !self.are_open() && now.saturating_sub(self.opening_since) > self.confirm_timeout {
             return Some(Outage::silent("open a channel", self.confirm_timeout));
         }
+        self.send_opens(out);
+        None
+    }
+
+    fn send_opens(&mut self, out: &mut Frames) {
         while self.without_channel > 0
             && let Some(number) = (1..=u16::try_from(self.channel_max).unwrap_or(u16::MAX))
                 .find(|number| !self.by_number.contains_key(number))
@@ -282,14 +345,13 @@ impl Channels {
             let channel = Channel { state: State::Opening, next_tag: 1, returning: None };
             self.by_number.insert(number, channel);
         }
-        None
     }
 
     /// Produces a final result for every window in flight after the connection was lost.
     pub(crate) fn end(&mut self, end: &WindowEnd) {
         for channel in std::mem::take(&mut self.by_number).into_values() {
-            if let State::InFlight(batch) = channel.state {
-                self.answers.push_back(batch.answer(end.clone()));
+            if let State::InFlight(pipeline) = channel.state {
+                self.answers.extend(pipeline.answers(end));
             }
         }
     }
@@ -332,9 +394,9 @@ impl Channels {
 }
 
 impl Channel {
-    fn batch(&mut self) -> Option<&mut UnconfirmedBatch> {
+    fn pipeline(&mut self) -> Option<&mut Pipeline> {
         match &mut self.state {
-            State::InFlight(batch) => Some(batch),
+            State::InFlight(pipeline) => Some(pipeline),
             State::Opening | State::Free | State::Closing => None,
         }
     }

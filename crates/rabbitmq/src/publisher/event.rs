@@ -1,6 +1,6 @@
 //! The events that a publisher reports to its caller.
 
-use postrider_relay::{Broker, BrokerLimits, PublishResult};
+use postrider_relay::{Broker, BrokerLimits, PublishResult, Window, WindowId};
 
 use crate::outage::Outage;
 
@@ -48,6 +48,14 @@ impl State {
 /// Identifies a connection, so that a window built for one connection is never sent on the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionNumber(pub(crate) u64);
+
+/// A window to publish, and the session it was built for.
+#[derive(Debug)]
+pub(crate) struct SessionWindow {
+    pub(crate) session: SessionNumber,
+    pub(crate) window: Window,
+    pub(crate) predecessor: Option<WindowId>,
+}
 
 /// An event, and the session it belongs to.
 #[derive(Debug)]

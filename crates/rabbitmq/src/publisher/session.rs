@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use postrider_relay::{BrokerLimits, Window, WindowEnd};
+use postrider_relay::{BrokerLimits, WindowEnd};
 use tokio::select;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
@@ -11,7 +11,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 use super::channels::Channels;
 use super::clock::Clock;
 use super::close::{connection_end, needs_new_connection};
-use super::event::{Event, SessionEvent, SessionNumber, State};
+use super::event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
 use crate::amqp::decode::ServerFrame;
 use crate::amqp::handshake::OpenConnection;
 use crate::amqp::method;
@@ -25,6 +25,8 @@ const TICK: Duration = Duration::from_millis(100);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait after a failed write for a `connection.close` that explains it.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
+/// The reply code with which RabbitMQ closes a connection that exceeds the channel limit of its user or node.
+const NOT_ALLOWED: u16 = 530;
 
 /// How a session ended.
 pub(crate) enum End {
@@ -55,6 +57,8 @@ pub(crate) struct Session<'a> {
     lanes: Channels,
     /// Whether any window finished while the connection stayed open.
     published_anything: bool,
+    /// Whether the broker closed the connection instead of opening another channel.
+    pub(crate) hit_channel_limit: bool,
 }
 
 impl<'a> Session<'a> {
@@ -63,10 +67,12 @@ impl<'a> Session<'a> {
         login: OpenConnection,
         number: SessionNumber,
         settings: &'a Settings,
+        extra_lanes: usize,
         events: &'a UnboundedSender<SessionEvent>,
     ) -> Result<Self, Outage> {
         let OpenConnection { socket, channel_max, heartbeat, peer, version } = login;
-        let lanes = Channels::new(settings.lanes, channel_max, socket.frame_max, settings.confirm_timeout);
+        let lanes = Channels::new(settings.lanes, channel_max, socket.frame_max, settings.confirm_timeout)
+            .with_extra_lanes(extra_lanes);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let now = Instant::now();
@@ -85,6 +91,7 @@ impl<'a> Session<'a> {
             ticks,
             lanes,
             published_anything: false,
+            hit_channel_limit: false,
         };
         while !session.lanes.are_open() {
             let step = select! {
@@ -107,7 +114,7 @@ impl<'a> Session<'a> {
     }
 
     /// Publishes until the connection is gone or the publisher is closed.
-    pub(crate) async fn run(&mut self, windows: &mut UnboundedReceiver<(SessionNumber, Window)>) -> End {
+    pub(crate) async fn run(&mut self, windows: &mut UnboundedReceiver<SessionWindow>) -> End {
         self.report_ready();
         loop {
             if !self.clock.is_paused() {
@@ -144,9 +151,9 @@ impl<'a> Session<'a> {
 
     /// Queues a window, unless it was built for an earlier connection. The relay has already rescheduled
     /// those.
-    fn enqueue(&mut self, (session, window): (SessionNumber, Window)) {
+    fn enqueue(&mut self, SessionWindow { session, window, predecessor }: SessionWindow) {
         if session == self.number {
-            self.lanes.publish(window);
+            self.lanes.publish(window, predecessor);
         }
     }
 
@@ -186,6 +193,7 @@ impl<'a> Session<'a> {
                         self.report_ready();
                     }
                     ServerFrame::Closed { code, text } => {
+                        self.hit_channel_limit = code == NOT_ALLOWED && !self.lanes.are_open();
                         replies.method(0, method::CONNECTION_CLOSE_OK, |_| {});
                         let lost = self.broken(OutageKind::Closed, &format!("{code} {text}"));
                         break Err(Lost { end: connection_end(code, text), ..lost });

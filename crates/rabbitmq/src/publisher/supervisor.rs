@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_relay::Window;
 use tokio::select;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::sleep;
 
-use super::event::{Event, SessionEvent, SessionNumber, State};
+use super::event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
 use super::session::{End, Session};
 use crate::amqp::handshake::OpenConnection;
 use crate::outage::Outage;
@@ -16,7 +15,8 @@ use crate::settings::{Backoff, Settings};
 /// Runs session after session until the publisher is closed.
 pub(crate) async fn supervise(
     settings: Settings,
-    mut windows: UnboundedReceiver<(SessionNumber, Window)>,
+    mut extra_lanes: usize,
+    mut windows: UnboundedReceiver<SessionWindow>,
     events: UnboundedSender<SessionEvent>,
 ) {
     let Backoff { first, max, jitter } = settings.backoff;
@@ -30,7 +30,7 @@ pub(crate) async fn supervise(
         let began = Instant::now();
         let opening = async {
             let login = OpenConnection::open(&settings.endpoints[at], &settings).await?;
-            Session::open(login, number, &settings, &events).await
+            Session::open(login, number, &settings, extra_lanes, &events).await
         };
         let opened = select! {
             biased;
@@ -45,6 +45,11 @@ pub(crate) async fn supervise(
                 let end = session.run(&mut windows).await;
                 if session.published_anything() || began.elapsed() > settings.backoff.max {
                     failed_rounds = 0;
+                }
+                if session.hit_channel_limit && std::mem::take(&mut extra_lanes) > 0 {
+                    tracing::warn!(
+                        "RabbitMQ refused another channel: ignoring rabbitmq.extra_lanes from now on"
+                    );
                 }
                 match end {
                     End::Closed => return,
@@ -75,7 +80,7 @@ pub(crate) async fn supervise(
 }
 
 /// Discards windows while there is no connection. Returns when the publisher is closed.
-async fn discard(windows: &mut UnboundedReceiver<(SessionNumber, Window)>) {
+async fn discard(windows: &mut UnboundedReceiver<SessionWindow>) {
     while windows.recv().await.is_some() {}
 }
 

@@ -14,8 +14,6 @@ use crate::amqp::encode::Frames;
 /// A window that is being written to a channel or is waiting for confirms.
 #[derive(Debug)]
 pub(crate) struct UnconfirmedBatch {
-    /// Whether the window was reported as stalled and its lane moved on to a new channel.
-    pub(crate) detached: bool,
     pub(crate) window: WindowId,
     positions: Vec<Position>,
     /// Messages that have not been encoded yet.
@@ -32,7 +30,7 @@ pub(crate) struct UnconfirmedBatch {
     /// Where to start searching for the next returned message. Returns normally arrive in publishing order.
     return_cursor: usize,
     /// The reply code of a returned message that matched no position.
-    unmatched: Option<u16>,
+    pub(crate) unmatched: Option<u16>,
     /// When the window got its channel, on the session clock.
     pub(crate) since: Duration,
     /// When a message was last written, confirmed or returned, on the session clock.
@@ -47,7 +45,6 @@ impl UnconfirmedBatch {
         let Window { id, messages } = window;
         let (count, published_at) = (messages.len(), Instant::now());
         Self {
-            detached: false,
             window: id,
             positions: messages.iter().map(|message| message.position).collect(),
             unwritten: messages.into(),
@@ -102,16 +99,8 @@ impl UnconfirmedBatch {
     /// Records a `basic.return`. It has no delivery tag, so `position`, the value of the message's
     /// `postrider_position` header, identifies the message.
     pub(crate) fn on_return(&mut self, now: Duration, code: u16, position: Option<&[u8]>) {
-        let position = position.and_then(|text| std::str::from_utf8(text).ok()?.parse::<Position>().ok());
-        let after_cursor = self.return_cursor..self.positions.len();
-        let find =
-            |position| after_cursor.chain(0..self.return_cursor).find(|at| self.positions[*at] == position);
-        let index = match (&self.positions[..], position) {
-            // A window of one message needs no header.
-            ([_], _) => Some(0),
-            (_, Some(position)) => find(position),
-            (_, None) => None,
-        };
+        // A window of one message needs no header.
+        let index = if self.positions.len() == 1 { Some(0) } else { self.index_of(position) };
         match index {
             Some(index) => {
                 self.verdicts[index] = Verdict::Returned { code };
@@ -120,6 +109,13 @@ impl UnconfirmedBatch {
             None => self.unmatched = Some(code),
         }
         self.last_progress = now;
+    }
+
+    /// Finds the message whose `postrider_position` header has this value.
+    pub(crate) fn index_of(&self, position: Option<&[u8]>) -> Option<usize> {
+        let position: Position = std::str::from_utf8(position?).ok()?.parse().ok()?;
+        let after_cursor = self.return_cursor..self.positions.len();
+        after_cursor.chain(0..self.return_cursor).find(|at| self.positions[*at] == position)
     }
 
     /// Whether every message has been acked or nacked.

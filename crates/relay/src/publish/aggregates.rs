@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::event::OutstandingEvent;
 use super::ready::Ready;
+use crate::lsn::Position;
 use crate::message::aggregate_key::AggregateKey;
 
 /// Up to this many empty queues, each with at most this capacity, are reused to save an allocation per event.
@@ -40,6 +41,8 @@ struct Aggregate {
     in_flight: usize,
     /// Applied when the last event in flight has a result.
     next: Next,
+    /// The newest event that came back from the broker undelivered.
+    last_requeued: Option<Position>,
 }
 
 /// The kinds of window. A window never mixes events of different classes.
@@ -96,7 +99,8 @@ impl Aggregates {
 
     /// Adds an aggregate. Without a key, no events can be appended to it later.
     pub(super) fn insert(&mut self, key: Option<AggregateKey>, queue: VecDeque<OutstandingEvent>) {
-        let aggregate = Aggregate { key: key.clone(), queue, in_flight: 0, next: Next::Ready };
+        let aggregate =
+            Aggregate { key: key.clone(), queue, in_flight: 0, next: Next::Ready, last_requeued: None };
         let id = AggregateId(self.entries.insert(aggregate));
         if let Some(key) = key {
             self.by_key.insert(key, id);
@@ -125,7 +129,7 @@ impl Aggregates {
         class: SendClass,
         per_aggregate: usize,
         may_send: impl Fn(&OutstandingEvent) -> bool,
-        mut send: impl FnMut(AggregateId, OutstandingEvent),
+        send: impl FnMut(AggregateId, OutstandingEvent),
     ) -> Taken {
         let next = match class {
             SendClass::New => self.ready.pop(),
@@ -134,14 +138,34 @@ impl Aggregates {
             SendClass::AloneOnConnection => self.alone_on_connection.pop_front(),
         };
         let Some(id) = next else { return Taken::Nothing };
+        self.entries[id.0].next = Next::Ready;
+        self.take_from(id, per_aggregate, may_send, send);
+        if self.entries[id.0].in_flight == 0 { Taken::Blocked(id) } else { Taken::Events }
+    }
+
+    /// Passes up to `count` queued events to `send`, stopping at the first one that `may_send` rejects.
+    pub(super) fn take_from(
+        &mut self,
+        id: AggregateId,
+        count: usize,
+        mut may_send: impl FnMut(&OutstandingEvent) -> bool,
+        mut send: impl FnMut(AggregateId, OutstandingEvent),
+    ) {
         let aggregate = &mut self.entries[id.0];
-        aggregate.next = Next::Ready;
-        while aggregate.in_flight < per_aggregate && aggregate.queue.front().is_some_and(&may_send) {
+        let limit = aggregate.in_flight + count;
+        while aggregate.in_flight < limit && aggregate.queue.front().is_some_and(&mut may_send) {
             let head = aggregate.queue.pop_front().expect("the queue is not empty");
             aggregate.in_flight += 1;
             send(id, head);
         }
-        if aggregate.in_flight == 0 { Taken::Blocked(id) } else { Taken::Events }
+    }
+
+    /// How many events may follow those that the aggregate has in flight. None may while an event waits to be
+    /// sent again, or if the aggregate is a quarantine retry, which can be cancelled.
+    pub(super) fn successor_room(&self, id: AggregateId, events_per_key: usize) -> usize {
+        let Aggregate { key, queue, in_flight, last_requeued, .. } = &self.entries[id.0];
+        let is_new = queue.front().is_some_and(|head| Some(head.position) > *last_requeued);
+        if is_new && key.is_some() { events_per_key.saturating_sub(*in_flight) } else { 0 }
     }
 
     /// The first event of an aggregate that has nothing in flight.
@@ -176,6 +200,7 @@ impl Aggregates {
     pub(super) fn requeue(&mut self, id: AggregateId, event: OutstandingEvent, next: Next) {
         let aggregate = &mut self.entries[id.0];
         let at = aggregate.queue.iter().take_while(|other| other.position < event.position).count();
+        aggregate.last_requeued = aggregate.last_requeued.max(Some(event.position));
         aggregate.queue.insert(at, event);
         if at == 0 {
             aggregate.next = next;
@@ -345,7 +370,6 @@ pub(super) enum Taken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Position;
     use crate::mapping::UnmappableRow;
     use crate::message::reason::Reason;
     use crate::publish::AckTarget;

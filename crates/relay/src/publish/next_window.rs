@@ -6,7 +6,7 @@ use super::Scheduler;
 use super::aggregates::{AggregateId, Next, SendClass, Taken};
 use super::event::{AckTarget, OutstandingEvent};
 use super::exchanges::{ExchangeStatus, Exchanges};
-use super::protocol::{Broker, Window};
+use super::protocol::{Broker, Window, WindowId};
 use super::routes::{RouteStatus, Routes};
 use crate::context::Context;
 use crate::message::Message;
@@ -95,8 +95,15 @@ impl Scheduler {
         now: Duration,
         withhold_open: bool,
     ) -> Option<Window> {
-        let busy = self.windows.busy_lanes();
-        if busy >= cx.settings.lanes || self.windows.is_connection_reserved() || !self.is_broker_ready() {
+        self.paced_until = None;
+        self.lanes.expire(now);
+        if self.windows.is_connection_reserved() || !self.is_broker_ready() {
+            return None;
+        }
+        let (load, ready) = (self.windows.load(), self.aggregates.ready_len());
+        let available_at = self.lanes.available_at(load, ready)?;
+        if ready > 0 && now < available_at {
+            self.paced_until = Some(available_at);
             return None;
         }
         if (self.others_first || !self.aggregates.has(SendClass::AloneOnConnection))
@@ -107,7 +114,7 @@ impl Scheduler {
         }
         // Wait for the other lanes, so that a closed connection identifies this event. Detached windows were
         // written too long ago to be the cause.
-        if busy > 0 || !self.aggregates.has(SendClass::AloneOnConnection) {
+        if load.lanes > 0 || !self.aggregates.has(SendClass::AloneOnConnection) {
             return None;
         }
         self.build(cx, now, SendClass::AloneOnConnection, withhold_open)
@@ -137,7 +144,38 @@ impl Scheduler {
                 return Some(window);
             }
         }
-        None
+        if may_send_new { self.next_successor(cx, now, withhold_open) } else { None }
+    }
+
+    /// Continues an aggregate that is in flight and has at least a window of events queued.
+    fn next_successor(&mut self, cx: &mut Context, now: Duration, withhold_open: bool) -> Option<Window> {
+        let Broker::Ready(limits) = self.broker else { return None };
+        let settings = &cx.settings;
+        // With extra routes, an event returns to the queue after each of its messages.
+        let is_enabled =
+            self.pipelining && settings.events_per_key > 1 && settings.mapping.further.is_empty();
+        if !is_enabled || !self.lanes.has_spare(self.windows.load()) {
+            return None;
+        }
+        let (routes, exchanges, class) = (&self.routes, &self.exchanges, SendClass::New);
+        let (frame_max, is_holding) = (limits.frame_max, self.hold.cause().is_some());
+        let rules = SendRules { cx, routes, exchanges, class, frame_max, now, withhold_open, is_holding };
+        let allowance = self.rate.allowance(now, settings.window_events);
+        let (predecessor, items) = self.windows.open_ended().find_map(|(window, id)| {
+            if self.aggregates.queue_len(id) < settings.window_events {
+                return None;
+            }
+            let count = allowance.min(self.aggregates.successor_room(id, settings.events_per_key));
+            let (mut items, mut bytes) = (Vec::with_capacity(count), 0);
+            let may_send = |event: &OutstandingEvent| {
+                let has_room = bytes < WINDOW_BYTES;
+                bytes += event.bytes;
+                has_room && rules.decide(event) == Decision::Send
+            };
+            self.aggregates.take_from(id, count, may_send, |id, event| items.push(Some((id, event))));
+            (!items.is_empty()).then_some((window, items))
+        })?;
+        Some(self.send(cx, now, items, class, Some(predecessor)))
     }
 
     fn build(
@@ -171,16 +209,28 @@ impl Scheduler {
                 }
             }
         }
-        if items.is_empty() {
-            return None;
-        }
+        (!items.is_empty()).then(|| self.send(cx, now, items, class, None))
+    }
+
+    /// Records that `items` are in flight and returns their window.
+    fn send(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        items: Vec<Option<(AggregateId, OutstandingEvent)>>,
+        class: SendClass,
+        predecessor: Option<WindowId>,
+    ) -> Window {
+        self.lanes.on_sent(now);
         self.rate.spend(items.len());
         if items.iter().flatten().any(|(_, event)| is_in_open_transaction(cx, event)) {
             cx.acks.mark_open_partly_published();
         }
         let mut messages = Vec::with_capacity(items.len());
         messages.extend(items.iter().flatten().filter_map(|(_, event)| event.message().cloned()));
-        Some(Window { id: self.windows.insert(items, class), messages })
+        let bytes: usize = items.iter().flatten().map(|(_, event)| event.bytes).sum();
+        let weight = items.len().max(bytes.saturating_mul(cx.settings.window_events) / WINDOW_BYTES);
+        Window { id: self.windows.insert(items, class, weight, predecessor), messages }
     }
 
     /// Reschedules an aggregate whose head could not join the window.

@@ -72,7 +72,8 @@ pub enum WindowEnd {
         /// The reply text.
         text: String,
     },
-    /// The connection was lost for a reason unrelated to the messages.
+    /// The connection was lost for a reason unrelated to the messages, or the window was not sent because it could
+    /// have overtaken its predecessor.
     Disconnected,
 }
 

@@ -39,8 +39,11 @@ impl Scheduler {
         }
         let was_alone = match result.end {
             WindowEnd::ConnectionClosed { .. } => window.reserves_connection(),
-            _ => window.items.len() == 1,
+            _ => window.is_alone_on_channel(),
         };
+        if result.verdicts.iter().all(|verdict| *verdict == Verdict::Confirmed) {
+            self.lanes.on_confirmed(now.mono, window.weight, result.took);
+        }
         let mut delivery = Vec::with_capacity(result.verdicts.len());
         let first_outcome = cx.telemetry.outcomes.len();
         let mut handler =

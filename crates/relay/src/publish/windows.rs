@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::aggregates::{AggregateId, SendClass};
 use super::event::OutstandingEvent;
+use super::lanes::Load;
 use super::protocol::WindowId;
 
 #[derive(Debug)]
@@ -17,9 +18,20 @@ pub(super) struct InFlightWindow {
     pub(super) class: SendClass,
     /// The window stalled and gave up its lane. The publisher still waits for it on the old channel.
     pub(super) detached: bool,
+    /// See [`Load::weight`].
+    pub(super) weight: usize,
+    /// Set if all events are new and belong to this aggregate, so that the window can have a successor.
+    sole_aggregate: Option<AggregateId>,
+    predecessor: Option<WindowId>,
+    has_successor: bool,
 }
 
 impl InFlightWindow {
+    /// Whether the window's only message had its channel to itself.
+    pub(super) fn is_alone_on_channel(&self) -> bool {
+        self.items.len() == 1 && self.predecessor.is_none() && !self.has_successor
+    }
+
     /// Whether no other window may be published until this one has a result.
     pub(super) fn reserves_connection(&self) -> bool {
         self.class == SendClass::AloneOnConnection && !self.detached
@@ -38,11 +50,38 @@ impl Windows {
         &mut self,
         items: Vec<Option<(AggregateId, OutstandingEvent)>>,
         class: SendClass,
+        weight: usize,
+        predecessor: Option<WindowId>,
     ) -> WindowId {
         self.last_id += 1;
         let id = WindowId(self.last_id);
-        self.in_flight.insert(id, InFlightWindow { items, class, detached: false });
+        let mut aggregates = items.iter().flatten().map(|(id, _)| *id);
+        let sole_aggregate =
+            aggregates.next().filter(|first| class == SendClass::New && aggregates.all(|id| id == *first));
+        if let Some(predecessor) = predecessor.and_then(|id| self.in_flight.get_mut(&id)) {
+            predecessor.has_successor = true;
+        }
+        let window = InFlightWindow {
+            items,
+            class,
+            detached: false,
+            weight,
+            sole_aggregate,
+            predecessor,
+            has_successor: false,
+        };
+        self.in_flight.insert(id, window);
         id
+    }
+
+    pub(super) fn predecessor(&self, id: WindowId) -> Option<WindowId> {
+        self.in_flight.get(&id)?.predecessor
+    }
+
+    /// The windows that can be given a successor, oldest first, and their aggregates.
+    pub(super) fn open_ended(&self) -> impl Iterator<Item = (WindowId, AggregateId)> {
+        let last = self.in_flight.iter().filter(|(_, window)| !window.detached && !window.has_successor);
+        last.filter_map(|(id, window)| Some((*id, window.sole_aggregate?)))
     }
 
     pub(super) fn remove(&mut self, id: WindowId) -> Option<InFlightWindow> {
@@ -70,6 +109,7 @@ impl Windows {
     pub(super) fn discard_session(&mut self) {
         for window in self.in_flight.values_mut() {
             window.items = Vec::new();
+            window.sole_aggregate = None;
         }
     }
 
@@ -78,8 +118,9 @@ impl Windows {
         std::mem::take(&mut self.in_flight).into_values()
     }
 
-    pub(super) fn busy_lanes(&self) -> usize {
-        self.in_flight.values().filter(|window| !window.detached).count()
+    pub(super) fn load(&self) -> Load {
+        let busy = self.in_flight.values().filter(|window| !window.detached);
+        Load { lanes: busy.clone().count(), weight: busy.map(|window| window.weight).sum() }
     }
 
     /// The number of lanes used by classes other than [`SendClass::New`].

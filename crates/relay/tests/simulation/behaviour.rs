@@ -1,5 +1,6 @@
 //! Scripted tests of individual rules.
 
+mod bottleneck;
 mod canary;
 mod cancel_retry;
 mod channel;
@@ -8,6 +9,8 @@ mod env;
 mod extra_routes;
 mod hold;
 mod limits;
+mod network;
 mod order;
+mod pipelining;
 mod quarantine;
 mod routes;

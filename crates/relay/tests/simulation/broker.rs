@@ -10,7 +10,7 @@ use postrider_relay::{
 };
 
 use crate::faults::Faults;
-use crate::settings::COPIES;
+use crate::settings::{COPIES, EXTRA_LANES, LANES};
 use crate::wal::{Event, ROUTES, event, route};
 use crate::workload::aggregate;
 
@@ -77,7 +77,10 @@ impl Broker {
         assert!(matches!(self.state, State::Ready(_)), "published to a broker that is not ready");
         let verdicts = vec![Verdict::Unanswered; window.messages.len()];
         self.flights.push(InFlight { window, verdicts, stalled: false });
-        assert!(self.flights.iter().filter(|flight| !flight.stalled).count() <= 3, "more windows than lanes");
+        assert!(
+            self.flights.iter().filter(|flight| !flight.stalled).count() <= LANES + EXTRA_LANES,
+            "more windows than lanes"
+        );
     }
 
     pub(crate) fn has_windows(&self) -> bool {

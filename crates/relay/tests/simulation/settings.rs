@@ -7,11 +7,14 @@ use postrider_relay::{Backoff, ExtraRoute, MappingSettings, QuarantineScope, Set
 /// The exchange of the extra route that some runs use.
 pub(crate) const COPIES: &str = "copies";
 
+pub(crate) const LANES: usize = 3;
+pub(crate) const EXTRA_LANES: usize = 1;
+
 pub(crate) fn settings(seed: u64) -> Settings {
     let first = Duration::from_millis(100);
     Settings {
         mapping: MappingSettings::default(),
-        lanes: 3,
+        lanes: LANES,
         window_events: 4,
         events_per_key: 1,
         in_flight_events: 40,

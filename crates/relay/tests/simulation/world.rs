@@ -11,7 +11,7 @@ use crate::broker::{Broker, Outcome};
 use crate::faults::Faults;
 use crate::oracle::Oracle;
 use crate::quarantine::{Operator, Quarantine};
-use crate::settings::seeded;
+use crate::settings::{EXTRA_LANES, seeded};
 use crate::table::Row;
 use crate::wal::{Wal, Walsender};
 use crate::watcher::Watcher;
@@ -373,5 +373,6 @@ impl World {
 fn watched(settings: Settings) -> Relay {
     let mut relay = Relay::new(settings);
     relay.report_outcomes(true);
+    relay.set_extra_lanes(EXTRA_LANES);
     relay
 }

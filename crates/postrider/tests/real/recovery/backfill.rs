@@ -87,7 +87,9 @@ async fn existing_rows_are_delivered_first_and_once() -> Result<()> {
 async fn interrupted_backfill_must_finish_before_the_relay_runs() -> Result<()> {
     let env = with_existing_rows("existing killed", 12_000).await?;
     let consumer = Consumer::start(&env.queue).await?;
-    let mut backfill = env.admin.start(&["init", "--existing", "publish"])?;
+    // Without extra lanes, the bound on duplicates does not depend on the speed of the machine.
+    let program = env.admin.clone().set("rabbitmq.extra_lanes", "0");
+    let mut backfill = program.start(&["init", "--existing", "publish"])?;
     consumer.wait_distinct(4000, LIMIT).await.with_context(|| backfill.log_text())?;
     backfill.kill().await?;
     env.grant().await?;

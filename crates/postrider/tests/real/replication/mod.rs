@@ -1,5 +1,6 @@
 //! Slots, publications, schema changes and the contents of the replication stream.
 
+mod distant_broker;
 mod encodings;
 mod partitions;
 mod publication_changes;

@@ -1,8 +1,7 @@
-//! Checks that every window gets exactly one final result for any sequence of server frames.
+//! Checks extra lanes, successors, and that every window gets one final result for any server frames.
 
 use std::collections::HashMap;
 
-use postrider_relay::WindowId;
 use proptest::prelude::*;
 
 use super::*;
@@ -12,7 +11,8 @@ const LANES: usize = 2;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Publish(u32),
+    /// Publishes this many messages, optionally as the successor of the previous window.
+    Publish(u32, bool),
     Receive(u16, Reply),
     Sleep(u64),
 }
@@ -40,7 +40,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(Reply::CloseOk),
     ];
     let step = prop_oneof![
-        3 => (1..4u32).prop_map(Step::Publish),
+        3 => (1..4u32, any::<bool>()).prop_map(|(messages, follows)| Step::Publish(messages, follows)),
         9 => (0..6u16, reply).prop_map(|(channel, reply)| Step::Receive(channel, reply)),
         2 => (0..2000u64).prop_map(Step::Sleep),
     ];
@@ -57,6 +57,103 @@ fn there_are_no_more_lanes_than_channels() {
     assert!(lanes.are_open(), "three channels are enough");
 }
 
+/// Two open lanes, of which channel 2 is used first.
+struct Fixture(Channels, Frames);
+
+impl Fixture {
+    fn new(channel_max: u16, extra: usize) -> Self {
+        let lanes = Channels::new(LANES, channel_max, 4096, Duration::from_secs(5)).with_extra_lanes(extra);
+        let mut fixture = Self(lanes, Frames::default());
+        fixture.tick(0);
+        fixture.receive(1, ServerFrame::ConfirmSelectOk);
+        fixture.receive(2, ServerFrame::ConfirmSelectOk);
+        fixture
+    }
+
+    /// Windows 1 and 2 are in flight on channel 2.
+    fn with_successor() -> Self {
+        let mut fixture = Self::new(100, 0);
+        fixture.publish(1, None);
+        fixture.publish(2, Some(1));
+        fixture
+    }
+
+    fn publish(&mut self, id: u64, predecessor: Option<u64>) {
+        self.0.publish(window(id, id, 2), predecessor.map(WindowId));
+        self.0.write(Duration::ZERO, &mut self.1);
+    }
+
+    fn receive(&mut self, channel: u16, frame: ServerFrame<'_>) {
+        self.0.on_frame(Duration::ZERO, channel, frame, &mut self.1);
+        self.0.write(Duration::ZERO, &mut self.1);
+    }
+
+    fn tick(&mut self, seconds: u64) {
+        assert_eq!(self.0.check_timeouts(Duration::from_secs(seconds), &mut self.1), None);
+    }
+
+    fn verdicts(&mut self) -> Vec<(u64, Vec<Verdict>)> {
+        self.0.answers.drain(..).map(|result| (result.window.0, result.verdicts)).collect()
+    }
+}
+
+#[test]
+fn extra_lanes_open_on_demand_within_both_limits() {
+    for (channel_max, extra, expected) in [(100, 0, 2), (100, 2, 4), (100, 24, 6), (9, 24, 3), (2, 24, 2)] {
+        let mut fixture = Fixture::new(channel_max, extra);
+        (1..=6).for_each(|id| fixture.publish(id, None));
+        (3..=6).for_each(|channel| fixture.receive(channel, ServerFrame::ConfirmSelectOk));
+        assert_eq!((fixture.0.by_number.len(), fixture.0.waiting.len()), (expected, 6 - expected));
+    }
+}
+
+#[test]
+fn confirms_and_returns_find_their_window_on_a_shared_channel() {
+    use Verdict::{Confirmed, Nacked, Returned};
+    let mut fixture = Fixture::with_successor();
+    fixture.receive(2, ServerFrame::Returned { code: 312 });
+    fixture.receive(2, ServerFrame::Properties { position: Some(b"0/2/0") });
+    fixture.receive(2, ServerFrame::Ack { tag: 3, multiple: true });
+    assert_eq!(fixture.verdicts(), [(1, vec![Confirmed; 2])]);
+    fixture.receive(2, ServerFrame::Nack { tag: 4, multiple: false });
+    assert_eq!(fixture.verdicts(), [(2, vec![Returned { code: 312 }, Nacked])]);
+    // The predecessor has finished and its channel is taken, so the successor uses the other one.
+    fixture.publish(3, None);
+    fixture.publish(4, Some(2));
+    fixture.receive(1, ServerFrame::Ack { tag: 2, multiple: true });
+    assert_eq!(fixture.verdicts(), [(4, vec![Confirmed; 2])]);
+}
+
+#[test]
+fn an_unidentified_return_leaves_all_windows_of_the_channel_undelivered() {
+    let mut fixture = Fixture::with_successor();
+    fixture.receive(2, ServerFrame::Returned { code: 312 });
+    fixture.receive(2, ServerFrame::Properties { position: None });
+    fixture.receive(2, ServerFrame::Ack { tag: 4, multiple: true });
+    assert_eq!(fixture.verdicts(), [1, 2].map(|id| (id, vec![Verdict::Unanswered; 2])));
+}
+
+#[test]
+fn successors_are_not_sent_after_their_channel_has_failed() {
+    let closed = WindowEnd::ChannelClosed { code: 406, text: String::new() };
+    for end in [WindowEnd::Stalled, WindowEnd::Overdue, closed] {
+        let mut fixture = Fixture::with_successor();
+        match end.clone() {
+            WindowEnd::ChannelClosed { code, text } => {
+                fixture.receive(2, ServerFrame::ChannelClosed { code, text });
+            }
+            WindowEnd::Stalled => fixture.tick(1),
+            _ => fixture.tick(6),
+        }
+        fixture.1.bytes.clear();
+        fixture.publish(3, Some(2));
+        fixture.publish(4, Some(3));
+        assert!(fixture.1.bytes.is_empty(), "{end:?}");
+        let ends: Vec<_> = fixture.0.answers.drain(..).map(|result| result.end).collect();
+        assert_eq!(ends, [end.clone(), end, WindowEnd::Disconnected, WindowEnd::Disconnected]);
+    }
+}
+
 proptest! {
     #[test]
     fn every_window_has_one_final_result(steps in steps()) {
@@ -71,8 +168,9 @@ proptest! {
         };
         for step in steps {
             match step {
-                Step::Publish(messages) => {
-                    lanes.publish(window(published, published + 1, messages));
+                Step::Publish(messages, follows) => {
+                    let predecessor = u64::checked_sub(published, 1).filter(|_| follows).map(WindowId);
+                    lanes.publish(window(published, published + 1, messages), predecessor);
                     published += 1;
                 }
                 Step::Sleep(ms) => now += Duration::from_millis(ms),
@@ -102,7 +200,8 @@ proptest! {
             lanes.write(now, &mut out);
             out.bytes.clear();
             prop_assert!(lanes.by_number.len() <= 5);
-            let detached = lanes.by_number.values_mut().filter_map(Channel::batch).filter(|batch| batch.detached);
+            let in_flight = lanes.by_number.values_mut().filter_map(Channel::pipeline);
+            let detached = in_flight.filter(|pipeline| pipeline.detached);
             prop_assert!(detached.count() <= LANES);
             collect(&mut lanes);
         }
