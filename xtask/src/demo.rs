@@ -10,13 +10,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::Sql;
 use testenv::consumer::Consumer;
 use testenv::oracle::{Slot, Truth, Verdict, judge};
 use testenv::relay::{Program, Relay};
 use testenv::writer::{Load, Writer};
+use testenv::{Source, Sql};
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_postgres::Row;
 
+use crate::digits::thousands;
 pub(crate) use fixture::Fixture;
 use fixture::SLOT;
 use progress::{Latencies, Screen};
@@ -38,6 +40,9 @@ pub(crate) struct Arguments {
     /// Transactions per second
     #[arg(long, default_value_t = 300, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
+    /// Where the relay reads events from: `wal`, or `polling` on a server without logical replication
+    #[arg(long, default_value_t)]
+    source: Source,
     /// Install missing packages without asking
     #[arg(long)]
     yes: bool,
@@ -46,7 +51,7 @@ pub(crate) struct Arguments {
 pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
     let servers = crate::install::servers(arguments.yes)?;
     let binary = crate::workspace::build_relay(root)?;
-    let fixture = Fixture::new(root, &binary, servers).await?;
+    let fixture = Fixture::new(root, &binary, servers, arguments.source).await?;
     let sql = fixture.admin().await?;
     let consumer = Consumer::start(&fixture.queue).await?;
     let mut relay = start(&fixture.program).await?;
@@ -120,8 +125,8 @@ impl Demo<'_> {
         while Instant::now() < end {
             tick.tick().await;
             self.count();
-            let lag_bytes = self.lag_bytes().await?;
-            self.screen.progress(self.begun.elapsed(), &mut self.latencies, lag_bytes);
+            let lag = self.lag().await?;
+            self.screen.progress(self.begun.elapsed(), &mut self.latencies, &lag);
         }
         Ok(())
     }
@@ -148,11 +153,17 @@ impl Demo<'_> {
         self.fixture.queue.mark(slot.confirmed_flush_lsn).await
     }
 
-    /// The amount of WAL that the slot has not acknowledged.
-    async fn lag_bytes(&self) -> Result<i64> {
-        let query = "select pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint
+    /// Describes how much the relay has not acknowledged.
+    async fn lag(&self) -> Result<String> {
+        let number = |row: Row| thousands(usize::try_from(row.get::<_, i64>(0)).unwrap_or(0));
+        if self.fixture.source == Source::Polling {
+            let row = self.sql.query_one("select count(*) from postrider.captured", &[]).await;
+            return Ok(format!("pending {:>6}", number(row.context("count the pending events")?)));
+        }
+        let query = "select pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint / 1024
                        from pg_replication_slots where slot_name = $1";
-        Ok(self.sql.query_one(query, &[&SLOT]).await.context("read the slot's lag")?.get(0))
+        let row = self.sql.query_one(query, &[&SLOT]).await.context("read the slot's lag")?;
+        Ok(format!("slot lag {:>6} kB", number(row)))
     }
 }
 

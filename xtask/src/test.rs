@@ -4,6 +4,7 @@ mod binaries;
 mod checks;
 mod libtest;
 mod plan;
+mod polling;
 mod report;
 
 use std::collections::VecDeque;
@@ -16,7 +17,7 @@ use anyhow::{Result, ensure};
 use testenv::compose::Compose;
 use testenv::install::Servers;
 use testenv::process::{Account, WorkDir};
-use testenv::{Versions, pair};
+use testenv::{Source, Versions, pair};
 use tokio::runtime::Handle;
 
 use crate::{install, workspace};
@@ -36,6 +37,9 @@ pub(crate) struct Arguments {
     /// Run both tiers
     #[arg(long)]
     all: bool,
+    /// With `polling`, run only the tests that both sources share, and run them with polling
+    #[arg(long, default_value_t)]
+    source: Source,
     /// Print the names of the selected tests without running them
     #[arg(long)]
     list: bool,
@@ -43,7 +47,7 @@ pub(crate) struct Arguments {
     #[arg(long)]
     yes: bool,
     /// Run `cargo test` with these arguments, ignoring tiers
-    #[arg(last = true, conflicts_with_all = ["filters", "extended", "all", "list"])]
+    #[arg(last = true, conflicts_with_all = ["filters", "extended", "all", "list", "source"])]
     cargo: Vec<OsString>,
 }
 
@@ -63,10 +67,12 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
         first_tier: arguments.all || !arguments.extended,
         second_tier: arguments.all || arguments.extended,
         repeat_versioned: Versions::selected()? == Versions::default(),
+        source: arguments.source,
         filters: arguments.filters,
     };
-    let checks =
-        Check::ALL.into_iter().filter(|check| selection.second_tier && selection.matches(check.name()));
+    let checks = Check::ALL.into_iter().filter(|check| {
+        selection.second_tier && selection.source == Source::Wal && selection.matches(check.name())
+    });
     let checks: Vec<_> = checks.collect();
     if arguments.list {
         for job in plan::jobs(&binaries::build(root)?, &selection) {
@@ -100,6 +106,9 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
     }
 
     let binaries = binaries::build(root)?;
+    if let Err(error) = polling::check_lists(&binaries) {
+        report.fail("polling test lists", &error.to_string());
+    }
     let jobs = plan::jobs(&binaries, &selection);
     ensure!(
         !jobs.is_empty() || !checks.is_empty(),

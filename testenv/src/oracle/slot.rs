@@ -21,7 +21,7 @@ pub struct Slot {
     pub confirmed_flush_lsn: PgLsn,
     /// The oldest WAL it still needs.
     pub restart_lsn: Option<PgLsn>,
-    /// The walsender that reads it. With polling, a hash of the holder of an unexpired lease.
+    /// The walsender that reads it. With polling, a hash of the lease holder while it may be running.
     pub active_pid: Option<i32>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: Option<String>,
@@ -32,7 +32,8 @@ impl Slot {
     pub async fn read(sql: &Client, name: &str) -> Result<Option<Self>> {
         let query = if polled_slots(sql).await?.iter().any(|slot| slot == name) {
             "select '0/0'::pg_lsn + confirmed, null::pg_lsn,
-                    case when lease_until > clock_timestamp() then hashtext(holder::text) end, null::text
+                    case when lease_until > clock_timestamp() and (holder_pid is null
+                        or holder_pid in (select pid from pg_stat_activity)) then hashtext(holder) end, null::text
                from postrider.poller where slot = $1"
         } else {
             "select confirmed_flush_lsn, restart_lsn, active_pid, wal_status

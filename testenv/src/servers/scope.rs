@@ -42,6 +42,12 @@ impl Scope {
         &self.name
     }
 
+    /// The same names on another PostgreSQL server, such as a promoted standby.
+    #[must_use]
+    pub fn on_postgres_port(&self, postgres_port: u16) -> Self {
+        Self { addresses: Addresses { postgres_port, ..self.addresses.clone() }, ..self.clone() }
+    }
+
     /// The unique name with a suffix.
     pub fn named(&self, suffix: &str) -> String {
         format!("{}_{suffix}", self.name)

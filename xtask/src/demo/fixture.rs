@@ -8,7 +8,7 @@ use testenv::consumer::{Queue, QueueKind};
 use testenv::install::Servers;
 use testenv::relay::Program;
 use testenv::writer::create_shop;
-use testenv::{Addresses, Pair, PostgresOptions, RabbitMqOptions, Sql};
+use testenv::{Addresses, Pair, PostgresOptions, RabbitMqOptions, Source, Sql};
 
 /// The demo uses the relay's default slot and exchange names.
 pub(super) const SLOT: &str = "postrider";
@@ -29,6 +29,7 @@ pub(crate) struct Fixture {
     pub(crate) program: Program,
     pub(crate) queue: Queue,
     pub(crate) shop_url: String,
+    pub(super) source: Source,
     admin_url: String,
     _servers: Running,
 }
@@ -40,11 +41,12 @@ enum Running {
 
 impl Fixture {
     /// Starts the servers, runs `postrider init`, and creates the roles and a queue.
-    pub(crate) async fn new(root: &Path, binary: &Path, servers: Servers) -> Result<Self> {
+    pub(crate) async fn new(root: &Path, binary: &Path, servers: Servers, source: Source) -> Result<Self> {
         eprintln!("servers: starting a private Postgres and a private RabbitMQ");
         let (servers, addresses) = match servers {
             Servers::Installed => {
-                let pair = Pair::start(PostgresOptions::default(), RabbitMqOptions::default()).await?;
+                let pair =
+                    Pair::start(PostgresOptions::for_source(source), RabbitMqOptions::default()).await?;
                 let addresses = pair.addresses();
                 (Running::Installed { _pair: Box::new(pair) }, addresses)
             }
@@ -66,6 +68,7 @@ impl Fixture {
                 .set("rabbitmq.url", &amqp_url),
             queue,
             shop_url: url(&addresses, "shop", "shop"),
+            source,
             admin_url: addresses.admin_url(DATABASE),
             _servers: servers,
         };
@@ -74,7 +77,12 @@ impl Fixture {
     }
 
     async fn create_schema(&self, root: &Path) -> Result<()> {
-        let init = self.program.clone().set("postgres.url", &self.admin_url).expect(&["init"]).await?;
+        let init = self
+            .program
+            .clone()
+            .set("postgres.url", &self.admin_url)
+            .expect(self.source.init_arguments())
+            .await?;
         for line in init.lines() {
             eprintln!("postrider init: {line}");
         }

@@ -81,7 +81,7 @@ impl Screen {
     }
 
     /// Displays the current figures.
-    pub(super) fn progress(&mut self, elapsed: Duration, latencies: &mut Latencies, lag_bytes: i64) {
+    pub(super) fn progress(&mut self, elapsed: Duration, latencies: &mut Latencies, lag: &str) {
         if !self.redraws && self.last_line.is_some_and(|last| last.elapsed() < LINE_EVERY) {
             return;
         }
@@ -89,12 +89,11 @@ impl Screen {
         let mut recent = latencies.recent();
         let window = usize::try_from(WINDOW.min(elapsed).as_millis()).unwrap_or(usize::MAX).max(1);
         let line = format!(
-            "{:5.1} s  committed {:>7}  arriving {:>6}/s  in flight {:>5}  slot lag {:>6} kB  p50 {}  p99 {}",
+            "{:5.1} s  committed {:>7}  arriving {:>6}/s  in flight {:>5}  {lag}  p50 {}  p99 {}",
             elapsed.as_secs_f64(),
             thousands(latencies.committed),
             thousands(recent.len() * 1000 / window),
             thousands(latencies.in_flight()),
-            thousands(usize::try_from(lag_bytes / 1024).unwrap_or(0)),
             milliseconds(percentile(&mut recent, 50)),
             milliseconds(percentile(&mut recent, 99)),
         );

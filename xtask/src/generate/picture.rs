@@ -24,7 +24,8 @@ const TROUBLE: &str = "
 /// Runs the relay under load and saves the screenshot.
 pub(crate) async fn take(root: &Path, yes: bool) -> Result<()> {
     let servers = crate::install::servers_and_languages(yes)?;
-    let fixture = Fixture::new(root, &crate::workspace::build_relay(root)?, servers).await?;
+    let fixture =
+        Fixture::new(root, &crate::workspace::build_relay(root)?, servers, testenv::Source::Wal).await?;
     let _consumer = Consumer::start(&fixture.queue).await?;
     let relay = start(&fixture.program.clone().set("retry.attempts", "2")).await?;
     let load = Load { transactions_per_second: Some(300.0), ..Load::default() };

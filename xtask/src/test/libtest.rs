@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 use testenv::install::{FIRST_TIER, versions};
-use testenv::{Versions, pair};
+use testenv::{Source, Versions, pair};
 
 use super::plan::{Group, Job};
 use super::report::Report;
@@ -29,6 +29,8 @@ pub(super) fn run_job(job: &Job<'_>, shared_pair: Option<&Path>, report: &Report
     command.env("RUSTC_BOOTSTRAP", "1").args(["-Zunstable-options", "--format=json", "--report-time"]);
     command.arg(format!("--test-threads={THREADS}")).arg("--exact").args(&job.tests);
     command.envs(shared_pair.map(|path| (pair::SHARED, path)));
+    let source = if job.group == Group::Polling { Source::Polling } else { Source::Wal };
+    command.env(Source::VARIABLE, source.to_string());
     if job.group == Group::CurrentServers {
         command.env(versions::VARIABLE, "current").env_remove(pair::SHARED);
     } else if job.group == Group::FirstTier && Versions::selected().ok() == Some(Versions::default()) {

@@ -5,11 +5,16 @@
 //! | `extended` | Runs in the second tier, as does the binary `clients` |
 //! | `versioned` | Runs again in the second tier, on the current server versions |
 //! | `faults` | Breaks private servers, so it runs in a separate process |
+//!
+//! [`super::polling`] lists the tests that also run with the polling source.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use testenv::Source;
+
 use super::binaries::TestBinary;
+use super::polling;
 
 /// The tests that the command line asks for.
 pub(super) struct Selection {
@@ -17,6 +22,7 @@ pub(super) struct Selection {
     pub(super) second_tier: bool,
     /// False when the user chose the server versions, which then apply to the whole run.
     pub(super) repeat_versioned: bool,
+    pub(super) source: Source,
     pub(super) filters: Vec<String>,
 }
 
@@ -33,6 +39,8 @@ pub(super) enum Group {
     SecondTier,
     /// The second tier's repetition of version-sensitive tests.
     CurrentServers,
+    /// Tests that both sources share, run with polling.
+    Polling,
 }
 
 /// Tests of one binary that run in one process, where they can share servers.
@@ -46,7 +54,11 @@ pub(super) struct Job<'a> {
 impl Job<'_> {
     /// The name under which a test is listed, filtered and reported.
     pub(super) fn label(&self, test: &str) -> String {
-        let suffix = if self.group == Group::CurrentServers { " [current servers]" } else { "" };
+        let suffix = match self.group {
+            Group::CurrentServers => " [current servers]",
+            Group::Polling => " [polling]",
+            Group::FirstTier | Group::SecondTier => "",
+        };
         format!("{}/{} {test}{suffix}", self.binary.package, self.binary.target)
     }
 
@@ -70,13 +82,21 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection) -> Vec
                 |name: &str| binary.target == name || test.rsplit("::").skip(1).any(|module| module == name);
             let extended = is_in("extended") || binary.target == "clients";
             let faults = is_in("faults");
+            let wal = selection.source == Source::Wal;
+            let in_tier = if extended { selection.second_tier } else { selection.first_tier };
+            let polled = if wal {
+                selection.second_tier && polling::is_in_second_tier(binary, test)
+            } else {
+                in_tier && polling::is_shared(binary, test)
+            };
             for (group, selected) in [
-                (Group::FirstTier, selection.first_tier && !extended),
-                (Group::SecondTier, selection.second_tier && extended),
+                (Group::FirstTier, wal && in_tier && !extended),
+                (Group::SecondTier, wal && in_tier && extended),
                 (
                     Group::CurrentServers,
-                    selection.second_tier && selection.repeat_versioned && is_in("versioned"),
+                    wal && selection.second_tier && selection.repeat_versioned && is_in("versioned"),
                 ),
+                (Group::Polling, polled),
             ] {
                 let job = Job { binary, group, faults, tests: Vec::new() };
                 if selected && selection.matches(&job.label(test)) {
@@ -108,7 +128,8 @@ mod tests {
             binary("clients", &["f"]),
         ];
         let filters = filters.iter().map(ToString::to_string).collect();
-        let selection = Selection { first_tier, second_tier, repeat_versioned: true, filters };
+        let selection =
+            Selection { first_tier, second_tier, repeat_versioned: true, source: Source::Wal, filters };
         let labels =
             |job: &Job<'_>| job.tests.iter().map(|test| job.label(test)).collect::<Vec<_>>().join(", ");
         jobs(&binaries, &selection).iter().map(labels).collect()
@@ -127,6 +148,30 @@ mod tests {
         let expected =
             ["p/real m::extended::b", "p/real versioned::c [current servers]", "p/extended e", "p/clients f"];
         assert_eq!(plan(false, true, &[]), expected);
+    }
+
+    #[test]
+    fn polling_runs_the_shared_tests_and_the_second_tier_repeats_some() {
+        let tests = ["relay::standby::a", "rabbitmq::b", "postgres::idle_slot::c"];
+        let binaries = [TestBinary {
+            package: "postrider".to_owned(),
+            target: "faults".to_owned(),
+            tests: tests.map(str::to_owned).into(),
+            ..TestBinary::default()
+        }];
+        for (source, first_tier, count) in [(Source::Polling, true, 2), (Source::Wal, false, 1)] {
+            let selection = Selection {
+                first_tier,
+                second_tier: true,
+                repeat_versioned: true,
+                source,
+                filters: Vec::new(),
+            };
+            let planned: Vec<_> =
+                jobs(&binaries, &selection).into_iter().map(|job| (job.group, job.tests)).collect();
+            assert_eq!(planned, [(Group::Polling, tests[..count].to_vec())]);
+        }
+        assert!(polling::check_lists(&binaries).is_err());
     }
 
     #[test]

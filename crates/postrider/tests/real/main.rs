@@ -16,6 +16,7 @@ mod inbox;
 mod messages;
 mod monitoring;
 mod packaging;
+mod polling;
 mod quarantine;
 mod recovery;
 mod replication;

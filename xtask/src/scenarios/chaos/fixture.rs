@@ -94,8 +94,6 @@ impl Fixture {
 
     /// Starts a standby, kills the active relay and waits for the takeover.
     pub(super) async fn fail_over(&mut self) -> Result<()> {
-        // The lease of an earlier relay may still be running.
-        self.relay().wait_ready(LIMIT).await?;
         let first = self.wait_reader("read by the first relay", |_| true).await?;
         self.start()?;
         self.relay().wait_reason("standby", LIMIT).await?;

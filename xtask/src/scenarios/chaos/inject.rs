@@ -201,8 +201,6 @@ async fn break_relay(fixture: &mut Fixture, kind: Kind) -> Result<()> {
         }
         _ => {
             fixture.mark().await?;
-            // A relay on hold becomes ready only after a successful retry.
-            quarantine::retry(&fixture.env).await?;
             fixture.fail_over().await
         }
     }

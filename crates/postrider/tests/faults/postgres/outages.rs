@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use testenv::{Direction, Frame, Stop, eventually};
+use testenv::{Direction, Source, Stop, eventually};
 use tokio::time::sleep;
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario, survives};
@@ -62,11 +62,8 @@ async fn waits_while_the_connection_limit_is_reached() -> Result<()> {
 
 #[tokio::test]
 async fn survives_a_cut_inside_a_frame() -> Result<()> {
-    type Wanted = fn(&Frame) -> bool;
-    let cuts: [Wanted; 3] =
-        [|frame| frame.is_wal(b'I'), |frame| frame.is_wal(b'C'), |frame| frame.is_wal(b'B')];
     survives("Postgres' link cut inside a frame", Options::postgres_link(), async |scenario| {
-        for wanted in cuts {
+        for wanted in Source::selected().event_frames() {
             let cut = scenario.postgres_link().cut_inside_frame(Direction::ToClient, wanted);
             println!("{}", cut.fired(LIMIT).await?);
             scenario.wait_published(100).await?;
@@ -104,7 +101,7 @@ async fn short_stall_causes_no_duplicates() -> Result<()> {
 
 /// Sets `wal_sender_timeout` to four seconds. The relay derives its own timeout from that setting.
 fn short_sender_timeout() -> Options {
-    Options { session: vec!["wal_sender_timeout=4s"], ..Options::postgres_link() }
+    Options { session: vec!["wal_sender_timeout=4s"], ..Options::postgres_link() }.short_lease()
 }
 
 #[tokio::test]

@@ -34,7 +34,7 @@ async fn expect_slot_before(
             break;
         }
         ensure!(
-            before.end_lsn <= position && position < commit.commit_lsn,
+            before.end_lsn <= position && position <= commit.commit_lsn,
             "expected the slot between {} and {}, found {position}",
             before.end_lsn,
             commit.commit_lsn

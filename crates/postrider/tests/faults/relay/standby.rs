@@ -33,7 +33,7 @@ async fn a_standby_takes_over() -> Result<()> {
 
 #[tokio::test]
 async fn frozen_relay_becomes_standby_when_it_resumes() -> Result<()> {
-    let options = Options { session: vec!["wal_sender_timeout=4s"], ..Options::default() };
+    let options = Options { session: vec!["wal_sender_timeout=4s"], ..Options::default() }.short_lease();
     survives("frozen relay", options, async |scenario| {
         start_standby(scenario).await?;
         let [frozen, standby] = &mut scenario.relays[..] else { unreachable!("there are two") };
@@ -50,7 +50,7 @@ async fn frozen_relay_becomes_standby_when_it_resumes() -> Result<()> {
 #[tokio::test]
 async fn relay_frozen_in_a_quarantine_transaction_does_not_block_failover() -> Result<()> {
     let options = Options { session: vec!["wal_sender_timeout=4s"], keys: "order.#", ..Options::default() };
-    let options = options.set("retry.attempts", "1");
+    let options = options.short_lease().set("retry.attempts", "1");
     run_scenario("frozen while storing", options, async |scenario| {
         scenario.start_under_load().await?;
         start_standby(scenario).await?;

@@ -57,6 +57,11 @@ impl Options {
         Self { broker_link: true, ..Self::default() }
     }
 
+    /// Shortens the wait for a polling relay that is frozen or cut off.
+    pub(crate) fn short_lease(self) -> Self {
+        self.set("polling.lease_ms", "4000")
+    }
+
     /// Sets a configuration key of the relay.
     pub(crate) fn set(mut self, key: &'static str, value: &'static str) -> Self {
         self.configuration.push((key, value));

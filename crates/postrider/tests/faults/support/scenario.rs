@@ -8,7 +8,6 @@ use testenv::oracle::{Fault, Slot, Verdict, judge};
 use testenv::relay::{Program, Relay};
 use testenv::writer::{Load, Writer};
 use testenv::{Link, Protocol, RabbitMq, TestEnv, eventually};
-use tokio_postgres::types::PgLsn;
 
 use super::options::Options;
 use super::servers::Servers;
@@ -271,12 +270,10 @@ impl Scenario {
         Ok(())
     }
 
-    /// Waits until the slot has reached the current end of the WAL.
+    /// Waits until everything committed so far is acknowledged.
     pub(crate) async fn wait_acknowledged(&mut self) -> Result<()> {
         let sql = self.env.sql().await?;
-        let end: PgLsn = sql.query_one("select pg_current_wal_flush_lsn()", &[]).await?.get(0);
-        let reached = |slot: &Slot| slot.confirmed_flush_lsn >= end;
-        let waited = Slot::wait(&sql, self.env.name(), &format!("at {end}"), LIMIT, reached).await;
+        let waited = Slot::wait_caught_up(&sql, self.env.name(), LIMIT).await;
         let position = self.env.slot().await?.confirmed_flush_lsn;
         waited.map(drop).with_context(|| format!("the slot is at {position}"))
     }

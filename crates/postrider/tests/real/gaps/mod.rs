@@ -32,7 +32,7 @@ const HIDE_ONE: &str =
 
 impl TestEnv {
     /// The distinct causes of the gaps that `status` reports.
-    async fn gap_causes(&self) -> Result<String> {
+    pub(crate) async fn gap_causes(&self) -> Result<String> {
         let status: Value = serde_json::from_str(&expect(&self.program, "status --json", 0).await?.0)?;
         let gaps = status["gaps"].as_array().context("read the gaps")?;
         let mut causes: Vec<&str> = gaps.iter().filter_map(|gap| gap["cause"].as_str()).collect();
@@ -54,7 +54,7 @@ impl TestEnv {
     }
 
     /// Checks that there is a gap, that `prune` keeps the rows of `table`, and that `recover` sends them.
-    async fn expect_repairable_gap(&self, cause: &str, table: &str) -> Result<()> {
+    pub(crate) async fn expect_repairable_gap(&self, cause: &str, table: &str) -> Result<()> {
         let ids = self.ids_in(table).await?;
         ensure!(!ids.is_empty(), "insert a row into {table}");
         self.catch_up_and_prune().await?;
@@ -67,7 +67,7 @@ impl TestEnv {
     }
 
     /// Prunes until exactly these rows remain. Open transactions of other tests can delay that.
-    async fn prune_until(&self, table: &str, ids: &[String]) -> Result<()> {
+    pub(crate) async fn prune_until(&self, table: &str, ids: &[String]) -> Result<()> {
         testenv::eventually("prune to delete the delivered rows", testenv::LIMIT, async || {
             expect(&self.admin, PRUNE, 0).await?;
             Ok((self.ids_in(table).await? == ids).then_some(()))

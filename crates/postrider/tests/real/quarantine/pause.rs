@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use testenv::consumer::Consumer;
 use testenv::oracle::Slot;
 use testenv::relay::Program;
-use tokio_postgres::types::PgLsn;
 
 use crate::support::{LIMIT, RelayProcess, TestEnv, count_states};
 
@@ -124,7 +123,7 @@ async fn halt_scope_stores_nothing_and_blocks_all_events() -> Result<()> {
     relay.wait_metric("postrider_events_held_total", &[("reason", "unrouted")], 1.0).await?;
     relay.wait_metric("postrider_events_quarantined_total", &[], 0.0).await?;
     let slot = Slot::read(&env.sql, &name).await?.context("the slot")?;
-    let now: PgLsn = env.text("select pg_current_wal_lsn()::text").await?.parse().expect("an LSN");
+    let now = Slot::end(&env.sql, &name).await?;
     assert!(
         before.confirmed_flush_lsn <= slot.confirmed_flush_lsn && slot.confirmed_flush_lsn < now,
         "{slot:?}"

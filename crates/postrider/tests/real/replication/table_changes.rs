@@ -93,9 +93,13 @@ mod versioned {
             writer.wait_events(2, LIMIT).await?;
         }
         for (number, statement) in all.iter().enumerate() {
-            // Then run each change between two events of one transaction.
+            // Then run each change between two events of one transaction. PostgreSQL refuses that while
+            // the deferred trigger of the polling source is pending.
             let [before, after] = [1, 2].map(|seq| event(number, seq));
-            env.execute(&format!("begin; {before}; {statement}; {after}; commit")).await?;
+            env.execute(&format!(
+                "begin; {before}; set constraints all immediate; {statement}; {after}; commit"
+            ))
+            .await?;
             writer.wait_events(2, LIMIT).await?;
         }
         let written = writer.stop().await?;

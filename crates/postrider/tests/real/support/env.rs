@@ -40,7 +40,7 @@ impl TestEnv {
         Self::connect(testenv::TestEnv::new(scope, BINARY).await?).await
     }
 
-    async fn connect(mut base: testenv::TestEnv) -> Result<Self> {
+    pub(crate) async fn connect(mut base: testenv::TestEnv) -> Result<Self> {
         // Many tests wait for the next publication check or status update.
         base.program = base.program.set("postgres.report_every_ms", "100");
         let sql = base.sql().await?;
@@ -154,7 +154,8 @@ impl TestEnv {
     }
 }
 
-async fn with_shared_broker(server: &Postgres) -> Result<Addresses> {
+/// The addresses of a private PostgreSQL server and the shared broker.
+pub(crate) async fn with_shared_broker(server: &Postgres) -> Result<Addresses> {
     let shared = Scope::shared("broker").await?;
     Ok(Addresses { postgres_port: server.port(), ..shared.addresses().clone() })
 }

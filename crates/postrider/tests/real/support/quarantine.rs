@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 use testenv::eventually;
 use testenv::oracle::Slot;
-use tokio_postgres::types::PgLsn;
 
 use super::env::TestEnv;
 use super::process::{LIMIT, expect};
@@ -47,12 +46,9 @@ impl TestEnv {
         expect(&self.admin, &format!("quarantine retry {args}"), 0).await.map(drop)
     }
 
-    /// Waits until the slot reaches the current end of the WAL, so that every event is delivered or
-    /// quarantined.
+    /// Waits until every event committed so far is delivered or quarantined, and acknowledged.
     pub(crate) async fn wait_acknowledged(&self) -> Result<Slot> {
-        let now: PgLsn = self.text("select pg_current_wal_lsn()::text").await?.parse().expect("an LSN");
-        let passed = |slot: &Slot| slot.confirmed_flush_lsn >= now;
-        Slot::wait(&self.sql, self.name(), &format!("at {now}"), LIMIT, passed).await
+        Slot::wait_caught_up(&self.sql, self.name(), LIMIT).await
     }
 }
 

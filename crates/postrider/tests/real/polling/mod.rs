@@ -1,0 +1,10 @@
+//! Behavior that is specific to the polling source. `cargo xtask test --source polling` runs the tests that
+//! both sources share.
+
+mod commits;
+mod fixture;
+mod messages;
+mod server_moves;
+mod setup;
+mod switching;
+mod triggers;

@@ -1,0 +1,124 @@
+//! The polling state is ordinary table data, so it survives a promotion and a dump without recovery.
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::signal::Signal;
+use testenv::consumer::drain;
+use testenv::{Postgres, Stop, eventually};
+use tokio::process::Command;
+
+use super::fixture::{event, load, stock_server};
+use crate::support::{LIMIT, TestEnv, expect};
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_running_relay_follows_a_promotion() -> Result<()> {
+        let mut primary = stock_server().await?;
+        let mut env = TestEnv::polling_on(&primary, "promotion").await?;
+        let mut standby = primary.base_backup().await?;
+        standby.configure(&[("primary_conninfo", primary.admin_url("postgres"))])?;
+        standby.write("data/standby.signal", "")?;
+        standby.start_again().await?;
+        eventually("the standby to connect", LIMIT, async || {
+            Ok(env.sql.query_opt("select from pg_stat_replication where state = 'streaming'", &[]).await?)
+        })
+        .await?;
+        let hosts = format!(":{},127.0.0.1:{}/", primary.port(), standby.port());
+        env.set("postgres.url", &env.relay_url().replace(&format!(":{}/", primary.port()), &hosts));
+        let relay = env.start_relay().await?;
+        let mut writer = env.write(&load());
+        writer.wait_events(100, LIMIT).await?;
+        env.mark().await?;
+        primary.stop(Stop::Fast).await?;
+        writer.stop().await?;
+
+        env.scope = env.scope.on_postgres_port(standby.port());
+        env.sql = env.scope.connect().await?;
+        env.execute("select pg_promote()").await?;
+        env.write_some().await?;
+        env.wait_acknowledged().await.with_context(|| relay.log_text())?;
+        assert_eq!(env.gap_causes().await?, "");
+        env.verify_polled(relay).await
+    }
+
+    /// The new primary lacks the last commits and assigns their numbers again, while the pooler keeps the relay's
+    /// connections open.
+    #[tokio::test]
+    async fn numbers_reused_after_a_failover_behind_a_pooler_are_read_again() -> Result<()> {
+        let mut server = stock_server().await?;
+        let mut env = TestEnv::polling_on(&server, "hidden failover").await?;
+        let _pooler = env.use_pooler("postrider_relay").await?;
+        let relay = env.start_relay().await?;
+        let stale = server.base_backup().await?;
+        env.write_some().await?;
+        env.wait_acknowledged().await?;
+        assert_eq!(drain(&env.queue).await?.len(), 40);
+
+        relay.signal(Signal::SIGSTOP)?;
+        replace_data(&mut server, &stale).await?;
+        env.sql = env.scope.connect().await?;
+        env.write_some().await?;
+        env.write_some().await?;
+        env.mark().await?;
+        relay.signal(Signal::SIGCONT)?;
+        env.verify_polled(relay).await
+    }
+
+    /// Restarts `server` at its own address with the data of `backup`.
+    async fn replace_data(server: &mut Postgres, backup: &Postgres) -> Result<()> {
+        server.stop(Stop::Immediate).await?;
+        std::fs::copy(
+            server.data_folder().join("postgresql.conf"),
+            backup.data_folder().join("postgresql.conf"),
+        )?;
+        std::fs::remove_dir_all(server.data_folder())?;
+        std::fs::rename(backup.data_folder(), server.data_folder())?;
+        server.start_again().await
+    }
+
+    #[tokio::test]
+    async fn pending_and_quarantined_events_survive_a_restore_into_another_cluster() -> Result<()> {
+        let mut env = TestEnv::polling("dump").await?;
+        env.set("retry.attempts", "1");
+        let mut relay = env.start_relay().await?;
+        let late = env.scope.named("late");
+        env.execute(&event("a", 1, &format!("'{late}'"))).await?;
+        env.write_some().await?;
+        env.wait_acknowledged().await?;
+        relay.expect_drain().await?;
+        env.execute(&event("a", 2, "null")).await?;
+        env.write_some().await?;
+
+        let server = stock_server().await?;
+        server.create_database(env.name()).await?;
+        let copy = env.scope.on_postgres_port(server.port());
+        for (program, scope, arguments) in [
+            ("pg_dump", &env.scope, &["--no-privileges", "--file"][..]),
+            ("psql", &copy, &["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file"]),
+        ] {
+            let mut command = Command::new(server.bin().join(program));
+            command
+                .arg("--dbname")
+                .arg(scope.admin_url())
+                .args(arguments)
+                .arg(server.socket_folder().join("dump.sql"));
+            let done = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await??;
+            ensure!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
+        }
+        env.scope = copy;
+        env.sql = env.scope.connect().await?;
+        env.grant().await?;
+        env.admin = env.admin.clone().set("postgres.url", env.scope.admin_url());
+        env.program = env.program.clone().set("postgres.url", env.relay_url());
+
+        env.write_some().await?;
+        let relay = env.start_relay().await?;
+        env.wait_states(&[("a", "parked"), ("a", "parked")]).await?;
+        env.queue.bind(&late, "#").await?;
+        env.retry("--all").await?;
+        expect(&env.program, "doctor", 0).await?;
+        assert_eq!(env.gap_causes().await?, "");
+        env.verify_polled(relay).await
+    }
+}
