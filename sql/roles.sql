@@ -62,6 +62,8 @@ begin
         grant select, update on postrider.poller to postrider_relay;
         -- Only recover.auto needs INSERT.
         grant select, delete, insert on postrider.captured to postrider_relay;
+        -- polling.sql grants this to PUBLIC, but a restore without privileges loses that.
+        grant select on postrider.captured_seq_seq to postrider_relay;
     end if;
     if to_regproc('postrider.emit') is not null then
         -- Everybody may, unless the database's default privileges say otherwise.

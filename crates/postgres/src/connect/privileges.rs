@@ -69,7 +69,11 @@ pub(crate) fn grants_of(missing: &[&TablePrivilege], role: &str) -> Vec<String> 
 
 /// The statements that grant the additional privileges of a polling relay.
 pub(crate) fn polling_grants(role: &str) -> Vec<String> {
-    vec![grant(&["select", "update"], "poller", role), grant(&["select", "delete"], "captured", role)]
+    vec![
+        grant(&["select", "update"], "poller", role),
+        grant(&["select", "delete"], "captured", role),
+        grant(&["select"], "captured_seq_seq", role),
+    ]
 }
 
 /// The statement that grants USAGE on the schema.

@@ -17,7 +17,8 @@ const BACKLOG_SECONDS: f64 = 60.0;
 const COMMIT_TIME: Duration = Duration::from_secs(1);
 
 const LACKS_PRIVILEGE: &str = "
-select from (values ('poller', 'select'), ('poller', 'update'), ('captured', 'select'), ('captured', 'delete')) n (name, privilege)
+select from (values ('poller', 'select'), ('poller', 'update'), ('captured', 'select'), ('captured', 'delete'),
+    ('captured_seq_seq', 'select')) n (name, privilege)
 where not has_table_privilege('postrider.' || name, privilege)";
 
 /// Lists the relays that have triggers but no record, and those other than $1 that are inactive and have a backlog.
@@ -34,7 +35,9 @@ impl Admin {
         let mut findings = Vec::new();
         if !self.query(WHAT, Operation::Poll, LACKS_PRIVILEGE, &[]).await?.is_empty() {
             let role = quoted(&self.0.server.user);
-            let what = format!("role {role} lacks a privilege on postrider.poller or postrider.captured");
+            let what = format!(
+                "role {role} lacks a privilege on postrider.poller, postrider.captured or its sequence"
+            );
             let why = "the relay keeps its lease and reads its events there";
             let finding = warning(FindingCode::MissingRight, what, why, privileges::polling_grants(&role));
             findings.push(Finding { severity: Severity::Error, ..finding });
