@@ -4,6 +4,7 @@
 mod commits;
 mod fixture;
 mod messages;
+mod migrations;
 mod server_moves;
 mod setup;
 mod switching;

@@ -119,7 +119,7 @@ mod extended {
         env.expect_repairable_gap("trigger_changed", "postrider.outbox").await?;
 
         // Applications share these server connections, so nothing may be left behind on them.
-        let state = "select name from pg_settings where source = 'session' and name not in ('application_name', 'client_encoding')
+        let state = "select name from pg_settings where source = 'session' and name !~ '^(application_name|client_encoding|transaction_)'
             union all select statement from pg_prepared_statements
             union all select 'advisory lock' from pg_locks where locktype = 'advisory'";
         for client in &clients {

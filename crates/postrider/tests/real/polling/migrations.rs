@@ -1,0 +1,45 @@
+//! Table swaps, schema-only copies and the order of recovered events.
+
+use anyhow::Result;
+
+use super::fixture::event;
+use crate::support::{TestEnv, expect};
+
+#[tokio::test]
+async fn recovered_events_are_placed_between_pending_ones() -> Result<()> {
+    let env = TestEnv::polling("recovery order").await?;
+    env.execute(&event("a", 1, "null")).await?;
+    env.execute("delete from postrider.outbox; alter table postrider.outbox disable trigger user").await?;
+    env.execute(&event("a", 2, "null")).await?;
+    expect(&env.admin, "init", 0).await?;
+    env.execute(&event("a", 3, "null")).await?;
+    expect(&env.admin, "recover", 0).await?;
+    env.verify_polled(env.start_relay().await?).await
+}
+
+#[tokio::test]
+async fn a_table_swap_with_its_trigger_opens_no_gap() -> Result<()> {
+    let env = TestEnv::polling("swap").await?;
+    env.execute(&event("a", 1, "null")).await?;
+    env.execute(
+        "alter table postrider.outbox rename to old;
+         create table postrider.outbox (like postrider.old including all);
+         select postrider.start_polling((select slot from postrider.poller), '{postrider.outbox}')",
+    )
+    .await?;
+    env.execute(&event("a", 2, "null")).await?;
+    assert_eq!(env.gap_causes().await?, "");
+    env.verify_polled(env.start_relay().await?).await
+}
+
+#[tokio::test]
+async fn init_adopts_the_triggers_of_a_schema_only_copy() -> Result<()> {
+    let env = TestEnv::polling("schema only").await?;
+    env.execute("truncate postrider.relay, postrider.poller").await?;
+    env.execute(&event("a", 1, "null")).await?;
+    let (findings, _) = expect(&env.admin, "doctor", 1).await?;
+    assert!(findings.contains("stop_polling"), "{findings}");
+    expect(&env.admin, "init", 0).await?;
+    env.execute(&event("a", 2, "null")).await?;
+    env.verify_polled(env.start_relay().await?).await
+}
