@@ -66,11 +66,16 @@ impl FatalProblem {
 impl Admin {
     /// Reads the recorded source. It is the WAL if nothing is recorded.
     pub async fn source(&self, slot: &str) -> Result<Source, Error> {
+        self.source_for(Operation::Relay, slot).await
+    }
+
+    /// Like [`Self::source`]. `operation` decides which grant a privilege error suggests.
+    pub(crate) async fn source_for(&self, operation: Operation, slot: &str) -> Result<Source, Error> {
         if !self.has_polling_schema().await? {
             return Ok(Source::Wal);
         }
         let statement = "select from postrider.relay where slot = $1 and source = 'polling'";
-        let rows = self.query("read the relay's source", Operation::Relay, statement, &[slot]).await?;
+        let rows = self.query("read the relay's source", operation, statement, &[slot]).await?;
         Ok(if rows.is_empty() { Source::Wal } else { Source::Polling })
     }
 
@@ -117,7 +122,7 @@ impl Admin {
 
     /// A position that the relay reaches once it has delivered or quarantined all events committed so far.
     pub async fn source_end(&self, slot: &str) -> Result<Lsn, Error> {
-        self.end_of(self.source(slot).await?, slot).await
+        self.end_of(self.source_for(Operation::Operate, slot).await?, slot).await
     }
 
     /// The current WAL insert position.

@@ -124,7 +124,7 @@ impl Admin {
     /// `postrider.command`. With polling, that table needs its trigger.
     pub async fn check_relay_reads_requests(&self, target: &RelayTarget) -> Result<(), Error> {
         let (slot, publication) = (target.slot(), target.publication());
-        if self.source(slot).await? == Source::Polling
+        if self.source_for(Operation::Operate, slot).await? == Source::Polling
             && let Some(poller) = self.inspect(target).await?.poller()
         {
             return Ok(poller.check_captures_requests()?);
@@ -160,7 +160,7 @@ impl Admin {
         verb: OperatorAction,
         filter: &Filter,
     ) -> Result<SubmittedRequest, Error> {
-        let source = self.source(slot).await?;
+        let source = self.source_for(Operation::Operate, slot).await?;
         let mut condition = Condition::of(slot, filter);
         let states = affected_states(verb);
         condition.in_states(states);
