@@ -18,7 +18,6 @@ const SHARED: &[&str] = &[
     "real recovery::backfill::existing_rows",
     "real recovery::backfill::rows_with_equal",
     "real recovery::own_poller::",
-    "real recovery::prune::rows_of_quarantined",
     "real recovery::prune::scheduled",
     "real recovery::replay",
     "real replication::encodings::any_encoding",

@@ -101,7 +101,12 @@ async fn relay_publishes_nothing_until_it_has_read_the_quarantine() -> Result<()
     let lock = env.scope.connect().await?;
     lock.batch_execute("begin; lock table postrider.quarantine in access exclusive mode").await?;
     let mut relay = RelayProcess::start(&env.program)?;
-    relay.wait_log("slot streams from", LIMIT).await?;
+    let connected = if testenv::Source::selected() == testenv::Source::Wal {
+        "slot streams from"
+    } else {
+        "has the lease"
+    };
+    relay.wait_log(connected, LIMIT).await?;
     relay.wait_log("connected to RabbitMQ, publishing", LIMIT).await?;
     let id = env.write_event().await?;
     relay.wait_reason("postgres", LIMIT).await?;

@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut};
 
 use anyhow::{Context as _, Result};
 use testenv::consumer::{Delivery, Queue, QueueKind};
-use testenv::{Addresses, Postgres, Scope, Sql};
+use testenv::{Addresses, Postgres, Scope, Source, Sql};
 
 use super::process::{BINARY, LIMIT, MARKER, RelayProcess, expect};
 
@@ -31,7 +31,9 @@ impl DerefMut for TestEnv {
 impl TestEnv {
     /// Creates an initialised database and a bound queue on the shared servers.
     pub(crate) async fn new(test: &str) -> Result<Self> {
-        Self::connect(testenv::TestEnv::new(Scope::shared(test).await?, BINARY).await?).await
+        let env = Self::connect(testenv::TestEnv::new(Scope::shared(test).await?, BINARY).await?).await?;
+        env.skip_low_positions().await?;
+        Ok(env)
     }
 
     /// Like [`Self::new`], but on a private PostgreSQL server.
@@ -45,6 +47,17 @@ impl TestEnv {
         base.program = base.program.set("postgres.report_every_ms", "100");
         let sql = base.sql().await?;
         Ok(Self { base, sql })
+    }
+
+    /// Tests insert quarantine rows at position 0/A0. The WAL starts above it, but a new polling source does not.
+    async fn skip_low_positions(&self) -> Result<()> {
+        if Source::selected() == Source::Wal {
+            return Ok(());
+        }
+        self.execute(
+            "update postrider.poller set seen = setval('postrider.captured_seq_seq', 999), confirmed = 1000",
+        )
+        .await
     }
 
     /// Binds a queue but leaves the database empty.
