@@ -31,6 +31,7 @@ const VERSION_1: &str = "the server has an X.509 version 1 certificate, which ca
 #[derive(Debug)]
 pub(crate) struct Verifier {
     chain: Option<Arc<WebPkiServerVerifier>>,
+    /// Whether the certificate must match the host name.
     name: bool,
     /// Whether to accept version 1 certificates and common names.
     legacy: bool,

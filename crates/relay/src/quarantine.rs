@@ -47,6 +47,7 @@ pub(crate) struct Quarantine {
 
 /// The quarantine's part of a status snapshot.
 pub(crate) struct QuarantineStats {
+    /// The index is not loaded yet, or jobs are failing.
     pub(crate) is_unavailable: bool,
     pub(crate) undelivered_rows: u64,
     pub(crate) parked_aggregates: usize,

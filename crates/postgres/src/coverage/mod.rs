@@ -43,6 +43,7 @@ pub struct Coverage {
 #[derive(Clone, Debug, Deserialize)]
 struct Relation {
     oid: u32,
+    /// It is an outbox table itself, and not one of its partitions.
     root: bool,
     /// The configured name of the outbox table.
     table: String,

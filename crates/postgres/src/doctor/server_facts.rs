@@ -23,6 +23,7 @@ pub(super) struct ServerFacts {
     pub(super) secured: Vec<String>,
     /// The role's connection limit. Negative means unlimited.
     pub(super) connections: i64,
+    /// The role may see other users' transactions (`pg_read_all_stats`).
     pub(super) sees_transactions: bool,
     pub(super) keep_mb: i64,
     pub(super) timeout_ms: i64,

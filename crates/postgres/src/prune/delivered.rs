@@ -40,6 +40,7 @@ const UNDELIVERED: &str = "from postrider.quarantine q where q.state in ('parked
 pub struct DeliveredXid {
     xid: i64,
     lsn: Lsn,
+    /// Whether `init` has installed `sql/coverage.sql`.
     has_coverage: bool,
 }
 

@@ -43,8 +43,11 @@ const BLOCKS: i64 = 64;
 /// SQL conditions on the row `o`.
 #[derive(Default)]
 pub(super) struct Conditions {
+    /// The row is older than the retention period.
     pub(super) old: String,
+    /// The relay no longer needs the row to deliver its event.
     pub(super) passed: String,
+    /// The event is waiting in the quarantine.
     pub(super) quarantined: String,
     /// A statement that receives the deleted rows as `gone`.
     pub(super) archive: Option<String>,
@@ -57,6 +60,7 @@ pub(super) struct Facts {
     partitions: i64,
     /// The type of the timestamp column.
     time: Option<String>,
+    /// Whether `track_commit_timestamp` is on.
     tracks_commits: bool,
     /// Whether this is the table of `sql/outbox_partitioned.sql`.
     pub(super) daily_partitions: bool,
@@ -132,7 +136,7 @@ impl Facts {
         let table = format!("{}{table}", if self.partitions == 0 { "only " } else { "" });
         let scan = format!(
             "with old as materialized (
-               select o.tableoid as home, o.ctid as place, {passed} as passed, {quarantined} as parked
+               select o.tableoid as row_table, o.ctid as row_ctid, {passed} as passed, {quarantined} as parked
                from {table} o where o.ctid >= '({},0)' and o.ctid < '({},0)' and {old})",
             blocks.start, blocks.end
         );
@@ -142,26 +146,26 @@ impl Facts {
                 "{scan} select count(*) filter (where passed and not parked), {kept_counts} from old"
             );
         }
-        let chosen = self.at("old where passed and not parked");
-        let free = self.at("free");
+        let chosen = self.is_among("old where passed and not parked");
+        let locked = self.is_among("locked");
         let returning =
             archive.as_ref().map_or("1".to_owned(), |insert| format!("o.*), archived as ({insert}"));
         format!(
-            "{scan}, free as materialized (
-               select o.tableoid as home, o.ctid as place from {table} o where {chosen} for update skip locked),
-             gone as (delete from {table} o where {free} returning {returning})
+            "{scan}, locked as materialized (
+               select o.tableoid as row_table, o.ctid as row_ctid from {table} o where {chosen} for update skip locked),
+             gone as (delete from {table} o where {locked} returning {returning})
              select (select count(*) from gone), {kept_counts} from old"
         )
     }
 
     /// An SQL condition that matches `o` against a set of ctids. A ctid is unique only within a partition,
     /// but the planner needs the plain array for a TID scan.
-    fn at(&self, places: &str) -> String {
-        let listed = format!("o.ctid = any (array(select place from {places}))");
+    fn is_among(&self, rows: &str) -> String {
+        let listed = format!("o.ctid = any (array(select row_ctid from {rows}))");
         if self.partitions == 0 {
             return listed;
         }
-        format!("{listed} and (o.tableoid, o.ctid) in (select home, place from {places})")
+        format!("{listed} and (o.tableoid, o.ctid) in (select row_table, row_ctid from {rows})")
     }
 }
 

@@ -16,7 +16,7 @@ where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'";
 
 /// Parks the row at ($2, $3) with reason $4, detail $5 and $6 more attempts. Returns its aggregate if the
 /// scope is `key`.
-const PUT_BACK: &str = "
+const PARK_AGAIN: &str = "
 update postrider.quarantine
 set state = 'parked', reason = $4, detail = $5, changed_at = now(),
   attempts = least(attempts::bigint + $6, 2147483647)::integer
@@ -24,21 +24,22 @@ where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'
 returning case when scope = 'key' then aggregate_key end";
 
 /// Parks the remaining released rows of aggregate $2.
-const PUT_BACK_ALL: &str = "
+const PARK_FOLLOWERS: &str = "
 update postrider.quarantine set state = 'parked', changed_at = now()
 where slot = $1 and aggregate_key = $2 and state = 'released' and scope = 'key'";
 
 impl Transaction<'_> {
     /// Marks released rows as delivered.
-    pub(super) async fn delivered(&self, positions: &[Position]) -> Result<JobResult, Error> {
+    pub(super) async fn mark_delivered(&self, positions: &[Position]) -> Result<JobResult, Error> {
         let rows = self.for_each(DELIVERED, positions, &[]).await?;
-        Ok(JobResult::Delivered { rows, free: self.free(&[], positions).await? })
+        Ok(JobResult::Delivered { rows, free: self.unblocked_aggregates(&[], positions).await? })
     }
 
     /// Parks a row whose retry failed, together with the rest of its aggregate.
-    pub(super) async fn put_back(&self, row: &FailedRetry) -> Result<(), Error> {
+    pub(super) async fn park_again(&self, row: &FailedRetry) -> Result<(), Error> {
         let (commit_lsn, index) = position::of(row.position);
         let attempts = i64::from(row.attempts);
+        // `row_by_row` is set after the database has rejected a text. It accepts ASCII in any encoding.
         let encoding = if self.row_by_row { TextEncoding::Ascii } else { TextEncoding::Utf8 };
         let detail = store::without_nul(&row.detail);
         let detail = encoding.text(&detail);
@@ -50,13 +51,13 @@ impl Transaction<'_> {
             (&attempts, Type::INT8),
         ];
         let mut aggregate = None;
-        self.each(PUT_BACK, &parameters, |row| {
+        self.each(PARK_AGAIN, &parameters, |row| {
             aggregate = row.try_get::<_, Option<Vec<u8>>>(0)?;
             Ok(())
         })
         .await?;
         if let Some(key) = aggregate {
-            self.execute(PUT_BACK_ALL, &[(&key, Type::BYTEA)]).await?;
+            self.execute(PARK_FOLLOWERS, &[(&key, Type::BYTEA)]).await?;
         }
         Ok(())
     }

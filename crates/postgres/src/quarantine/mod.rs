@@ -139,9 +139,9 @@ impl Quarantine {
             Job::Page { busy, busy_rows, rows, bytes } => {
                 transaction.page(busy, busy_rows, *rows, *bytes).await?
             }
-            Job::Delivered(positions) => transaction.delivered(positions).await?,
+            Job::Delivered(positions) => transaction.mark_delivered(positions).await?,
             Job::PutBack(row) => {
-                transaction.put_back(row).await?;
+                transaction.park_again(row).await?;
                 JobResult::PutBack
             }
             Job::Prune { after, keep } => transaction.prune(*after, *keep).await?,

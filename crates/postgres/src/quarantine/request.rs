@@ -97,7 +97,10 @@ impl Transaction<'_> {
     /// Discards parked and released rows. Naming a row discards only that row.
     pub(super) async fn discard(&self, request: &Request) -> Result<JobResult, Error> {
         let rows = self.change_state(UNDELIVERED, "discarded", request, &request.aggregates).await?;
-        Ok(JobResult::Discarded { rows, free: self.free(&request.aggregates, &request.positions).await? })
+        Ok(JobResult::Discarded {
+            rows,
+            free: self.unblocked_aggregates(&request.aggregates, &request.positions).await?,
+        })
     }
 
     /// Changes the state of the aggregates' rows and of individually named rows. Returns their number.
@@ -123,7 +126,7 @@ impl Transaction<'_> {
     }
 
     /// Returns those aggregates that have no undelivered rows left.
-    pub(super) async fn free(
+    pub(super) async fn unblocked_aggregates(
         &self,
         aggregates: &[AggregateHash],
         rows: &[Position],

@@ -19,26 +19,18 @@ use crate::output::table::{self, JsonArray, Size, Table};
 pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
     let connect = async || anyhow::Ok(Admin::connect(&build::server(config)?).await?);
-    let connect_for_request = async || {
+    let submit = async |action: OperatorAction, args: &cli::RequestArgs| {
+        let filter = args.filter(action.as_str())?;
         let admin = connect().await?;
         admin.check_relay_reads_requests(&build::target(config)?).await?;
-        anyhow::Ok(admin)
+        request::submit(&admin, slot, action, &filter, args).await
     };
     match command {
         cli::Quarantine::List(args) => list(&connect().await?, slot, args).await,
         cli::Quarantine::Show { args, payload } => show::show(&connect().await?, slot, args, *payload).await,
-        cli::Quarantine::Retry(args) => {
-            let filter = args.filter("retry")?;
-            request::submit(&connect_for_request().await?, slot, OperatorAction::Retry, &filter, args).await
-        }
-        cli::Quarantine::Park(args) => {
-            let filter = args.filter("park")?;
-            request::submit(&connect_for_request().await?, slot, OperatorAction::Park, &filter, args).await
-        }
-        cli::Quarantine::Discard { args, yes: true } => {
-            let filter = args.filter("discard")?;
-            request::submit(&connect_for_request().await?, slot, OperatorAction::Discard, &filter, args).await
-        }
+        cli::Quarantine::Retry(args) => submit(OperatorAction::Retry, args).await,
+        cli::Quarantine::Park(args) => submit(OperatorAction::Park, args).await,
+        cli::Quarantine::Discard { args, yes: true } => submit(OperatorAction::Discard, args).await,
         cli::Quarantine::Discard { args, yes: false } => {
             let filter = args.filter("discard")?;
             request::preview_discard(&connect().await?, slot, &filter, args.output.json).await
@@ -67,6 +59,7 @@ struct Pages<'a> {
     remaining: u64,
     /// More rows match than `--limit` allows.
     truncated: bool,
+    /// No further query is needed.
     complete: bool,
 }
 

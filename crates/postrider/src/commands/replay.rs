@@ -12,7 +12,7 @@ use crate::cli::Replay;
 use crate::config::Config;
 use crate::config::build;
 use crate::output::progress::Progress;
-use crate::output::table::{self, print, print_stderr};
+use crate::output::table::{self, count, print, print_stderr};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -57,7 +57,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         if json {
             return table::print_json(&output);
         }
-        print(&format!("{} in the outbox\n", events(found.len() as u64)))?;
+        print(&format!("{} in the outbox\n", count(found.len() as u64, "event")))?;
         return Ok(ExitCode::SUCCESS);
     }
     admin.check_relay_reads_requests(&target).await?;
@@ -68,7 +68,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     drop(progress);
     (output.asked, output.end_lsn) = (asked, Some(end.to_string()));
     if !json {
-        print(&format!("asked the relay to send {} again\n", events(asked)))?;
+        print(&format!("asked the relay to send {} again\n", count(asked, "event")))?;
     }
     if let Some(wait) = replay.waiting.limit() {
         output.settled = Some(wait_for_slot(&admin, &target, before..end, asked, wait).await?);
@@ -88,7 +88,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
             Ok(ExitCode::FAILURE)
         }
         Some(true) if output.parked > Some(0) => {
-            let parked = events(output.parked.unwrap_or_default());
+            let parked = count(output.parked.unwrap_or_default(), "event");
             print_stderr(&format!(
                 "postrider: {parked} could not be delivered: see postrider quarantine list"
             ));
@@ -131,8 +131,4 @@ fn estimate_sent(events: u64, wal: &Range<Lsn>, position: Lsn) -> u64 {
     let passed = u128::from(position.0.saturating_sub(wal.start.0));
     let all = u128::from(wal.end.0.saturating_sub(wal.start.0)).max(1);
     u64::try_from(u128::from(events) * passed / all).unwrap_or(events)
-}
-
-fn events(count: u64) -> String {
-    format!("{count} event{}", if count == 1 { "" } else { "s" })
 }

@@ -8,16 +8,14 @@ use super::{Config, ConfigError};
 /// Returns an error for the first rule that is violated.
 pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError> {
     let Config { postgres, outbox, rabbitmq, retry, .. } = config;
-    for path in ["postgres.url", "rabbitmq.url", "rabbitmq.urls", "rabbitmq.management_url"] {
+    for (path, urls, password_file) in [
+        ("postgres.url", postgres.url.as_slice(), &postgres.password_file),
+        ("rabbitmq.url", rabbitmq.url.as_slice(), &rabbitmq.password_file),
+        ("rabbitmq.urls", &rabbitmq.urls, &rabbitmq.password_file),
+        // `password_file` is the AMQP password. The management API may have a separate login.
+        ("rabbitmq.management_url", rabbitmq.management_url.as_slice(), &None),
+    ] {
         let (section, _) = path.split_once('.').expect("a key's full name");
-        let urls = match path {
-            "postgres.url" => postgres.url.as_slice(),
-            "rabbitmq.url" => rabbitmq.url.as_slice(),
-            "rabbitmq.management_url" => rabbitmq.management_url.as_slice(),
-            _ => &rabbitmq.urls,
-        };
-        let password_file =
-            if section == "postgres" { &postgres.password_file } else { &rabbitmq.password_file };
         if !urls.iter().any(super::SecretUrl::has_password) {
             continue;
         }
@@ -28,8 +26,7 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
                  list; use the environment, the configuration file or {section}.password_file"
             )
         })?;
-        // `password_file` is the AMQP password. The management API may have a separate login.
-        ensure(password_file.is_none() || path == "rabbitmq.management_url", || {
+        ensure(password_file.is_none(), || {
             format!(
                 "choose a password: {path} ({origin}) contains one, and {section}.password_file is set as \
                  well"

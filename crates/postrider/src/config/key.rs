@@ -57,17 +57,13 @@ impl Key {
 
     /// Parses the value of an environment variable or `--set`. The error never contains a secret.
     pub(crate) fn parse_text(&self, text: &str) -> Result<Value, String> {
+        let parse = |item| {
+            self.value_type.parse_text(item).map_err(|problem| self.explain(&problem, &format!("{text:?}")))
+        };
         if !self.list {
-            return self
-                .value_type
-                .parse_text(text)
-                .map_err(|problem| self.explain(&problem, &format!("{text:?}")));
+            return parse(text);
         }
-        let items = split_list(text).into_iter().map(|item| self.value_type.parse_text(item));
-        items
-            .collect::<Result<_, _>>()
-            .map(Value::Array)
-            .map_err(|problem| self.explain(&problem, &format!("{text:?}")))
+        split_list(text).into_iter().map(parse).collect::<Result<_, _>>().map(Value::Array)
     }
 
     /// Parses a TOML value. A list key also accepts a single item.

@@ -17,26 +17,25 @@ use super::syntax::{
 
 /// All keys, grouped by section in the order of the documentation.
 pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
-    let columns =
-        Role::ALL.map(|role| key("outbox", role.as_str(), COLUMN, Is(role.as_str()), role.description()));
-    [
-        POSTGRES,
-        OUTBOX,
-        &columns,
-        OUTBOX_OPTIONS,
-        MESSAGE,
-        RABBITMQ,
-        LIMITS,
-        RETRY,
-        QUARANTINE,
-        PRUNE,
-        RECOVER,
-        POLLING,
-        CANARY,
-        HTTP,
-        LOG,
-    ]
-    .concat()
+    let columns = Role::ALL.map(|role| key(role.as_str(), COLUMN, Is(role.as_str()), role.description()));
+    let sections = [
+        ("postgres", POSTGRES),
+        ("outbox", OUTBOX),
+        ("outbox", &columns),
+        ("outbox", OUTBOX_OPTIONS),
+        ("message", MESSAGE),
+        ("rabbitmq", RABBITMQ),
+        ("limits", LIMITS),
+        ("retry", RETRY),
+        ("quarantine", QUARANTINE),
+        ("prune", PRUNE),
+        ("recover", RECOVER),
+        ("polling", POLLING),
+        ("canary", CANARY),
+        ("http", HTTP),
+        ("log", LOG),
+    ];
+    sections.iter().flat_map(|&(section, keys)| keys.iter().map(move |key| Key { section, ..*key })).collect()
 });
 
 const TEXT: ValueType = Text { expected: "text", check: not_empty };
@@ -48,35 +47,30 @@ const TEMPLATE: ValueType =
 
 const POSTGRES: &[Key] = &[
     key(
-        "postgres",
         "url",
         Url { expected: "a libpq connection string", check: postgres_url },
         Unset("postgres://postrider_relay@localhost:5432/shop?sslmode=verify-full&sslrootcert=system"),
         "The database, as a libpq URL or connection string. Multiple hosts and Unix sockets are supported.",
     ),
     key(
-        "postgres",
         "password_file",
         TEXT,
         Unset("/run/secrets/postgres"),
         "File containing the password, as an alternative to a password in the URL.",
     ),
     key(
-        "postgres",
         "slot",
         Text { expected: "1 to 63 of a-z, 0-9 and _", check: slot_name },
         Is("postrider"),
         "The replication slot to read.",
     ),
     key(
-        "postgres",
         "publication",
         Text { expected: "a name of 1 to 63 bytes", check: publication_name },
         Is("postrider"),
         "The publication that includes the outbox tables.",
     ),
     key(
-        "postgres",
         "report_every_ms",
         Integer { min: 10, max: 60_000 },
         Is("1000"),
@@ -87,14 +81,12 @@ const POSTGRES: &[Key] = &[
 
 const OUTBOX: &[Key] = &[
     list(
-        "outbox",
         "table",
         Text { expected: "schema.table, with SQL quoting", check: table_name },
         Is("postrider.outbox"),
         "The outbox tables.",
     ),
     key(
-        "outbox",
         "preset",
         OneOf(preset::OUTBOX),
         Is("none"),
@@ -104,7 +96,6 @@ const OUTBOX: &[Key] = &[
 
 const OUTBOX_OPTIONS: &[Key] = &[
     key(
-        "outbox",
         "ordered",
         Bool,
         Is("true"),
@@ -112,7 +103,6 @@ const OUTBOX_OPTIONS: &[Key] = &[
          published in no particular order and never block each other.",
     ),
     list(
-        "outbox",
         "defaults",
         Text { expected: "KEY=TEXT, such as event_type=changed", check: parses::<ColumnDefault> },
         Is(""),
@@ -120,7 +110,6 @@ const OUTBOX_OPTIONS: &[Key] = &[
          the preset.",
     ),
     list(
-        "outbox",
         "extra",
         Text {
             expected: "COLUMN[?][:header[:NAME]|:envelope[:NAME]], such as tenant:header:x-tenant",
@@ -131,7 +120,6 @@ const OUTBOX_OPTIONS: &[Key] = &[
          missing. A column without a destination is available only to templates.",
     ),
     list(
-        "outbox",
         "only",
         Text { expected: "COLUMN=TEXT, such as listener_id=postrider", check: row_filter },
         Is(""),
@@ -139,7 +127,6 @@ const OUTBOX_OPTIONS: &[Key] = &[
          are ignored and counted.",
     ),
     key(
-        "outbox",
         "due",
         COLUMN,
         Is(""),
@@ -147,7 +134,6 @@ const OUTBOX_OPTIONS: &[Key] = &[
          is quarantined as `scheduled`.",
     ),
     key(
-        "outbox",
         "published_at",
         COLUMN,
         Is(""),
@@ -155,7 +141,6 @@ const OUTBOX_OPTIONS: &[Key] = &[
          it is already set.",
     ),
     key(
-        "outbox",
         "message_prefix",
         Text { expected: "a prefix of at most 63 bytes", check: column_name },
         Is(""),
@@ -165,7 +150,6 @@ const OUTBOX_OPTIONS: &[Key] = &[
 
 const MESSAGE: &[Key] = &[
     key(
-        "message",
         "preset",
         OneOf(preset::MESSAGE),
         Is("none"),
@@ -173,7 +157,6 @@ const MESSAGE: &[Key] = &[
          exchange and the routing key.",
     ),
     key(
-        "message",
         "format",
         OneOf(&[
             "raw",
@@ -187,7 +170,6 @@ const MESSAGE: &[Key] = &[
         "How the body is built from the payload.",
     ),
     key(
-        "message",
         "body",
         TEMPLATE,
         Is(""),
@@ -196,42 +178,31 @@ const MESSAGE: &[Key] = &[
          `message.content_type` names another type.",
     ),
     key(
-        "message",
         "id",
         TEMPLATE,
         Is("{id}"),
         "Template for the `message_id` property. `{id|uuid}` always produces a UUID.",
     ),
+    key("type", TEMPLATE, Is("{event_type}"), "Template for the `type` property, which is omitted if empty."),
     key(
-        "message",
-        "type",
-        TEMPLATE,
-        Is("{event_type}"),
-        "Template for the `type` property, which is omitted if empty.",
-    ),
-    key(
-        "message",
         "correlation_id",
         TEMPLATE,
         Is("{correlation_id}"),
         "Template for the `correlation_id` property, which is omitted if a placeholder is NULL.",
     ),
     key(
-        "message",
         "priority",
         TEMPLATE,
         Is(""),
         "Template for the `priority` property, from 0 to 255. Omitted if empty or NULL.",
     ),
     key(
-        "message",
         "expiration",
         TEMPLATE,
         Is(""),
         "Template for the `expiration` property, in milliseconds. Omitted if empty or NULL.",
     ),
     key(
-        "message",
         "content_type",
         SHORT,
         Is(""),
@@ -239,22 +210,19 @@ const MESSAGE: &[Key] = &[
          type, a NULL payload is sent as `null` instead of an empty body.",
     ),
     key(
-        "message",
         "own_headers",
         Bool,
         Is("true"),
         "Add the standard headers such as `aggregate_type`. `postrider_position` is always added.",
     ),
-    key("message", "text_headers", Bool, Is("false"), "Send integer and boolean header values as strings."),
+    key("text_headers", Bool, Is("false"), "Send integer and boolean header values as strings."),
     key(
-        "message",
         "flat_headers",
         Bool,
         Is("false"),
         "Drop row headers that are arrays or objects instead of quarantining the event.",
     ),
     list(
-        "message",
         "headers",
         Text {
             expected: "NAME=[long:|bool:|timestamp:]TEMPLATE, such as tenant={aggregate_type}",
@@ -265,7 +233,6 @@ const MESSAGE: &[Key] = &[
          placeholder is NULL.",
     ),
     list(
-        "message",
         "type_names",
         Text { expected: "EVENT_TYPE=NAME", check: type_name },
         Is(""),
@@ -273,21 +240,18 @@ const MESSAGE: &[Key] = &[
          class names.",
     ),
     key(
-        "message",
         "type_name",
         TEMPLATE,
         Is("{event_type}"),
         "Template for `{type_name}` for event types not listed in `message.type_names`.",
     ),
     key(
-        "message",
         "source",
         Text { expected: "a template for a URI reference", check: parses::<Template> },
         Is("/postrider/{aggregate_type}"),
         "Template for the CloudEvents `source` attribute.",
     ),
     key(
-        "message",
         "cloudevents_prefix",
         OneOf(&["ce-", "cloudEvents_", "cloudEvents:", "cloudEvents_,ce-"]),
         Is("ce-"),
@@ -297,28 +261,24 @@ const MESSAGE: &[Key] = &[
 
 const RABBITMQ: &[Key] = &[
     key(
-        "rabbitmq",
         "url",
         Url { expected: "an amqp:// or amqps:// URL", check: rabbitmq_url },
         Unset("amqps://postrider@localhost:5671/%2f"),
         "The broker, as an `amqp://` or `amqps://` URL.",
     ),
     list(
-        "rabbitmq",
         "urls",
         Url { expected: "amqp:// or amqps:// URLs", check: rabbitmq_url },
         Unset("amqps://postrider@a:5671/%2f, amqps://postrider@b:5671/%2f"),
         "The nodes of a cluster, tried in turn. Use this instead of `rabbitmq.url`.",
     ),
     key(
-        "rabbitmq",
         "password_file",
         TEXT,
         Unset("/run/secrets/rabbitmq"),
         "File containing the password, as an alternative to a password in the URL.",
     ),
     key(
-        "rabbitmq",
         "management_url",
         Url { expected: "an http:// or https:// URL", check: management_url },
         Unset("http://localhost:15672"),
@@ -326,30 +286,26 @@ const RABBITMQ: &[Key] = &[
          its own.",
     ),
     key(
-        "rabbitmq",
         "exchange",
         Text { expected: "a name or template of at most 255 bytes", check: short_template },
         Is("postrider"),
         "The exchange to publish to, unless the row names one. A template with placeholders requires \
          `rabbitmq.declare = false`.",
     ),
-    key("rabbitmq", "exchange_type", SHORT, Is("topic"), "The type with which the exchange is declared."),
+    key("exchange_type", SHORT, Is("topic"), "The type with which the exchange is declared."),
     key(
-        "rabbitmq",
         "declare",
         Bool,
         Is("true"),
         "Declare the exchange as durable on connecting. If false, it must already exist.",
     ),
     key(
-        "rabbitmq",
         "routing_key",
         Text { expected: "a template such as orders.{event_type}", check: parses::<Template> },
         Is("{aggregate_type}.{event_type}"),
         "Template for the routing key, unless the row has its own.",
     ),
     list(
-        "rabbitmq",
         "routes",
         Text {
             expected: "TABLE EXCHANGE [ROUTING_KEY], such as public.audit audit",
@@ -360,14 +316,12 @@ const RABBITMQ: &[Key] = &[
          `rabbitmq.exchange`.",
     ),
     key(
-        "rabbitmq",
         "lanes",
         Integer { min: 1, max: 256 },
         Is("8"),
         "The number of windows that can always be in flight. Each lane has an AMQP channel.",
     ),
     key(
-        "rabbitmq",
         "extra_lanes",
         Integer { min: 0, max: 256 },
         Is("24"),
@@ -375,14 +329,12 @@ const RABBITMQ: &[Key] = &[
          delay events. Defaults to 0 if `rabbitmq.lanes` or `rabbitmq.window_events` is set.",
     ),
     key(
-        "rabbitmq",
         "window_events",
         Integer { min: 1, max: 10_000 },
         Is("128"),
         "The maximum number of events in a window, the batch that one lane publishes at a time.",
     ),
     key(
-        "rabbitmq",
         "events_per_key",
         Integer { min: 1, max: 10_000 },
         Is("1"),
@@ -390,21 +342,18 @@ const RABBITMQ: &[Key] = &[
          overtaken.",
     ),
     key(
-        "rabbitmq",
         "confirm_timeout_ms",
         Integer { min: 100, max: 3_600_000 },
         Is("30000"),
         "How long to wait for a publisher confirm before publishing the event again.",
     ),
     key(
-        "rabbitmq",
         "heartbeat_s",
         Integer { min: 1, max: 3600 },
         Is("10"),
         "The AMQP heartbeat interval. An unresponsive broker is detected after two intervals.",
     ),
     key(
-        "rabbitmq",
         "message_bytes_max",
         Integer { min: 1, max: 536_870_912 },
         Is("16777216"),
@@ -414,7 +363,6 @@ const RABBITMQ: &[Key] = &[
 
 const LIMITS: &[Key] = &[
     key(
-        "limits",
         "in_flight_events",
         Integer { min: 1, max: 10_000_000 },
         Is("16384"),
@@ -422,21 +370,18 @@ const LIMITS: &[Key] = &[
          limit.",
     ),
     key(
-        "limits",
         "in_flight_bytes",
         Integer { min: 1, max: 1 << 40 },
         Is("67108864"),
         "The maximum total size of the events in memory. A larger event is processed alone.",
     ),
     key(
-        "limits",
         "events_per_second",
         Integer { min: 0, max: 10_000_000 },
         Is("0"),
         "The maximum publishing rate, or 0 for no limit.",
     ),
     key(
-        "limits",
         "drain_timeout_ms",
         Integer { min: 0, max: 3_600_000 },
         Is("10000"),
@@ -446,28 +391,19 @@ const LIMITS: &[Key] = &[
 
 const RETRY: &[Key] = &[
     key(
-        "retry",
         "attempts",
         Integer { min: 1, max: 1_000_000 },
         Is("12"),
         "The number of attempts before an unroutable or unconfirmed event is quarantined.",
     ),
     key(
-        "retry",
         "first_ms",
         Integer { min: 1, max: 3_600_000 },
         Is("100"),
         "The delay before the first retry. It doubles with each attempt.",
     ),
+    key("max_ms", Integer { min: 1, max: 3_600_000 }, Is("30000"), "The maximum delay between attempts."),
     key(
-        "retry",
-        "max_ms",
-        Integer { min: 1, max: 3_600_000 },
-        Is("30000"),
-        "The maximum delay between attempts.",
-    ),
-    key(
-        "retry",
         "jitter",
         Float { min: 0.0, max: 1.0 },
         Is("0.2"),
@@ -477,7 +413,6 @@ const RETRY: &[Key] = &[
 
 const QUARANTINE: &[Key] = &[
     key(
-        "quarantine",
         "scope",
         OneOf(&["key", "event", "halt"]),
         Is("key"),
@@ -485,14 +420,12 @@ const QUARANTINE: &[Key] = &[
          (`halt`).",
     ),
     key(
-        "quarantine",
         "unrouted",
         OneOf(&["key", "event", "accept"]),
         Is("key"),
         "Like `quarantine.scope`, for events that reach no queue. `accept` lets the broker drop them.",
     ),
     key(
-        "quarantine",
         "burst_events",
         Integer { min: 1, max: 1_000_000 },
         Is("50"),
@@ -500,14 +433,12 @@ const QUARANTINE: &[Key] = &[
          state `held`.",
     ),
     key(
-        "quarantine",
         "auto_retry",
         Bool,
         Is("false"),
         "Resend events that were quarantined because of their route, in order, once the route works.",
     ),
     key(
-        "quarantine",
         "retention_days",
         Integer { min: 0, max: 36_500 },
         Is("7"),
@@ -518,21 +449,13 @@ const QUARANTINE: &[Key] = &[
 
 const PRUNE: &[Key] = &[
     key(
-        "prune",
         "older_than",
         Text { expected: "an age such as 7d, 12h or 30m, or empty for off", check: age_or_empty },
         Is(""),
         "Let the relay delete delivered outbox rows older than this, such as `7d`. Disabled if empty.",
     ),
+    key("every_s", Integer { min: 1, max: 31_536_000 }, Is("3600"), "The interval between pruning runs."),
     key(
-        "prune",
-        "every_s",
-        Integer { min: 1, max: 31_536_000 },
-        Is("3600"),
-        "The interval between pruning runs.",
-    ),
-    key(
-        "prune",
         "archive_table",
         Text { expected: "schema.table, with SQL quoting", check: table_name },
         Unset("public.outbox_archive"),
@@ -542,14 +465,12 @@ const PRUNE: &[Key] = &[
 
 const RECOVER: &[Key] = &[
     key(
-        "recover",
         "auto",
         Bool,
         Is("false"),
         "Whether `run` recreates a lost slot and repairs gaps from the outbox table by itself.",
     ),
     key(
-        "recover",
         "failover",
         Bool,
         Is("true"),
@@ -559,14 +480,12 @@ const RECOVER: &[Key] = &[
 
 const POLLING: &[Key] = &[
     key(
-        "polling",
         "interval_ms",
         Integer { min: 5, max: 60_000 },
         Is("100"),
         "How often a polling relay looks for new events, capped at a fifth of `lease_ms`.",
     ),
     key(
-        "polling",
         "lease_ms",
         Integer { min: 1000, max: 300_000 },
         Is("10000"),
@@ -575,7 +494,6 @@ const POLLING: &[Key] = &[
 ];
 
 const CANARY: &[Key] = &[key(
-    "canary",
     "every_s",
     Integer { min: 0, max: 60 },
     Is("0"),
@@ -584,7 +502,6 @@ const CANARY: &[Key] = &[key(
 
 const HTTP: &[Key] = &[
     key(
-        "http",
         "listen",
         Text { expected: "address:port, or empty for off", check: listen },
         Is("127.0.0.1:9465"),
@@ -592,14 +509,12 @@ const HTTP: &[Key] = &[
          port and logs it.",
     ),
     key(
-        "http",
         "token_file",
         TEXT,
         Unset("/run/secrets/postrider-http"),
         "File containing a bearer token that all endpoints except `/livez` and `/readyz` require.",
     ),
     key(
-        "http",
         "stalled_after_ms",
         Integer { min: 100, max: 86_400_000 },
         Is("60000"),
@@ -608,9 +523,8 @@ const HTTP: &[Key] = &[
 ];
 
 const LOG: &[Key] = &[
-    key("log", "format", OneOf(&["text", "json"]), Is("text"), "Plain text, or one JSON object per line."),
+    key("format", OneOf(&["text", "json"]), Is("text"), "Plain text, or one JSON object per line."),
     key(
-        "log",
         "level",
         Text { expected: "off, error, warn, info, debug or trace", check: crate::logs::check },
         Is("info"),
@@ -618,22 +532,21 @@ const LOG: &[Key] = &[
     ),
 ];
 
+/// Declares a key. [`KEYS`] fills in its section.
 const fn key(
-    section: &'static str,
     name: &'static str,
     value_type: ValueType,
     default: DefaultValue,
     description: &'static str,
 ) -> Key {
-    Key { section, name, value_type, list: false, default, description }
+    Key { section: "", name, value_type, list: false, default, description }
 }
 
 const fn list(
-    section: &'static str,
     name: &'static str,
     value_type: ValueType,
     default: DefaultValue,
     description: &'static str,
 ) -> Key {
-    Key { list: true, ..key(section, name, value_type, default, description) }
+    Key { list: true, ..key(name, value_type, default, description) }
 }

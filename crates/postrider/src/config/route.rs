@@ -22,6 +22,7 @@ pub(crate) struct RouteSection {
     /// The location of the section header.
     origin: Origin,
     events: Vec<String>,
+    /// Matching events skip the default route and all later routes.
     instead: bool,
     values: Values,
 }

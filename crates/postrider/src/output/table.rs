@@ -177,6 +177,7 @@ pub(crate) fn print_json(document: &impl Serialize) -> anyhow::Result<ExitCode> 
 /// A JSON array that is printed incrementally, one element per line.
 #[derive(Default)]
 pub(crate) struct JsonArray {
+    /// The opening bracket has been printed.
     begun: bool,
 }
 
@@ -215,19 +216,25 @@ impl Size {
 }
 
 /// Formats a byte count with a unit, in powers of 1024.
-pub(crate) fn bytes(count: i64) -> String {
+pub(crate) fn bytes(count: impl Into<i128>) -> String {
     const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
+    let count = count.into();
     if count.unsigned_abs() < 1024 {
         return format!("{count} B");
     }
     let mut unit = 0;
-    let mut tenths = i128::from(count) * 10 / 1024;
+    let mut tenths = count * 10 / 1024;
     while tenths.abs() >= 10 * 1024 && unit + 1 < UNITS.len() {
         tenths /= 1024;
         unit += 1;
     }
     let sign = if count < 0 { "-" } else { "" };
     format!("{sign}{}.{} {}", tenths.abs() / 10, tenths.abs() % 10, UNITS[unit])
+}
+
+/// Formats a number with a noun in the singular or plural, such as `2 events`.
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats `None` as a dash.

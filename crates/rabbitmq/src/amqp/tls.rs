@@ -2,21 +2,14 @@
 
 use std::sync::Arc;
 
-use postrider_credentials::{Purpose, Roots, Trust, Unusable};
+use postrider_credentials::{Purpose, Roots, Trust};
 use rustls::ClientConfig;
 
 use crate::endpoint::TlsFiles;
-
-/// A TLS file is unusable. The message completes "failed to …".
-#[derive(Debug, thiserror::Error)]
-#[error("read {parameter} {file}")]
-pub(crate) struct TlsError {
-    parameter: &'static str,
-    file: Unusable,
-}
+use crate::outage::{Outage, OutageKind};
 
 /// Builds the configuration, reading the files with blocking I/O.
-pub(crate) fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, TlsError> {
+pub(crate) fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, Outage> {
     let roots = files.cacertfile.as_deref().map_or(Roots::System, Roots::File);
     let identity = files.identity.as_ref().map(|(certificate, key)| (&**certificate, &**key));
     postrider_credentials::client_config(Trust::ChainAndName(roots), identity).map_err(|file| {
@@ -26,6 +19,6 @@ pub(crate) fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, TlsEr
             Purpose::Key => "keyfile",
             Purpose::Password => "the password",
         };
-        TlsError { parameter, file }
+        Outage::new(OutageKind::Tls, format!("read {parameter} {file}"))
     })
 }

@@ -86,8 +86,5 @@ pub(crate) async fn read_password(endpoint: &Endpoint) -> Result<String, Outage>
 
 async fn read_tls(files: TlsFiles) -> Result<Arc<rustls::ClientConfig>, Outage> {
     let read = tokio::task::spawn_blocking(move || tls::client_config(&files)).await;
-    match read {
-        Ok(config) => config.map_err(|error| Outage::new(OutageKind::Tls, error.to_string())),
-        Err(end) => Err(Outage::new(OutageKind::Tls, format!("read the files for TLS: {end}"))),
-    }
+    read.map_err(|end| Outage::new(OutageKind::Tls, format!("read the files for TLS: {end}")))?
 }

@@ -68,8 +68,10 @@ pub(crate) struct AckReporter {
     /// The progress that a successful check has covered.
     verified: Progress,
     reported: Progress,
+    /// The start of the second in which `reply_requests` are counted.
     counting_since: Duration,
     reply_requests: u32,
+    /// A check found the server shutting down, so the next poll ends the session.
     disconnect: bool,
 }
 

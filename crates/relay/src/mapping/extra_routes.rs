@@ -16,6 +16,7 @@ pub(crate) type RouteResult = Result<Message, UnmappableRow>;
 #[derive(Debug)]
 pub(super) struct Route {
     events: Vec<Box<str>>,
+    /// Matching events skip the default route and all later routes.
     instead: bool,
     pub(super) mapping: Mapping,
 }

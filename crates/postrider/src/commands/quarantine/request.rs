@@ -3,6 +3,7 @@
 //! A request is a row in `postrider.command`, which the relay reads from its slot. Once committed, it is
 //! executed even if this command stops waiting.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use serde::Serialize;
 use super::aggregate;
 use crate::cli::RequestArgs;
 use crate::commands::EXIT_USAGE;
-use crate::output::table;
+use crate::output::table::{self, count};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -42,21 +43,8 @@ struct ResultJson {
     outcomes: Vec<EventJson>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-struct Counts {
-    delivered: u64,
-    discarded: u64,
-    /// The retry was cancelled as requested.
-    parked: u64,
-    /// The retry failed.
-    parked_again: u64,
-    /// The retry is still in progress.
-    released: u64,
-    /// The relay has not read the request.
-    not_read: u64,
-    /// The relay has read the request, but the event is still parked.
-    left: u64,
-}
+/// The number of events with each status. The JSON output includes zeros.
+type Counts = BTreeMap<EventStatus, u64>;
 
 #[derive(Serialize)]
 struct EventJson {
@@ -70,19 +58,34 @@ struct EventJson {
     detail: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum EventStatus {
     Delivered,
     Discarded,
+    /// The retry was cancelled as requested.
     Parked,
+    /// The retry failed.
     ParkedAgain,
+    /// The retry is still in progress.
     Released,
+    /// The relay has not read the request.
     NotRead,
+    /// The relay has read the request, but the event is still parked.
     Left,
 }
 
 impl EventStatus {
+    const ALL: [Self; 7] = [
+        Self::Delivered,
+        Self::Discarded,
+        Self::Parked,
+        Self::ParkedAgain,
+        Self::Released,
+        Self::NotRead,
+        Self::Left,
+    ];
+
     /// Interprets the state of a quarantine row. `ours` means that this request last changed the row, and
     /// `passed` that the slot has advanced past the request.
     fn of(verb: OperatorAction, state: &str, ours: bool, passed: bool) -> Self {
@@ -111,36 +114,10 @@ impl EventStatus {
     }
 }
 
-impl Counts {
-    const ALL: [EventStatus; 7] = [
-        EventStatus::Delivered,
-        EventStatus::Discarded,
-        EventStatus::Parked,
-        EventStatus::ParkedAgain,
-        EventStatus::Released,
-        EventStatus::NotRead,
-        EventStatus::Left,
-    ];
-
-    fn of(&mut self, became: EventStatus) -> &mut u64 {
-        match became {
-            EventStatus::Delivered => &mut self.delivered,
-            EventStatus::Discarded => &mut self.discarded,
-            EventStatus::Parked => &mut self.parked,
-            EventStatus::ParkedAgain => &mut self.parked_again,
-            EventStatus::Released => &mut self.released,
-            EventStatus::NotRead => &mut self.not_read,
-            EventStatus::Left => &mut self.left,
-        }
-    }
-
-    /// Formats the non-zero counts.
-    fn describe(&self) -> String {
-        let mut counts = self.clone();
-        let parts = Self::ALL.map(|became| (*counts.of(became), became.describe()));
-        let parts = parts.into_iter().filter(|(events, _)| *events > 0);
-        parts.map(|(events, label)| format!("{events} {label}")).collect::<Vec<_>>().join(", ")
-    }
+/// Formats the non-zero counts.
+fn describe_counts(counts: &Counts) -> String {
+    let parts = counts.iter().filter(|(_, events)| **events > 0);
+    parts.map(|(status, events)| format!("{events} {}", status.describe())).collect::<Vec<_>>().join(", ")
 }
 
 /// Reports what `discard --yes` would discard.
@@ -160,7 +137,7 @@ pub(super) async fn preview_discard(
     if totals.events == 0 {
         return report_no_match(OperatorAction::Discard, &output, json);
     }
-    let bytes = table::bytes(i64::try_from(totals.bytes).unwrap_or(i64::MAX));
+    let bytes = table::bytes(totals.bytes);
     table::print_stderr(&format!(
         "postrider: discarding loses {} of {} ({bytes}) permanently: no consumer will receive them; add \
          --yes to confirm",
@@ -206,9 +183,10 @@ pub(super) async fn submit(
     };
     let result = async {
         let passed = wait_for_result(admin, &asked, wait).await?;
-        let mut counts = Counts::default();
+        let mut counts = Counts::from(EventStatus::ALL.map(|status| (status, 0)));
         for group in admin.result_counts(&asked).await? {
-            *counts.of(EventStatus::of(verb, &group.state, group.ours, passed)) += group.events;
+            *counts.entry(EventStatus::of(verb, &group.state, group.ours, passed)).or_default() +=
+                group.events;
         }
         anyhow::Ok((passed, counts, admin.event_results(&asked, LISTED_MAX).await?))
     };
@@ -223,7 +201,7 @@ pub(super) async fn submit(
             cells(outcome, EventStatus::of(verb, &outcome.event.state, outcome.ours, passed))
         };
         table::print_table(&HEADER, &outcomes.iter().map(row).collect::<Vec<_>>())?;
-        table::print(&format!("{}\n", counts.describe()))?;
+        table::print(&format!("{}\n", describe_counts(&counts)))?;
     }
     let failures = failures(verb, &counts, wait);
     for failure in &failures {
@@ -292,22 +270,13 @@ fn request_ids(asked: &SubmittedRequest) -> String {
     }
 }
 
-fn count(number: u64, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
-}
-
 const HEADER: [&str; 5] = ["position", "aggregate", "id", "became", "detail"];
 
 fn cells(outcome: &EventResult, became: EventStatus) -> Vec<String> {
     let event = &outcome.event;
     let detail = match became {
         EventStatus::ParkedAgain => format!("{}: {}", event.reason, table::escape(&event.detail)),
-        EventStatus::Delivered
-        | EventStatus::Discarded
-        | EventStatus::Parked
-        | EventStatus::Released
-        | EventStatus::NotRead
-        | EventStatus::Left => table::or_dash(None::<String>),
+        _ => table::or_dash(None::<String>),
     };
     vec![
         event.position.to_string(),
@@ -336,38 +305,33 @@ impl EventJson {
 /// Describes each way in which the result differs from the request. Empty on success.
 fn failures(verb: OperatorAction, counts: &Counts, wait: Duration) -> Vec<String> {
     let wait_s = wait.as_secs();
-    let mut failures = Vec::new();
-    if counts.not_read > 0 {
-        failures.push(format!(
-            "the relay has not read the request within {wait_s} s: it is stored and will be executed when \
-             a relay runs; see postrider status"
-        ));
-    }
-    if counts.released > 0 {
-        let events = count(counts.released, "event");
-        failures.push(format!("after {wait_s} s {events} still being sent; see postrider quarantine list"));
-    }
-    if counts.parked_again > 0 {
-        let events = count(counts.parked_again, "event");
-        failures.push(format!("{events} could not be delivered and parked again: fix the cause, then retry"));
-    }
-    if counts.left > 0 {
-        let events = count(counts.left, "event");
-        failures.push(format!("the relay has read the request and left {events} parked; see its log"));
-    }
-    match verb {
-        OperatorAction::Retry | OperatorAction::Park if counts.discarded > 0 => {
-            let events = count(counts.discarded, "event");
-            failures.push(format!("{events} discarded by another request"));
-        }
-        OperatorAction::Discard if counts.delivered > 0 => {
-            let events = count(counts.delivered, "event");
-            failures.push(format!("{events} delivered before the relay executed the discard"));
-        }
-        // Cancelling a retry is expected to leave some events delivered.
-        OperatorAction::Retry | OperatorAction::Park | OperatorAction::Discard => {}
-    }
-    failures
+    let describe = |(status, events): (&EventStatus, &u64)| {
+        let events = count(*events, "event");
+        Some(match status {
+            EventStatus::NotRead => format!(
+                "the relay has not read the request within {wait_s} s: it is stored and will be executed when \
+                 a relay runs; see postrider status"
+            ),
+            EventStatus::Released => {
+                format!("after {wait_s} s {events} still being sent; see postrider quarantine list")
+            }
+            EventStatus::ParkedAgain => {
+                format!("{events} could not be delivered and parked again: fix the cause, then retry")
+            }
+            EventStatus::Left => {
+                format!("the relay has read the request and left {events} parked; see its log")
+            }
+            EventStatus::Discarded if verb != OperatorAction::Discard => {
+                format!("{events} discarded by another request")
+            }
+            EventStatus::Delivered if verb == OperatorAction::Discard => {
+                format!("{events} delivered before the relay executed the discard")
+            }
+            // Cancelling a retry is expected to leave some events delivered.
+            EventStatus::Delivered | EventStatus::Discarded | EventStatus::Parked => return None,
+        })
+    };
+    counts.iter().rev().filter(|(_, events)| **events > 0).filter_map(describe).collect()
 }
 
 #[cfg(test)]

@@ -13,10 +13,7 @@ use crate::output::table;
 
 /// Formats one property per line. `name` is the configured slot.
 pub(super) fn page(report: &Report, name: &str) -> String {
-    let bytes = |count: Option<u64>| match count.map(i64::try_from) {
-        Some(count) => table::bytes(count.unwrap_or(i64::MAX)),
-        None => "unknown".to_owned(),
-    };
+    let bytes = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), table::bytes);
     let mut lines: Vec<(&str, String)> = Vec::new();
     match (&report.slot, &report.postgres_error) {
         (Some(slot), _) => {
@@ -107,10 +104,9 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         lines.push(("broker", broker.clone()));
     }
     if let Some(outstanding) = &relay.outstanding {
-        let bytes = i64::try_from(outstanding.bytes).unwrap_or(i64::MAX);
         let oldest =
             outstanding.oldest_s.map_or_else(String::new, |age| format!(", the oldest for {age:.1} s"));
-        let size = table::bytes(bytes);
+        let size = table::bytes(outstanding.bytes as u64);
         lines.push((
             "in flight",
             format!("{} events, {size}{oldest}; {} held", outstanding.events, outstanding.held),

@@ -23,10 +23,10 @@ fn event_status_follows_from_row_state_and_slot_position() {
 #[test]
 fn results_other_than_the_requested_one_are_failures() {
     let wait = Duration::from_secs(7);
-    for became in Counts::ALL {
-        let mut counts = Counts::default();
-        *counts.of(became) = 3;
-        assert_eq!(counts.describe(), format!("3 {}", became.describe()));
+    for became in EventStatus::ALL {
+        let mut counts = Counts::from(EventStatus::ALL.map(|status| (status, 0)));
+        counts.insert(became, 3);
+        assert_eq!(describe_counts(&counts), format!("3 {}", became.describe()));
         for (verb, wanted) in [
             (OperatorAction::Retry, &[EventStatus::Delivered, EventStatus::Parked][..]),
             (OperatorAction::Discard, &[EventStatus::Discarded, EventStatus::Parked]),
@@ -36,6 +36,6 @@ fn results_other_than_the_requested_one_are_failures() {
             assert_eq!(fine, wanted.contains(&became), "{verb:?} {became:?}");
         }
     }
-    let counts = Counts { not_read: 1, ..Counts::default() };
+    let counts = Counts::from([(EventStatus::NotRead, 1)]);
     assert!(failures(OperatorAction::Retry, &counts, wait)[0].contains("within 7 s"));
 }

@@ -23,10 +23,15 @@ const PROOF_GRACE: Duration = Duration::from_secs(2);
 struct Attempt {
     server: Server,
     target: RelayTarget,
+    /// The session only keeps other relays off the slot while a backfill is sent.
     hold_only: bool,
+    /// Set if `recover.auto` is on.
     repair: Option<Arc<Repair>>,
+    /// This process has had a session before.
     has_connected: bool,
+    /// How far events are known to be delivered. It can prove that a promoted slot skips nothing.
     delivered: Option<DeliveredPosition>,
+    /// When the wait of [`PROOF_GRACE`] began.
     unproven_since: Option<Instant>,
 }
 

@@ -118,6 +118,7 @@ impl Unsendable {
 #[derive(Clone, Copy)]
 pub(super) struct Upkeep {
     skip_to: Option<Lsn>,
+    /// All earlier events are handled, so `slot advance` may skip the transaction.
     pub(super) allow_skip: bool,
     advance_to: Option<Lsn>,
 }
