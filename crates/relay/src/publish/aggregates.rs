@@ -404,6 +404,45 @@ mod tests {
     }
 
     #[test]
+    fn requeued_events_are_sorted_by_position() {
+        let key = AggregateKey::new("order", "1");
+        for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0], [2, 0, 1]] {
+            let (mut aggregates, mut taken) = (Aggregates::default(), Vec::new());
+            for index in 0..4 {
+                let mut event = event();
+                event.position.index = index;
+                aggregates.push(Some(key.clone()), event);
+            }
+            aggregates.take(SendClass::New, 3, |_| true, |id, event| taken.push(Some((id, event))));
+            for at in order {
+                let (id, event) = taken[at].take().unwrap();
+                assert_eq!(aggregates.key(id), Some(&key));
+                aggregates.requeue(id, event, Next::Ready);
+            }
+            assert!(aggregates.queued().map(|(_, event)| event.position.index).eq(0..4), "{order:?}");
+        }
+    }
+
+    #[test]
+    fn cancelling_unschedules_only_the_given_aggregates() {
+        let mut aggregates = Aggregates::default();
+        let [alone, other_alone, paused, other_paused] = [(); 4].map(|()| {
+            aggregates.push(None, event());
+            aggregates.ready.pop().unwrap()
+        });
+        for id in [alone, other_alone] {
+            aggregates.head_mut(id).send_alone = true;
+            aggregates.resume(id, Next::Ready);
+        }
+        aggregates.pause(paused);
+        aggregates.pause(other_paused);
+        aggregates.cancel(&[alone, paused].into());
+        assert_eq!(aggregates.cancelled, [alone, paused]);
+        assert_eq!(aggregates.alone_on_channel, [other_alone]);
+        assert_eq!(aggregates.paused, [other_paused]);
+    }
+
+    #[test]
     fn finished_aggregates_leave_a_bounded_number_of_spare_queues() {
         let mut aggregates = Aggregates::default();
         (0..=SPARE_QUEUES).for_each(|_| aggregates.push(None, event()));

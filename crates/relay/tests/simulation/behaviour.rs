@@ -8,6 +8,7 @@ mod drain;
 mod env;
 mod extra_routes;
 mod hold;
+mod isolation;
 mod limits;
 mod network;
 mod order;

@@ -69,3 +69,23 @@ fn a_drain_ends_at_once_when_the_broker_is_down() {
     env.relay.on_broker_state(env.now(), Broker::Down);
     assert!(!env.relay.accepting() && env.relay.drained());
 }
+
+#[test]
+fn a_drain_waits_for_the_confirms_of_a_stalled_window() {
+    let mut env = TestEnv::new(|_| {});
+    env.commit(1, 1);
+    let window = env.windows().remove(0);
+    env.relay.drain();
+    for (verdict, end, waiting) in
+        [(Verdict::Unanswered, WindowEnd::Stalled, 1), (Verdict::Confirmed, WindowEnd::Complete, 0)]
+    {
+        env.answer(&window, |_| verdict, end);
+        env.advance(Duration::from_secs(1));
+        env.windows();
+        let snapshot = env.relay.snapshot(env.now());
+        assert_eq!(
+            (snapshot.windows, snapshot.strays, env.relay.drained()),
+            (waiting, waiting, waiting == 0)
+        );
+    }
+}

@@ -38,6 +38,7 @@ fn the_slot_and_the_next_event_wait_for_the_last_message() {
         env.advance(Duration::from_secs(2));
         assert_eq!(next(&mut env, Verdict::Confirmed), [exchange]);
         assert_eq!(snapshot(&env).counters.published, published);
+        assert_eq!(env.relay.partly_delivered(), usize::from(exchange != COPIES));
         assert!(exchange == "postrider" || env.reported == reported, "a message is still in flight");
     }
     env.advance(Duration::from_secs(2));

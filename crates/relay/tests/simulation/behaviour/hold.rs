@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider_relay::{HoldCause, NotReadyReason, QuarantineScope, Verdict};
+use postrider_relay::{HoldCause, NotReadyReason, QuarantineScope, Reason, Verdict, WindowEnd};
 
 use super::env::{RETURNED, TestEnv, unroutable};
 use crate::wal::{Event, route};
@@ -97,4 +97,30 @@ fn an_unmappable_event_is_quarantined_when_the_hold_ends() {
     env.commit(3, 1);
     env.answer_all(|_| Verdict::Confirmed);
     assert_eq!((env.table.rows.len(), env.relay.snapshot(env.now()).held_events), (2, 0));
+    assert!(env.table.rows.values().all(|row| row.draft.row.is_some()), "the outbox row is stored");
+}
+
+#[test]
+fn a_held_event_backs_off_and_stops_counting_once_it_is_quarantined() {
+    let mut env =
+        TestEnv::new(|settings| (settings.scope, settings.burst_events) = (QuarantineScope::Event, 1));
+    let close_channel = |env: &mut TestEnv| {
+        let window = env.windows().remove(0);
+        env.answer(
+            &window,
+            |_| Verdict::Unanswered,
+            WindowEnd::ChannelClosed { code: 406, text: String::new() },
+        );
+        assert!(env.windows().is_empty());
+        (env.table.rows.len(), env.relay.snapshot(env.now()).held_events)
+    };
+    env.commit(1, 1);
+    assert_eq!(close_channel(&mut env), (1, 0));
+    env.commit(2, 1);
+    assert_eq!(close_channel(&mut env), (1, 1));
+    env.commit(3, 1);
+    env.answer_all(|_| Verdict::Confirmed);
+    env.advance(Duration::from_secs(40));
+    assert_eq!(close_channel(&mut env), (2, 0));
+    assert_eq!(env.relay.snapshot(env.now()).counters.held[&Reason::ChannelClosed], 1);
 }

@@ -45,3 +45,12 @@ fn nothing_is_lost_with_several_events_per_key() {
     assert_eq!(rest.len(), 18);
     assert_eq!(env.relay.snapshot(env.now()).in_flight_events, 0);
 }
+
+#[test]
+fn several_events_per_key_do_not_overfill_a_window() {
+    let mut env = TestEnv::new(|settings| (settings.events_per_key, settings.window_events) = (3, 4));
+    for aggregate in [1, 2] {
+        (1..=3).for_each(|seq| env.commit(aggregate, seq));
+    }
+    assert_eq!(events(&env.windows()[0]), [(1, 1), (1, 2), (1, 3), (2, 1)]);
+}
