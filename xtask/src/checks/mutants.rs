@@ -28,7 +28,9 @@ pub(crate) fn run(root: &Path, arguments: &Arguments) -> Result<()> {
         command.arg(format!("--file=crates/relay/src/{module}.rs"));
         command.arg(format!("--file=crates/relay/src/{module}/**/*.rs"));
     }
-    command.args(arguments.filter.iter().map(|filter| format!("--re={filter}"))).args(&arguments.extra);
+    command.args(arguments.filter.iter().map(|filter| format!("--re={filter}")));
+    // The long simulation would multiply the time that each mutant takes.
+    command.args(["--cargo-test-arg=--", "--cargo-test-arg=--skip=extended::"]).args(&arguments.extra);
     let status = command.status().context("start cargo")?;
     ensure!(status.success(), "catch every mutant ({status}); see target/mutants.out");
     Ok(())

@@ -1,7 +1,8 @@
 //! Tests of the whole state machine: scripted cases (`behaviour`), corrupted input (`fuzz`), and a
 //! deterministic simulation of PostgreSQL and RabbitMQ with random faults.
 //!
-//! `SIMULATION_SEED=n` replays one seed of the simulation, and `SIMULATION_SEEDS=n` sets the number of seeds.
+//! `SIMULATION_SEED=n cargo test guarantees_hold` replays one seed of the simulation. `SIMULATION_SEEDS=n` sets the
+//! number of seeds in the second tier.
 
 mod behaviour;
 mod broker;
@@ -22,6 +23,7 @@ use std::panic::AssertUnwindSafe;
 use faults::FAULTS;
 use world::World;
 
+const QUICK_SEEDS: u64 = 250;
 const SEEDS: u64 = 4000;
 
 fn env_number(name: &str) -> Option<u64> {
@@ -29,32 +31,40 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
+/// Simulates one seed and returns how often each fault happened.
+fn simulate(seed: u64) -> BTreeMap<&'static str, u64> {
+    let run = std::panic::catch_unwind(AssertUnwindSafe(|| World::new(seed).run()));
+    run.unwrap_or_else(|_| panic!("seed {seed} failed: replay it with SIMULATION_SEED={seed}"))
+}
+
+/// Each seed runs twice, because a failing seed can be debugged only if it is reproducible.
 #[test]
 fn guarantees_hold_under_random_faults() {
-    let only = env_number("SIMULATION_SEED");
-    let seeds = only.map_or(0..env_number("SIMULATION_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
-    let mut totals = BTreeMap::from_iter(FAULTS.map(|fault| (fault, 0u64)));
-    for seed in seeds {
-        let run = std::panic::catch_unwind(AssertUnwindSafe(|| World::new(seed).run()));
-        let Ok(counts) = run else { panic!("seed {seed} failed: replay it with SIMULATION_SEED={seed}") };
-        for (fault, count) in counts {
-            *totals.get_mut(fault).expect("every fault is listed") += count;
-        }
-    }
-    println!("simulation totals:");
-    for (fault, count) in &totals {
-        println!("{count:>10}  {fault}");
-    }
-    if only.is_none() {
-        let missing: Vec<_> = totals.iter().filter(|(_, count)| **count == 0).collect();
-        assert!(missing.is_empty(), "faults that never happened: {missing:?}");
+    for seed in env_number("SIMULATION_SEED").map_or(0..QUICK_SEEDS, |seed| seed..seed + 1) {
+        assert_eq!(simulate(seed), simulate(seed), "seed {seed} is not deterministic");
     }
 }
 
-/// A failing seed can be debugged only if it is reproducible.
-#[test]
-fn the_simulation_is_deterministic() {
-    for seed in 0..env_number("SIMULATION_SEEDS").unwrap_or(SEEDS) / 2 {
-        assert_eq!(World::new(seed).run(), World::new(seed).run(), "seed {seed}");
+mod extended {
+    use super::*;
+
+    #[test]
+    fn many_seeds_keep_the_guarantees_and_cover_every_fault() {
+        let mut totals = BTreeMap::from_iter(FAULTS.map(|fault| (fault, 0)));
+        for seed in 0..env_number("SIMULATION_SEEDS").unwrap_or(SEEDS) {
+            let counts = simulate(seed);
+            if (QUICK_SEEDS..SEEDS / 2).contains(&seed) {
+                assert_eq!(counts, simulate(seed), "seed {seed} is not deterministic");
+            }
+            for (fault, count) in counts {
+                *totals.get_mut(fault).expect("every fault is listed") += count;
+            }
+        }
+        println!("simulation totals:");
+        for (fault, count) in &totals {
+            println!("{count:>10}  {fault}");
+        }
+        let missing: Vec<_> = totals.iter().filter(|(_, count)| **count == 0).collect();
+        assert!(missing.is_empty(), "faults that never happened: {missing:?}");
     }
 }

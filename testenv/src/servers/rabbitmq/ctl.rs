@@ -128,7 +128,10 @@ impl Ctl {
     pub async fn close_all_connections(&self, reason: &str) -> Result<()> {
         // `connections()` asks only running nodes, and a node accepts connections before it counts as running.
         let all = "rabbit_networking:local_connections()";
-        self.eval(&format!("rabbit_networking:close_connections({all}, {reason:?}).")).await.map(drop)
+        // The call exits if its connection ends for another reason first.
+        let close =
+            format!("try rabbit_networking:close_connections([Pid], {reason:?}) catch exit:_ -> ok end");
+        self.eval(&format!("lists:foreach(fun(Pid) -> {close} end, {all}).")).await.map(drop)
     }
 
     /// The tool of a private node.

@@ -27,27 +27,31 @@ async fn fill(sql: &Sql) -> Result<u64> {
     Ok(end().await? - started)
 }
 
-#[tokio::test]
-async fn idle_slot_does_not_retain_unrelated_wal() -> Result<()> {
-    run_scenario("idle slot", Options::default(), async |scenario| {
-        scenario.start_relay().await?;
-        scenario.wait_acknowledged().await?;
-        let other = scenario.env.scope.named("other");
-        scenario.servers.postgres.create_database(&other).await?;
-        for (what, sql) in [
-            ("another table", scenario.env.sql().await?),
-            ("another database", scenario.servers.postgres.connect(&other).await?),
-        ] {
-            let written = fill(&sql).await?;
-            ensure!(written >= BYTES, "expected {BYTES} bytes of WAL, wrote {written}");
-            let started = Instant::now();
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_slot_does_not_retain_unrelated_wal() -> Result<()> {
+        run_scenario("idle slot", Options::default(), async |scenario| {
+            scenario.start_relay().await?;
             scenario.wait_acknowledged().await?;
-            println!("{what}: {written} bytes of log, followed after {:.1?}", started.elapsed());
-        }
-        // A later test may crash this server. The checkpoint keeps its recovery short.
-        scenario.env.sql().await?.batch_execute("checkpoint").await?;
-        scenario.start_writer();
-        scenario.verify().await.map(drop)
-    })
-    .await
+            let other = scenario.env.scope.named("other");
+            scenario.servers.postgres.create_database(&other).await?;
+            for (what, sql) in [
+                ("another table", scenario.env.sql().await?),
+                ("another database", scenario.servers.postgres.connect(&other).await?),
+            ] {
+                let written = fill(&sql).await?;
+                ensure!(written >= BYTES, "expected {BYTES} bytes of WAL, wrote {written}");
+                let started = Instant::now();
+                scenario.wait_acknowledged().await?;
+                println!("{what}: {written} bytes of log, followed after {:.1?}", started.elapsed());
+            }
+            // A later test may crash this server. The checkpoint keeps its recovery short.
+            scenario.env.sql().await?.batch_execute("checkpoint").await?;
+            scenario.start_writer();
+            scenario.verify().await.map(drop)
+        })
+        .await
+    }
 }

@@ -43,61 +43,61 @@ async fn header_bytes(scenario: &Scenario, id: &str) -> Result<usize> {
     found.context("find how many bytes")?.parse().context("read how many bytes")
 }
 
-#[tokio::test]
-async fn frame_max_limits_headers_but_not_bodies() -> Result<()> {
-    const FRAME_MAX: usize = 8192;
-    let options = options("8", &[("frame_max", "8192")]);
-    run_scenario("small frames", options, async |scenario| {
-        scenario.env.queue.bind(scenario.env.name(), "single.#").await?;
-        scenario.start_under_load().await?;
-        let connections = scenario.connections().await?;
-        for (at, payload_bytes) in
-            [8183, 8184, 8185, 16_368, 16_369, 100_000, 5_000_000].into_iter().enumerate()
-        {
-            let name = format!("large body {at}");
-            scenario.write_event(&TestEvent { payload_bytes, ..TestEvent::new(&name, 1) }).await?;
-        }
-        let far_over = write_with_header(scenario, "headers 00", 9000).await?;
-        scenario.wait_parked(&far_over).await?;
-        let fits = 9000 - (header_bytes(scenario, &far_over).await? - FRAME_MAX);
-        // The position in the headers may be a digit longer or shorter by now.
-        let mut ids = Vec::new();
-        for (at, bytes) in (fits - 8..=fits + 8).enumerate() {
-            ids.push(write_with_header(scenario, &format!("headers {:02}", at + 1), bytes).await?);
-        }
-        scenario.wait_published(200).await?;
-        scenario.wait_acknowledged().await?;
-        let found = scenario.quarantine().await?;
-        let quarantined: Vec<_> =
-            found.in_state(State::Parked).filter_map(|row| row.message_id.as_deref()).collect();
-        println!(
-            "{} of {} events with headers about {FRAME_MAX} bytes fit",
-            1 + ids.len() - quarantined.len(),
-            ids.len()
-        );
-        ensure!(
-            found.rows().iter().all(|row| row.reason == "header_too_large"),
-            "expected only header_too_large: {found:?}"
-        );
-        // All events below one size are delivered, and all others are quarantined.
-        let boundary = ids.len() + 1 - quarantined.len();
-        ensure!(
-            (6..12).contains(&boundary) && quarantined[1..] == ids[boundary..],
-            "unexpected boundary: {boundary}, {quarantined:?}"
-        );
-        ensure!(scenario.connections().await? == connections, "the relay reconnected to the broker");
-        scenario.verify_with_quarantined(&quarantined).await?;
-        ensure!(
-            !scenario.relay().log_text().contains("no connection to RabbitMQ"),
-            "the relay reconnected to the broker"
-        );
-        Ok(())
-    })
-    .await
-}
-
 mod extended {
     use super::*;
+
+    #[tokio::test]
+    async fn frame_max_limits_headers_but_not_bodies() -> Result<()> {
+        const FRAME_MAX: usize = 8192;
+        let options = options("8", &[("frame_max", "8192")]);
+        run_scenario("small frames", options, async |scenario| {
+            scenario.env.queue.bind(scenario.env.name(), "single.#").await?;
+            scenario.start_under_load().await?;
+            let connections = scenario.connections().await?;
+            for (at, payload_bytes) in
+                [8183, 8184, 8185, 16_368, 16_369, 100_000, 5_000_000].into_iter().enumerate()
+            {
+                let name = format!("large body {at}");
+                scenario.write_event(&TestEvent { payload_bytes, ..TestEvent::new(&name, 1) }).await?;
+            }
+            let far_over = write_with_header(scenario, "headers 00", 9000).await?;
+            scenario.wait_parked(&far_over).await?;
+            let fits = 9000 - (header_bytes(scenario, &far_over).await? - FRAME_MAX);
+            // The position in the headers may be a digit longer or shorter by now.
+            let mut ids = Vec::new();
+            for (at, bytes) in (fits - 8..=fits + 8).enumerate() {
+                ids.push(write_with_header(scenario, &format!("headers {:02}", at + 1), bytes).await?);
+            }
+            scenario.wait_published(200).await?;
+            scenario.wait_acknowledged().await?;
+            let found = scenario.quarantine().await?;
+            let quarantined: Vec<_> =
+                found.in_state(State::Parked).filter_map(|row| row.message_id.as_deref()).collect();
+            println!(
+                "{} of {} events with headers about {FRAME_MAX} bytes fit",
+                1 + ids.len() - quarantined.len(),
+                ids.len()
+            );
+            ensure!(
+                found.rows().iter().all(|row| row.reason == "header_too_large"),
+                "expected only header_too_large: {found:?}"
+            );
+            // All events below one size are delivered, and all others are quarantined.
+            let boundary = ids.len() + 1 - quarantined.len();
+            ensure!(
+                (6..12).contains(&boundary) && quarantined[1..] == ids[boundary..],
+                "unexpected boundary: {boundary}, {quarantined:?}"
+            );
+            ensure!(scenario.connections().await? == connections, "the relay reconnected to the broker");
+            scenario.verify_with_quarantined(&quarantined).await?;
+            ensure!(
+                !scenario.relay().log_text().contains("no connection to RabbitMQ"),
+                "the relay reconnected to the broker"
+            );
+            Ok(())
+        })
+        .await
+    }
 
     #[tokio::test]
     async fn relay_uses_fewer_lanes_when_channels_are_limited() -> Result<()> {

@@ -46,29 +46,6 @@ async fn crash_loop_causes_few_duplicates() -> Result<()> {
     .await
 }
 
-#[tokio::test]
-async fn slot_advances_between_crashes() -> Result<()> {
-    run_scenario("progress between crashes", options(), async |scenario| {
-        let consumer = Consumer::start(&scenario.env.queue).await?;
-        scenario.start_writer();
-        let (mut runs, mut moved) = (0, 0);
-        let mut previous = scenario.env.slot().await?.confirmed_flush_lsn;
-        for _ in 0..size(20, 300) {
-            scenario.run_and_kill(SHORT_UPTIME, &consumer).await?;
-            let position = scenario.mark_when_inactive().await?.confirmed_flush_lsn;
-            runs += 1;
-            moved += u32::from(position > previous);
-            previous = position;
-        }
-        println!("the slot advanced in {moved} of {runs} runs");
-        ensure!(moved * 10 >= runs * 9, "the slot advanced in only {moved} of {runs} runs");
-        scenario.start_relay().await?;
-        scenario.consumer = Some(consumer);
-        scenario.verify().await.map(drop)
-    })
-    .await
-}
-
 impl Scenario {
     /// Starts a relay and kills it after `uptime`. To allow for a slow machine, the relay runs for at least
     /// three times as long as its first delivery took.
@@ -80,5 +57,32 @@ impl Scenario {
             .await?;
         sleep_until(started + uptime.max(3 * started.elapsed())).await;
         self.relay().kill().await.context("kill it")
+    }
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn slot_advances_between_crashes() -> Result<()> {
+        run_scenario("progress between crashes", options(), async |scenario| {
+            let consumer = Consumer::start(&scenario.env.queue).await?;
+            scenario.start_writer();
+            let (mut runs, mut moved) = (0, 0);
+            let mut previous = scenario.env.slot().await?.confirmed_flush_lsn;
+            for _ in 0..size(20, 300) {
+                scenario.run_and_kill(SHORT_UPTIME, &consumer).await?;
+                let position = scenario.mark_when_inactive().await?.confirmed_flush_lsn;
+                runs += 1;
+                moved += u32::from(position > previous);
+                previous = position;
+            }
+            println!("the slot advanced in {moved} of {runs} runs");
+            ensure!(moved * 10 >= runs * 9, "the slot advanced in only {moved} of {runs} runs");
+            scenario.start_relay().await?;
+            scenario.consumer = Some(consumer);
+            scenario.verify().await.map(drop)
+        })
+        .await
     }
 }

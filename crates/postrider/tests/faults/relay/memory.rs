@@ -54,23 +54,23 @@ async fn expect_bounded_memory(
     scenario.stop_relay(LIMIT).await
 }
 
-#[tokio::test]
-async fn large_transaction_uses_bounded_memory() -> Result<()> {
-    // The rate limit keeps the buffer full for several times `wal_sender_timeout`.
-    let [events, rate] = [size(36_000, 200_000), size(2_000, 1_000)];
-    let mut options = short_sender_timeout();
-    options.configuration.push(("limits.events_per_second", if rate == 1_000 { "1000" } else { "2000" }));
-    run_scenario("large transaction", options, async |scenario| {
-        scenario.start_relay().await?;
-        let walsender = scenario.env.slot().await?.active_pid;
-        scenario.env.write_backlog(&Backlog { transactions: 1, events, ..Backlog::default() }).await?;
-        expect_bounded_memory(scenario, "large transaction", events, walsender, PEAK_BYTES).await
-    })
-    .await
-}
-
 mod extended {
     use super::*;
+
+    #[tokio::test]
+    async fn large_transaction_uses_bounded_memory() -> Result<()> {
+        // The rate limit keeps the buffer full for several times `wal_sender_timeout`.
+        let [events, rate] = [size(36_000, 200_000), size(2_000, 1_000)];
+        let mut options = short_sender_timeout();
+        options.configuration.push(("limits.events_per_second", if rate == 1_000 { "1000" } else { "2000" }));
+        run_scenario("large transaction", options, async |scenario| {
+            scenario.start_relay().await?;
+            let walsender = scenario.env.slot().await?.active_pid;
+            scenario.env.write_backlog(&Backlog { transactions: 1, events, ..Backlog::default() }).await?;
+            expect_bounded_memory(scenario, "large transaction", events, walsender, PEAK_BYTES).await
+        })
+        .await
+    }
 
     #[tokio::test]
     async fn large_rows_use_bounded_memory() -> Result<()> {

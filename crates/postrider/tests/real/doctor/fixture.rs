@@ -93,23 +93,32 @@ impl Doctor {
         Ok(all.into_iter().filter(|finding| finding["level"] != "ok").collect())
     }
 
+    /// Replaces `last` with new findings. Repeated runs are spaced out, because `doctor` is expensive.
+    async fn refresh(&self, last: &mut Option<Vec<Value>>) -> Result<()> {
+        if last.is_some() {
+            tokio::time::sleep(std::time::Duration::from_millis(700)).await;
+        }
+        *last = Some(self.findings().await?);
+        Ok(())
+    }
+
     /// Waits for a finding. Some appear only when the management API refreshes its statistics, every five
     /// seconds.
     pub(crate) async fn find(&self, number: &str) -> Result<Value> {
-        let mut last = Vec::new();
+        let mut last = None;
         let found = testenv::eventually(format!("doctor to find {number}"), LIMIT, async || {
-            last = self.findings().await?;
-            Ok(last.iter().find(|finding| finding["number"] == number).cloned())
+            self.refresh(&mut last).await?;
+            Ok(last.iter().flatten().find(|finding| finding["number"] == number).cloned())
         });
         found.await.with_context(|| format!("{last:#?}"))
     }
 
     /// Waits until `doctor` reports none of these findings.
     pub(crate) async fn wait_resolved(&self, numbers: &[&str]) -> Result<()> {
-        let mut last = Vec::new();
+        let mut last = None;
         let gone = testenv::eventually(format!("doctor to find no {numbers:?}"), LIMIT, async || {
-            last = self.findings().await?;
-            let found = |number: &&str| last.iter().any(|finding| finding["number"] == *number);
+            self.refresh(&mut last).await?;
+            let found = |number: &&str| last.iter().flatten().any(|finding| finding["number"] == *number);
             Ok((!numbers.iter().any(found)).then_some(()))
         });
         gone.await.with_context(|| format!("{last:#?}"))

@@ -94,30 +94,6 @@ async fn event_stream_agrees_with_the_metrics() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn slow_subscriber_does_not_block_the_relay() -> Result<()> {
-    let env = TestEnv::new("slow reader").await?;
-    let mut relay = env.start_relay().await?;
-    let slow = open(&relay, "").await?;
-    let others = [open(&relay, "").await?, open(&relay, "").await?, open(&relay, "").await?];
-    let refused = relay.get("/events").await?;
-    ensure!(refused.status == 503 && refused.body.contains("4 readers"), "{refused:?}");
-    ensure!(relay.get("/events?order=1").await?.status == 400, "an unknown parameter was accepted");
-    drop(others);
-    let events = 20_000;
-    env.write_backlog(&Backlog { transactions: events / 10, events: 10, ..Backlog::default() }).await?;
-    relay.wait_metric("postrider_events_published_total", &[], f64::from(events)).await?;
-    let (lines, drained) = tokio::join!(read(slow), relay.expect_drain());
-    drained?;
-    let lines = lines?;
-    let lost: u64 = lines.iter().filter_map(|line| line["lost"].as_u64()).sum();
-    let seen = lines.iter().filter(|line| line["verdict"] == "delivered").count() as u64;
-    println!("{seen} seen, {lost} lost");
-    // Shutdown may cut off the end of the stream.
-    ensure!(seen > 0 && seen + lost <= u64::from(events), "{seen} were seen, {lost} lost");
-    Ok(())
-}
-
 /// Writes events until `tail` prints one, because it may not have subscribed yet.
 async fn write_until(env: &TestEnv, tail: &Relay, seen: usize, expected: &str) -> Result<()> {
     eventually(format!("tail to print {expected:?}"), LIMIT, async || {
@@ -187,4 +163,32 @@ async fn tail_payload_requires_select_on_the_outbox() -> Result<()> {
     let (_, stderr) = expect(&env.program, &args.join(" "), 1).await?;
     ensure!(stderr.contains("grant select on postrider.outbox to postrider_relay"), "{stderr}");
     relay.expect_drain().await
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_subscriber_does_not_block_the_relay() -> Result<()> {
+        let env = TestEnv::new("slow reader").await?;
+        let mut relay = env.start_relay().await?;
+        let slow = open(&relay, "").await?;
+        let others = [open(&relay, "").await?, open(&relay, "").await?, open(&relay, "").await?];
+        let refused = relay.get("/events").await?;
+        ensure!(refused.status == 503 && refused.body.contains("4 readers"), "{refused:?}");
+        ensure!(relay.get("/events?order=1").await?.status == 400, "an unknown parameter was accepted");
+        drop(others);
+        let events = 20_000;
+        env.write_backlog(&Backlog { transactions: events / 10, events: 10, ..Backlog::default() }).await?;
+        relay.wait_metric("postrider_events_published_total", &[], f64::from(events)).await?;
+        let (lines, drained) = tokio::join!(read(slow), relay.expect_drain());
+        drained?;
+        let lines = lines?;
+        let lost: u64 = lines.iter().filter_map(|line| line["lost"].as_u64()).sum();
+        let seen = lines.iter().filter(|line| line["verdict"] == "delivered").count() as u64;
+        println!("{seen} seen, {lost} lost");
+        // Shutdown may cut off the end of the stream.
+        ensure!(seen > 0 && seen + lost <= u64::from(events), "{seen} were seen, {lost} lost");
+        Ok(())
+    }
 }

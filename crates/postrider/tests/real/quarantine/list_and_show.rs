@@ -113,36 +113,6 @@ async fn list_has_the_documented_columns_and_json_keys() -> Result<()> {
 }
 
 #[tokio::test]
-async fn large_list_is_streamed_in_bounded_memory() -> Result<()> {
-    const ROWS: usize = 100_000;
-    let env = TestEnv::with_operator("quarantine size").await?;
-    park_many(&env, ROWS).await?;
-    let (list, stderr) = env.operator_json("quarantine list", 0).await?;
-    assert_eq!(list.as_array().map(Vec::len), Some(1000));
-    assert!(stderr.contains("raise --limit to see more"), "{stderr}");
-
-    let mut command = Command::new(BINARY);
-    command.env("POSTRIDER_POSTGRES_URL", env.operator_url()).env("POSTRIDER_POSTGRES_SLOT", env.name());
-    command.args(["quarantine", "list", "--json", "--limit", "1000000"]);
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("start the list")?;
-    let mut lines = BufReader::new(child.stdout.take().context("piped")?).lines();
-    // The last 10,000 rows do not fit into the pipe, so the process is still running and can be measured.
-    let most = lines.by_ref().take(ROWS * 9 / 10).collect::<Result<Vec<_>, _>>()?;
-    let status =
-        std::fs::read_to_string(format!("/proc/{}/status", child.id())).context("look at the list")?;
-    let rest = lines.collect::<Result<Vec<_>, _>>()?;
-    ensure!(child.wait()?.success(), "list");
-    let list: Vec<Value> = serde_json::from_str(&most.into_iter().chain(rest).collect::<String>())?;
-    assert_eq!(list.len(), ROWS);
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("a peak")?;
-    let peak_kb: u64 = peak.trim().trim_end_matches(" kB").parse().context("a number")?;
-    println!("the peak was {peak_kb} kB");
-    // The rows alone are 120 MB.
-    assert!(peak_kb < 64 << 10, "{peak_kb} kB");
-    Ok(())
-}
-
-#[tokio::test]
 async fn show_prints_the_payload_only_on_request() -> Result<()> {
     let env = TestEnv::with_operator("quarantine show").await?;
     env.park_some().await?;
@@ -265,4 +235,39 @@ async fn status_counts_undelivered_events() -> Result<()> {
     assert_eq!(status["quarantine"], Value::Null);
     assert!(status["quarantine_error"].as_str().is_some_and(|error| error.contains("42P01")), "{status}");
     Ok(())
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn large_list_is_streamed_in_bounded_memory() -> Result<()> {
+        const ROWS: usize = 100_000;
+        let env = TestEnv::with_operator("quarantine size").await?;
+        park_many(&env, ROWS).await?;
+        let (list, stderr) = env.operator_json("quarantine list", 0).await?;
+        assert_eq!(list.as_array().map(Vec::len), Some(1000));
+        assert!(stderr.contains("raise --limit to see more"), "{stderr}");
+
+        let mut command = Command::new(BINARY);
+        command.env("POSTRIDER_POSTGRES_URL", env.operator_url()).env("POSTRIDER_POSTGRES_SLOT", env.name());
+        command.args(["quarantine", "list", "--json", "--limit", "1000000"]);
+        let mut child =
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("start the list")?;
+        let mut lines = BufReader::new(child.stdout.take().context("piped")?).lines();
+        // The last 10,000 rows do not fit into the pipe, so the process is still running and can be measured.
+        let most = lines.by_ref().take(ROWS * 9 / 10).collect::<Result<Vec<_>, _>>()?;
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", child.id())).context("look at the list")?;
+        let rest = lines.collect::<Result<Vec<_>, _>>()?;
+        ensure!(child.wait()?.success(), "list");
+        let list: Vec<Value> = serde_json::from_str(&most.into_iter().chain(rest).collect::<String>())?;
+        assert_eq!(list.len(), ROWS);
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("a peak")?;
+        let peak_kb: u64 = peak.trim().trim_end_matches(" kB").parse().context("a number")?;
+        println!("the peak was {peak_kb} kB");
+        // The rows alone are 120 MB.
+        assert!(peak_kb < 64 << 10, "{peak_kb} kB");
+        Ok(())
+    }
 }

@@ -14,7 +14,8 @@ impl TestEnv {
     pub(super) async fn with_operator(test: &str) -> Result<Self> {
         let env = Self::new(test).await?;
         let role = env.scope.named("operator");
-        env.execute(&format!("create role {role} login password '{PASSWORD}' in role postrider_operator"))
+        let password = testenv::postgres::fast_password(PASSWORD);
+        env.execute(&format!("create role {role} login password '{password}' in role postrider_operator"))
             .await?;
         Ok(env)
     }

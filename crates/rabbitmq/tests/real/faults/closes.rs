@@ -3,25 +3,24 @@
 use anyhow::Result;
 use postrider_rabbitmq::{OutageKind, Publisher};
 use postrider_relay::{Verdict, WindowEnd};
-use testenv::{Link, Protocol, RabbitMq, RabbitMqOptions, Turn};
+use testenv::{Link, Protocol, RabbitMq};
 
-use super::{EXCHANGE, batch, confirmed, control_queue};
+use super::{EXCHANGE, batch, confirmed, control_queue, exclusive_broker};
 use crate::support::{TestClient, answer, down, message_with, ready, settings, window};
 
-/// Starts a broker and a publisher that is connected to it through a fault-injecting proxy.
-async fn start_with_proxy() -> Result<(RabbitMq, TestClient, Link, Publisher)> {
-    let server = RabbitMq::start(RabbitMqOptions::default()).await?;
+/// Starts a publisher that is connected to `server` through a fault-injecting proxy.
+async fn start_with_proxy(server: &RabbitMq) -> Result<(TestClient, Link, Publisher)> {
     let client = TestClient::open(&server.guest_url()).await?;
     let link = Link::start(server.port(), Protocol::Amqp)?;
     let mut publisher = Publisher::start(settings(&link.through(&server.guest_url()), EXCHANGE)?);
     ready(&mut publisher).await?;
-    Ok((server, client, link, publisher))
+    Ok((client, link, publisher))
 }
 
 #[tokio::test]
 async fn a_cut_link_and_a_forced_close_are_not_the_messages_fault() -> Result<()> {
-    let _turn = Turn::take().await?;
-    let (server, client, link, mut publisher) = start_with_proxy().await?;
+    let server = exclusive_broker().await?;
+    let (client, link, mut publisher) = start_with_proxy(&server).await?;
     client.queue(EXCHANGE, "suspended", &[]).await?;
     control_queue(&server, "suspended", "suspend").await?;
     publisher.publish(batch(1, "suspended"));
@@ -44,8 +43,7 @@ async fn a_cut_link_and_a_forced_close_are_not_the_messages_fault() -> Result<()
 
 #[tokio::test]
 async fn a_connection_closed_by_a_message_reports_its_code() -> Result<()> {
-    let _turn = Turn::take().await?;
-    let server = RabbitMq::start(RabbitMqOptions::default()).await?;
+    let server = exclusive_broker().await?;
     let mut publisher = Publisher::start(settings(&server.guest_url(), EXCHANGE)?);
     let limits = ready(&mut publisher).await?;
     let long = "h".repeat(limits.frame_max as usize);
@@ -63,8 +61,8 @@ async fn a_connection_closed_by_a_message_reports_its_code() -> Result<()> {
 
 #[tokio::test]
 async fn a_channel_closed_while_writing_does_not_affect_others() -> Result<()> {
-    let _turn = Turn::take().await?;
-    let (_server, client, link, mut publisher) = start_with_proxy().await?;
+    let server = exclusive_broker().await?;
+    let (client, link, mut publisher) = start_with_proxy(&server).await?;
     client.queue(EXCHANGE, "orders", &[]).await?;
     link.rate(Some(4_000_000));
     let large = |number: u32, exchange: &str| {

@@ -3,15 +3,14 @@
 use anyhow::Result;
 use postrider_rabbitmq::Publisher;
 use postrider_relay::Verdict;
-use testenv::{RabbitMq, RabbitMqOptions, Turn, eventually};
+use testenv::eventually;
 
-use super::{EXCHANGE, batch, confirmed};
+use super::{EXCHANGE, batch, confirmed, exclusive_broker};
 use crate::support::{LIMIT, TestClient, answer, ready, settings, text};
 
 #[tokio::test]
 async fn a_queue_whose_limit_is_lifted_takes_messages_again() -> Result<()> {
-    let _turn = Turn::take().await?;
-    let server = RabbitMq::start(RabbitMqOptions::default()).await?;
+    let server = exclusive_broker().await?;
     let client = TestClient::open(&server.guest_url()).await?;
     client.exchange(EXCHANGE).await?;
     client.queue(EXCHANGE, "orders", &[("x-queue-type", text("quorum"))]).await?;
