@@ -599,7 +599,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 3 $$;
+returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 4 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
 
