@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use crate::demo::{Fixture, start};
 
 const PICTURE: &str = "docs/status-page.webp";
-/// Longer than the window over which the page computes its event rate.
-const WORK: Duration = Duration::from_secs(12);
+/// Long enough to fill most of the charts' first minute.
+const WORK: Duration = Duration::from_secs(45);
 
 /// Events for a missing exchange, so that the page has a problem to show.
 const TROUBLE: &str = "
