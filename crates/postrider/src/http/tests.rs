@@ -118,12 +118,13 @@ async fn idle_connections_do_not_lock_out_new_clients() {
         stream.write_all(b"GET /livez HTTP/1.1\r\nHost: ").await.expect("begin a request");
         idle.push(stream);
     }
-    assert_eq!(fetch(&http, &address, "/livez").await.expect("fetch").0, 200);
-    // The server has evicted the oldest connections above its limit.
+    // The server evicts the oldest connections above its limit.
     for stream in &mut idle[..1000 - connections::CONNECTIONS_MAX] {
         let end = stream.read(&mut [0; 1]).await;
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     }
+    // The accept queue is now empty, so this request does not race its timeout. Every connection slot is still taken.
+    assert_eq!(fetch(&http, &address, "/livez").await.expect("fetch").0, 200);
 }
 
 #[tokio::test]
