@@ -147,6 +147,9 @@ async fn kubernetes_probes_and_configuration_are_valid() {
             "{}",
             path.display()
         );
+        if resource["kind"].as_str() == Some("PodDisruptionBudget") {
+            assert_eq!(resource["spec"]["unhealthyPodEvictionPolicy"].as_str(), Some("AlwaysAllow"));
+        }
         if resource["kind"].as_str() != Some("Deployment") {
             continue;
         }

@@ -1,6 +1,7 @@
-//! The files in `dist/`, the systemd integration, shell completions and manual pages. These tests need no servers.
+//! The files in `dist/`, the systemd integration, shell completions and manual pages.
 
 mod completions;
 mod containers;
 mod debian;
+mod helm;
 mod systemd_notify;

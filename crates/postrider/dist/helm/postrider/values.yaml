@@ -1,0 +1,76 @@
+# One entry for each database. An entry needs a name and may override anything under "defaults".
+# Maps are merged, lists are replaced, and null removes an inherited secret or configuration key.
+databases: []
+
+defaults:
+  image:
+    repository: postrider
+    # Empty selects the chart's appVersion.
+    tag: ""
+    pullPolicy: IfNotPresent
+  imagePullSecrets: []
+
+  # One relay is active and the others stand by.
+  replicas: 2
+
+  # "wal" or "polling", passed to the init job. Empty keeps the database's source, which is "wal" at first.
+  source: ""
+
+  # The sections and keys of postrider.toml. The chart sets http.listen.
+  config:
+    log:
+      format: json
+
+  # Keys of existing Secrets, each as {name: ..., key: ...}:
+  # postgresUrl, postgresPassword, rabbitmqUrl, rabbitmqPassword and httpToken.
+  secrets: {}
+
+  # The job that runs "postrider init" before each installation and upgrade.
+  init:
+    enabled: true
+    # An administrator's URL, which only this job receives. Without it the job logs in as the relay does.
+    # urlSecret: {name: shop-admin, key: url}
+    # Further arguments, such as --roles.
+    args: []
+    activeDeadlineSeconds: 240
+
+  resources:
+    requests:
+      cpu: 100m
+      memory: 64Mi
+    # Allow for limits.in_flight_bytes plus four times the largest row.
+    limits:
+      memory: 512Mi
+
+  podSecurityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    seccompProfile:
+      type: RuntimeDefault
+
+  # Added to the pods of the relays and the job. Use volumes for certificates.
+  env: []
+  volumes: []
+  volumeMounts: []
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+  serviceAccountName: ""
+
+# These two need the Prometheus operator. Set the labels that your Prometheus selects.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+# The rules cover every relay that Prometheus scrapes, so enable them in only one release.
+prometheusRule:
+  enabled: false
+  labels: {}
+  # Where you publish docs/runbook.md.
+  runbookUrl: ""
