@@ -33,6 +33,11 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// Refers to a queue that something else has declared.
+    pub fn existing(url: &str, name: &str) -> Self {
+        Self { url: url.to_owned(), name: name.to_owned() }
+    }
+
     /// Declares a durable queue, with further arguments such as `x-max-length`.
     pub async fn declare(
         url: &str,
@@ -40,7 +45,7 @@ impl Queue {
         kind: QueueKind,
         arguments: &[(&str, Value)],
     ) -> Result<Self> {
-        let queue = Self { url: url.to_owned(), name: name.to_owned() };
+        let queue = Self::existing(url, name);
         let mut table = FieldTable::new();
         let kind = match kind {
             QueueKind::Classic => "classic",

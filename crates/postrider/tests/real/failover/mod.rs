@@ -2,6 +2,7 @@
 
 mod auto_recovery;
 mod cluster;
+mod fleet;
 mod promotion;
 mod standby_settings;
 mod upgrade;
