@@ -258,6 +258,7 @@ mod tests {
 
     #[test]
     fn only_lock_errors_are_retried() {
+        let is_locked = |text: &str| Error::Outage(text.to_owned()).is_conflict();
         assert!(is_locked("prune: canceling statement due to lock timeout (SQLSTATE 55P03)"));
         assert!(!is_locked("prune: out of memory (SQLSTATE 53200)"));
     }
