@@ -117,7 +117,7 @@ fn address(port: &Port) -> String {
 /// Shortens the durations in `rules` and applies [`THRESHOLDS`].
 fn scale_rules(rules: &str) -> Result<String> {
     let mut text = String::new();
-    for word in rules.split_inclusive([' ', '[', ']', ':', '\n']) {
+    for word in rules.split_inclusive([' ', '[', ']', ')', ':', '\n']) {
         let (bare, end) = word.split_at(word.len() - usize::from(!word.ends_with(char::is_alphanumeric)));
         match seconds(bare) {
             Some(seconds) => write!(text, "{seconds}s{end}").context("write a rule")?,
@@ -150,8 +150,8 @@ mod tests {
     fn times_and_thresholds_change_and_nothing_else() {
         let thresholds = THRESHOLDS.map(|(original, _)| original).join("\n");
         let scaled = THRESHOLDS.map(|(_, scaled)| scaled).join("\n");
-        let rules = "for: 5m\nexpr: avg((max(a1m))[1d:1m]) > 0.5\nwithin 15 minutes\n";
-        let expected = "for: 10s\nexpr: avg((max(a1m))[2880s:2s]) > 0.5\nwithin 15 minutes\n";
+        let rules = "for: 5m\nexpr: avg((max(a1m offset 15m))[1d:1m]) > 0.5\nwithin 15 minutes\n";
+        let expected = "for: 10s\nexpr: avg((max(a1m offset 30s))[2880s:2s]) > 0.5\nwithin 15 minutes\n";
         assert_eq!(scale_rules(&(rules.to_owned() + &thresholds)).unwrap(), expected.to_owned() + &scaled);
         assert!(scale_rules(rules).is_err(), "a threshold that is not there");
     }
