@@ -23,6 +23,7 @@ pub(super) enum Fault {
     LostSlot,
     Replay,
     HandlerFails,
+    PollingBacklog,
 }
 
 /// Five events for a queue that holds one message.
@@ -38,7 +39,7 @@ const KEEP: &str = "96MB";
 const FILL_A_SEGMENT: &str = "select pg_logical_emit_message(false, 'fill', 'x'); select pg_switch_wal()";
 
 impl Fault {
-    pub(super) const ALL: [Fault; 11] = [
+    pub(super) const ALL: [Fault; 12] = [
         Fault::FullQueue,
         Fault::BrokerStopped,
         Fault::BrokerBlocked,
@@ -50,6 +51,8 @@ impl Fault {
         Fault::LostSlot,
         Fault::Replay,
         Fault::HandlerFails,
+        // Last, because the relays keep polling afterwards.
+        Fault::PollingBacklog,
     ];
 
     pub(super) fn description(self) -> &'static str {
@@ -65,6 +68,7 @@ impl Fault {
             Fault::LostSlot => "the slot is dropped, with recover.auto on",
             Fault::Replay => "all events are replayed twice",
             Fault::HandlerFails => "a consumer's handler always fails for some events",
+            Fault::PollingBacklog => "the relays poll while the broker has a memory alarm",
         }
     }
 
@@ -87,6 +91,7 @@ impl Fault {
             Fault::LostSlot => &["PostriderRecovered"],
             Fault::Replay => &["PostriderInboxDuplicates"],
             Fault::HandlerFails => &["PostriderInboxRetries", "PostriderInboxFailed"],
+            Fault::PollingBacklog => &["PostriderPollingBehind"],
         }
     }
 
@@ -138,6 +143,15 @@ impl Fault {
                 Ok(())
             }
             Fault::HandlerFails => Ok(env.sql().await?.batch_execute(BAD_EVENTS).await?),
+            Fault::PollingBacklog => {
+                // The canary needs the WAL.
+                fixture.env.program =
+                    fixture.env.program.clone().set("canary.every_s", "0").set("recover.auto", "false");
+                fixture.kill_relays().await?;
+                fixture.start().await?;
+                fixture.env.admin.expect(&["init", "--source", "polling"]).await?;
+                fixture.pair.rabbitmq.block().await
+            }
         }
     }
 
@@ -157,7 +171,7 @@ impl Fault {
                 .await
             }
             Fault::BrokerStopped => fixture.pair.rabbitmq.start_again().await,
-            Fault::BrokerBlocked => fixture.pair.rabbitmq.unblock().await,
+            Fault::BrokerBlocked | Fault::PollingBacklog => fixture.pair.rabbitmq.unblock().await,
             Fault::NoBinding => {
                 env.queue.bind(env.name(), "#").await?;
                 fixture.active_relay()?.wait_ready(LIMIT).await?;
