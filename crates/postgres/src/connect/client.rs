@@ -12,14 +12,14 @@ use tokio::sync::Mutex;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
-use super::session_settings::begin_with_local_settings;
-
 type Parameters<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
 
 pub(crate) struct SqlClient {
     /// For callers that manage their own transaction, or that require a direct connection.
     pub(crate) raw: Client,
     pub(crate) pooled: bool,
+    /// Begins a transaction on a pooled connection and applies the session settings to it.
+    pooled_begin: String,
     in_transaction: AtomicBool,
     local_settings: OnceLock<String>,
     temporary_functions: OnceLock<&'static str>,
@@ -28,9 +28,9 @@ pub(crate) struct SqlClient {
 }
 
 impl SqlClient {
-    pub(super) fn new(raw: Client, pooled: bool) -> Self {
+    pub(super) fn new(raw: Client, pooled: bool, pooled_begin: String) -> Self {
         let (in_transaction, local_settings, temporary_functions, turn) = Default::default();
-        Self { raw, pooled, in_transaction, local_settings, temporary_functions, turn }
+        Self { raw, pooled, pooled_begin, in_transaction, local_settings, temporary_functions, turn }
     }
 
     pub(crate) async fn query_typed(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
@@ -83,7 +83,7 @@ impl SqlClient {
         if !self.pooled {
             return "begin isolation level read committed".to_owned();
         }
-        format!("{}; {}", begin_with_local_settings(), self.local_settings.get().map_or("", String::as_str))
+        format!("{}; {}", self.pooled_begin, self.local_settings.get().map_or("", String::as_str))
     }
 
     async fn run<T>(&self, sql: &str, statement: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {

@@ -190,7 +190,8 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
     let version = u32::try_from(version).unwrap_or_default();
-    let (client, logical) = (SqlClient::new(client, pooled), row.get(5));
+    let client = SqlClient::new(client, pooled, session_settings::begin_with_local_settings());
+    let logical = row.get(5);
     // Without a slot, the timeline matters only for choosing between hosts.
     let primary =
         if logical || server.hosts.len() > 1 { Primary::read(&client).await.map_err(failed)? } else { None };
