@@ -103,7 +103,7 @@ impl Catalog {
             wanted.extend(
                 objects(ROLES_SQL)
                     .into_iter()
-                    .filter(|object| !matches!(&*object.name, "poller" | "captured")),
+                    .filter(|object| !matches!(&*object.name, "poller" | "captured" | "captured_seq_seq")),
             );
         }
         if !target.tables().contains(&TableName::default_outbox()) {
