@@ -197,6 +197,25 @@ fn missing(key: &str, variable: &str) -> ConfigError {
     ConfigError(format!("find {key}: it has no default; set {variable}, or {key} in the configuration file"))
 }
 
+/// Fails if a configured feature cannot work with the polling source.
+pub(crate) fn check_polling(config: &Config) -> Result<(), FatalProblem> {
+    let (key, off) = if !config.outbox.message_prefix.is_empty() {
+        ("outbox.message_prefix", "\"\"")
+    } else if config.canary.every.is_some() {
+        ("canary.every_s", "0")
+    } else {
+        return Ok(());
+    };
+    Err(FatalProblem {
+        reason: Reason::WalLevel,
+        what: format!("{key} cannot be used with polling"),
+        why: "it relies on logical decoding messages, which exist only in the WAL; turn it off, or use \
+              postrider init --source wal"
+            .to_owned(),
+        cure: vec![format!("set {key} = {off}")],
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -222,23 +241,4 @@ mod tests {
         );
         assert!(!text.contains("hunter2") && text.contains("***"), "{text}");
     }
-}
-
-/// Fails if a configured feature cannot work with the polling source.
-pub(crate) fn check_polling(config: &Config) -> Result<(), FatalProblem> {
-    let (key, off) = if !config.outbox.message_prefix.is_empty() {
-        ("outbox.message_prefix", "\"\"")
-    } else if config.canary.every.is_some() {
-        ("canary.every_s", "0")
-    } else {
-        return Ok(());
-    };
-    Err(FatalProblem {
-        reason: Reason::WalLevel,
-        what: format!("{key} cannot be used with polling"),
-        why: "it relies on logical decoding messages, which exist only in the WAL; turn it off, or use \
-              postrider init --source wal"
-            .to_owned(),
-        cure: vec![format!("set {key} = {off}")],
-    })
 }

@@ -169,7 +169,7 @@ async fn the_printed_sql_files_install_the_same_as_init() -> Result<()> {
     fresh.expect_delivery().await?;
     let manual = empty_database(&server).await?;
     let names = manual.admin.expect(&["sql"]).await?;
-    for name in names.lines().filter(|name| *name != "outbox_partitioned") {
+    for name in names.lines().filter(|name| !matches!(*name, "outbox_partitioned" | "polling")) {
         manual.execute(&manual.admin.expect(&["sql", name]).await?).await?;
     }
     expect_same_definitions(&manual, &fresh).await?;
