@@ -29,7 +29,8 @@ impl Postgres {
         let template = WorkDir::create("initdb", self.work_dir.account)?;
         copy(&self.data_folder(), template.folder()).await?;
         templates.insert(self.bin.clone(), template);
-        Ok(())
+        // This makes the first cluster start at the same WAL position as the copies.
+        self.change_system_identifier().await
     }
 
     async fn initdb(&self) -> Result<()> {

@@ -13,8 +13,8 @@ use tokio_postgres::types::PgLsn;
 
 use crate::support::TestEnv;
 
-/// The WAL file in which the slot is created.
-pub(super) const FIRST_SEGMENT: &str = "pg_wal/000000010000000000000001";
+/// The WAL file in which the slot is created. Test clusters start in the second one, after `pg_resetwal`.
+pub(super) const FIRST_SEGMENT: &str = "pg_wal/000000010000000000000002";
 
 /// Nodes are numbered in the order of `postgres.url`. Node 0 starts as the primary.
 pub(super) struct Cluster {

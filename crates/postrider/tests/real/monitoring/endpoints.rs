@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 24] = [
+const METRICS: [&str; 27] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_delivery_seconds",
@@ -20,7 +20,10 @@ const METRICS: [&str; 24] = [
     "postrider_headers_dropped_total",
     "postrider_in_flight_bytes",
     "postrider_in_flight_events",
+    "postrider_info",
+    "postrider_oldest_pending_seconds",
     "postrider_oldest_unconfirmed_seconds",
+    "postrider_pending_events",
     "postrider_publish_seconds",
     "postrider_quarantine_events",
     "postrider_ready",
