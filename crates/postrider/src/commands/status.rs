@@ -24,10 +24,10 @@ use crate::output::table;
 /// The collected status, and the output of `--json`.
 #[derive(Serialize)]
 struct Report {
-    /// Null if PostgreSQL is unreachable.
-    source: Option<Source>,
     /// Null if the slot does not exist, the relay polls, or PostgreSQL is unreachable.
     slot: Option<SlotStatus>,
+    /// Null if PostgreSQL is unreachable.
+    source: Option<Source>,
     /// Null unless the relay polls.
     polling: Option<PollingStatus>,
     postgres_error: Option<String>,
