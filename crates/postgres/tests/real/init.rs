@@ -178,9 +178,12 @@ async fn a_transaction_that_ends_in_time_is_waited_for() -> Result<()> {
         }
     };
     let ending = async {
-        let blockers =
-            tokio::time::timeout(LIMIT, receiver.recv()).await?.context("receive a progress report")?;
-        assert_eq!(blockers.iter().map(|b| b.pid).collect::<Vec<_>>(), [pid]);
+        // The server is shared, so the slot may first wait for another test's transaction.
+        let named = async {
+            while receiver.recv().await?.iter().all(|blocker| blocker.pid != pid) {}
+            Some(())
+        };
+        tokio::time::timeout(LIMIT, named).await?.context("receive a report that names the transaction")?;
         other.batch_execute("commit").await.context("end the transaction")
     };
     let (made, ended) = tokio::join!(env.owner.init(&env.target, INIT, &mut on_progress), ending);
