@@ -41,7 +41,7 @@ struct Round {
 /// How far the reader may read.
 pub(super) struct Horizon {
     pub(super) safe: i64,
-    /// The round whose writers are awaited, and when it ran.
+    /// An earlier round whose transactions must end before the reader can advance, and its time.
     waiting: Option<(Round, Instant)>,
 }
 

@@ -114,7 +114,7 @@ fn queries(metric: &Metric, unit: Unit, single: bool) -> Vec<(String, String)> {
     match kind {
         // Filter out zeros, so that only states that occurred get a row.
         Kind::Gauge if unit == Unit::State => vec![(format!("max by ({by}) ({name}{join}) > 0"), legend)],
-        // Standbys and polling relays report an infinite remainder, which would hide the active relay's.
+        // Standbys and polling relays report infinity, which would hide the active relay's value.
         Kind::Gauge if name == "postrider_slot_safe_bytes" => {
             vec![(format!("min by ({by}) ({name}{join}) < +Inf"), legend)]
         }

@@ -11,7 +11,7 @@ const EXIT_INTERRUPTED: i32 = 130;
 
 /// While this value exists, the first signal is only recorded. Any other signal ends the process.
 pub(super) struct InterruptGuard {
-    /// Set by the first signal or by the end of the guard. Whichever of them comes second exits.
+    /// Set when a signal arrives or the guard is dropped. The process exits if it was already set.
     tripped: Arc<AtomicBool>,
 }
 
