@@ -4,7 +4,7 @@
 //! new connection is always accepted, so that idle clients cannot lock out a health probe.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -17,6 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -143,12 +144,12 @@ impl Activity {
     }
 
     fn set(&self, active: bool) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (active, Instant::now());
+        *self.0.lock() = (active, Instant::now());
     }
 
     /// The connection with the lowest rank is evicted first: idle before active, then oldest first.
     fn rank(&self) -> (bool, Instant) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 

@@ -8,10 +8,11 @@ mod filter;
 mod handler;
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use postrider_relay::{Outcome, rfc3339_us};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -93,8 +94,8 @@ impl Events {
     /// Appends `outcomes` to the buffer of each reader whose filter matches. `unix_us` is the current time.
     pub(crate) fn broadcast(&self, unix_us: i64, outcomes: &[Outcome]) {
         let at = rfc3339_us(unix_us).unwrap_or_default();
-        for reader in lock(&self.readers).iter() {
-            let mut buffer = lock(&reader.buffer);
+        for reader in self.readers.lock().iter() {
+            let mut buffer = reader.buffer.lock();
             for outcome in outcomes.iter().filter(|outcome| reader.filter.matches(outcome)) {
                 buffer.add(&at, unix_us, outcome);
             }
@@ -106,7 +107,7 @@ impl Events {
 
     /// Adds a reader, or returns `None` if there are too many.
     pub(crate) fn subscribe(self: &Arc<Self>, filter: Filter) -> Option<Subscription> {
-        let mut readers = lock(&self.readers);
+        let mut readers = self.readers.lock();
         if readers.len() >= READERS_MAX {
             return None;
         }
@@ -168,7 +169,7 @@ impl Subscription {
         sleep_until(self.next).await;
         // Loop, because a notification may be left over from lines that were already taken.
         let lines = loop {
-            let lines = lock(&self.reader.buffer).take();
+            let lines = self.reader.buffer.lock().take();
             if !lines.is_empty() {
                 break lines;
             }
@@ -183,15 +184,10 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut readers = lock(&self.events.readers);
+        let mut readers = self.events.readers.lock();
         readers.retain(|reader| !Arc::ptr_eq(reader, &self.reader));
         self.events.count.store(readers.len(), Ordering::Relaxed);
     }
-}
-
-/// Ignores poisoning, because a panic cannot leave this data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn truncate(text: &str) -> Cow<'_, str> {

@@ -11,10 +11,9 @@ mod source;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use postrider_postgres::Inspection;
 use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
@@ -59,7 +58,7 @@ impl Health {
 pub(crate) enum NotReady {
     /// The first connection attempts have not finished.
     Starting,
-    /// Another relay has the slot.
+    /// Another relay has the slot or the polling lease.
     Standby,
     /// PostgreSQL is unreachable or cannot stream the slot, or a recovery is running.
     Postgres,
@@ -125,8 +124,8 @@ impl NotReady {
 }
 
 impl From<NotReadyReason> for NotReady {
-    fn from(trouble: NotReadyReason) -> Self {
-        match trouble {
+    fn from(reason: NotReadyReason) -> Self {
+        match reason {
             NotReadyReason::Draining => NotReady::Draining,
             NotReadyReason::Broker => NotReady::Broker,
             // The quarantine table is in the same database as the slot.
@@ -189,9 +188,8 @@ pub(crate) struct HealthState {
     published: Mutex<Rate>,
     history: Mutex<History>,
     started: Instant,
-    /// The times of the last heartbeat and of the last change of readiness, in milliseconds after `started`.
-    heartbeat_ms: AtomicU64,
-    since_ms: AtomicU64,
+    last_heartbeat: Mutex<Instant>,
+    readiness_changed: Mutex<Instant>,
 }
 
 impl HealthState {
@@ -208,8 +206,8 @@ impl HealthState {
             published: Mutex::default(),
             history: Mutex::default(),
             started: Instant::now(),
-            heartbeat_ms: AtomicU64::new(0),
-            since_ms: AtomicU64::new(0),
+            last_heartbeat: Mutex::new(Instant::now()),
+            readiness_changed: Mutex::new(Instant::now()),
         }
     }
 
@@ -217,20 +215,19 @@ impl HealthState {
     pub(crate) fn publish(&self, health: Health) {
         self.heartbeat();
         if let Some(relay) = &health.relay {
-            let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
-            published.count(self.started.elapsed(), relay.counters.published);
-            let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
-            history.record(self.started.elapsed(), relay.counters.published, health.lag(self.source()));
+            let (uptime, published) = (self.uptime(), relay.counters.published);
+            self.published.lock().count(uptime, published);
+            self.history.lock().record(uptime, published, health.lag(self.source()));
         }
         let ready = health.ready;
         if self.health.send_replace(health).ready != ready {
-            self.since_ms.store(self.elapsed_ms(), Ordering::Relaxed);
+            *self.readiness_changed.lock() = Instant::now();
         }
     }
 
     /// Records that the main loop is still running.
     pub(crate) fn heartbeat(&self) {
-        self.heartbeat_ms.store(self.elapsed_ms(), Ordering::Relaxed);
+        *self.last_heartbeat.lock() = Instant::now();
     }
 
     /// The current health. Drop the reference quickly, because it blocks [`Self::publish`].
@@ -238,39 +235,39 @@ impl HealthState {
         self.health.borrow()
     }
 
-    pub(crate) fn update_peers(&self, update_peers: impl FnOnce(&mut Peers)) {
-        update_peers(&mut self.peers.lock().unwrap_or_else(PoisonError::into_inner));
+    pub(crate) fn update_peers(&self, update: impl FnOnce(&mut Peers)) {
+        update(&mut self.peers.lock());
     }
 
     pub(crate) fn peers(&self) -> Peers {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.peers.lock().clone()
     }
 
     /// Records the current source and, for polling, its backlog.
     pub(crate) fn set_source(&self, source: Source) {
-        *self.source.lock().unwrap_or_else(PoisonError::into_inner) = source;
+        *self.source.lock() = source;
     }
 
     pub(crate) fn source(&self) -> Source {
-        *self.source.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.source.lock()
     }
 
     pub(crate) fn set_limiting_aggregate(&self, aggregate: Option<LimitingAggregate>) {
-        *self.limiting_aggregate.lock().unwrap_or_else(PoisonError::into_inner) = aggregate;
+        *self.limiting_aggregate.lock() = aggregate;
     }
 
     pub(crate) fn limiting_aggregate(&self) -> Option<LimitingAggregate> {
-        self.limiting_aggregate.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.limiting_aggregate.lock().clone()
     }
 
     /// Throughput and lag over the last minutes, oldest first.
     pub(crate) fn history(&self) -> Vec<Point> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner).points.iter().copied().collect()
+        self.history.lock().points.iter().copied().collect()
     }
 
     /// Events published per second, averaged over the last ten seconds.
     pub(crate) fn published_per_second(&self) -> f64 {
-        self.published.lock().unwrap_or_else(PoisonError::into_inner).per_second()
+        self.published.lock().per_second()
     }
 
     /// Returns a receiver that is notified by every [`Self::publish`].
@@ -280,8 +277,7 @@ impl HealthState {
 
     /// Whether the main loop has recorded a heartbeat recently.
     pub(crate) fn is_alive(&self) -> bool {
-        let heartbeat = Duration::from_millis(self.heartbeat_ms.load(Ordering::Relaxed));
-        self.started.elapsed().saturating_sub(heartbeat) < HUNG_AFTER
+        self.last_heartbeat.lock().elapsed() < HUNG_AFTER
     }
 
     pub(crate) fn uptime(&self) -> Duration {
@@ -290,10 +286,6 @@ impl HealthState {
 
     /// Time since readiness, or the reason for not being ready, last changed.
     pub(crate) fn since(&self) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(self.since_ms.load(Ordering::Relaxed)))
-    }
-
-    fn elapsed_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.readiness_changed.lock().elapsed()
     }
 }

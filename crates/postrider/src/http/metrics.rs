@@ -4,11 +4,11 @@
 //! the current [`Health`] at each scrape. Only histograms and outages are accumulated here.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, Histogram, IntoLabels, with_local_recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use parking_lot::Mutex;
 use postrider_postgres::Server;
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{Delivered, Ignored, Reason};
@@ -116,24 +116,20 @@ impl Metrics {
 
     /// Records the latency of a test event.
     pub(crate) fn canary(&self, latency: Duration) {
-        *self.canary_since() = Some(Instant::now());
+        *self.canary_waiting_since.lock() = Some(Instant::now());
         self.canary_seconds.record(latency);
         self.count_samples(1);
     }
 
     /// Starts or stops the canary's age gauge. Starting it again does not reset it.
     pub(crate) fn set_canary_active(&self, active: bool) {
-        let mut since = self.canary_since();
+        let mut since = self.canary_waiting_since.lock();
         *since = active.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// Whether the canary's age gauge is running.
     pub(crate) fn is_canary_active(&self) -> bool {
-        self.canary_since().is_some()
-    }
-
-    fn canary_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.canary_waiting_since.lock().unwrap_or_else(PoisonError::into_inner)
+        self.canary_waiting_since.lock().is_some()
     }
 
     /// Counts histogram samples, and runs the upkeep when enough have accumulated.
@@ -165,7 +161,7 @@ impl Metrics {
         for (reason, value) in ready(health) {
             self.set(&READY, &[("reason", reason)], value);
         }
-        let canary_age = self.canary_since().map_or(0.0, |since| since.elapsed().as_secs_f64());
+        let canary_age = self.canary_waiting_since.lock().map_or(0.0, |since| since.elapsed().as_secs_f64());
         self.set(&CANARY_AGE_SECONDS, &[], canary_age);
         if let Some(relay) = &health.relay {
             let counters = &relay.counters;

@@ -2,9 +2,10 @@
 //!
 //! Each step is stored in the database, and the gap is closed last. Any relay can therefore continue after a crash.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use postrider_postgres::{
     Admin, BackfillProgress, DeliveredBefore, Error, GapCause, Inspection, Reason, RelayTarget, SlotOptions,
 };
@@ -69,8 +70,7 @@ impl Repair {
     /// Called when streaming from `slot` has failed. Returns whether the next connection attempt may repair it.
     pub(super) fn on_fatal(&self, reason: Reason, slot: SlotStart) -> bool {
         if reason == Reason::SlotLost {
-            return self.unreadable.lock().unwrap_or_else(PoisonError::into_inner).replace(slot)
-                != Some(slot);
+            return self.unreadable.lock().replace(slot) != Some(slot);
         }
         Self::fixes(reason)
     }
@@ -91,11 +91,7 @@ impl Repair {
         };
         needed
             && gaps.iter().all(|gap| gap.cause != GapCause::TableAdded)
-            && self
-                .failed_at
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .is_none_or(|at| at.elapsed() >= RETRY_AFTER)
+            && self.failed_at.lock().is_none_or(|at| at.elapsed() >= RETRY_AFTER)
     }
 
     /// Repairs what is due. The caller must hold the recovery lock or the polling lease.
@@ -109,7 +105,7 @@ impl Repair {
             }
             Err(Error::Stop(problem)) => {
                 warn!("automatic recovery failed: {problem}");
-                *self.failed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+                *self.failed_at.lock() = Some(Instant::now());
                 Ok(())
             }
             result => result,
@@ -121,7 +117,7 @@ impl Repair {
         if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
             return Err(Error::Standby { pid: Some(pid) });
         }
-        let unreadable = *self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
+        let unreadable = *self.unreadable.lock();
         if unreadable.is_some() && unreadable == SlotStart::of(&inspection) {
             admin.slot_drop(target.slot()).await?;
         } else if let Err(problem) = inspection.check(target)
