@@ -35,23 +35,21 @@ use crate::http_client;
 use admission::Admission;
 use connections::Timeouts;
 
-/// The running server. Dropping it stops the server.
-#[derive(Debug)]
-pub(crate) struct HttpServer(JoinSet<()>);
-
 /// Serves on `http.listen`, unless that is empty. A port in use is a configuration error.
+///
+/// Dropping the result stops the server.
 pub(crate) async fn listen(
     config: &Config,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     page: Page,
-) -> Result<HttpServer, ConfigError> {
-    let mut server = HttpServer(JoinSet::new());
+) -> Result<JoinSet<()>, ConfigError> {
+    let mut server = JoinSet::new();
     let admission = Admission::new(config.http.token_file.as_deref())?;
     if let Some(listener) = bind(&config.http.listen, admission.has_token()).await? {
         let (slot, page) = (config.postgres.slot.as_str().into(), Arc::new(page));
         let app = AppState { slot, health_state, metrics, page };
-        server.0.spawn(connections::serve(listener, router(app), admission, Timeouts::default()));
+        server.spawn(connections::serve(listener, router(app), admission, Timeouts::default()));
     }
     Ok(server)
 }
@@ -164,15 +162,11 @@ pub(crate) async fn fetch(http: &Http, address: &str, path: &str) -> std::io::Re
         let response = http_client::get(address, path, &authorization).await?;
         Ok((response.status.as_u16(), response.text().await?))
     };
-    let timed_out = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
-    tokio::time::timeout(FETCH_TIMEOUT, exchange).await.map_err(timed_out)?
+    tokio::time::timeout(FETCH_TIMEOUT, exchange).await?
 }
 
 /// The `Authorization` header for requests to a relay, if `http.token_file` is set.
 pub(crate) fn authorization(http: &Http) -> std::io::Result<HeaderMap> {
     let Some(path) = &http.token_file else { return Ok(HeaderMap::new()) };
-    let token = admission::read_token(path).map_err(|error| {
-        std::io::Error::new(error.kind(), format!("read http.token_file {}: {error}", path.display()))
-    })?;
-    http_client::authorization("Bearer", token.expose())
+    http_client::authorization("Bearer", admission::load_token(path)?.expose())
 }

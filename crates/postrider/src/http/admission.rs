@@ -1,12 +1,14 @@
 //! Rejects requests before routing. Only GET and HEAD without a body are accepted, and they must carry the
 //! token if `http.token_file` is set.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::header::{ALLOW, AUTHORIZATION, CONNECTION, WWW_AUTHENTICATE};
-use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode};
+use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use tokio::sync::Mutex;
@@ -30,8 +32,7 @@ impl Admission {
     /// Reads the token file, if one is configured.
     pub(super) fn new(token_file: Option<&Path>) -> Result<Self, ConfigError> {
         let Some(path) = token_file else { return Ok(Self(None)) };
-        let token = read_token(path)
-            .map_err(|error| ConfigError(format!("read http.token_file {}: {error}", path.display())))?;
+        let token = load_token(path).map_err(|error| ConfigError(error.to_string()))?;
         Ok(Self(Some(TokenFile { path: path.to_owned(), cached: Mutex::new((token, Instant::now())) })))
     }
 
@@ -41,17 +42,13 @@ impl Admission {
     }
 
     /// Returns the error response for `request`, or `None` if the request is accepted.
-    pub(super) async fn refuse<B: hyper::body::Body>(&self, request: &Request<B>) -> Option<Response<Body>> {
+    pub(super) async fn refuse<B: hyper::body::Body>(&self, request: &Request<B>) -> Option<Response> {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let allowed = (ALLOW, HeaderValue::from_static("GET, HEAD"));
-            return Some(refusal(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "the method must be GET or HEAD\n",
-                allowed,
-            ));
+            let allow = (ALLOW, "GET, HEAD");
+            return Some(refusal(StatusCode::METHOD_NOT_ALLOWED, "the method must be GET or HEAD\n", allow));
         }
         if !request.body().is_end_stream() {
-            let close = (CONNECTION, HeaderValue::from_static("close"));
+            let close = (CONNECTION, "close");
             return Some(refusal(StatusCode::PAYLOAD_TOO_LARGE, "requests must not have a body\n", close));
         }
         let file = self.0.as_ref().filter(|_| !PUBLIC_PATHS.contains(&request.uri().path()))?;
@@ -59,31 +56,24 @@ impl Admission {
             return None;
         }
         // Browsers prompt for credentials only if Basic authentication is offered.
-        let challenge = (WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"postrider\", Bearer"));
+        let challenge = (WWW_AUTHENTICATE, "Basic realm=\"postrider\", Bearer");
         Some(refusal(StatusCode::UNAUTHORIZED, "the token from http.token_file is required\n", challenge))
     }
 }
 
-fn refusal(
-    code: StatusCode,
-    text: &'static str,
-    (name, value): (axum::http::HeaderName, HeaderValue),
-) -> Response<Body> {
-    let mut response = Response::new(Body::from(text));
-    *response.status_mut() = code;
-    response.headers_mut().insert(name, value);
-    response
+fn refusal(code: StatusCode, text: &'static str, header: (HeaderName, &'static str)) -> Response {
+    (code, [header], Body::from(text)).into_response()
 }
 
 impl TokenFile {
     async fn admits(&self, headers: &HeaderMap) -> bool {
         let Some(presented) = presented(headers) else { return false };
-        let mut cached = self.cached.lock().await;
-        if cached.1.elapsed() > TOKEN_CACHE_TIME {
-            cached.1 = Instant::now();
+        let (token, read_at) = &mut *self.cached.lock().await;
+        if read_at.elapsed() > TOKEN_CACHE_TIME {
+            *read_at = Instant::now();
             let path = self.path.clone();
             match tokio::task::spawn_blocking(move || read_token(&path)).await {
-                Ok(Ok(token)) => cached.0 = token,
+                Ok(Ok(current)) => *token = current,
                 Ok(Err(error)) => {
                     tracing::warn!("http.token_file cannot be read, keeping the previous token: {error}");
                 }
@@ -92,7 +82,7 @@ impl TokenFile {
                 }
             }
         }
-        constant_time_eq(presented.as_bytes(), cached.0.expose().as_bytes())
+        constant_time_eq(presented.as_bytes(), token.expose().as_bytes())
     }
 }
 
@@ -113,14 +103,21 @@ fn constant_time_eq(presented: &[u8], token: &[u8]) -> bool {
     presented.len() == token.len() && differences == 0
 }
 
+/// Like [`read_token`], but an error names the key and the file.
+pub(super) fn load_token(path: &Path) -> io::Result<Secret> {
+    read_token(path).map_err(|error| {
+        io::Error::new(error.kind(), format!("read http.token_file {}: {error}", path.display()))
+    })
+}
+
 /// Reads and trims the token, which must be valid in a header (RFC 6750, section 2.1).
-pub(super) fn read_token(path: &Path) -> std::io::Result<Secret> {
+fn read_token(path: &Path) -> io::Result<Secret> {
     let text = std::fs::read_to_string(path)?;
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let message =
             "expected a token of visible ASCII characters without spaces; `openssl rand -hex 32` makes one";
-        return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, message));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok(Secret::new(token))
 }

@@ -70,18 +70,18 @@ pub(super) async fn serve(listener: TcpListener, router: Router, admission: Admi
         while tasks.try_join_next().is_some() {}
         open.retain(|connection| !connection.task.is_finished());
         if open.len() >= CONNECTIONS_MAX
-            && let Some(longest_idle) = (0..open.len()).min_by_key(|&at| open[at].activity.rank())
+            && let Some(longest_idle) = (0..open.len()).min_by_key(|&at| *open[at].activity.lock())
         {
             open.swap_remove(longest_idle).task.abort();
         }
-        let activity = Arc::new(Activity::new());
+        let activity = Arc::new(Mutex::new(Activity::IdleSince(Instant::now())));
         let task = tasks.spawn(serve_client(stream, Arc::clone(&handler), Arc::clone(&activity)));
         open.push(Connection { task, activity });
     }
 }
 
 /// Serves one client until it disconnects or exceeds a limit.
-async fn serve_client(stream: TcpStream, handler: Arc<Handler>, activity: Arc<Activity>) {
+async fn serve_client(stream: TcpStream, handler: Arc<Handler>, activity: Arc<Mutex<Activity>>) {
     let mut stream = TimeoutStream::new(stream);
     let Timeouts { head, response } = handler.timeouts;
     stream.set_write_timeout(Some(response));
@@ -108,7 +108,7 @@ impl Handler {
     async fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
-        activity: Arc<Activity>,
+        activity: Arc<Mutex<Activity>>,
     ) -> Result<Response<Body>, Infallible> {
         let active = ActiveGuard::begin(activity);
         self.throttle.wait().await;
@@ -132,40 +132,29 @@ impl Handler {
 
 struct Connection {
     task: AbortHandle,
-    activity: Arc<Activity>,
+    activity: Arc<Mutex<Activity>>,
 }
 
-/// Whether a connection is sending a response, and when that last changed.
-struct Activity(Mutex<(bool, Instant)>);
-
-impl Activity {
-    fn new() -> Self {
-        Self(Mutex::new((false, Instant::now())))
-    }
-
-    fn set(&self, active: bool) {
-        *self.0.lock() = (active, Instant::now());
-    }
-
-    /// The connection with the lowest rank is evicted first: idle before active, then oldest first.
-    fn rank(&self) -> (bool, Instant) {
-        *self.0.lock()
-    }
+/// The state of a connection. The lowest value is evicted first: idle before responding, then oldest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    IdleSince(Instant),
+    RespondingSince(Instant),
 }
 
 /// Marks a connection as active until the response is complete or the connection closes.
-struct ActiveGuard(Arc<Activity>);
+struct ActiveGuard(Arc<Mutex<Activity>>);
 
 impl ActiveGuard {
-    fn begin(activity: Arc<Activity>) -> Self {
-        activity.set(true);
+    fn begin(activity: Arc<Mutex<Activity>>) -> Self {
+        *activity.lock() = Activity::RespondingSince(Instant::now());
         Self(activity)
     }
 }
 
 impl Drop for ActiveGuard {
     fn drop(&mut self) {
-        self.0.set(false);
+        *self.0.lock() = Activity::IdleSince(Instant::now());
     }
 }
 

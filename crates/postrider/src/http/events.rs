@@ -51,7 +51,7 @@ pub(crate) enum Line<'a> {
 pub(crate) struct Entry<'a> {
     /// The time of the outcome, in UTC (RFC 3339).
     pub(crate) at: Cow<'a, str>,
-    /// The event's position in the WAL, as in the `postrider_position` header.
+    /// The event's position, as in the `postrider_position` header.
     pub(crate) position: Cow<'a, str>,
     pub(crate) message_id: Option<Cow<'a, str>>,
     pub(crate) aggregate_type: Option<Cow<'a, str>>,

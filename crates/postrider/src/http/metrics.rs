@@ -3,10 +3,12 @@
 //! Every series exists from the start, so that `rate()` sees the first increment. Most values are copied from
 //! the current [`Health`] at each scrape. Only histograms and outages are accumulated here.
 
+#![expect(clippy::disallowed_macros, reason = "this is the one file that registers series")]
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use metrics::{Counter, Gauge, Histogram, IntoLabels, with_local_recorder};
+use metrics::{Counter, Histogram, with_local_recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use parking_lot::Mutex;
 use postrider_postgres::Server;
@@ -81,18 +83,18 @@ impl Metrics {
         }
         let recorder = builder.build_recorder();
         let handle = recorder.handle();
-        let histogram = |metric| with_local_recorder(&recorder, || new_histogram(metric));
+        let histogram = |name: &'static str| with_local_recorder(&recorder, || metrics::histogram!(name));
         let metrics = Self {
-            publish_seconds: histogram(&PUBLISH_SECONDS),
-            delivery_seconds: histogram(&DELIVERY_SECONDS),
-            canary_seconds: histogram(&CANARY_SECONDS),
+            publish_seconds: histogram(PUBLISH_SECONDS.name),
+            delivery_seconds: histogram(DELIVERY_SECONDS.name),
+            canary_seconds: histogram(CANARY_SECONDS.name),
             canary_waiting_since: Mutex::new(None),
             buffered_samples: AtomicUsize::new(0),
             recorder,
             handle,
         };
         metrics.describe();
-        metrics.zero();
+        metrics.register_series();
         metrics
     }
 
@@ -101,7 +103,7 @@ impl Metrics {
     /// The name comes from the configuration, so that it is known while the database is unreachable.
     pub(crate) fn set_database(&self, server: &Server) {
         let labels = [("database", database_label(server))];
-        with_local_recorder(&self.recorder, || new_gauge(&INFO, &labels).set(1.0));
+        with_local_recorder(&self.recorder, || metrics::gauge!(INFO.name, &labels).set(1.0));
     }
 
     /// Records the latencies of events that were confirmed together.
@@ -142,13 +144,12 @@ impl Metrics {
 
     /// Counts a lost connection or a failure to connect.
     pub(crate) fn count_outage(&self, side: Side, reason: &'static str) {
-        let labels = [("side", side.as_str()), ("reason", reason)];
-        self.with_counter(&SESSIONS, &labels, |counter| counter.increment(1));
+        self.counter(&SESSIONS, &[("side", side.as_str()), ("reason", reason)]).increment(1);
     }
 
     /// Counts a recovery started by `recover.auto`.
     pub(crate) fn count_recovery(&self) {
-        self.with_counter(&RECOVERIES, &[], |counter| counter.increment(1));
+        self.counter(&RECOVERIES, &[]).increment(1);
     }
 
     /// Renders all metrics in the Prometheus text format, taking current values from `health`.
@@ -158,16 +159,17 @@ impl Metrics {
     }
 
     fn update(&self, health: &Health, source: Source) {
-        for (reason, value) in ready(health) {
-            self.set(&READY, &[("reason", reason)], value);
+        let current = health.ready.map_or_else(NotReady::as_str, |()| "ready");
+        for state in NotReady::ALL.map(NotReady::as_str).into_iter().chain(["ready"]) {
+            self.set_gauge(&READY, &[("reason", state)], f64::from(state == current));
         }
         let canary_age = self.canary_waiting_since.lock().map_or(0.0, |since| since.elapsed().as_secs_f64());
-        self.set(&CANARY_AGE_SECONDS, &[], canary_age);
+        self.set_gauge(&CANARY_AGE_SECONDS, &[], canary_age);
         if let Some(relay) = &health.relay {
             let counters = &relay.counters;
-            self.total(&PUBLISHED, &[], counters.published);
-            self.total(&HEADERS_DROPPED, &[], counters.headers_dropped);
-            self.total(&UNROUTED, &[], counters.unrouted);
+            self.counter(&PUBLISHED, &[]).absolute(counters.published);
+            self.counter(&HEADERS_DROPPED, &[]).absolute(counters.headers_dropped);
+            self.counter(&UNROUTED, &[]).absolute(counters.unrouted);
             let by_reason = [
                 (&RETRIED, &counters.retried),
                 (&HELD, &counters.held),
@@ -175,37 +177,38 @@ impl Metrics {
             ];
             for (metric, counts) in by_reason {
                 for (reason, count) in counts {
-                    self.total(metric, &[("reason", reason.as_str())], *count);
+                    self.counter(metric, &[("reason", reason.as_str())]).absolute(*count);
                 }
             }
             for (op, count) in &counters.ignored {
-                self.total(&IGNORED, &[("op", op)], *count);
+                self.counter(&IGNORED, &[("op", op)]).absolute(*count);
             }
-            self.set(&IN_FLIGHT_EVENTS, &[], float(relay.in_flight_events as u64));
-            self.set(&IN_FLIGHT_BYTES, &[], float(relay.in_flight_bytes as u64));
-            self.set(&OLDEST_UNCONFIRMED_SECONDS, &[], relay.oldest.unwrap_or_default().as_secs_f64());
-            self.set(&UNREPORTED_EVENTS, &[], float(relay.unreported_events));
-            self.set(&QUARANTINE_EVENTS, &[], float(relay.quarantine_events));
+            self.set_gauge(&IN_FLIGHT_EVENTS, &[], float(relay.in_flight_events as u64));
+            self.set_gauge(&IN_FLIGHT_BYTES, &[], float(relay.in_flight_bytes as u64));
+            self.set_gauge(&OLDEST_UNCONFIRMED_SECONDS, &[], relay.oldest.unwrap_or_default().as_secs_f64());
+            self.set_gauge(&UNREPORTED_EVENTS, &[], float(relay.unreported_events));
+            self.set_gauge(&QUARANTINE_EVENTS, &[], float(relay.quarantine_events));
         }
         if let Some(slot) = &health.slot {
-            self.set(&GAPS, &[], float(slot.gaps));
+            self.set_gauge(&GAPS, &[], float(slot.gaps));
         }
         self.update_wal(health.wal(source));
         let pending = source.pending().unwrap_or_default();
-        self.set(&PENDING_EVENTS, &[], float(pending.events));
-        self.set(&OLDEST_PENDING_SECONDS, &[], pending.oldest().as_secs_f64());
+        self.set_gauge(&PENDING_EVENTS, &[], float(pending.events));
+        self.set_gauge(&OLDEST_PENDING_SECONDS, &[], pending.oldest().as_secs_f64());
     }
 
     /// Without a slot, as after a switch to polling, the gauges have values that raise no alert.
     fn update_wal(&self, slot: Option<&SlotFigures>) {
-        self.set(&SLOT_LAG_BYTES, &[], slot.and_then(SlotFigures::lag_bytes).map_or(0.0, float));
-        self.set(&SLOT_RETAINED_BYTES, &[], slot.and_then(SlotFigures::retained_bytes).map_or(0.0, float));
+        self.set_gauge(&SLOT_LAG_BYTES, &[], slot.and_then(SlotFigures::lag_bytes).map_or(0.0, float));
+        let retained = slot.and_then(SlotFigures::retained_bytes).map_or(0.0, float);
+        self.set_gauge(&SLOT_RETAINED_BYTES, &[], retained);
         // Zero would wrongly signal that the slot is about to be invalidated.
         let safe = slot.and_then(|slot| slot.safe_bytes).map_or(f64::INFINITY, signed_float);
-        self.set(&SLOT_SAFE_BYTES, &[], safe);
+        self.set_gauge(&SLOT_SAFE_BYTES, &[], safe);
         for status in WAL_STATUSES {
             let current = slot.and_then(|slot| slot.wal_status.as_deref()) == Some(status);
-            self.set(&SLOT_WAL_STATUS, &[("status", status)], f64::from(u8::from(current)));
+            self.set_gauge(&SLOT_WAL_STATUS, &[("status", status)], f64::from(current));
         }
     }
 
@@ -221,43 +224,36 @@ impl Metrics {
         });
     }
 
-    fn zero(&self) {
+    /// Starts the counters, and the gauges without labels, at zero.
+    fn register_series(&self) {
         for metric in [&PUBLISHED, &UNROUTED, &HEADERS_DROPPED, &RECOVERIES] {
-            self.total(metric, &[], 0);
+            self.counter(metric, &[]).absolute(0);
         }
         for reason in Reason::ALL {
             for metric in [&RETRIED, &HELD, &QUARANTINED] {
-                self.total(metric, &[("reason", reason.as_str())], 0);
+                self.counter(metric, &[("reason", reason.as_str())]).absolute(0);
             }
         }
         for op in Ignored::WORDS {
-            self.total(&IGNORED, &[("op", op)], 0);
+            self.counter(&IGNORED, &[("op", op)]).absolute(0);
         }
         for (side, reason) in outage_labels() {
-            self.total(&SESSIONS, &[("side", side.as_str()), ("reason", reason)], 0);
+            self.counter(&SESSIONS, &[("side", side.as_str()), ("reason", reason)]).absolute(0);
         }
         for metric in
             METRICS.iter().filter(|metric| matches!(metric.kind, Kind::Gauge) && metric.labels.is_empty())
         {
-            self.set(metric, &[], 0.0);
+            self.set_gauge(metric, &[], 0.0);
         }
     }
 
-    fn total(&self, metric: &Metric, labels: &[(&'static str, &'static str)], total: u64) {
-        self.with_counter(metric, labels, |counter| counter.absolute(total));
+    /// Returns the series of a counter, and registers it at its first use.
+    fn counter(&self, metric: &Metric, labels: &[(&'static str, &'static str)]) -> Counter {
+        with_local_recorder(&self.recorder, || metrics::counter!(metric.name, labels))
     }
 
-    fn with_counter(
-        &self,
-        metric: &Metric,
-        labels: &[(&'static str, &'static str)],
-        count: impl Fn(Counter),
-    ) {
-        with_local_recorder(&self.recorder, || count(new_counter(metric, labels)));
-    }
-
-    fn set(&self, metric: &Metric, labels: &[(&'static str, &'static str)], value: f64) {
-        with_local_recorder(&self.recorder, || new_gauge(metric, labels).set(value));
+    fn set_gauge(&self, metric: &Metric, labels: &[(&'static str, &'static str)], value: f64) {
+        with_local_recorder(&self.recorder, || metrics::gauge!(metric.name, labels).set(value));
     }
 }
 
@@ -270,13 +266,6 @@ fn database_label(server: &Server) -> String {
     hosts.join(",") + &database
 }
 
-/// Each readiness state with its gauge value: 1 for the current state and 0 for the others.
-fn ready(health: &Health) -> impl Iterator<Item = (&'static str, f64)> {
-    let current = health.ready.map_or_else(NotReady::as_str, |()| "ready");
-    let states = NotReady::ALL.map(NotReady::as_str);
-    ["ready"].into_iter().chain(states).map(move |state| (state, if state == current { 1.0 } else { 0.0 }))
-}
-
 #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]
 fn float(number: u64) -> f64 {
     number as f64
@@ -285,21 +274,6 @@ fn float(number: u64) -> f64 {
 #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]
 fn signed_float(number: i64) -> f64 {
     number as f64
-}
-
-#[expect(clippy::disallowed_macros, reason = "this is the one file that makes series")]
-fn new_counter(metric: &Metric, labels: &[(&'static str, &'static str)]) -> Counter {
-    metrics::counter!(metric.name, labels)
-}
-
-#[expect(clippy::disallowed_macros, reason = "this is the one file that makes series")]
-fn new_gauge(metric: &Metric, labels: impl IntoLabels) -> Gauge {
-    metrics::gauge!(metric.name, labels)
-}
-
-#[expect(clippy::disallowed_macros, reason = "this is the one file that makes series")]
-fn new_histogram(metric: &Metric) -> Histogram {
-    metrics::histogram!(metric.name)
 }
 
 #[cfg(test)]

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::http::health::{HealthState, LimitingAggregate, NotReady, Pending, SlotFigures};
+use crate::http::health::{HealthState, LimitingAggregate, Pending, SlotFigures};
 
 /// The top-level object. For compatibility, keys may be added but not removed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Status {
     /// Postrider's version.
     pub(crate) version: String,
-    /// The name of the replication slot.
+    /// The relay's name, `postgres.slot`.
     pub(crate) slot: String,
     /// `wal` or `polling`. Releases without polling omit it.
     pub(crate) source: Option<String>,
@@ -35,7 +35,6 @@ pub(crate) struct Status {
     /// A deprecated copy of `outstanding`, under the name that the first release used.
     pub(crate) owed: Option<Outstanding>,
     /// Null before the first session.
-    #[serde(default)]
     pub(crate) quarantine: Option<Quarantined>,
     /// Null unless one aggregate limits throughput.
     pub(crate) limiting_aggregate: Option<LimitingAggregate>,
@@ -43,10 +42,8 @@ pub(crate) struct Status {
     pub(crate) slot_bytes: Distances,
     /// Seconds since the oldest outstanding transaction committed, which compares the clocks of two machines.
     /// It is 0 if nothing is outstanding, and null while the relay is not streaming.
-    #[serde(default)]
     pub(crate) lag_s: Option<f64>,
     /// The number of open gaps, or null before the first check.
-    #[serde(default)]
     pub(crate) gaps: Option<u64>,
     pub(crate) events: Events,
     #[serde(default)]
@@ -93,7 +90,6 @@ pub(crate) struct Quarantined {
     /// Aggregates whose new events are quarantined too.
     pub(crate) aggregates: usize,
     /// Events by reason, refreshed periodically; null before the first count.
-    #[serde(default)]
     pub(crate) reasons: Option<BTreeMap<String, u64>>,
 }
 
@@ -177,7 +173,7 @@ impl Status {
             source: Some(source.as_str().to_owned()),
             pending: source.pending(),
             ready: health.ready.is_ok(),
-            reason: health.ready.err().map(|reason| NotReady::as_str(reason).to_owned()),
+            reason: health.ready.err().map(|reason| reason.as_str().to_owned()),
             detail: health.detail.clone(),
             since_s: health_state.since().as_secs(),
             uptime_s: health_state.uptime().as_secs(),
@@ -208,16 +204,11 @@ impl Status {
             events: relay.map_or_else(Events::default, |relay| Events {
                 published: relay.counters.published,
                 published_per_s: (health_state.published_per_second() * 10.0).round() / 10.0,
-                retried: by_reason(&relay.counters.retried),
-                held: by_reason(&relay.counters.held),
-                quarantined: by_reason(&relay.counters.quarantined),
+                retried: by_name(&relay.counters.retried, Reason::as_str),
+                held: by_name(&relay.counters.held, Reason::as_str),
+                quarantined: by_name(&relay.counters.quarantined, Reason::as_str),
                 unrouted: relay.counters.unrouted,
-                ignored: relay
-                    .counters
-                    .ignored
-                    .iter()
-                    .map(|(op, count)| ((*op).to_owned(), *count))
-                    .collect(),
+                ignored: by_name(&relay.counters.ignored, |op| op),
             }),
         }
     }
@@ -231,6 +222,6 @@ fn broker(broker: Broker) -> &'static str {
     }
 }
 
-fn by_reason(counts: &BTreeMap<Reason, u64>) -> BTreeMap<String, u64> {
-    counts.iter().map(|(reason, count)| (reason.as_str().to_owned(), *count)).collect()
+fn by_name<K: Copy>(counts: &BTreeMap<K, u64>, name: fn(K) -> &'static str) -> BTreeMap<String, u64> {
+    counts.iter().map(|(key, count)| (name(*key).to_owned(), *count)).collect()
 }

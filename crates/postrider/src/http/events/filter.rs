@@ -1,6 +1,6 @@
 //! The query string of `/events`, which selects the outcomes to stream.
 
-use postrider_relay::{AggregateKey, AggregateKeyError, Outcome, OutcomeKind};
+use postrider_relay::{AggregateKey, Outcome, OutcomeKind};
 use url::form_urlencoded::{Serializer, parse};
 
 /// An outcome must match one value of every non-empty field. The default filter matches everything.
@@ -17,9 +17,9 @@ impl Filter {
         let mut filter = Filter::default();
         for (name, value) in parse(query.as_bytes()) {
             match &*name {
-                "aggregate" => filter
-                    .aggregates
-                    .push(value.parse().map_err(|error: AggregateKeyError| error.to_string())?),
+                "aggregate" => {
+                    filter.aggregates.push(value.parse::<AggregateKey>().map_err(|error| error.to_string())?);
+                }
                 "type" => filter.types.push(value.into_owned()),
                 "verdict" if OutcomeKind::WORDS.contains(&&*value) => {
                     filter.verdicts.push(value.into_owned());
@@ -43,18 +43,13 @@ impl Filter {
     }
 
     pub(super) fn matches(&self, outcome: &Outcome) -> bool {
-        let is = |wanted: &[String], text: Option<&str>| {
+        let allows = |wanted: &[String], text: Option<&str>| {
             wanted.is_empty() || text.is_some_and(|text| wanted.iter().any(|wanted| wanted == text))
         };
-        let aggregate = || {
-            outcome
-                .aggregate
-                .as_ref()
-                .is_some_and(|key| self.aggregates.iter().any(|one| one.readings().contains(key)))
-        };
-        (self.aggregates.is_empty() || aggregate())
-            && is(&self.types, outcome.event_type.as_deref())
-            && is(&self.verdicts, Some(outcome.fate.words().0))
+        let is_wanted = |key| self.aggregates.iter().any(|wanted| wanted.readings().contains(key));
+        (self.aggregates.is_empty() || outcome.aggregate.as_ref().is_some_and(is_wanted))
+            && allows(&self.types, outcome.event_type.as_deref())
+            && allows(&self.verdicts, Some(outcome.fate.words().0))
     }
 }
 

@@ -39,11 +39,8 @@ fn chart(
 ) {
     let peak = samples.iter().filter_map(|(_, value)| *value).reduce(f64::max);
     let note = peak.map_or_else(|| "no data".to_owned(), |peak| format!("peak {}", format(peak)));
-    page.tag("<figure><figcaption><h2>")
-        .tag(title)
-        .tag("</h2><small>")
-        .text(note)
-        .tag("</small></figcaption>");
+    page.tag("<figure><figcaption><h2>").tag(title).tag("</h2>");
+    page.tag("<small>").text(note).tag("</small></figcaption>");
     page.tag("<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\" aria-hidden=\"true\"><path d=\"");
     // The scale ends at 1 or more, so that a few milliseconds of lag do not look like a problem.
     let top = peak.unwrap_or_default().max(1.0);
