@@ -4,21 +4,17 @@ use std::time::Duration;
 
 /// A century, which is well within the range of a PostgreSQL interval.
 const AGE_MAX_S: u64 = 100 * 365 * 86_400;
+/// Each unit and its length in seconds.
+const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
 
 /// Parses an integer followed by `d`, `h`, `m` or `s`.
 pub(crate) fn age(text: &str) -> Result<Duration, String> {
-    let unit_s = match text.bytes().last() {
-        Some(b'd') => 86_400,
-        Some(b'h') => 3600,
-        Some(b'm') => 60,
-        Some(b's') => 1,
-        _ => 0,
-    };
-    let digits =
-        text.get(..text.len().saturating_sub(1)).filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
-    let count = digits.and_then(|digits| digits.parse::<u64>().ok());
-    let seconds = count.and_then(|count| count.checked_mul(unit_s)).filter(|_| unit_s > 0);
-    seconds
+    UNITS
+        .into_iter()
+        .find_map(|(unit, unit_s)| {
+            let digits = text.strip_suffix(unit).filter(|text| text.bytes().all(|b| b.is_ascii_digit()))?;
+            digits.parse::<u64>().ok()?.checked_mul(unit_s)
+        })
         .filter(|seconds| *seconds <= AGE_MAX_S)
         .map(Duration::from_secs)
         .ok_or_else(|| "expected a whole number and its unit, such as 7d, 12h, 30m or 45s".to_owned())

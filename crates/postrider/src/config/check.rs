@@ -2,11 +2,13 @@
 
 mod mapping;
 
-use super::origin::{Origin, Values};
-use super::{Config, ConfigError};
+use anyhow::{Result, ensure};
 
-/// Returns an error for the first rule that is violated.
-pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError> {
+use super::Config;
+use super::origin::{Origin, Values};
+
+/// Returns an error for the first rule that is violated. Its message completes "failed to".
+pub(super) fn check(config: &Config, values: &Values) -> Result<()> {
     let Config { postgres, outbox, rabbitmq, retry, .. } = config;
     for (path, urls, password_file) in [
         ("postgres.url", postgres.url.as_slice(), &postgres.password_file),
@@ -20,42 +22,38 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
             continue;
         }
         let origin = &values[path].1;
-        ensure(*origin != Origin::Set, || {
-            format!(
-                "read {path} from --set: it contains a password, which other users can see in the process \
-                 list; use the environment, the configuration file or {section}.password_file"
-            )
-        })?;
-        ensure(password_file.is_none(), || {
-            format!(
-                "choose a password: {path} ({origin}) contains one, and {section}.password_file is set as \
-                 well"
-            )
-        })?;
+        ensure!(
+            *origin != Origin::Set,
+            "read {path} from --set: it contains a password, which other users can see in the process \
+             list; use the environment, the configuration file or {section}.password_file"
+        );
+        ensure!(
+            password_file.is_none(),
+            "choose a password: {path} ({origin}) contains one, and {section}.password_file is set as \
+             well"
+        );
     }
-    ensure(rabbitmq.url.is_none() || rabbitmq.urls.is_empty(), || {
-        format!(
-            "choose a broker: rabbitmq.url ({}) and rabbitmq.urls ({}) are both set",
-            values["rabbitmq.url"].1, values["rabbitmq.urls"].1
-        )
-    })?;
-    ensure(!outbox.table.is_empty(), || {
-        format!("read outbox.table from {}: it names no table", values["outbox.table"].1)
-    })?;
-    ensure(
+    ensure!(
+        rabbitmq.url.is_none() || rabbitmq.urls.is_empty(),
+        "choose a broker: rabbitmq.url ({}) and rabbitmq.urls ({}) are both set",
+        values["rabbitmq.url"].1,
+        values["rabbitmq.urls"].1
+    );
+    ensure!(
+        !outbox.table.is_empty(),
+        "read outbox.table from {}: it names no table",
+        values["outbox.table"].1
+    );
+    ensure!(
         config.prune.archive_table.as_ref().is_none_or(|archive| !outbox.table.contains(archive)),
-        || "use an outbox table as prune.archive_table: archived rows would be published again".to_owned(),
-    )?;
+        "use an outbox table as prune.archive_table: archived rows would be published again"
+    );
     mapping::check(config, values)?;
-    ensure(retry.first <= retry.max, || {
-        format!(
-            "use retry.first_ms = {} with retry.max_ms = {}: the first delay exceeds the maximum",
-            retry.first.as_millis(),
-            retry.max.as_millis()
-        )
-    })
-}
-
-fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), ConfigError> {
-    if condition { Ok(()) } else { Err(ConfigError(message())) }
+    ensure!(
+        retry.first <= retry.max,
+        "use retry.first_ms = {} with retry.max_ms = {}: the first delay exceeds the maximum",
+        retry.first.as_millis(),
+        retry.max.as_millis()
+    );
+    Ok(())
 }

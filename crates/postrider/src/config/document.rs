@@ -1,5 +1,7 @@
 //! Parses TOML into values by key, applies defaults and presets, and converts the values to a [`Config`].
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
@@ -7,6 +9,7 @@ use toml::{Table, Value};
 use super::key::{DefaultValue, Key};
 use super::keys::KEYS;
 use super::origin::{Origin, Values};
+use super::route::{self, RouteSection};
 use super::{Config, ConfigError, preset};
 
 /// Returns the default value of every key that has one.
@@ -31,7 +34,7 @@ pub(super) fn apply_presets(values: &mut Values) {
         let chosen = values[key].0.as_str().map(str::to_owned).unwrap_or_default();
         let Some(&(name, text)) = presets.iter().find(|(name, _)| *name == chosen) else { continue };
         let mut preset_values = Values::new();
-        read_document(text, &|_| Origin::Preset { key, name }, &mut preset_values, &mut |_, _| Ok(()))
+        read_document(text, &|_| Origin::Preset { key, name }, &mut preset_values)
             .expect("built-in presets are valid");
         let is_superseded =
             |path: &str| key == "outbox.preset" && has_message && path.starts_with("message.");
@@ -40,12 +43,12 @@ pub(super) fn apply_presets(values: &mut Values) {
                 // Merge this list: the user's default for one column must not remove the preset's other
                 // defaults.
                 (Some((Value::Array(user_items), origin)), (Value::Array(mut items), _))
-                    if path == "outbox.defaults" && !is_default(origin) =>
+                    if path == "outbox.defaults" && origin.is_user() =>
                 {
                     items.append(user_items);
                     *user_items = items;
                 }
-                (Some((_, origin)), _) if !is_default(origin) => {}
+                (Some((_, origin)), _) if origin.is_user() => {}
                 (_, value) => drop(values.insert(path, value)),
             }
         }
@@ -55,30 +58,23 @@ pub(super) fn apply_presets(values: &mut Values) {
 /// A user who sets the number or size of windows has chosen a limit on unconfirmed events, which the default
 /// for extra lanes must not raise.
 pub(super) fn limit_extra_lanes(values: &mut Values) {
-    let is_set = |path: &str| !is_default(&values[path].1);
+    let is_set = |path: &str| values[path].1.is_user();
     if !is_set("rabbitmq.extra_lanes") && (is_set("rabbitmq.lanes") || is_set("rabbitmq.window_events")) {
         values.insert("rabbitmq.extra_lanes".to_owned(), (Value::Integer(0), Origin::Default));
     }
 }
 
-fn is_default(origin: &Origin) -> bool {
-    matches!(origin, Origin::Default | Origin::Preset { .. })
-}
-
 /// Converts validated values to a [`Config`]. Panics if [`KEYS`] and the structs disagree.
 pub(super) fn to_config(values: &Values) -> Config {
-    let mut tables = Table::new();
+    let mut sections = BTreeMap::<&str, Table>::new();
     // The presets have already been expanded into the other values.
     for key in KEYS.iter().filter(|key| key.name != "preset") {
-        let Value::Table(section) = tables.entry(key.section).or_insert_with(|| Value::Table(Table::new()))
-        else {
-            unreachable!("a section is a table");
-        };
+        let section = sections.entry(key.section).or_default();
         if let Some((value, _)) = values.get(&key.path()) {
             section.insert(key.name.to_owned(), value.clone());
         }
     }
-    let mut config = Config::deserialize(tables).expect("every value was validated against its key");
+    let mut config = Config::deserialize(Value::from(sections)).expect("every value was validated");
     config.outbox.normalize();
     if let (Value::String(id), Origin::Preset { name, .. }) = &values["message.id"] {
         config.message.uuid_preset = id.contains("|uuid").then_some(name);
@@ -89,14 +85,13 @@ pub(super) fn to_config(values: &Values) -> Config {
     config
 }
 
-/// Parses a TOML document into `values`. `origin` maps a byte offset to its source, and `route` is called for
-/// each `[[route]]`.
+/// Parses a TOML document into `values`, and returns its `[[route]]` sections. `origin` maps a byte offset to
+/// its source.
 pub(super) fn read_document(
     text: &str,
     origin: &dyn Fn(usize) -> Origin,
     values: &mut Values,
-    route: &mut dyn FnMut(&DeValue<'_>, Origin) -> Result<(), ConfigError>,
-) -> Result<(), ConfigError> {
+) -> Result<Vec<RouteSection>, ConfigError> {
     // Use only the error's message. The full report quotes the line, which may contain a password.
     let document = DeTable::parse(text).map_err(|error| {
         let span = error.span().unwrap_or_default();
@@ -110,26 +105,25 @@ pub(super) fn read_document(
         });
         ConfigError(format!("read the configuration file {}: {}{hint}", origin(span.start), error.message()))
     })?;
+    let mut routes = Vec::new();
     for (section, table) in document.get_ref() {
         if let ("route", DeValue::Array(tables)) = (&**section.get_ref(), table.get_ref()) {
             for table in tables {
-                route(table.get_ref(), origin(table.span().start))?;
+                routes.push(route::read(table.get_ref(), &origin(table.span().start), origin)?);
             }
             continue;
         }
-        let at = origin(section.span().start).to_string();
-        if !is_section(section.get_ref()) {
-            return Err(unknown_section(section.get_ref()).within(&at));
+        let at = origin(section.span().start);
+        let section = section.get_ref();
+        if !is_section(section) {
+            return Err(unknown_section(section, &at));
         }
         let DeValue::Table(table) = table.get_ref() else {
-            return Err(ConfigError(format!(
-                "read {} from {at}: expected a table of keys",
-                section.get_ref()
-            )));
+            return Err(ConfigError(format!("read {section} from {at}: expected a table of keys")));
         };
-        read_section(section.get_ref(), table, origin, values)?;
+        read_section(section, table, origin, values)?;
     }
-    Ok(())
+    Ok(routes)
 }
 
 /// Reads the keys of one section.
@@ -149,20 +143,21 @@ pub(super) fn read_section(
                 name.get_ref()
             )));
         }
-        let key = find(section, name.get_ref()).map_err(|error| error.within(&at.to_string()))?;
+        let key = find(section, name.get_ref(), &at)?;
         insert(key, key.parse_toml(value.get_ref()), at, values)?;
     }
     Ok(())
 }
 
+/// Stores a parsed value, or adds the key and the origin to the parse error.
 pub(super) fn insert(
     key: &Key,
-    read: Result<Value, String>,
+    parsed: Result<Value, String>,
     origin: Origin,
     values: &mut Values,
 ) -> Result<(), ConfigError> {
     let value =
-        read.map_err(|problem| ConfigError(format!("read {} from {origin}: {problem}", key.path())))?;
+        parsed.map_err(|problem| ConfigError(format!("read {} from {origin}: {problem}", key.path())))?;
     values.insert(key.path(), (value, origin));
     Ok(())
 }
@@ -170,47 +165,41 @@ pub(super) fn insert(
 /// The minimum Jaro-Winkler similarity at which an unknown key is treated as a typo.
 const TYPO_SIMILARITY: f64 = 0.75;
 
-/// The error for an unknown key or section, before its location is added.
-pub(super) struct UnknownName(String);
-
-impl UnknownName {
-    pub(super) fn within(self, place: &str) -> ConfigError {
-        ConfigError(format!("read {place}: {}", self.0))
-    }
-}
-
 pub(super) fn is_section(name: &str) -> bool {
     KEYS.iter().any(|key| key.section == name)
 }
 
-pub(super) fn find(section: &str, name: &str) -> Result<&'static Key, UnknownName> {
+/// Looks up a key that was named in `origin`. The error suggests a similar key.
+pub(super) fn find(section: &str, name: &str, origin: &Origin) -> Result<&'static Key, ConfigError> {
     if !is_section(section) {
-        return Err(unknown_section(section));
+        return Err(unknown_section(section, origin));
     }
     let found = KEYS.iter().find(|key| key.section == section && key.name == name);
     found.ok_or_else(|| {
         // Prefer keys from the same section.
-        let similarity = |key: &&Key| {
+        let similarity = |key: &Key| {
             let score = strsim::jaro_winkler(key.name, name);
             if key.section == section { score } else { score * 0.9 }
         };
-        let nearest =
-            KEYS.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b))).expect("there are keys");
-        let hint = if similarity(&nearest) < TYPO_SIMILARITY {
+        let nearest = most_similar(similarity);
+        let hint = if similarity(nearest) < TYPO_SIMILARITY {
             let all: Vec<_> = KEYS.iter().filter(|key| key.section == section).map(|key| key.name).collect();
             format!("the keys of {section} are {}", all.join(", "))
         } else {
             format!("did you mean {}?", nearest.path())
         };
-        UnknownName(format!("there is no key {section}.{name}; {hint}"))
+        ConfigError(format!("read {origin}: there is no key {section}.{name}; {hint}"))
     })
 }
 
-pub(super) fn unknown_section(name: &str) -> UnknownName {
-    if matches!(name, "route" | "routes") {
-        return UnknownName(format!("there is no section {name}; write [[route]] for each additional route"));
-    }
-    let similarity = |key: &&Key| strsim::jaro_winkler(key.section, name);
-    let nearest = KEYS.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b))).expect("there are keys");
-    UnknownName(format!("there is no section {name}; did you mean {}?", nearest.section))
+fn unknown_section(name: &str, origin: &Origin) -> ConfigError {
+    let hint = match name {
+        "route" | "routes" => "write [[route]] for each additional route".to_owned(),
+        _ => format!("did you mean {}?", most_similar(|key| strsim::jaro_winkler(key.section, name)).section),
+    };
+    ConfigError(format!("read {origin}: there is no section {name}; {hint}"))
+}
+
+fn most_similar(similarity: impl Fn(&Key) -> f64) -> &'static Key {
+    KEYS.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b))).expect("there are keys")
 }

@@ -57,11 +57,7 @@ impl Sources {
             .filter(|name| !name.is_empty())
             .map(PathBuf::from);
         if let Some(path) = self.file.or(named) {
-            let text = std::fs::read_to_string(&path).map_err(|error| {
-                ConfigError(format!("read the configuration file {}: {error}", path.display()))
-            })?;
-            read_file(&path, &text, &mut values, &mut routes)?;
-            resolve_relative_paths(&path, &mut values);
+            routes = read_file(&path, &mut values)?;
         }
         read_variables(&variables, &mut values, &mut warnings)?;
         for setting in &self.set {
@@ -76,7 +72,7 @@ impl Sources {
         let mut config = to_config(&values);
         config.postgres.password = password(config.postgres.password_file.as_deref(), "postgres")?;
         config.rabbitmq.password = password(config.rabbitmq.password_file.as_deref(), "rabbitmq")?;
-        check::check(&config, &values)?;
+        check::check(&config, &values).map_err(|error| ConfigError(error.to_string()))?;
         config.routes = routes.iter().map(|route| route.to_config(&values)).collect::<Result<_, _>>()?;
         mask(&mut values);
         Ok(Loaded { config, values, routes, warnings })
@@ -85,16 +81,13 @@ impl Sources {
 
 /// Masks the passwords in all URLs, so that the values can be displayed.
 fn mask(values: &mut Values) {
+    let mask_url =
+        |url: &mut Value| *url = SecretUrl::new(url.as_str().expect("a string")).to_string().into();
     for key in KEYS.iter().filter(|key| key.secret()) {
         match values.get_mut(&key.path()) {
-            Some((Value::String(text), _)) => *text = SecretUrl::new(&**text).to_string(),
-            Some((Value::Array(items), _)) => {
-                for item in items {
-                    let text = item.as_str().expect("a URL is text");
-                    *item = Value::String(SecretUrl::new(text).to_string());
-                }
-            }
-            _ => {}
+            Some((Value::Array(urls), _)) => urls.iter_mut().for_each(mask_url),
+            Some((url, _)) => mask_url(url),
+            None => {}
         }
     }
 }
@@ -120,38 +113,33 @@ fn read_variables(
         if name == "config" {
             continue;
         }
+        let ignored = |why| format!("the variable {variable} {why} and is ignored");
         // Split at the first underscore, since only key names contain more.
-        match name.split_once('_').filter(|(section, _)| is_section(section)) {
-            Some((section, name)) if variables::is_service_link(variable) && find(section, name).is_err() => {
-                warnings.push(format!(
-                    "the variable {variable} looks like a Kubernetes service link and is ignored"
-                ));
+        let Some((section, name)) = name.split_once('_').filter(|(section, _)| is_section(section)) else {
+            warnings.push(ignored("names no section of the configuration"));
+            continue;
+        };
+        let origin = Origin::Variable(variable.clone());
+        let key = match find(section, name, &origin) {
+            Err(_) if variables::is_service_link(variable) => {
+                warnings.push(ignored("looks like a Kubernetes service link"));
+                continue;
             }
-            Some((section, name)) => {
-                let key = find(section, name).map_err(|error| error.within(variable))?;
-                let before = values.get(&key.path()).map(|(_, origin)| origin.clone());
-                insert(
-                    key,
-                    variables::parse(key, variables::clean(text, Some(key))),
-                    Origin::Variable(variable.clone()),
-                    values,
-                )?;
-                if let Some(file @ Origin::File { .. }) = before.filter(|_| name == "url") {
-                    // The new URL may name another user, to whom the file's password does not belong.
-                    let password = format!("{section}.password_file");
-                    if matches!(values.get(&password), Some((_, Origin::File { .. }))) {
-                        values.remove(&password);
-                    }
-                    warnings.push(format!(
-                        "{variable} overrides {} from {file}; a password configured in that file is not used",
-                        key.path()
-                    ));
-                }
+            key => key?,
+        };
+        if name == "url"
+            && let Some((_, file @ Origin::File { .. })) = values.get(&key.path())
+        {
+            warnings.push(format!(
+                "{variable} overrides {section}.url from {file}; a password configured in that file is not used"
+            ));
+            // The new URL may name another user, to whom the file's password does not belong.
+            let password = format!("{section}.password_file");
+            if matches!(values.get(&password), Some((_, Origin::File { .. }))) {
+                values.remove(&password);
             }
-            None => warnings.push(format!(
-                "the variable {variable} names no section of the configuration and is ignored"
-            )),
         }
+        insert(key, variables::parse(key, variables::clean(text, Some(key))), origin, values)?;
     }
     Ok(())
 }
@@ -168,22 +156,19 @@ fn read_set(setting: &str, values: &mut Values) -> Result<(), ConfigError> {
              can see them in the process list; use {section}.password_file"
         )));
     }
-    let key = find(section, name).map_err(|error| error.within("--set"))?;
+    let key = find(section, name, &Origin::Set)?;
     insert(key, variables::parse(key, text), Origin::Set, values)
 }
 
-fn read_file(
-    path: &Path,
-    text: &str,
-    values: &mut Values,
-    routes: &mut Vec<route::RouteSection>,
-) -> Result<(), ConfigError> {
+/// Reads the configuration file into `values`, and returns its `[[route]]` sections.
+fn read_file(path: &Path, values: &mut Values) -> Result<Vec<route::RouteSection>, ConfigError> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| ConfigError(format!("read the configuration file {}: {error}", path.display())))?;
     let line = |offset: usize| text[..offset].matches('\n').count() + 1;
     let origin = |offset: usize| Origin::File { path: path.to_owned(), line: line(offset) };
-    read_document(text, &origin, values, &mut |table, at| {
-        routes.push(route::read(table, &at, &origin)?);
-        Ok(())
-    })
+    let routes = read_document(&text, &origin, values)?;
+    resolve_relative_paths(path, values);
+    Ok(routes)
 }
 
 /// Resolves relative `*_file` paths against the directory of the configuration file. This lets systemd pass

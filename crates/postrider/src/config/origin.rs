@@ -21,6 +21,13 @@ pub(crate) enum Origin {
     Set,
 }
 
+impl Origin {
+    /// Whether the user has set the value, as opposed to a default or a preset.
+    pub(super) fn is_user(&self) -> bool {
+        !matches!(self, Origin::Default | Origin::Preset { .. })
+    }
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

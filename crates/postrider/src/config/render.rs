@@ -36,10 +36,8 @@ pub(crate) fn effective(loaded: &Loaded) -> String {
     for (index, key) in KEYS.iter().enumerate() {
         open_section(index, key, &mut text);
         let line = match loaded.values.get(&key.path()) {
-            Some((value, origin)) => {
-                let origin = if *origin == Origin::Default { String::new() } else { format!("  # {origin}") };
-                format!("{} = {value}{origin}", key.name)
-            }
+            Some((value, Origin::Default)) => format!("{} = {value}", key.name),
+            Some((value, origin)) => format!("{} = {value}  # {origin}", key.name),
             None => format!("# {} is not set", key.name),
         };
         writeln!(text, "{line}").expect("writing to a String cannot fail");

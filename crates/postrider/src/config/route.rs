@@ -63,8 +63,7 @@ pub(super) fn read(
              type"
         )));
     }
-    let not_allowed = |path: &&String| !is_route_key(path);
-    if let Some(path) = parsed.values.keys().find(not_allowed) {
+    if let Some(path) = parsed.values.keys().find(|path| !is_route_key(path)) {
         return Err(problem(&format!(
             "{path} cannot be set per route; a route accepts the message keys, {}",
             RABBITMQ_KEYS.join(" and ")
@@ -93,9 +92,8 @@ impl RouteSection {
             values.insert(EXCHANGE.to_owned(), exchange.clone());
         }
         let config = document::to_config(&values);
-        check::check(&config, &values).map_err(|ConfigError(problem)| {
-            ConfigError(format!("{problem} (in the route of {})", self.origin))
-        })?;
+        check::check(&config, &values)
+            .map_err(|problem| ConfigError(format!("{problem} (in the route of {})", self.origin)))?;
         Ok(ExtraRoute { events: self.events.clone(), instead: self.instead, config })
     }
 

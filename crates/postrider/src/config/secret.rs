@@ -71,8 +71,8 @@ impl fmt::Debug for SecretUrl {
 /// These are the password in a URL's user information and the value of any parameter whose name ends in
 /// `password` (PostgreSQL manual, "Connection Strings"). Ambiguous input is masked generously.
 fn passwords(text: &str) -> Vec<(usize, usize)> {
-    let at_first = |character| text.find(character).unwrap_or(text.len());
-    if at_first('=') <= at_first('@').min(at_first(':')) {
+    let index_of = |character| text.find(character).unwrap_or(text.len());
+    if index_of('=') <= index_of('@').min(index_of(':')) {
         return keyword_passwords(text);
     }
     let authority = text.find("://").map_or(0, |at| at + 3);

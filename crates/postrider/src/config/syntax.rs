@@ -4,6 +4,11 @@
 
 use std::net::SocketAddr;
 
+/// Fails with an empty error unless `is_valid`.
+fn require(is_valid: bool) -> Result<(), String> {
+    if is_valid { Ok(()) } else { Err(String::new()) }
+}
+
 pub(super) fn not_empty(text: &str) -> Result<(), String> {
     if text.is_empty() { Err("it is empty".to_owned()) } else { Ok(()) }
 }
@@ -16,17 +21,15 @@ pub(super) fn short(text: &str) -> Result<(), String> {
 /// and the underscore character"; and `NAMEDATALEN`.
 pub(super) fn slot_name(text: &str) -> Result<(), String> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
-    let valid = (1..=63).contains(&text.len()) && text.bytes().all(allowed);
-    if valid { Ok(()) } else { Err(String::new()) }
+    require((1..=63).contains(&text.len()) && text.bytes().all(allowed))
 }
 
 pub(super) fn publication_name(text: &str) -> Result<(), String> {
-    let valid = (1..=63).contains(&text.len()) && !text.contains('\0');
-    if valid { Ok(()) } else { Err(String::new()) }
+    require((1..=63).contains(&text.len()) && !text.contains('\0'))
 }
 
 pub(super) fn table_name(text: &str) -> Result<(), String> {
-    text.parse::<postrider_postgres::TableName>().map(drop).map_err(|_| String::new())
+    require(text.parse::<postrider_postgres::TableName>().is_ok())
 }
 
 /// Accepts any text that parses as a `T`.
@@ -40,14 +43,11 @@ pub(super) fn short_template(text: &str) -> Result<(), String> {
 }
 
 pub(super) fn type_name(text: &str) -> Result<(), String> {
-    super::split_type_name(text).map(drop).ok_or_else(String::new)
+    require(super::split_type_name(text).is_some())
 }
 
 pub(super) fn row_filter(text: &str) -> Result<(), String> {
-    match text.split_once('=') {
-        Some((column, _)) if !column.trim().is_empty() => Ok(()),
-        _ => Err(String::new()),
-    }
+    require(text.split_once('=').is_some_and(|(column, _)| !column.trim().is_empty()))
 }
 
 /// Accepts a column name, optionally followed by a JSON path.
@@ -78,16 +78,12 @@ fn without_context(error: impl std::fmt::Display) -> String {
 }
 
 pub(super) fn age_or_empty(text: &str) -> Result<(), String> {
-    if text.is_empty() { Ok(()) } else { crate::config::age::age(text).map(drop).map_err(|_| String::new()) }
+    require(text.is_empty() || super::age::age(text).is_ok())
 }
 
 /// Checks only the syntax. Host names are resolved when the address is bound.
 pub(super) fn listen(text: &str) -> Result<(), String> {
-    let host_and_port = || {
-        let (host, port) = text.rsplit_once(':')?;
-        (!host.is_empty() && !host.contains(':')).then_some(())?;
-        port.parse::<u16>().ok()
-    };
-    let valid = text.is_empty() || text.parse::<SocketAddr>().is_ok() || host_and_port().is_some();
-    if valid { Ok(()) } else { Err(String::new()) }
+    let is_host_and_port =
+        text.split_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+    require(text.is_empty() || text.parse::<SocketAddr>().is_ok() || is_host_and_port)
 }

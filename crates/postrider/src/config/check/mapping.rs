@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{Result, anyhow, ensure};
 use postrider_relay::{
     Extra, ExtraPlace, PAYLOAD, ROW_HEADERS, Role, TYPE_NAME, Template, is_own_header, known_names,
 };
 
-use super::super::{Config, ConfigError, Message, MessageFormat, Outbox};
-use super::ensure;
 use crate::config::origin::{Origin, Values};
+use crate::config::{Config, Message, MessageFormat, Outbox};
 
 /// Returns an error for the first rule that is violated.
-pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError> {
+pub(super) fn check(config: &Config, values: &Values) -> Result<()> {
     let Config { outbox, rabbitmq, message, .. } = config;
     check_ordering(outbox, values)?;
     check_constant::<u8>("message.priority", &message.priority, u8::MAX)?;
@@ -19,21 +19,22 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
     let columns = outbox.columns();
     for role in Role::ALL.into_iter().filter(|role| role.is_required() && *role != Role::Id) {
         let source = columns.get(role);
-        ensure(!source.column.is_empty() || source.default.is_some(), || {
-            format!(
-                "read outbox.{key} from {}: every event needs this value; name a column, or set \
-                 outbox.defaults to {key}=TEXT",
-                values[&format!("outbox.{}", role.as_str())].1,
-                key = role.as_str()
-            )
-        })?;
+        ensure!(
+            !source.column.is_empty() || source.default.is_some(),
+            "read outbox.{key} from {}: every event needs this value; name a column, or set \
+             outbox.defaults to {key}=TEXT",
+            values[&format!("outbox.{}", role.as_str())].1,
+            key = role.as_str()
+        );
     }
     let extras = outbox.extras();
     check_extras(&extras, message, values)?;
     for route in &rabbitmq.routes {
-        ensure(outbox.table.contains(&route.table), || {
-            format!("read rabbitmq.routes: {} is not in outbox.table", route.table)
-        })?;
+        ensure!(
+            outbox.table.contains(&route.table),
+            "read rabbitmq.routes: {} is not in outbox.table",
+            route.table
+        );
     }
     let templates = [
         ("rabbitmq.exchange", &rabbitmq.exchange),
@@ -58,54 +59,58 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<(), ConfigError>
         template.check(known.chain(body_only)).map_err(|error| {
             let origin = &values[path].1;
             let hint = "declare other columns of the table in outbox.extra";
-            ConfigError(format!("read {path} from {origin}: {error}; {hint}"))
+            anyhow!("read {path} from {origin}: {error}; {hint}")
         })?;
     }
     let source_needed =
         matches!(message.format, MessageFormat::CloudEventsBinary | MessageFormat::CloudEventsStructured);
-    ensure(!source_needed || message.source.constant() != Some(""), || {
-        "read message.source: it is empty, but CloudEvents require a source".to_owned()
-    })?;
+    ensure!(
+        !source_needed || message.source.constant() != Some(""),
+        "read message.source: it is empty, but CloudEvents require a source"
+    );
     let has_body = message.body.constant() != Some("");
-    ensure(message.format != MessageFormat::Template || has_body, || {
-        "read message.body: it is empty, and message.format = template takes the body from it".to_owned()
-    })?;
-    let set_by_user = !matches!(values["message.body"].1, Origin::Default | Origin::Preset { .. });
-    ensure(message.format == MessageFormat::Template || !set_by_user || !has_body, || {
-        format!(
-            "read message.body from {}: it is used only with message.format = template, but the format is {}",
-            values["message.body"].1, values["message.format"].0
-        )
-    })?;
-    ensure(rabbitmq.exchange.constant().is_some() || !rabbitmq.declare, || {
-        format!(
-            "use rabbitmq.exchange = \"{}\" with rabbitmq.declare = true: the name depends on the event; \
-             create the exchanges yourself and set rabbitmq.declare to false",
-            rabbitmq.exchange
-        )
-    })
+    ensure!(
+        message.format != MessageFormat::Template || has_body,
+        "read message.body: it is empty, and message.format = template takes the body from it"
+    );
+    let set_by_user = values["message.body"].1.is_user();
+    ensure!(
+        message.format == MessageFormat::Template || !set_by_user || !has_body,
+        "read message.body from {}: it is used only with message.format = template, but the format is {}",
+        values["message.body"].1,
+        values["message.format"].0
+    );
+    ensure!(
+        rabbitmq.exchange.constant().is_some() || !rabbitmq.declare,
+        "use rabbitmq.exchange = \"{}\" with rabbitmq.declare = true: the name depends on the event; \
+         create the exchanges yourself and set rabbitmq.declare to false",
+        rabbitmq.exchange
+    );
+    Ok(())
 }
 
-fn check_ordering(outbox: &Outbox, values: &Values) -> Result<(), ConfigError> {
+fn check_ordering(outbox: &Outbox, values: &Values) -> Result<()> {
     let (setting, origin) = &values["outbox.aggregate_id"];
     if outbox.ordered {
         let source = outbox.columns().aggregate_id;
-        return ensure(!source.column.is_empty() || source.default.is_some(), || {
-            format!(
-                "read outbox.aggregate_id from {origin}: name the column whose events must stay in order, or \
-                 set outbox.ordered = false if there is none"
-            )
-        });
+        ensure!(
+            !source.column.is_empty() || source.default.is_some(),
+            "read outbox.aggregate_id from {origin}: name the column whose events must stay in order, or \
+             set outbox.ordered = false if there is none"
+        );
+        return Ok(());
     }
-    ensure(!outbox.names.id.is_empty(), || {
+    ensure!(
+        !outbox.names.id.is_empty(),
         "use outbox.ordered = false without outbox.id: the id serves as the aggregate, so name a unique column"
-            .to_owned()
-    })?;
+    );
     let is_unset =
         matches!(origin, Origin::Preset { .. }) || matches!(setting.as_str(), Some("" | "aggregate_id"));
-    ensure(is_unset, || {
-        format!("use outbox.ordered = false with outbox.aggregate_id from {origin}: remove one of them")
-    })
+    ensure!(
+        is_unset,
+        "use outbox.ordered = false with outbox.aggregate_id from {origin}: remove one of them"
+    );
+    Ok(())
 }
 
 /// Checks a numeric property now if it is the same for all events.
@@ -113,49 +118,50 @@ fn check_constant<T: std::str::FromStr + std::fmt::Display + Copy>(
     path: &str,
     template: &Template,
     max: T,
-) -> Result<(), ConfigError> {
+) -> Result<()> {
     let is_valid = template.constant().is_none_or(|text| text.is_empty() || text.parse::<T>().is_ok());
-    ensure(is_valid, || format!("read {path}: expected an integer from 0 to {max}, or a column in braces"))
+    ensure!(is_valid, "read {path}: expected an integer from 0 to {max}, or a column in braces");
+    Ok(())
 }
 
 /// Checks that every column of `outbox.extra` has a valid, unique destination.
-fn check_extras(extras: &[Extra], message: &Message, values: &Values) -> Result<(), ConfigError> {
+fn check_extras(extras: &[Extra], message: &Message, values: &Values) -> Result<()> {
     let mut destinations = BTreeSet::new();
     for extra in extras {
         match &extra.place {
             ExtraPlace::Template => {}
             ExtraPlace::Header(name) => {
-                ensure(!is_own_header(name), || {
-                    format!(
-                        "read outbox.extra: the header {name} is reserved by Postrider; give it another name"
-                    )
-                })?;
-                ensure(destinations.insert(format!("header {name}")), || {
-                    format!("read outbox.extra: two columns go to the header {name}")
-                })?;
+                ensure!(
+                    !is_own_header(name),
+                    "read outbox.extra: the header {name} is reserved by Postrider; give it another name"
+                );
+                ensure!(
+                    destinations.insert(format!("header {name}")),
+                    "read outbox.extra: two columns go to the header {name}"
+                );
             }
             ExtraPlace::Envelope(name) => {
                 let no_envelope = matches!(
                     message.format,
                     MessageFormat::Raw | MessageFormat::JsonString | MessageFormat::Template
                 );
-                ensure(!no_envelope, || {
-                    format!(
-                        "read outbox.extra: {} goes to the envelope, and message.format = {} has none",
-                        extra.column, values["message.format"].0
-                    )
-                })?;
-                ensure(message.format == MessageFormat::Envelope || is_attribute(name), || {
-                    format!(
-                        "read outbox.extra: a CloudEvents attribute name must be 1 to 20 characters from \
-                         a-z and 0-9 and must not be reserved: {name}"
-                    )
-                })?;
-                let taken = ["messageId", "type", "version", "occurredAt", "correlationId", "payload"];
-                let free = message.format != MessageFormat::Envelope || !taken.contains(&&**name);
-                ensure(free && destinations.insert(format!("member {name}")), || {
-                    format!("read outbox.extra: the envelope has a member {name} already")
-                })?;
+                ensure!(
+                    !no_envelope,
+                    "read outbox.extra: {} goes to the envelope, and message.format = {} has none",
+                    extra.column,
+                    values["message.format"].0
+                );
+                ensure!(
+                    message.format == MessageFormat::Envelope || is_attribute(name),
+                    "read outbox.extra: a CloudEvents attribute name must be 1 to 20 characters from \
+                     a-z and 0-9 and must not be reserved: {name}"
+                );
+                let standard = ["messageId", "type", "version", "occurredAt", "correlationId", "payload"];
+                let is_free = message.format != MessageFormat::Envelope || !standard.contains(&&**name);
+                ensure!(
+                    is_free && destinations.insert(format!("member {name}")),
+                    "read outbox.extra: the envelope has a member {name} already"
+                );
             }
         }
     }
