@@ -3,9 +3,7 @@
 mod canary;
 mod log_messages;
 pub(crate) mod main_loop;
-mod outbox_pruner;
-mod published_marker;
-mod quarantine_counts;
+mod maintenance;
 mod quarantine_worker;
 pub(crate) mod source;
 mod systemd;
@@ -14,10 +12,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use postrider_postgres::{Admin, Error, Server};
 use tracing::{error, info};
 
-use crate::config::Loaded;
-use crate::config::build;
+use crate::config::{Loaded, build};
 use crate::http;
 use crate::http::health::HealthState;
 use crate::http::metrics::Metrics;
@@ -71,4 +69,12 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
             ExitCode::FAILURE
         }
     })
+}
+
+/// Returns `connection` if there is one, and connects to `server` otherwise.
+async fn reuse_or_connect(connection: Option<Admin>, server: &Server) -> Result<Admin, Error> {
+    match connection {
+        Some(admin) => Ok(admin),
+        None => Admin::connect(server).await,
+    }
 }

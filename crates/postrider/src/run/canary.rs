@@ -12,8 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-use crate::config::build;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, build};
 use crate::http::health::{HealthState, NotReady};
 use crate::http::metrics::Metrics;
 
@@ -68,6 +67,7 @@ impl Canary {
                 sleep(POLL_EVERY).await;
             }
             let Err(error) = self.measure(&mut logged_error).await else { continue };
+            let error = error.to_string();
             if logged_error.as_ref() != Some(&error) {
                 warn!("the canary cannot send test events, retrying: failed to {error}");
                 logged_error = Some(error);
@@ -89,10 +89,9 @@ impl Canary {
     }
 
     /// Sends test events and records their latency until this relay loses the slot.
-    async fn measure(&self, logged_error: &mut Option<String>) -> Result<(), String> {
-        let mut queue =
-            CanaryQueue::open(&self.broker, &self.name).await.map_err(|outage| outage.to_string())?;
-        let mut admin = Admin::connect(&self.server).await.map_err(|error| error.to_string())?;
+    async fn measure(&self, logged_error: &mut Option<String>) -> anyhow::Result<()> {
+        let mut queue = CanaryQueue::open(&self.broker, &self.name).await?;
+        let mut admin = Admin::connect(&self.server).await?;
         let mut ticks = interval(self.every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut polls = interval(POLL_EVERY);
@@ -101,8 +100,7 @@ impl Canary {
         loop {
             tokio::select! {
                 id = queue.next() => {
-                    let id = id.map_err(|outage| outage.to_string())?;
-                    if let Some(latency) = self.latency(&id) {
+                    if let Some(latency) = self.latency(&id?) {
                         self.metrics.canary(latency);
                         sent = None;
                         if logged_error.take().is_some() {
@@ -114,11 +112,11 @@ impl Canary {
                     if sent.is_none_or(|at| at.elapsed() >= LOST_AFTER) {
                         if sent.is_some() {
                             // The lost event may have been written to a former primary.
-                            admin = Admin::connect(&self.server).await.map_err(|error| error.to_string())?;
+                            admin = Admin::connect(&self.server).await?;
                         }
                         sent = Some(Instant::now());
                         let id = format!("{}-{}", self.id_prefix, self.started.elapsed().as_micros());
-                        admin.emit_canary(&self.name, &id).await.map_err(|error| error.to_string())?;
+                        admin.emit_canary(&self.name, &id).await?;
                     }
                 }
                 _ = polls.tick() => {

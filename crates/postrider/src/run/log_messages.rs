@@ -50,51 +50,7 @@ pub(crate) fn log_notice(notice: &Notice) {
             warn!(%position, %reason, "event from the quarantine failed and is parked again: {}", escape(detail));
         }
         Notice::BadRoute { exchange, routing_key, reason, settled } => {
-            let (exchange, routing_key) = (&**exchange, &**routing_key);
-            match (reason, settled) {
-                (Reason::Unrouted, false) => {
-                    warn!(
-                        exchange,
-                        routing_key, "no queue is bound for this route; its events wait and are tried again"
-                    );
-                }
-                (Reason::Unrouted, true) => {
-                    warn!(
-                        exchange,
-                        routing_key,
-                        "unroutable: events of this route go to quarantine until a queue is bound: {}",
-                        unrouted_hint(exchange, routing_key)
-                    );
-                }
-                (Reason::ChannelClosed, _) => warn!(
-                    exchange,
-                    routing_key,
-                    "the exchange of this route is missing, or the user may not publish to it; its events {}",
-                    if *settled {
-                        "go to quarantine until that is fixed"
-                    } else {
-                        "wait and are tried again"
-                    }
-                ),
-                (Reason::Nacked, _) => warn!(
-                    exchange,
-                    routing_key,
-                    "RabbitMQ refuses events of this route (basic.nack): a queue behind it is full (max-length with \
-                     reject-publish) or cannot store them; they wait in order and are tried again until it takes them: \
-                     drain the queue, or raise its limit"
-                ),
-                (_, false) => warn!(
-                    exchange,
-                    routing_key,
-                    "the broker does not confirm events of this route (for example, a quorum queue has no majority); \
-                     they wait and are tried again"
-                ),
-                (_, true) => warn!(
-                    exchange,
-                    routing_key,
-                    "unconfirmed: events of this route go to quarantine until the broker confirms one again"
-                ),
-            }
+            log_failing_route(exchange, routing_key, *reason, *settled);
         }
         Notice::Followed { id, verb, rows } => {
             info!(request = id, rows, "request from postrider.command executed: {verb}");
@@ -134,6 +90,32 @@ pub(crate) fn log_notice(notice: &Notice) {
             );
         }
     }
+}
+
+/// `quarantines` is true once the events of the route go to quarantine instead of being retried.
+fn log_failing_route(exchange: &str, routing_key: &str, reason: Reason, quarantines: bool) {
+    let message = match (reason, quarantines) {
+        (Reason::Unrouted, false) => "no queue is bound for this route; its events wait and are tried again",
+        (Reason::Unrouted, true) => &format!(
+            "unroutable: events of this route go to quarantine until a queue is bound: {}",
+            unrouted_hint(exchange, routing_key)
+        ),
+        (Reason::ChannelClosed, _) => &format!(
+            "the exchange of this route is missing, or the user may not publish to it; its events {}",
+            if quarantines { "go to quarantine until that is fixed" } else { "wait and are tried again" }
+        ),
+        (Reason::Nacked, _) => {
+            "RabbitMQ refuses events of this route (basic.nack): a queue behind it is full (max-length with \
+             reject-publish) or cannot store them; they wait in order and are tried again until it takes them: \
+             drain the queue, or raise its limit"
+        }
+        (_, false) => {
+            "the broker does not confirm events of this route (for example, a quorum queue has no majority); \
+             they wait and are tried again"
+        }
+        (_, true) => "unconfirmed: events of this route go to quarantine until the broker confirms one again",
+    };
+    warn!(exchange, routing_key, "{message}");
 }
 
 /// Advice to append to the broker's error for outages that do not end by themselves.

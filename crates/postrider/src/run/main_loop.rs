@@ -15,11 +15,9 @@ use postrider_relay::{Effect, Frame, Now, Relay};
 use tracing::{info, warn};
 
 use super::log_messages;
-use super::outbox_pruner::OutboxPruner;
-use super::published_marker::PublishedMarker;
-use super::quarantine_counts::QuarantineCounts;
+use super::maintenance::Maintenance;
 use super::quarantine_worker::QuarantineWorker;
-use super::source::{EventSource, NoSession, Origin, SourceEvent};
+use super::source::{EventSource, IdScope, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::http::health::{HealthState, NotReady, SlotFigures};
 use crate::http::metrics::{Metrics, Side};
@@ -63,7 +61,7 @@ pub(crate) struct MainLoop<S> {
     relay: Relay,
     source: S,
     session: SessionState,
-    origin: Origin,
+    id_scope: IdScope,
     /// The timeline of the transaction being read.
     timeline: Option<u32>,
     publisher: Publisher,
@@ -71,9 +69,7 @@ pub(crate) struct MainLoop<S> {
     quarantine: QuarantineWorker,
     /// The error of the last quarantine job, if it failed.
     quarantine_error: Option<String>,
-    quarantine_counts: QuarantineCounts,
-    marker: PublishedMarker,
-    pruner: OutboxPruner,
+    maintenance: Maintenance,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     stalled_after: Duration,
@@ -82,7 +78,7 @@ pub(crate) struct MainLoop<S> {
     drain_deadline: Option<Instant>,
     slot: Option<SlotFigures>,
     /// The time and the readiness of the last health update.
-    published: Option<(Instant, Result<(), NotReady>)>,
+    last_health: Option<(Instant, Result<(), NotReady>)>,
     /// The zero point of the state machine's monotonic clock.
     started: Instant,
 }
@@ -105,22 +101,20 @@ impl<S: EventSource> MainLoop<S> {
             relay,
             source,
             session: SessionState::Starting,
-            origin: Origin::CommitTime,
+            id_scope: IdScope::CommitTime,
             timeline: None,
             publisher: Publisher::start_with_extra_lanes(publisher, config.rabbitmq.extra_lanes),
             broker: None,
-            quarantine: QuarantineWorker::new(server.clone(), target.clone()),
+            quarantine: QuarantineWorker::new(server, target.clone()),
             quarantine_error: None,
-            quarantine_counts: QuarantineCounts::new(server.clone(), target.clone()),
-            marker: PublishedMarker::new(config, &target),
-            pruner: OutboxPruner::new(config, server, target),
+            maintenance: Maintenance::new(config, target, Arc::clone(&health_state)),
             health_state,
             metrics,
             stalled_after: config.http.stalled_after,
             drain_timeout: config.limits.drain_timeout,
             drain_deadline: None,
             slot: None,
-            published: None,
+            last_health: None,
             started: Instant::now(),
         })
     }
@@ -159,9 +153,7 @@ impl<S: EventSource> MainLoop<S> {
             name = signals.next() => self.on_signal(name),
             event = self.publisher.next() => self.on_broker_event(event),
             (id, result) = self.quarantine.next() => self.on_job_result(id, result)?,
-            () = self.pruner.next() => {}
-            never = self.marker.run() => match never {},
-            reasons = self.quarantine_counts.next() => self.health_state.update_peers(|peers| peers.quarantine = reasons),
+            never = self.maintenance.run() => match never {},
             event = self.source.next(self.relay.accepting()) => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
         }
@@ -203,11 +195,9 @@ impl<S: EventSource> MainLoop<S> {
             SourceEvent::Connected(session) => {
                 self.session = SessionState::Open;
                 self.quarantine.on_session_start(&session);
-                self.quarantine_counts.on_session_start(&session.server);
-                self.pruner.on_session_start(&session.server);
-                self.marker.on_session_start(&session.server);
+                self.maintenance.on_session_start(session.server);
                 self.relay.follow_tables(session.tables);
-                (self.origin, self.timeline) = (session.origin, None);
+                (self.id_scope, self.timeline) = (session.id_scope, None);
                 self.relay.on_session_start(self.now());
             }
             SourceEvent::Checked(id, checked, inspection) => {
@@ -239,14 +229,14 @@ impl<S: EventSource> MainLoop<S> {
         for _ in 0..FRAMES_PER_ITERATION {
             let Some(frame) = first.take().or_else(|| self.source.try_next()) else { return };
             if let Frame::Begin { commit_lsn, committed_us } = frame {
-                match &self.origin {
-                    Origin::Cluster { system_identifier, history } => {
+                match &self.id_scope {
+                    IdScope::Cluster { system_identifier, history } => {
                         let timeline = history.timeline_at(commit_lsn);
                         if self.timeline.replace(timeline) != Some(timeline) {
                             self.relay.set_server_identity(system_identifier, timeline);
                         }
                     }
-                    Origin::CommitTime => self.relay.set_server_identity(&committed_us.to_string(), 0),
+                    IdScope::CommitTime => self.relay.set_server_identity(&committed_us.to_string(), 0),
                 }
             }
             if let Err(error) = self.relay.on_frame(now, frame) {
@@ -291,9 +281,7 @@ impl<S: EventSource> MainLoop<S> {
     fn end_session(&mut self, next: SessionState) {
         if std::mem::replace(&mut self.session, next).is_open() {
             self.quarantine.reset(None);
-            self.pruner.on_session_end();
-            self.marker.on_session_end();
-            self.quarantine_counts.on_session_end();
+            self.maintenance.on_session_end();
             self.relay.on_session_start(self.now());
         }
     }

@@ -97,14 +97,14 @@ pub(crate) struct Session {
     pub(crate) fence: Fence,
     /// Reaches the session's server and no other.
     pub(crate) server: Server,
-    pub(crate) origin: Origin,
+    pub(crate) id_scope: IdScope,
     /// The outbox tables by OID, so that their rows are recognized under any name.
     pub(crate) tables: Vec<FollowedTable>,
 }
 
 /// What makes the generated message id of a row without an id unique, besides its position.
 #[derive(Debug)]
-pub(crate) enum Origin {
+pub(crate) enum IdScope {
     /// The cluster and the timeline of the commit, so that a duplicate sent after a promotion keeps its id.
     Cluster { system_identifier: String, history: TimelineHistory },
     /// The commit time, for positions that repeat in other databases and after a failover.

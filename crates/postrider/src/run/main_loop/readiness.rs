@@ -20,23 +20,23 @@ impl<S: EventSource> MainLoop<S> {
     pub(super) fn publish_health(&mut self) {
         self.health_state.heartbeat();
         let now = Instant::now();
-        if self.published.is_some_and(|(at, _)| now < at + PUBLISH_INTERVAL_MIN) {
+        if self.last_health.is_some_and(|(at, _)| now < at + PUBLISH_INTERVAL_MIN) {
             return;
         }
         let snapshot = self.relay.snapshot(self.now());
         if self.session.is_open() && !snapshot.quarantine_away {
-            self.quarantine_counts.set_total(snapshot.quarantine_events);
+            self.maintenance.set_quarantine_total(snapshot.quarantine_events);
         }
         let (ready, detail) = match self.not_ready(&snapshot) {
             Some((reason, detail)) => (Err(reason), detail),
             None => (Ok(()), String::new()),
         };
         let due = |(at, was): (Instant, Result<(), NotReady>)| was != ready || now >= at + PUBLISH_EVERY;
-        if self.published.is_none_or(due) {
-            if ready == Err(NotReady::Stalled) && self.published.is_none_or(|(_, was)| was != ready) {
+        if self.last_health.is_none_or(due) {
+            if ready == Err(NotReady::Stalled) && self.last_health.is_none_or(|(_, was)| was != ready) {
                 warn!("not ready: {detail}");
             }
-            self.published = Some((now, ready));
+            self.last_health = Some((now, ready));
             self.health_state.set_limiting_aggregate(LimitingAggregate::of(&self.relay));
             let (relay, slot) = (Some(snapshot), self.slot.clone());
             self.health_state.publish(Health { ready, detail, relay, slot });
@@ -46,12 +46,8 @@ impl<S: EventSource> MainLoop<S> {
     /// Publishes the state that remains visible while the process exits.
     pub(super) fn publish_final_health(&self, detail: &str) {
         let (relay, slot) = (Some(self.relay.snapshot(self.now())), self.slot.clone());
-        self.health_state.publish(Health {
-            ready: Err(NotReady::Draining),
-            detail: detail.to_owned(),
-            relay,
-            slot,
-        });
+        let ready = Err(NotReady::Draining);
+        self.health_state.publish(Health { ready, detail: detail.to_owned(), relay, slot });
     }
 
     /// The most important reason for not being ready, with an explanation.
@@ -74,7 +70,7 @@ impl<S: EventSource> MainLoop<S> {
                 (NotReady::Postgres, why.clone())
             }
             SessionState::Open | SessionState::CutOff => match snapshot.trouble(self.stalled_after) {
-                Some(trouble) => self.explain(trouble.into(), snapshot),
+                Some(reason) => self.explain(reason.into(), snapshot),
                 None => self.source.not_ready()?,
             },
         })

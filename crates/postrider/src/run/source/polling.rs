@@ -19,9 +19,10 @@ use tracing::info;
 
 use super::reconnect::Reconnect;
 use super::repair::Repair;
-use super::{EventSource, Fence, NoSession, Origin, Session, SourceEvent, check_at_startup};
+use super::{EventSource, Fence, IdScope, NoSession, Session, SourceEvent, check_at_startup};
 use crate::config::{self, Config, ConfigError, build};
 use crate::http::health::{self, HealthState, NotReady};
+use crate::run::reuse_or_connect;
 
 /// Polls while it has the lease, and reconnects with backoff.
 pub(crate) struct Polling {
@@ -78,10 +79,7 @@ impl Settings {
     ) -> Result<Attempt, Error> {
         let target = &self.target;
         // With several hosts, a kept connection could lead to a former primary.
-        let admin = match standby.filter(|admin| !admin.has_other_hosts()) {
-            Some(admin) => admin,
-            None => Admin::connect(&self.server).await?,
-        };
+        let admin = reuse_or_connect(standby.filter(|admin| !admin.has_other_hosts()), &self.server).await?;
         admin.require_source(target.slot(), Source::Polling).await?;
         self.supported.clone()?;
         if is_first {
@@ -103,16 +101,11 @@ impl Settings {
         let server = admin.pinned_server();
         let (latest, mut inspection) = watch::channel(inspection);
         inspection.mark_changed();
-        let monitor = Box::pin(monitor::run(
-            Settings { server: server.clone(), ..self },
-            admin.wait_until_superseded(),
-            latest,
-        ));
-        let session = Session { fence: Fence::Lease(holder), server, origin: Origin::CommitTime, tables };
-        Ok(Attempt::Connected(
-            Box::new(Active { stream, monitor, inspection, requested_check: None }),
-            Box::new(session),
-        ))
+        let pinned = Settings { server: server.clone(), ..self };
+        let monitor = Box::pin(monitor::run(pinned, admin.wait_until_superseded(), latest));
+        let active = Active { stream, monitor, inspection, requested_check: None };
+        let session = Session { fence: Fence::Lease(holder), server, id_scope: IdScope::CommitTime, tables };
+        Ok(Attempt::Connected(Box::new(active), Box::new(session)))
     }
 }
 
@@ -121,11 +114,8 @@ impl Active {
     async fn next(&mut self, accepting: bool) -> Result<SourceEvent, Error> {
         if let Some(id) = self.requested_check.take() {
             let latest = self.inspection.borrow_and_update();
-            return Ok(SourceEvent::Checked(
-                id,
-                CheckOutcome::Sound,
-                latest.has_changed().then(|| latest.clone()),
-            ));
+            let inspection = latest.has_changed().then(|| latest.clone());
+            return Ok(SourceEvent::Checked(id, CheckOutcome::Sound, inspection));
         }
         tokio::select! {
             biased;
@@ -209,10 +199,9 @@ impl EventSource for Polling {
         };
         result.unwrap_or_else(|error| {
             let cause = self.disconnect(&error.to_string());
-            if let Error::Stop(problem) = error {
-                SourceEvent::Fatal(problem)
-            } else {
-                SourceEvent::Disconnected(cause)
+            match error {
+                Error::Stop(problem) => SourceEvent::Fatal(problem),
+                _ => SourceEvent::Disconnected(cause),
             }
         })
     }

@@ -6,6 +6,7 @@ use tokio::time::sleep;
 
 use super::Settings;
 use crate::http::health::{Pending, Source};
+use crate::run::reuse_or_connect;
 use crate::run::source::log_new_warnings;
 
 /// A single slow check does not end the session, because that would cause duplicates.
@@ -46,10 +47,7 @@ async fn check_periodically(settings: &Settings, latest: &watch::Sender<Box<Insp
         log_new_warnings(&mut logged, latest.borrow().coverage_warnings(&settings.target));
         sleep(settings.check_every).await;
         let result = async {
-            let admin = match connection.take() {
-                Some(admin) => admin,
-                None => Admin::connect(&settings.server).await?,
-            };
+            let admin = reuse_or_connect(connection.take(), &settings.server).await?;
             latest.send_replace(check(settings, &admin).await?);
             Ok(admin)
         };

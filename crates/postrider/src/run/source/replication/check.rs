@@ -6,6 +6,7 @@ use postrider_postgres::{Admin, Error, Inspection};
 use postrider_relay::{CheckId, CheckOutcome};
 
 use super::{Replication, State};
+use crate::run::reuse_or_connect;
 use crate::run::source::{EventSource as _, SourceEvent};
 
 /// The connection counts as dead when the stream has been silent and checks have failed for this long. Silence
@@ -34,10 +35,7 @@ impl Replication {
             (self.session_server.clone(), self.target.clone(), self.admin.take());
         let check = async move {
             let inspection = async {
-                let connection = match admin.take() {
-                    Some(connection) => connection,
-                    None => Admin::connect(&server).await?,
-                };
+                let connection = reuse_or_connect(admin.take(), &server).await?;
                 if let Some(upkeep) = upkeep {
                     upkeep.run(&connection, target.slot()).await?;
                 }

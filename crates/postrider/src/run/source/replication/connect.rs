@@ -13,7 +13,7 @@ use super::stall::StallDetector;
 use super::{Replication, State};
 use crate::run::source::reconnect::Reconnect;
 use crate::run::source::repair::{Repair, SlotStart};
-use crate::run::source::{Fence, Origin, Session, SourceEvent, check_at_startup, log_new_warnings};
+use crate::run::source::{Fence, IdScope, Session, SourceEvent, check_at_startup, log_new_warnings};
 
 /// How long a relay that cannot prove a promoted slot complete waits before it records a gap. The relay that was
 /// active may have the proof, and reconnects several times within this period.
@@ -218,7 +218,7 @@ impl Replication {
         SourceEvent::Connected(Box::new(Session {
             fence: Fence::Walsender(walsender_pid),
             server: self.session_server.clone(),
-            origin: Origin::Cluster { system_identifier: inspection.system_identifier, history },
+            id_scope: IdScope::Cluster { system_identifier: inspection.system_identifier, history },
             tables,
         }))
     }

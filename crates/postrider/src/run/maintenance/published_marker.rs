@@ -1,0 +1,41 @@
+//! Fills `outbox.published_at` in the rows that have been delivered.
+
+use std::time::Duration;
+
+use postrider_postgres::{Error, Server};
+use postrider_relay::RowFilter;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+
+use super::Context;
+use crate::config::build;
+use crate::run::reuse_or_connect;
+
+/// The minimum pause between two passes.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// Marks rows repeatedly if `outbox.published_at` is set. An error that repeats is logged only once.
+pub(super) async fn run(Context { config, target, .. }: &Context, server: &Server) {
+    if config.outbox.published_at().is_none() {
+        return;
+    }
+    let filter = RowFilter::new(build::mapping(config));
+    let (mut connection, mut last_error) = (None, None);
+    loop {
+        let started = Instant::now();
+        let pass = async {
+            let admin = reuse_or_connect(connection.take(), server).await?;
+            let rows = admin.mark_published(target, filter.as_ref()).await?;
+            debug!(rows, "marked outbox rows as published");
+            connection = Some(admin);
+            Ok::<_, Error>(())
+        };
+        let error = pass.await.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            warn!("delivered rows are not being marked as published, retrying: {error}");
+        }
+        last_error = error;
+        // A pass over a table without a suitable index is slow, and should not run continuously.
+        sleep(PAUSE.max(started.elapsed())).await;
+    }
+}
