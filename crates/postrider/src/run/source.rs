@@ -1,14 +1,13 @@
 //! Event sources: where the main loop gets its frames.
 //!
-//! [`replication`] streams the slot, and [`backfill`] reads rows that were copied from the outbox table.
-//! [`recovering`] alternates between the two. [`polling`] needs no slot, and [`recorded`] chooses between the WAL and
-//! polling. The main loop sees only [`EventSource`].
+//! [`replication`] streams the slot. [`backfill`] wraps it, and first sends any rows that were copied from the
+//! outbox table. [`polling`] needs no slot, and [`recorded`] chooses between the WAL and polling. The main loop
+//! sees only [`EventSource`].
 
 pub(crate) mod backfill;
 pub(crate) mod polling;
 mod reconnect;
 pub(crate) mod recorded;
-mod recovering;
 mod repair;
 pub(crate) mod replication;
 

@@ -1,22 +1,33 @@
-//! The event source for a backfill: outbox rows that the slot will never stream, copied to `postrider.existing`.
+//! Sends a backfill ahead of the replication stream. A backfill consists of outbox rows that the slot will never
+//! stream, copied to `postrider.existing`.
 //!
-//! It holds the replication slot without reading it. That keeps other relays in standby, so that newer events
-//! cannot overtake the backfill.
+//! A backfill session holds the slot without reading it. That keeps other relays in standby, so that newer events
+//! cannot overtake the backfill. Its positions are page numbers and are never acknowledged to the slot.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::{BackfillReader, Error};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 
+use super::repair::Repair;
 use super::replication::Replication;
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError};
+use crate::http::health::NotReady;
 
-/// Reads the pending backfill. Its positions are page numbers and are never acknowledged to the slot.
+/// If the end of a backfill is not stored within this time, its last rows are sent again.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Each session reads either the backfill or the slot, as decided when it connects.
 pub(crate) struct BackfillSource {
-    pub(super) slot: Replication,
+    slot: Replication,
     reader: Reader,
+    /// Whether the source continues with the slot after a backfill, instead of finishing.
+    then_stream: bool,
+    /// Stores that the backfill is complete.
+    finishing: Option<BoxFuture<'static, ()>>,
 }
 
 enum Reader {
@@ -39,18 +50,22 @@ impl Reader {
 }
 
 impl BackfillSource {
+    /// Creates a source that sends the pending backfill and then finishes.
     pub(crate) fn new(config: &Config) -> Result<Self, ConfigError> {
-        Ok(Self::on_slot(Replication::new(config)?.hold_only()))
+        let slot = Replication::new(config)?.for_backfill();
+        Ok(Self { slot, reader: Reader::Closed, then_stream: false, finishing: None })
     }
 
-    pub(super) fn on_slot(slot: Replication) -> Self {
-        Self { slot, reader: Reader::Closed }
+    /// Creates the WAL source of `postrider run`: the slot, preceded by a backfill whenever `repair` has prepared one.
+    pub(super) fn then_stream(config: &Config, repair: Option<Arc<Repair>>) -> Result<Self, ConfigError> {
+        let slot = Replication::new(config)?.with_repair(repair);
+        Ok(Self { slot, reader: Reader::Closed, then_stream: true, finishing: None })
     }
 
     /// Opens the reader when a backfill session starts, and closes it when the session ends.
-    pub(super) fn follow_session(&mut self, event: &SourceEvent) {
+    fn follow_session(&mut self, event: &SourceEvent) {
         match event {
-            SourceEvent::Connected(_) if self.slot.is_hold_only() => {
+            SourceEvent::Connected(_) if self.slot.is_backfilling() => {
                 let (admin, target) = self.slot.connection().expect("a new session has a connection");
                 self.reader =
                     Reader::Opening(Box::pin(async move { BackfillReader::open(&admin, &target).await }));
@@ -61,7 +76,7 @@ impl BackfillSource {
     }
 
     /// Takes the reader once all its rows are acknowledged.
-    pub(super) fn take_finished(&mut self) -> Option<Box<BackfillReader>> {
+    fn take_finished(&mut self) -> Option<Box<BackfillReader>> {
         match std::mem::replace(&mut self.reader, Reader::Closed) {
             Reader::Open(rows) if rows.is_sent() => return Some(rows),
             other => self.reader = other,
@@ -72,18 +87,35 @@ impl BackfillSource {
 
 impl EventSource for BackfillSource {
     async fn next(&mut self, accepting: bool) -> SourceEvent {
-        let event = tokio::select! {
-            biased;
-            event = self.slot.next(false) => event,
-            frame = self.reader.next(), if accepting => {
-                frame.map_or_else(|error| self.slot.fail(error), SourceEvent::Frame)
+        if self.then_stream
+            && let Some(rows) = self.take_finished()
+        {
+            self.finishing = Some(Box::pin(rows.close(FINISH_TIMEOUT)));
+        }
+        if let Some(finishing) = &mut self.finishing {
+            finishing.await;
+            self.finishing = None;
+            return self.slot.restart("the missing rows are sent, resuming the stream");
+        }
+        let event = if self.slot.is_backfilling() {
+            tokio::select! {
+                biased;
+                event = self.slot.next(false) => event,
+                frame = self.reader.next(), if accepting => {
+                    frame.map_or_else(|error| self.slot.fail(error), SourceEvent::Frame)
+                }
             }
+        } else {
+            self.slot.next(accepting).await
         };
         self.follow_session(&event);
         event
     }
 
     fn try_next(&mut self) -> Option<Frame> {
+        if !self.slot.is_backfilling() {
+            return self.slot.try_next();
+        }
         let Reader::Open(rows) = &mut self.reader else { return None };
         rows.try_next()
     }
@@ -93,9 +125,15 @@ impl EventSource for BackfillSource {
     }
 
     fn acknowledge(&mut self, watermark: Watermark) {
-        if let Reader::Open(rows) = &mut self.reader {
+        if !self.slot.is_backfilling() {
+            self.slot.acknowledge(watermark);
+        } else if let Reader::Open(rows) = &mut self.reader {
             rows.report(watermark);
         }
+    }
+
+    fn on_quarantine_job(&mut self) {
+        self.slot.on_quarantine_job();
     }
 
     fn disconnect(&mut self, why: &str) -> NoSession {
@@ -107,11 +145,26 @@ impl EventSource for BackfillSource {
         self.slot.on_fenced(error);
     }
 
+    fn on_caught_up(&mut self) -> bool {
+        self.slot.on_caught_up()
+    }
+
+    fn not_ready(&self) -> Option<(NotReady, String)> {
+        if self.slot.is_backfilling() {
+            return Some((NotReady::Postgres, "recovering: sending missing rows from the outbox".to_owned()));
+        }
+        self.slot.not_ready()
+    }
+
     fn is_finished(&self) -> bool {
-        self.slot.backfill_sent_elsewhere || matches!(&self.reader, Reader::Open(rows) if rows.is_sent())
+        let is_sent = matches!(&self.reader, Reader::Open(rows) if rows.is_sent());
+        !self.then_stream && (is_sent || self.slot.backfill_sent_elsewhere)
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
+        if !self.slot.is_backfilling() {
+            return self.slot.close(last, limit).await;
+        }
         let Reader::Open(rows) = self.reader else { return None };
         rows.close(limit).await;
         self.slot.close(None, limit).await;

@@ -9,15 +9,15 @@ use std::time::Duration;
 use postrider_postgres::Error;
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 
+use super::backfill::BackfillSource;
 use super::polling::Polling;
-use super::recovering::Recovering;
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError};
 use crate::http::health::{HealthState, NotReady, Source};
 use crate::http::metrics::Metrics;
 
 pub(crate) struct RecordedSource {
-    wal: Box<Recovering>,
+    wal: Box<BackfillSource>,
     polling: Box<Polling>,
     polls: bool,
     health_state: Arc<HealthState>,
@@ -38,7 +38,7 @@ impl RecordedSource {
     ) -> Result<Self, ConfigError> {
         let repair = super::repair::Repair::new(config, metrics).map(Arc::new);
         Ok(Self {
-            wal: Box::new(Recovering::new(config, repair.clone())?),
+            wal: Box::new(BackfillSource::then_stream(config, repair.clone())?),
             polling: Box::new(Polling::new(config, health_state)?.with_repair(repair)),
             polls: false,
             health_state: Arc::clone(health_state),

@@ -38,7 +38,7 @@ pub(crate) struct Replication {
     report_every: Duration,
     stalled_after: Duration,
     /// The slot is held for a backfill and is not read.
-    hold_only: bool,
+    backfilling: bool,
     /// Another relay holds the slot and has completed the backfill.
     pub(super) backfill_sent_elsewhere: bool,
     repair: Option<Arc<Repair>>,
@@ -93,7 +93,7 @@ enum Step {
 
 impl State {
     /// Cancel safe.
-    async fn step(&mut self, accepting: bool, hold_only: bool) -> Result<Step, Error> {
+    async fn step(&mut self, accepting: bool, backfilling: bool) -> Result<Step, Error> {
         match self {
             Self::Waiting(until) => {
                 sleep_until((*until).into()).await;
@@ -105,7 +105,7 @@ impl State {
                 Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Step::Blocked),
             },
             Self::Ending(ending) => ending.await.map(Step::Blocked),
-            Self::Blocked(unsendable) if !hold_only => Ok(Step::Event(unsendable.next(accepting).await)),
+            Self::Blocked(unsendable) if !backfilling => Ok(Step::Event(unsendable.next(accepting).await)),
             _ => std::future::pending().await,
         }
     }
@@ -121,7 +121,7 @@ impl Replication {
             target: build::target(config)?,
             report_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,
-            hold_only: false,
+            backfilling: false,
             backfill_sent_elsewhere: false,
             repair: None,
             opened_slot: None,
@@ -149,18 +149,18 @@ impl Replication {
     }
 
     /// Makes the source hold the slot for a backfill. The caller must not accept frames from it.
-    pub(super) fn hold_only(self) -> Self {
-        Self { hold_only: true, ..self }
+    pub(super) fn for_backfill(self) -> Self {
+        Self { backfilling: true, ..self }
     }
 
-    /// Applies `recover.auto`. Any session may then hold the slot for a backfill; see [`Self::is_hold_only`].
+    /// Applies `recover.auto`. Any session may then hold the slot for a backfill; see [`Self::is_backfilling`].
     pub(super) fn with_repair(self, repair: Option<Arc<Repair>>) -> Self {
         Self { repair, ..self }
     }
 
     /// Whether the latest session holds the slot for a backfill.
-    pub(super) fn is_hold_only(&self) -> bool {
-        self.hold_only
+    pub(super) fn is_backfilling(&self) -> bool {
+        self.backfilling
     }
 
     /// Ends the session and reconnects, which takes the next step of a recovery.
@@ -227,7 +227,7 @@ impl EventSource for Replication {
                     }
                 }
                 Some(why) = OptionFuture::from(self.superseded.as_mut()) => return self.fail(Error::Outage(why)),
-                step = self.state.step(accepting, self.hold_only) => match step {
+                step = self.state.step(accepting, self.backfilling) => match step {
                     Ok(Step::Connect) => self.connect(None),
                     Ok(Step::Attempted(outcome)) => {
                         if let Some(event) = self.on_attempt(outcome) {

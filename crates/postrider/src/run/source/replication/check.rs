@@ -52,7 +52,8 @@ impl Replication {
     }
 
     fn needs_repair(&self, inspection: &Inspection) -> bool {
-        !self.hold_only && self.repair.as_ref().is_some_and(|repair| repair.is_due(&self.target, inspection))
+        !self.backfilling
+            && self.repair.as_ref().is_some_and(|repair| repair.is_due(&self.target, inspection))
     }
 
     fn observe(&mut self, inspection: &Inspection) {

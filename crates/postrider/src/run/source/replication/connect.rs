@@ -24,7 +24,7 @@ struct Attempt {
     server: Server,
     target: RelayTarget,
     /// The session only keeps other relays off the slot while a backfill is sent.
-    hold_only: bool,
+    backfilling: bool,
     /// Set if `recover.auto` is on.
     repair: Option<Arc<Repair>>,
     /// This process has had a session before.
@@ -66,7 +66,7 @@ impl Attempt {
             return Ok(outcome);
         }
         let inspection = Box::new(admin.check(target, None).await?);
-        if !self.hold_only && self.repair.is_none() {
+        if !self.backfilling && self.repair.is_none() {
             inspection.check_backfill_done(target)?;
         }
         if !self.has_connected {
@@ -144,7 +144,7 @@ impl Replication {
         let attempt = Attempt {
             server: self.server.clone(),
             target: self.target.clone(),
-            hold_only: self.hold_only,
+            backfilling: self.backfilling,
             repair: self.repair.clone(),
             has_connected: self.has_connected,
             delivered: self.delivered.clone(),
@@ -200,7 +200,7 @@ impl Replication {
 
     fn on_connected(&mut self, Connected { admin, stream, history, inspection }: Connected) -> SourceEvent {
         if self.repair.is_some() {
-            self.hold_only = inspection.check_backfill_done(&self.target).is_err();
+            self.backfilling = inspection.check_backfill_done(&self.target).is_err();
         }
         let walsender_pid = stream.walsender_pid();
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
@@ -225,7 +225,7 @@ impl Replication {
 
     /// Logs each coverage problem when it appears, except during the backfill that repairs it.
     pub(super) fn warn_about_coverage(&mut self, inspection: &Inspection) {
-        let warnings = if self.hold_only { Vec::new() } else { inspection.coverage_warnings(&self.target) };
+        let warnings = if self.backfilling { Vec::new() } else { inspection.coverage_warnings(&self.target) };
         log_new_warnings(&mut self.coverage_warnings, warnings);
     }
 
