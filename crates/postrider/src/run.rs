@@ -17,7 +17,7 @@ use tracing::{error, info};
 
 use crate::config::{Loaded, build};
 use crate::http;
-use crate::http::health::HealthState;
+use crate::http::health::{HealthState, Source};
 use crate::http::metrics::Metrics;
 use crate::http::page::Page;
 use crate::logs::recent::Recent;
@@ -54,7 +54,10 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
     drop((http_server, canary));
     Ok(match exit {
         Exit::Drained { unacknowledged: 0 } => {
-            info!("drained: every delivered event is reported to the slot");
+            match health_state.source() {
+                Source::Wal => info!("drained: every delivered event is reported to the slot"),
+                Source::Polling(_) => info!("drained: every delivered event is reported to Postgres"),
+            }
             ExitCode::SUCCESS
         }
         Exit::Drained { unacknowledged } => {

@@ -62,20 +62,21 @@ const POSTGRES: &[Key] = &[
         "slot",
         Text { expected: "1 to 63 of a-z, 0-9 and _", check: slot_name },
         Is("postrider"),
-        "The replication slot to read.",
+        "The relay's name. With the WAL source, it is also the replication slot to read.",
     ),
     key(
         "publication",
         Text { expected: "a name of 1 to 63 bytes", check: publication_name },
         Is("postrider"),
-        "The publication that includes the outbox tables.",
+        "The publication that includes the outbox tables. Only the WAL source reads it.",
     ),
     key(
         "report_every_ms",
         Integer { min: 10, max: 60_000 },
         Is("1000"),
         "Interval between position reports while idle, capped at a quarter of `wal_sender_timeout`. \
-         Delivered events are acknowledged within about 100 ms regardless.",
+         Delivered events are acknowledged within about 100 ms regardless. With polling, it is the \
+         interval between checks of the triggers and the backlog.",
     ),
 ];
 

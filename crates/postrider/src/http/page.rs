@@ -70,8 +70,11 @@ impl Page {
         let now = unix_s();
         let mut page = Markup::default();
         head(&mut page, health_state, &self.slot);
-        page.tag("<header><p><b>Postrider</b> slot ").text(&self.slot);
-        page.tag(if health_state.source() == Source::Wal { "" } else { ", polling" });
+        page.tag("<header><p><b>Postrider</b> ");
+        match health_state.source() {
+            Source::Wal => page.tag("slot ").text(&self.slot),
+            Source::Polling(_) => page.tag("relay ").text(&self.slot).tag(", polling"),
+        };
         page.tag("</p><p class=\"at\">").tag("<time>").text(time(now)).tag("</time></p></header>");
         offline_banner(&mut page);
         page.tag("<main>");

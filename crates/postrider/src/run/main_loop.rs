@@ -19,7 +19,7 @@ use super::maintenance::Maintenance;
 use super::quarantine_worker::QuarantineWorker;
 use super::source::{EventSource, IdScope, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
-use crate::http::health::{HealthState, NotReady, SlotFigures};
+use crate::http::health::{HealthState, NotReady, SlotFigures, Source};
 use crate::http::metrics::{Metrics, Side};
 use crate::output::table::escape;
 use crate::signals::Signals;
@@ -372,7 +372,8 @@ impl<S: EventSource> MainLoop<S> {
         let (stored, ()) = tokio::join!(self.source.close(last, limit), self.publisher.close(limit));
         match (last, stored) {
             (Some(last), Some(stored)) if stored >= last.lsn() => {
-                info!(position = %stored, "Postgres has stored the slot's position");
+                let owner = if self.health_state.source() == Source::Wal { "slot" } else { "relay" };
+                info!(position = %stored, "Postgres has stored the {owner}'s position");
             }
             (Some(last), _) => {
                 warn!(position = %last.lsn(), "could not verify that Postgres stored the last acknowledged position");

@@ -51,7 +51,7 @@ declare_metrics! {
     IGNORED = counter(
         "postrider_events_ignored_total",
         &["op"],
-        "Replication messages that were not events, by operation.",
+        "Rows and replication messages that were not events, by operation.",
     );
     HEADERS_DROPPED = counter(
         "postrider_headers_dropped_total",
@@ -91,19 +91,19 @@ declare_metrics! {
     SLOT_LAG_BYTES = gauge(
         "postrider_slot_lag_bytes",
         &[],
-        "WAL between the slot's acknowledged position and the server's current position.",
+        "WAL between the slot's acknowledged position and the server's current position; 0 with polling.",
     );
     SLOT_RETAINED_BYTES =
-        gauge("postrider_slot_retained_bytes", &[], "WAL that the server retains for the slot.");
+        gauge("postrider_slot_retained_bytes", &[], "WAL that the server retains for the slot; 0 with polling.");
     SLOT_SAFE_BYTES = gauge(
         "postrider_slot_safe_bytes",
         &[],
-        "WAL that can still be written before the slot is invalidated; +Inf without max_slot_wal_keep_size.",
+        "WAL that can still be written before the slot is invalidated; +Inf without max_slot_wal_keep_size or with polling.",
     );
     SLOT_WAL_STATUS = gauge(
         "postrider_slot_wal_status",
         &["status"],
-        "1 for the slot's current wal_status (reserved, extended, unreserved or lost), 0 for the others.",
+        "1 for the slot's current wal_status (reserved, extended, unreserved or lost), 0 for the others and with polling.",
     );
     PENDING_EVENTS = gauge(
         "postrider_pending_events",

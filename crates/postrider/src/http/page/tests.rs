@@ -73,7 +73,7 @@ fn the_page_shows_the_published_figures() {
 
     health_state.set_source(Source::Polling(Some(Pending { events: 4200, oldest_seconds: 18_000.0 })));
     let text = body_text(&page.render(&health_state));
-    assert!(text.contains("slot shop, polling"), "{text}");
+    assert!(text.contains("relay shop, polling"), "{text}");
     assert!(text.contains("Lag 5 h 0 min 4,200 pending in Postgres Events per second"), "{text}");
 }
 
