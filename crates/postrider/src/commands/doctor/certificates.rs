@@ -11,58 +11,38 @@ use crate::http::metrics::Side;
 /// Automatic renewal normally happens 30 days before expiry, so an earlier warning would be noise.
 const WARNING_PERIOD_S: i64 = 30 * 86_400;
 
-/// A certificate that has expired or is about to.
-#[derive(Debug, PartialEq, Eq)]
-struct Expiry {
-    subject: String,
-    date: String,
-    expired: bool,
-}
-
-/// Checks the server's and the client's chain. `reload_command` makes the server load a new certificate.
-pub(super) fn check(
-    side: Side,
-    server: &[impl AsRef<[u8]>],
-    client: &[impl AsRef<[u8]>],
-    reload_command: &str,
-) -> Vec<Finding> {
+/// Checks the server's and the client's chain.
+pub(super) fn check(side: Side, server: &[impl AsRef<[u8]>], client: &[impl AsRef<[u8]>]) -> Vec<Finding> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let now = i64::try_from(now).unwrap_or(i64::MAX);
-    let finding = |code, owner: &str, why: &str, Expiry { subject, date, expired }: Expiry| {
-        let verb = if expired { "expired" } else { "expires" };
-        Finding::new(
-            code,
-            side,
-            Level::Warning,
-            format!("the certificate {subject:?} {owner} {verb} on {date}"),
-            why,
-        )
+    let reload_command = match side {
+        Side::Postgres => "select pg_reload_conf()",
+        Side::Broker => "rabbitmqctl eval 'ssl:clear_pem_cache().'",
     };
-    let server = next_expiry(server, now).map(|expiry| {
+    let server = describe_expiry(server, "the server", now).map(|what| {
         let why =
             "clients that verify it cannot connect after that date; install a new certificate and reload it";
-        finding(Code::ServerCertificate, "of the server", why, expiry).fix(reload_command)
+        Finding::new(Code::ServerCertificate, side, Level::Warning, what, why.to_owned()).fix(reload_command)
     });
-    let client = next_expiry(client, now).map(|expiry| {
+    let client = describe_expiry(client, "this relay", now).map(|what| {
         let why =
             "the server rejects the relay after that date; replace the certificate file named in the URL";
-        finding(Code::ClientCertificate, "of this relay", why, expiry)
+        Finding::new(Code::ClientCertificate, side, Level::Warning, what, why.to_owned())
     });
     server.into_iter().chain(client).collect()
 }
 
-/// Returns the certificate of the chain that expires first, if it expires soon.
+/// Describes the certificate of the chain that expires first, if it expires soon.
 ///
 /// Certificates that cannot be parsed here are skipped, since the TLS handshake accepted them.
-fn next_expiry(chain: &[impl AsRef<[u8]>], now: i64) -> Option<Expiry> {
+fn describe_expiry(chain: &[impl AsRef<[u8]>], owner: &str, now: i64) -> Option<String> {
     let read = chain.iter().filter_map(|der| X509Certificate::from_der(der.as_ref()).ok());
     let (_, first) = read.min_by_key(|(_, certificate)| certificate.validity().not_after.timestamp())?;
-    let (valid_from, valid_until) =
-        (first.validity().not_before.timestamp(), first.validity().not_after.timestamp());
-    expires_soon(valid_from, valid_until, now).then(|| Expiry {
-        subject: first.subject().to_string(),
-        date: first.validity().not_after.to_datetime().date().to_string(),
-        expired: valid_until <= now,
+    let (valid_from, valid_until) = (first.validity().not_before, first.validity().not_after);
+    expires_soon(valid_from.timestamp(), valid_until.timestamp(), now).then(|| {
+        let (subject, date) = (first.subject().to_string(), valid_until.to_datetime().date());
+        let verb = if valid_until.timestamp() <= now { "expired" } else { "expires" };
+        format!("the certificate {subject:?} of {owner} {verb} on {date}")
     })
 }
 

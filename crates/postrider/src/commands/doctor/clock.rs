@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::http::metrics::Side;
 
 /// The smallest skew that is reported. The PostgreSQL check uses the same value.
 const SKEW_MIN: Duration = Duration::from_secs(5);
@@ -19,6 +18,6 @@ pub(super) fn check(broker_time: SystemTime) -> Option<Finding> {
     (skew >= SKEW_MIN).then(|| {
         let what = format!("the broker's clock is {} s {direction} this machine's", skew.as_secs());
         let why = "consumers will compute wrong message ages; synchronise both clocks with NTP";
-        Finding::new(Code::Clock, Side::Broker, Level::Warning, what, why)
+        Finding::broker(Code::Clock, Level::Warning, what, why)
     })
 }

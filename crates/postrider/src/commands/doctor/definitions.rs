@@ -5,6 +5,9 @@
 
 use serde_json::{Value, json};
 
+/// The name of the suggested dead-letter queue, and of its exchange unless the queue already names one.
+pub(super) const DEAD_LETTERS: &str = "dead-letters";
+
 /// Returns the command that creates `definitions`. Objects that already exist are left unchanged.
 pub(super) fn import(definitions: &Value) -> String {
     format!("printf %s {} | rabbitmqctl import_definitions", quoted(&definitions.to_string()))
@@ -18,11 +21,19 @@ pub(super) fn queue(vhost: &str, name: &str) -> Value {
     json!({"vhost": vhost, "name": name, "durable": true, "auto_delete": false, "arguments": {}})
 }
 
-/// A binding that matches every routing key of a topic or fanout exchange.
-pub(super) fn binding(vhost: &str, exchange: &str, queue: &str) -> Value {
+pub(super) fn binding(vhost: &str, exchange: &str, queue: &str, routing_key: &str) -> Value {
     json!({
         "vhost": vhost, "source": exchange, "destination": queue, "destination_type": "queue",
-        "routing_key": "#", "arguments": {},
+        "routing_key": routing_key, "arguments": {},
+    })
+}
+
+/// The queue [`DEAD_LETTERS`], bound to the fanout exchange `source`.
+pub(super) fn dead_letter_queue(vhost: &str, source: &str, routing_key: &str) -> Value {
+    json!({
+        "exchanges": [exchange(vhost, source, "fanout")],
+        "queues": [queue(vhost, DEAD_LETTERS)],
+        "bindings": [binding(vhost, source, DEAD_LETTERS, routing_key)],
     })
 }
 

@@ -1,7 +1,5 @@
 //! The results of `doctor`'s checks and their text report.
 
-use std::fmt::Write;
-
 use serde::{Serialize, Serializer};
 
 use super::list::Code;
@@ -53,23 +51,21 @@ impl Level {
 }
 
 impl Finding {
-    pub(super) fn new(
+    pub(super) fn new(code: Code, side: Side, level: Level, what: String, why: String) -> Self {
+        Self { code: Some(code), key: Some(code.key()), level, why, ..Self::passed(side, what) }
+    }
+
+    pub(super) fn postgres(
         code: Code,
-        side: Side,
         level: Level,
         what: impl Into<String>,
         why: impl Into<String>,
     ) -> Self {
-        let (what, why) = (what.into(), why.into());
-        Self {
-            code: Some(code),
-            key: Some(code.key()),
-            side: side.as_str(),
-            level,
-            what,
-            why,
-            cure: Vec::new(),
-        }
+        Self::new(code, Side::Postgres, level, what.into(), why.into())
+    }
+
+    pub(super) fn broker(code: Code, level: Level, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::new(code, Side::Broker, level, what.into(), why.into())
     }
 
     /// Creates the finding for a check that passed.
@@ -78,8 +74,13 @@ impl Finding {
         Self { code: None, key: None, side: side.as_str(), level: Level::Ok, what, why, cure }
     }
 
-    pub(super) fn fix(mut self, step: impl Into<String>) -> Self {
-        self.cure.push(step.into());
+    /// Appends a step to the suggested fix.
+    pub(super) fn fix(self, step: impl Into<String>) -> Self {
+        self.fixes([step.into()])
+    }
+
+    pub(super) fn fixes(mut self, steps: impl IntoIterator<Item = String>) -> Self {
+        self.cure.extend(steps);
         self
     }
 
@@ -102,16 +103,13 @@ impl Serialize for Code {
 
 /// Formats the findings as text, followed by a summary.
 pub(super) fn report(findings: &[Finding]) -> String {
-    let mut text = String::new();
+    let mut lines = Vec::new();
     for finding in findings {
         let (level, number, side) = (finding.level.as_str(), finding.number(), finding.side);
-        writeln!(text, "{level:<8} {number:<6} {side:<9} {}", finding.line())
-            .expect("writing to a String cannot fail");
-        for step in &finding.cure {
-            writeln!(text, "  cure: {}", escape(step)).expect("writing to a String cannot fail");
-        }
+        lines.push(format!("{level:<8} {number:<6} {side:<9} {}\n", finding.line()));
+        lines.extend(finding.cure.iter().map(|step| format!("  cure: {}\n", escape(step))));
     }
-    text + &summary(findings) + "\n"
+    lines.concat() + &summary(findings) + "\n"
 }
 
 /// States whether a relay can run.
@@ -131,7 +129,7 @@ mod tests {
     #[test]
     fn report_ends_with_a_summary() {
         let passed = || Finding::passed(Side::Broker, "RabbitMQ takes messages");
-        let of = |code, level, what, why| Finding::new(code, Side::Postgres, level, what, why);
+        let of = |code, level, what, why| Finding::postgres(code, level, what, why);
         let wrong = || of(Code::NoSlot, Level::Error, "no slot", "nothing to read").fix("postrider init");
         let odd = || of(Code::SenderTimeout, Level::Warning, "no limit", "it waits for ever");
         assert_eq!(
@@ -140,13 +138,13 @@ mod tests {
              ok              broker    RabbitMQ takes messages\nno relay can run safely; errors: 1\n"
         );
         assert!(report(&[odd(), passed()]).ends_with("a relay can run; warnings: 1\n"));
-        let print_stderr = of(Code::KeepUnlimited, Level::Note, "no limit", "");
-        assert!(report(&[passed(), print_stderr]).ends_with("a relay can run safely\n"));
+        let note = of(Code::KeepUnlimited, Level::Note, "no limit", "");
+        assert!(report(&[passed(), note]).ends_with("a relay can run safely\n"));
     }
 
     #[test]
     fn json_has_number_and_key() {
-        let finding = Finding::new(Code::NoSlot, Side::Postgres, Level::Error, "no slot", "");
+        let finding = Finding::postgres(Code::NoSlot, Level::Error, "no slot", "");
         let json = serde_json::to_value(&finding).expect("to JSON");
         assert_eq!((&json["number"], &json["key"]), (&"PR-028".into(), &"slot_missing".into()));
         let json = serde_json::to_value(Finding::passed(Side::Broker, "")).expect("to JSON");

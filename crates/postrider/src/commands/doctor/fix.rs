@@ -52,13 +52,12 @@ mod tests {
     use super::super::finding::Level;
     use super::super::list::Code;
     use super::*;
-    use crate::http::metrics::Side;
 
     /// Returns the lines that psql would execute. The surrounding text contains newlines, which must not end
     /// its comments.
     fn executed(steps: &[&str], publication: Option<&str>) -> Vec<String> {
         let what = "pid 1 (x\ndrop table orders;) is idle";
-        let finding = Finding::new(Code::OpenTransaction, Side::Postgres, Level::Warning, what, "");
+        let finding = Finding::postgres(Code::OpenTransaction, Level::Warning, what, "");
         let script = script(&[steps.iter().copied().fold(finding, Finding::fix)], "shop\ndrop", publication);
         script.lines().filter(|line| !line.is_empty() && !line.starts_with("--")).map(str::to_owned).collect()
     }

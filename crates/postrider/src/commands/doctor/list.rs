@@ -294,9 +294,9 @@ findings! {
     "PostgreSQL cannot send the slot's next transaction, because a row has no UTF-8 representation or \
      exceeds 1 GiB as text."
     "`postrider slot advance`, then insert the corrected rows again"
-    95 ParkedEvents "parked_events" "warning"
-        "Events are parked in the quarantine, and later events of their aggregates may be waiting behind them."
-        "Fix the cause, then `postrider quarantine retry`; see [broker failures](broker-failures.md)."
+95 ParkedEvents "parked_events" "warning"
+    "Events are parked in the quarantine, and later events of their aggregates may be waiting behind them."
+    "Fix the cause, then `postrider quarantine retry`; see [broker failures](broker-failures.md)."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

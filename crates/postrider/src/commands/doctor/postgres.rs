@@ -25,10 +25,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     let mut findings = vec![Finding::passed(Side::Postgres, connected)];
     let polls = admin.source(target.slot()).await.is_ok_and(|source| source == postgres::Source::Polling);
     if polls && let Err(problem) = build::check_polling(config) {
-        findings.push(Finding {
-            cure: problem.cure,
-            ..error_finding(Code::Configuration, problem.what, problem.why)
-        });
+        findings.push(error_finding(Code::Configuration, problem.what, problem.why).fixes(problem.cure));
     }
     let needed: Vec<&str> = target.columns().iter().map(String::as_str).collect();
     match admin.doctor(&target, &needed).await {
@@ -59,19 +56,11 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
             } else {
                 (Level::Warning, "the relay cannot use its values")
             };
-            Finding::new(Code::ColumnType, Side::Postgres, level, mismatch.what, why).fix(mismatch.fix)
+            Finding::postgres(Code::ColumnType, level, mismatch.what, why).fix(mismatch.fix)
         }));
     }
     match admin.certificates().await {
-        Ok(chains) => {
-            let reload_command = "select pg_reload_conf()";
-            findings.extend(certificates::check(
-                Side::Postgres,
-                &chains.server,
-                &chains.client,
-                reload_command,
-            ));
-        }
+        Ok(chains) => findings.extend(certificates::check(Side::Postgres, &chains.server, &chains.client)),
         Err(error) => findings.push(from_error(error)),
     }
     findings
@@ -97,14 +86,13 @@ fn parked_events(undelivered: &postgres::Undelivered, auto_retry: bool) -> Optio
         "they stay parked after the cause is fixed, and so do later events of their aggregates; with \
          quarantine.auto_retry = true, the relay resends them once their route works"
     };
-    let finding = Finding::new(Code::ParkedEvents, Side::Postgres, Level::Warning, what, why)
-        .fix("postrider quarantine list");
-    let route_failures = ["unrouted", "unconfirmed", "channel_closed"]
+    let finding =
+        Finding::postgres(Code::ParkedEvents, Level::Warning, what, why).fix("postrider quarantine list");
+    let retries = ["unrouted", "unconfirmed", "channel_closed"]
         .into_iter()
-        .filter(|reason| undelivered.reasons.contains_key(*reason));
-    Some(route_failures.fold(finding, |finding, reason| {
-        finding.fix(format!("postrider quarantine retry --reason {reason}"))
-    }))
+        .filter(|reason| undelivered.reasons.contains_key(*reason))
+        .map(|reason| format!("postrider quarantine retry --reason {reason}"));
+    Some(finding.fixes(retries))
 }
 
 fn finding(result: postgres::Finding) -> Finding {
@@ -114,14 +102,14 @@ fn finding(result: postgres::Finding) -> Finding {
         Severity::Warning => Level::Warning,
         Severity::Error => Level::Error,
     };
-    Finding { cure, ..Finding::new(cause.into(), Side::Postgres, level, what, why) }
+    Finding::postgres(cause.into(), level, what, why).fixes(cure)
 }
 
 fn from_error(error: Error) -> Finding {
     match error {
         Error::Stop(problem) => {
             let FatalProblem { reason, what, why, cure } = *problem;
-            Finding { cure, ..error_finding(FindingCode::Stop(reason).into(), what, why) }
+            error_finding(FindingCode::Stop(reason).into(), what, why).fixes(cure)
         }
         Error::Standby { .. } | Error::Outage(_) => {
             error_finding(Code::PostgresUnreachable, format!("failed to {error}"), "")
@@ -130,5 +118,5 @@ fn from_error(error: Error) -> Finding {
 }
 
 fn error_finding(code: Code, what: impl Into<String>, why: impl Into<String>) -> Finding {
-    Finding::new(code, Side::Postgres, Level::Error, what, why)
+    Finding::postgres(code, Level::Error, what, why)
 }

@@ -18,7 +18,6 @@ use super::clock;
 use super::definitions::{self, quoted};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::http::metrics::Side;
 use crate::http_client::management::Management;
 use loss::{Loss, Source};
 use policy::Policy;
@@ -71,24 +70,24 @@ struct Queue {
 ///
 /// `unrouted` is the level to report if there is no such queue.
 pub(super) async fn check(
-    management: &Management,
+    api: &Management,
     vhost: &str,
     exchange: &str,
     unrouted: Level,
 ) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    let Some((overview, broker_time)) = management.get_dated::<Overview>(&["overview"]).await? else {
+    let Some((overview, broker_time)) = api.get_dated::<Overview>(&["overview"]).await? else {
         anyhow::bail!("find the overview of the management API");
     };
     findings.extend(broker_time.and_then(clock::check));
     let version = overview.rabbitmq_version.split('.').next().and_then(|major| major.parse().ok());
-    let names = queues(management, vhost, exchange).await?;
+    let names = queues(api, vhost, exchange).await?;
     if names.as_ref().is_some_and(BTreeSet::is_empty) {
         findings.push(unbound(vhost, exchange, unrouted));
     }
     let (mut checked, deadline) = (Vec::new(), Instant::now() + STATISTICS_TIMEOUT);
     for name in names.unwrap_or_default() {
-        let Some(queue) = fetch_queue(management, vhost, &name, deadline).await? else { continue };
+        let Some(queue) = fetch_queue(api, vhost, &name, deadline).await? else { continue };
         // A stream keeps messages by retention, whether or not they were read, and has no dead-lettering.
         if queue.kind == "stream" {
             continue;
@@ -97,10 +96,7 @@ pub(super) async fn check(
             findings.push(without_statistics(vhost, &name));
             continue;
         }
-        let mut policy = None;
-        if let Some(name) = queue.policy.as_deref().filter(|name| !name.is_empty()) {
-            policy = management.get::<Policy>(&["policies", vhost, name]).await?;
-        }
+        let policy = fetch_policy(api, vhost, queue.policy.as_deref()).await?;
         // Later fixes rewrite the same policy, so they must build on the result of this fix.
         let loss = Loss::of(&queue, policy.clone());
         let policy = match loss.as_ref().and_then(Loss::fixed_policy) {
@@ -108,7 +104,7 @@ pub(super) async fn check(
             None => policy,
         };
         findings.extend(check_queue(&queue, loss, vhost));
-        findings.extend(check_dead_letters(management, vhost, &queue).await?);
+        findings.extend(check_dead_letters(api, vhost, &queue).await?);
         checked.push((queue, policy));
     }
     findings.extend(members::check(checked.iter().map(|(queue, _)| queue)));
@@ -127,7 +123,7 @@ fn check_queue(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
             write!(why, "; the policy applies to all queues that match {:?}", policy.pattern)
                 .expect("writing to a String cannot fail");
         }
-        let finding = Finding::new(Code::QueueDrops, Side::Broker, Level::Warning, what, why);
+        let finding = Finding::broker(Code::QueueDrops, Level::Warning, what, why);
         findings.push(finding.fix(loss.fix(vhost, name)));
     }
     let why = match (queue.durable, queue.auto_delete) {
@@ -137,7 +133,7 @@ fn check_queue(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
     };
     let what = format!("the queue {name:?} is transient");
     let why = format!("{why}; recreating it with these commands also deletes its messages and bindings");
-    let finding = Finding::new(Code::QueueTransient, Side::Broker, Level::Warning, what, why)
+    let finding = Finding::broker(Code::QueueTransient, Level::Warning, what, why)
         .fix(format!("rabbitmqctl delete_queue --vhost {} {}", quoted(vhost), quoted(name)))
         .fix(definitions::import(&json!({"queues": [definitions::queue(vhost, name)]})));
     findings.push(finding);
@@ -145,36 +141,24 @@ fn check_queue(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
 }
 
 /// Reports a dead-letter exchange that does not exist or leads to no queue.
-async fn check_dead_letters(
-    management: &Management,
-    vhost: &str,
-    queue: &Queue,
-) -> anyhow::Result<Option<Finding>> {
+async fn check_dead_letters(api: &Management, vhost: &str, queue: &Queue) -> anyhow::Result<Option<Finding>> {
     let text = |key| queue.setting(key).and_then(Value::as_str);
     let (problem, missing) = match (text("dead-letter-exchange"), text("dead-letter-routing-key")) {
         (None, _) | (Some(""), None) => return Ok(None),
         (Some(""), Some(target)) => {
-            if management.get::<Value>(&["queues", vhost, target]).await?.is_some() {
+            if api.get::<Value>(&["queues", vhost, target]).await?.is_some() {
                 return Ok(None);
             }
-            (
-                format!("the queue {target:?}, which does not exist"),
-                json!({"queues": [definitions::queue(vhost, target)]}),
-            )
+            let missing = json!({"queues": [definitions::queue(vhost, target)]});
+            (format!("the queue {target:?}, which does not exist"), missing)
         }
         (Some(exchange), key) => {
-            let problem = match queues(management, vhost, exchange).await? {
+            let problem = match queues(api, vhost, exchange).await? {
                 None => "does not exist",
                 Some(queues) if queues.is_empty() => "has no queue bound",
                 Some(_) => return Ok(None),
             };
-            let mut binding = definitions::binding(vhost, exchange, rejects::DEAD_LETTERS);
-            binding["routing_key"] = json!(key.unwrap_or("#"));
-            let missing = json!({
-                "exchanges": [definitions::exchange(vhost, exchange, "fanout")],
-                "queues": [definitions::queue(vhost, rejects::DEAD_LETTERS)],
-                "bindings": [binding],
-            });
+            let missing = definitions::dead_letter_queue(vhost, exchange, key.unwrap_or("#"));
             (format!("the exchange {exchange:?}, which {problem}"), missing)
         }
     };
@@ -184,63 +168,50 @@ async fn check_dead_letters(
     } else {
         "the broker drops messages that expire, overflow, are rejected or reach the delivery limit"
     };
-    Ok(Some(
-        Finding::new(Code::QueueDrops, Side::Broker, Level::Warning, what, why)
-            .fix(definitions::import(&missing)),
-    ))
+    Ok(Some(Finding::broker(Code::QueueDrops, Level::Warning, what, why).fix(definitions::import(&missing))))
 }
 
 fn unbound(vhost: &str, exchange: &str, level: Level) -> Finding {
     let what = format!("no queue is bound to the exchange {exchange:?}");
     let why = "the broker returns events that reach no queue; replace QUEUE below with the name of an existing \
          queue";
-    let bind = definitions::import(&json!({"bindings": [definitions::binding(vhost, exchange, "QUEUE")]}));
-    Finding::new(Code::Unbound, Side::Broker, level, what, why).fix(bind)
+    let binding = definitions::binding(vhost, exchange, "QUEUE", "#");
+    let bind = definitions::import(&json!({"bindings": [binding]}));
+    Finding::broker(Code::Unbound, level, what, why).fix(bind)
 }
 
 fn without_statistics(vhost: &str, name: &str) -> Finding {
     let what = format!("the management API has no statistics for the queue {name:?}");
     let why = "its effective policy is unknown; check the policies yourself";
-    Finding::new(Code::QueueStatistics, Side::Broker, Level::Warning, what, why)
+    Finding::broker(Code::QueueStatistics, Level::Warning, what, why)
         .fix(format!("rabbitmqctl list_policies --vhost {}", quoted(vhost)))
 }
 
 /// Returns the queues behind the exchange or its alternate exchange, or `None` if the exchange does not
 /// exist.
-async fn queues(
-    management: &Management,
-    vhost: &str,
-    exchange: &str,
-) -> anyhow::Result<Option<BTreeSet<String>>> {
-    let Some(found) = management.get::<Exchange>(&["exchanges", vhost, exchange]).await? else {
+async fn queues(api: &Management, vhost: &str, exchange: &str) -> anyhow::Result<Option<BTreeSet<String>>> {
+    let Some(found) = api.get::<Exchange>(&["exchanges", vhost, exchange]).await? else {
         return Ok(None);
     };
-    let queues = bound_queues(management, vhost, exchange).await?;
+    let queues = bound_queues(api, vhost, exchange).await?;
     if !queues.is_empty() {
         return Ok(Some(queues));
     }
-    let mut alternate = found.arguments.get("alternate-exchange").cloned();
-    if let Some(name) = found.policy.as_deref().filter(|name| !name.is_empty()) {
-        let policy = management.get::<Policy>(&["policies", vhost, name]).await?;
-        alternate = alternate.or_else(|| policy?.definition.get("alternate-exchange").cloned());
-    }
-    match alternate.as_ref().and_then(Value::as_str) {
-        Some(alternate) => bound_queues(management, vhost, alternate).await.map(Some),
+    let policy = fetch_policy(api, vhost, found.policy.as_deref()).await?;
+    let key = "alternate-exchange";
+    let alternate = found.arguments.get(key).or_else(|| policy.as_ref()?.definition.get(key));
+    match alternate.and_then(Value::as_str) {
+        Some(alternate) => bound_queues(api, vhost, alternate).await.map(Some),
         None => Ok(Some(queues)),
     }
 }
 
-async fn bound_queues(
-    management: &Management,
-    vhost: &str,
-    exchange: &str,
-) -> anyhow::Result<BTreeSet<String>> {
+async fn bound_queues(api: &Management, vhost: &str, exchange: &str) -> anyhow::Result<BTreeSet<String>> {
     let (mut exchanges, mut at, mut queues) = (vec![exchange.to_owned()], 0, BTreeSet::new());
     while at < exchanges.len() {
         let path = ["exchanges", vhost, &exchanges[at], "bindings", "source"];
-        for Binding { destination, destination_type } in
-            management.get::<Vec<Binding>>(&path).await?.unwrap_or_default()
-        {
+        let bindings: Vec<Binding> = api.get(&path).await?.unwrap_or_default();
+        for Binding { destination, destination_type } in bindings {
             if destination_type == "queue" {
                 queues.insert(destination);
             } else if !exchanges.contains(&destination) {
@@ -252,15 +223,20 @@ async fn bound_queues(
     Ok(queues)
 }
 
+async fn fetch_policy(api: &Management, vhost: &str, name: Option<&str>) -> anyhow::Result<Option<Policy>> {
+    let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(None) };
+    api.get(&["policies", vhost, name]).await
+}
+
 /// Fetches a queue, polling until it has statistics. RabbitMQ 3.10 omits the effective policy before that.
 async fn fetch_queue(
-    management: &Management,
+    api: &Management,
     vhost: &str,
     name: &str,
     deadline: Instant,
 ) -> anyhow::Result<Option<Queue>> {
     loop {
-        let found = management.get::<Queue>(&["queues", vhost, name]).await?;
+        let found = api.get::<Queue>(&["queues", vhost, name]).await?;
         let complete = found
             .as_ref()
             .is_none_or(|queue| queue.kind == "stream" || queue.effective_policy_definition.is_some());

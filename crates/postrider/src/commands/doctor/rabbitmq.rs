@@ -30,18 +30,14 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     let settings = match build::publisher(config) {
         Ok(settings) => settings,
         Err(error) => {
-            return vec![finding(Code::Configuration, Level::Error, format!("failed to {error}"), "")];
+            let what = format!("failed to {error}");
+            return vec![Finding::broker(Code::Configuration, Level::Error, what, "")];
         }
     };
     let mut findings = Vec::new();
-    let result = timeout(CHECK_TIMEOUT, check_endpoints(&settings, config, &mut findings)).await;
-    if result.is_err() {
-        findings.push(finding(
-            Code::BrokerUnreachable,
-            Level::Error,
-            "the broker does not answer",
-            "check rabbitmq.url",
-        ));
+    if timeout(CHECK_TIMEOUT, check_endpoints(&settings, config, &mut findings)).await.is_err() {
+        let what = "the broker does not answer";
+        findings.push(Finding::broker(Code::BrokerUnreachable, Level::Error, what, "check rabbitmq.url"));
     }
     findings.extend(check_queues(config, &settings).await);
     findings
@@ -62,26 +58,18 @@ async fn check_endpoints(settings: &Settings, config: &Config, findings: &mut Ve
                 for rabbitmq in others.into_values().take(ROUTES_MAX) {
                     findings.extend(check_route(endpoint, settings, rabbitmq).await);
                 }
-                match Box::pin(postrider_rabbitmq::certificates(endpoint)).await {
-                    Ok(chains) => findings.extend(certificates::check(
-                        Side::Broker,
-                        &chains.server,
-                        &chains.client,
-                        "rabbitmqctl eval 'ssl:clear_pem_cache().'",
-                    )),
-                    Err(outage) => findings.push(outage_finding(&outage, endpoint)),
-                }
+                findings.extend(match Box::pin(postrider_rabbitmq::certificates(endpoint)).await {
+                    Ok(chains) => certificates::check(Side::Broker, &chains.server, &chains.client),
+                    Err(outage) => vec![outage_finding(&outage, endpoint)],
+                });
                 return;
             }
             Err(outage)
                 if outage.kind == OutageKind::Broken && has_small_frames(endpoint, settings).await =>
             {
-                findings.push(finding(
-                    Code::SmallFrames,
-                    Level::Warning,
-                    format!("frame_max of the broker is below {REQUIRED_FRAME_MAX}"),
-                    "the relay can still publish, but doctor cannot check the exchange",
-                ));
+                let what = format!("frame_max of the broker is below {REQUIRED_FRAME_MAX}");
+                let why = "the relay can still publish, but doctor cannot check the exchange";
+                findings.push(Finding::broker(Code::SmallFrames, Level::Warning, what, why));
                 return;
             }
             Err(outage) => findings.push(outage_finding(&outage, endpoint)),
@@ -133,7 +121,7 @@ fn inspection_findings(
         let what = format!("the broker allows {channel_max} channels per connection");
         let why = format!("rabbitmq.lanes is {}, but each lane needs a channel", rabbitmq.lanes);
         let cure = format!("set rabbitmq.lanes = {channel_max}");
-        findings.push(finding(Code::FewChannels, Level::Warning, what, why).fix(cure));
+        findings.push(Finding::broker(Code::FewChannels, Level::Warning, what, why).fix(cure));
     }
     if findings.is_empty() {
         let what = format!("RabbitMQ accepts publishes to the exchange {:?}", rabbitmq.exchange.to_string());
@@ -147,13 +135,9 @@ fn exchange_finding(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &Rabbi
     match found {
         ExchangeFound::There => None,
         ExchangeFound::Missing(reply) if rabbitmq.declare => {
+            let what = format!("failed to find exchange {exchange:?}: {reply}");
             let why = format!("`postrider run` will declare it as a durable {exchange_type} exchange");
-            Some(finding(
-                Code::ExchangeMissing,
-                Level::Note,
-                format!("failed to find exchange {exchange:?}: {reply}"),
-                why,
-            ))
+            Some(Finding::broker(Code::ExchangeMissing, Level::Note, what, why))
         }
         ExchangeFound::Missing(reply) => {
             let what = format!("failed to find exchange {exchange:?}: {reply}");
@@ -161,7 +145,7 @@ fn exchange_finding(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &Rabbi
                  [[route]]; its events cannot be delivered until it exists";
             let definition = definitions::exchange(endpoint.vhost(), exchange, exchange_type);
             let declare = definitions::import(&serde_json::json!({"exchanges": [definition]}));
-            Some(finding(Code::ExchangeMissing, Level::Error, what, why).fix(declare))
+            Some(Finding::broker(Code::ExchangeMissing, Level::Error, what, why).fix(declare))
         }
         ExchangeFound::Different(reply) => {
             let what = format!("failed to declare exchange {exchange:?} as durable {exchange_type}: {reply}");
@@ -170,13 +154,14 @@ fn exchange_finding(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &Rabbi
                 Some(current) => format!("set rabbitmq.exchange_type = {current:?}"),
                 None => "set rabbitmq.declare = false".to_owned(),
             };
-            Some(finding(Code::ExchangeDifferent, Level::Error, what, why).fix(cure))
+            Some(Finding::broker(Code::ExchangeDifferent, Level::Error, what, why).fix(cure))
         }
         ExchangeFound::Refused(reply) => {
             let what = format!("failed to declare exchange {exchange:?}: {reply}");
             let why = "the exchange exists, but the user lacks the configure permission that rabbitmq.declare \
                  needs";
-            Some(finding(Code::ExchangeDeclare, Level::Error, what, why).fix("set rabbitmq.declare = false"))
+            let cure = "set rabbitmq.declare = false";
+            Some(Finding::broker(Code::ExchangeDeclare, Level::Error, what, why).fix(cure))
         }
     }
 }
@@ -198,26 +183,24 @@ fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> O
                  answered a test key with {reply}"
             );
             let list = format!("rabbitmqctl list_user_topic_permissions {}", quoted(endpoint.login()));
-            Some(finding(Code::TopicPermissions, Level::Warning, what, why).fix(list))
+            Some(Finding::broker(Code::TopicPermissions, Level::Warning, what, why).fix(list))
         }
         WriteFound::Refused(reply) if reply.contains("internal exchange") => {
             let what = format!("failed to publish to exchange {exchange:?}: {reply}");
             let why = "clients cannot publish to an internal exchange; set rabbitmq.exchange to another exchange \
                  and bind this one to it";
-            Some(finding(Code::ExchangeWrite, Level::Error, what, why))
+            Some(Finding::broker(Code::ExchangeWrite, Level::Error, what, why))
         }
         WriteFound::Refused(reply) => {
             let what = format!("failed to publish to exchange {exchange:?}: {reply}");
             let why = "every event would be quarantined (channel_closed); the command below grants all \
                  permissions in the virtual host, but narrower patterns also work";
-            Some(finding(Code::ExchangeWrite, Level::Error, what, why).fix(permissions(endpoint)))
+            Some(Finding::broker(Code::ExchangeWrite, Level::Error, what, why).fix(permissions(endpoint)))
         }
         WriteFound::Blocked(reason) => {
+            let what = "the broker is blocked";
             let why = format!("it accepts no messages until its alarm clears ({reason})");
-            Some(
-                finding(Code::Blocked, Level::Warning, "the broker is blocked", why)
-                    .fix("rabbitmq-diagnostics alarms"),
-            )
+            Some(Finding::broker(Code::Blocked, Level::Warning, what, why).fix("rabbitmq-diagnostics alarms"))
         }
     }
 }
@@ -230,15 +213,14 @@ fn permissions(endpoint: &Endpoint) -> String {
 /// Converts a connection failure to a finding.
 fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
     let failed = format!("failed to {outage}");
-    let error = |code, why| finding(code, Level::Error, failed, why);
+    let error = |code, why| Finding::broker(code, Level::Error, failed, why);
     match outage.kind {
         OutageKind::Vhost => {
             let finding = error(Code::Vhost, "the virtual host is in the path of the URL");
             // Otherwise the virtual host exists and the user has no permissions in it.
             let missing = outage.reason.contains("not found");
             let add = format!("rabbitmqctl add_vhost {}", quoted(endpoint.vhost()));
-            let finding = if missing { finding.fix(add) } else { finding };
-            finding.fix(permissions(endpoint))
+            finding.fixes(missing.then_some(add)).fix(permissions(endpoint))
         }
         OutageKind::Login => {
             let change = format!("rabbitmqctl change_password {} PASSWORD", quoted(endpoint.login()));
@@ -259,15 +241,16 @@ async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
         return Vec::new();
     };
     let Some(url) = &config.rabbitmq.management_url else {
+        let what = "rabbitmq.management_url is not set";
         let why = "bindings and queue settings can only be checked through the management API";
-        return vec![finding(Code::QueuesNotChecked, Level::Note, "rabbitmq.management_url is not set", why)];
+        return vec![Finding::broker(Code::QueuesNotChecked, Level::Note, what, why)];
     };
     let login = endpoint.password().map_err(|error| format!("read the password {error}"));
     let management = match login.and_then(|password| Ok((Management::parse(url.expose())?, password))) {
         Ok((management, password)) => management.or_login(endpoint.login(), &password),
         Err(error) => {
             let what = "rabbitmq.management_url cannot be read";
-            return vec![finding(Code::Configuration, Level::Warning, what, error)];
+            return vec![Finding::broker(Code::Configuration, Level::Warning, what, error)];
         }
     };
     let unrouted = if config.quarantine.unrouted == Unrouted::Accept { Level::Note } else { Level::Warning };
@@ -275,14 +258,12 @@ async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
     let result = timeout(CHECK_TIMEOUT, result).await;
     match result.unwrap_or_else(|_| Err(anyhow::anyhow!("get a response from {management} in time"))) {
         Ok(findings) if findings.iter().all(|finding| finding.level == Level::Note) => {
-            let passed = Finding::passed(
-                Side::Broker,
-                "no queue behind the exchange drops messages (dead-letter queues were not checked)",
-            );
-            std::iter::once(passed).chain(findings).collect()
+            let what = "no queue behind the exchange drops messages (dead-letter queues were not checked)";
+            std::iter::once(Finding::passed(Side::Broker, what)).chain(findings).collect()
         }
         Ok(findings) => findings,
         Err(error) => {
+            let what = format!("failed to {error:#}");
             let why = "the queues were not checked; this needs the rabbitmq_management plugin and a user with \
                  the policymaker tag (set_user_tags replaces existing tags) and at least empty permissions \
                  in the virtual host: rabbitmqctl set_permissions -p VHOST USER '^$' '^$' '^$'";
@@ -291,13 +272,9 @@ async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
             } else {
                 "rabbitmq-plugins enable rabbitmq_management".to_owned()
             };
-            vec![finding(Code::Management, Level::Warning, format!("failed to {error:#}"), why).fix(cure)]
+            vec![Finding::broker(Code::Management, Level::Warning, what, why).fix(cure)]
         }
     }
-}
-
-fn finding(code: Code, level: Level, what: impl Into<String>, why: impl Into<String>) -> Finding {
-    Finding::new(code, Side::Broker, level, what, why)
 }
 
 #[cfg(test)]

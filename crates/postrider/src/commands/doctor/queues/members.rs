@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use super::{Finding, Level, Queue};
 use crate::commands::doctor::list::Code;
-use crate::http::metrics::Side;
 
 /// With fewer queues than this, a shared leader is likely to be a coincidence.
 const QUEUES_MIN: usize = 3;
@@ -14,10 +13,12 @@ pub(super) fn check<'a>(queues: impl Iterator<Item = &'a Queue> + Clone) -> Vec<
     let mut findings: Vec<Finding> = queues.clone().filter_map(offline).collect();
     let replicated: Vec<&Queue> = queues.filter(|queue| queue.members.len() > 1).collect();
     let leaders: BTreeSet<&str> = replicated.iter().filter_map(|queue| queue.leader.as_deref()).collect();
-    if let (true, Some(leader), 1) = (replicated.len() >= QUEUES_MIN, leaders.first(), leaders.len()) {
+    if replicated.len() >= QUEUES_MIN
+        && let [leader] = Vec::from_iter(leaders)[..]
+    {
         let what = format!("{leader} leads all {} quorum queues behind the exchange", replicated.len());
         let why = "that node handles all the traffic, and its failure interrupts every queue";
-        let finding = Finding::new(Code::QueueLeaders, Side::Broker, Level::Note, what, why);
+        let finding = Finding::broker(Code::QueueLeaders, Level::Note, what, why);
         findings.push(finding.fix("rabbitmq-queues rebalance quorum"));
     }
     findings
@@ -34,11 +35,9 @@ fn offline(queue: &Queue) -> Option<Finding> {
         } else {
             "without a majority it confirms nothing, and its events wait; start the missing nodes"
         };
-        let finding = Finding::new(Code::QueueMembers, Side::Broker, Level::Warning, what, why);
+        let finding = Finding::broker(Code::QueueMembers, Level::Warning, what, why);
         // `start_app` helps only if the node's Erlang VM is still running.
-        missing
-            .iter()
-            .fold(finding, |finding, node| finding.fix(format!("rabbitmqctl --node {node} start_app")))
+        finding.fixes(missing.iter().map(|node| format!("rabbitmqctl --node {node} start_app")))
     })
 }
 

@@ -5,12 +5,8 @@ use serde_json::{Map, Value, json};
 use super::policy::Policy;
 use super::settings::DEFAULT_DELIVERY_LIMIT;
 use super::{Finding, Level, Queue};
-use crate::commands::doctor::definitions;
+use crate::commands::doctor::definitions::{self, DEAD_LETTERS};
 use crate::commands::doctor::list::Code;
-use crate::http::metrics::Side;
-
-/// The name of the dead-letter exchange and queue in the suggested fix.
-pub(super) const DEAD_LETTERS: &str = "dead-letters";
 
 /// Returns one finding per problem, listing all affected queues.
 ///
@@ -32,24 +28,14 @@ pub(super) fn check(queues: &[(Queue, Option<Policy>)], vhost: &str, version: u3
     if !dropping.is_empty() {
         let what = format!("delivery limit without a dead-letter exchange: {}", names(&dropping));
         let why = "the broker drops a message that reaches the limit without being acknowledged";
-        findings.push(finding(
-            Code::DeliveryLimit,
-            Level::Warning,
-            what,
-            why,
-            fixes(&dropping, vhost, version),
-        ));
+        let finding = Finding::broker(Code::DeliveryLimit, Level::Warning, what, why);
+        findings.push(finding.fixes(fixes(&dropping, vhost, version)));
     }
     if !unprotected.is_empty() {
         let what = format!("no dead-letter exchange, or no delivery limit: {}", names(&unprotected));
         let why = "a message that a consumer rejects is either dropped or redelivered indefinitely";
-        findings.push(finding(
-            Code::NoDeadLetters,
-            Level::Note,
-            what,
-            why,
-            fixes(&unprotected, vhost, version),
-        ));
+        let finding = Finding::broker(Code::NoDeadLetters, Level::Note, what, why);
+        findings.push(finding.fixes(fixes(&unprotected, vhost, version)));
     }
     findings
 }
@@ -60,11 +46,7 @@ fn names(queues: &[&(Queue, Option<Policy>)]) -> String {
 
 /// Returns the commands that create a dead-letter queue and route rejected messages to it.
 fn fixes(queues: &[&(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<String> {
-    let mut fixes = vec![definitions::import(&json!({
-        "exchanges": [definitions::exchange(vhost, DEAD_LETTERS, "fanout")],
-        "queues": [definitions::queue(vhost, DEAD_LETTERS)],
-        "bindings": [definitions::binding(vhost, DEAD_LETTERS, DEAD_LETTERS)],
-    }))];
+    let create = definitions::import(&definitions::dead_letter_queue(vhost, DEAD_LETTERS, "#"));
     let policies = queues.iter().map(|(queue, policy)| {
         let policy = Policy::for_queue(DEAD_LETTERS, &queue.name, policy.as_ref());
         let mut definition: Map<String, Value> = policy.definition.clone();
@@ -75,12 +57,7 @@ fn fixes(queues: &[&(Queue, Option<Policy>)], vhost: &str, version: u32) -> Vec<
         }
         policy.set_command(vhost, definition)
     });
-    fixes.extend(policies);
-    fixes
-}
-
-fn finding(code: Code, level: Level, what: String, why: &str, cure: Vec<String>) -> Finding {
-    Finding { cure, ..Finding::new(code, Side::Broker, level, what, why) }
+    std::iter::once(create).chain(policies).collect()
 }
 
 #[cfg(test)]
