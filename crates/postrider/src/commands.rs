@@ -21,6 +21,13 @@ mod sql;
 mod status;
 mod tail;
 
+use std::process::ExitCode;
+
+use postrider_postgres::Admin;
+
+use crate::config::{Config, build};
+use crate::output::notice;
+
 pub(crate) use completions::{completions, man};
 pub(crate) use config::{config, example, preset};
 pub(crate) use doctor::doctor;
@@ -44,3 +51,24 @@ pub(crate) use tail::tail;
 
 /// The exit code for a usage error, such as a missing `--yes`. Nothing has been changed.
 const EXIT_USAGE: u8 = 2;
+
+/// Connects to the database at `postgres.url`.
+async fn connect(config: &Config) -> anyhow::Result<Admin> {
+    Ok(Admin::connect(&build::server(config)?).await?)
+}
+
+fn exit_code(success: bool) -> ExitCode {
+    if success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Prints why the command did not finish its work, and returns the exit code for that.
+fn failure(message: &str) -> ExitCode {
+    notice(message);
+    ExitCode::FAILURE
+}
+
+/// Prints why the command needs `--yes`, and returns the exit code for that.
+fn unconfirmed(message: &str) -> ExitCode {
+    notice(message);
+    ExitCode::from(EXIT_USAGE)
+}

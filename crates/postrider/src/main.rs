@@ -3,7 +3,7 @@
 //! `run` is the relay itself and `http` serves its state. `cli` declares the other commands, `commands`
 //! implements them and `output` formats what they print. All of them read `config`.
 
-// `println!` and `eprintln!` panic on a closed pipe. Use the functions in `output::table` instead.
+// `println!` and `eprintln!` panic on a closed pipe. Use the functions in `output` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod cli;
@@ -41,9 +41,9 @@ fn main() -> ExitCode {
         Err(error) => {
             match error.downcast_ref() {
                 // A fatal problem already includes its cause and its fix.
-                Some(Error::Stop(stop)) => output::table::print_stderr(&format!("postrider: {stop}")),
+                Some(Error::Stop(stop)) => output::notice(&stop.to_string()),
                 Some(Error::Standby { .. } | Error::Outage(_)) | None => {
-                    output::table::print_stderr(&format!("postrider: failed to {error:#}"));
+                    output::notice(&format!("failed to {error:#}"));
                 }
             }
             // Usage and configuration errors exit with 2, all other failures with 1.

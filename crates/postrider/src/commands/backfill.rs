@@ -8,11 +8,12 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotOptions, SlotRepair};
 
+use super::failure;
 use crate::config::Config;
 use crate::http::health::HealthState;
 use crate::http::metrics::Metrics;
 use crate::output::progress::Progress;
-use crate::output::table::{print, print_stderr};
+use crate::output::{notice, print};
 use crate::run::main_loop::{Exit, MainLoop};
 use crate::run::source::EventSource;
 use crate::run::source::backfill::BackfillSource;
@@ -36,8 +37,7 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
             never = show_progress(&health_state, rows) => match never {},
         }
         if admin.confirmed(target).await? < Some(end) {
-            print_stderr("postrider: some existing rows are still pending; postrider run delivers them");
-            return Ok(ExitCode::FAILURE);
+            return Ok(failure("some existing rows are still pending; postrider run delivers them"));
         }
     } else if sent < rows {
         tokio::select! {
@@ -46,13 +46,10 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
         }
     }
     match admin.inspect(target).await?.backfill() {
-        Some(now) if !now.is_all() => {
-            print_stderr(&format!(
-                "postrider: {} of {rows} existing rows are sent; run the same command again to send the rest",
-                now.sent
-            ));
-            Ok(ExitCode::FAILURE)
-        }
+        Some(now) if !now.is_all() => Ok(failure(&format!(
+            "{} of {rows} existing rows are sent; run the same command again to send the rest",
+            now.sent
+        ))),
         _ => {
             admin.finish_backfill(target).await?;
             let quarantined = quarantined(&health_state);
@@ -85,7 +82,7 @@ pub(super) async fn repair(
     }
     prepared?;
     if recovery.slot == SlotRepair::None {
-        print_stderr("postrider: later events of the same aggregates may already have been delivered");
+        notice("later events of the same aggregates may already have been delivered");
     }
     send(config, admin, target).await
 }
@@ -99,8 +96,7 @@ pub(super) async fn drain_slot(
     let end = admin.inspect(target).await?.wal_lsn;
     run_source(config, Replication::new(config)?.until(end), Arc::new(HealthState::new())).await?;
     if admin.confirmed(target).await? < Some(end) {
-        print_stderr("postrider: the slot still holds events; postrider run delivers them");
-        return Ok(ExitCode::FAILURE);
+        return Ok(failure("the slot still holds events; postrider run delivers them"));
     }
     print(&format!("slot {}: kept, and delivered up to {end}\n", target.slot()))?;
     Ok(ExitCode::SUCCESS)

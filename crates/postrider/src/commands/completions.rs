@@ -13,7 +13,7 @@ use clap_mangen::roff::{Roff, bold, roman};
 
 use crate::cli::Cli;
 use crate::config;
-use crate::output::table::print;
+use crate::output::print;
 
 /// Prints the completion script for `shell`.
 pub(crate) fn completions(shell: Shell) -> anyhow::Result<ExitCode> {

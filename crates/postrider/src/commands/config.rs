@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use crate::config::{self, Loaded};
-use crate::output::table::print;
+use crate::output::print;
 
 /// Prints the effective configuration with passwords masked.
 pub(crate) fn config(loaded: &Loaded) -> anyhow::Result<ExitCode> {

@@ -12,10 +12,10 @@ mod rabbitmq;
 
 use std::process::ExitCode;
 
+use super::exit_code;
 use crate::cli::Doctor;
-use crate::config::Config;
-use crate::config::build;
-use crate::output::table;
+use crate::config::{Config, build};
+use crate::output::{print, print_json};
 use finding::{Level, report};
 
 #[cfg(test)]
@@ -26,14 +26,14 @@ pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<Exit
     let (mut findings, broker) = tokio::join!(postgres::check(config), rabbitmq::check(config));
     findings.extend(broker);
     if args.output.json {
-        table::print_json(&findings)?;
+        print_json(&findings)?;
     } else if args.fix {
         let database = build::server(config).map(|server| server.database().to_owned());
         let publication = postgres::exclusive_publication(config).await;
-        table::print(&fix::script(&findings, &database.unwrap_or_default(), publication.as_deref()))?;
+        print(&fix::script(&findings, &database.unwrap_or_default(), publication.as_deref()))?;
     } else {
-        table::print(&report(&findings))?;
+        print(&report(&findings))?;
     }
     let safe = findings.iter().all(|finding| finding.level != Level::Error);
-    Ok(if safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(safe))
 }

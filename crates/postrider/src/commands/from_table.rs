@@ -4,10 +4,12 @@ mod guess;
 
 use std::process::ExitCode;
 
-use postrider_postgres::{Admin, TableName, TableSample};
+use postrider_postgres::{TableName, TableSample};
 
+use super::{connect, exit_code};
 use crate::config::{Config, OUTBOX_PRESETS, Sources, build};
-use crate::output::table::{escape, print, print_stderr};
+use crate::output::table::escape;
+use crate::output::{notice, print};
 use guess::Proposal;
 
 /// The rows from which the unit of a numeric time and the format of a text payload are inferred.
@@ -19,7 +21,7 @@ const SIGNATURES: [(&str, &str); 2] = [("cap", "StatusName"), ("watermill", "off
 
 /// Exits with 1 if the user has to decide something before the configuration works.
 pub(crate) async fn from_table(config: &Config, name: &TableName) -> anyhow::Result<ExitCode> {
-    let admin = Admin::connect(&build::server(config)?).await?;
+    let admin = connect(config).await?;
     let mut table = admin.describe_table(name).await?;
     let mut proposal = Proposal::default();
     proposal.set("table", name.to_string(), "");
@@ -31,16 +33,16 @@ pub(crate) async fn from_table(config: &Config, name: &TableName) -> anyhow::Res
         );
     } else {
         if let Err(error) = admin.read_recent_rows(&mut table, SAMPLE_ROWS).await {
-            print_stderr(&format!("postrider: using only column names and types: {error}"));
+            notice(&format!("using only column names and types: {error}"));
         }
         proposal.guess(name, &table);
     }
     print("# Review the guesses, then check the result with `postrider preview`.\n\n[outbox]\n")?;
     print(&(proposal.lines.join("\n") + "\n"))?;
     for decision in &proposal.decisions {
-        print_stderr(&format!("postrider: decision needed: {}", escape(decision)));
+        notice(&format!("decision needed: {}", escape(decision)));
     }
-    Ok(if proposal.decisions.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(proposal.decisions.is_empty()))
 }
 
 /// Returns the first preset whose required columns all exist.

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use anyhow::bail;
 use postrider_postgres::{Admin, InboxFilter, InboxRecord, InboxRow, Prunable};
 
-use super::EXIT_USAGE;
+use super::unconfirmed;
 use crate::cli::Inbox;
-use crate::config::Config;
-use crate::config::build;
-use crate::output::table::{self, escape, or_dash, print, print_stderr};
+use crate::config::{Config, build};
+use crate::output::table::{escape, escape_or_dash, or_dash, print_table, properties};
+use crate::output::{print, print_json};
 
 const HEADER: [&str; 7] = ["consumer", "source", "id", "status", "attempts", "received", "error"];
 
@@ -28,15 +28,15 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
                 InboxFilter { consumer: consumer.clone(), message_id: id.clone(), completed: *all_states };
             let rows = admin.inbox_rows(&filter, *limit).await?;
             if output.json {
-                return table::print_json(&rows);
+                return print_json(&rows);
             }
-            table::print_table(&HEADER, &rows.iter().map(cells).collect::<Vec<_>>())?;
+            print_table(&HEADER, rows.iter().map(cells))?;
         }
         Inbox::Show { consumer, id, source, output } => {
             let records = admin.inbox_records(consumer, id, source.as_deref()).await?;
             let record = single(&records)?;
             if output.json {
-                return table::print_json(record);
+                return print_json(record);
             }
             print(&page(record))?;
         }
@@ -78,17 +78,16 @@ async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> anyhow::Resu
             "reconcile" => "the record that its external effect may already have happened",
             _ => "its failure history",
         };
-        print_stderr(&format!(
-            "postrider: the row of message {} of consumer {} ({}, {} attempts, last error: {}) would be \
+        return Ok(unconfirmed(&format!(
+            "the row of message {} of consumer {} ({}, {} attempts, last error: {}) would be \
              lost, including {lost}; a later delivery would count as new; nothing was deleted, add --yes \
              to confirm",
             escape(&row.message_id),
             escape(&row.consumer),
             row.status,
             row.attempts,
-            or_dash(row.last_error.as_deref().map(escape))
-        ));
-        return Ok(ExitCode::from(EXIT_USAGE));
+            escape_or_dash(row.last_error.as_deref())
+        )));
     }
     if !admin.inbox_discard(&row.consumer, &row.source, &row.message_id).await? {
         bail!("discard the row: it changed concurrently; see `postrider inbox show`");
@@ -110,10 +109,9 @@ async fn prune(admin: &Admin, rows: &Prunable, dry_run: bool, yes: bool) -> anyh
         } else {
             "after its row is deleted, a redelivered message is processed again"
         };
-        print_stderr(&format!(
-            "postrider: {lost}; nothing was deleted: use --dry-run to count the rows, or --yes to confirm"
-        ));
-        return Ok(ExitCode::from(EXIT_USAGE));
+        return Ok(unconfirmed(&format!(
+            "{lost}; nothing was deleted: use --dry-run to count the rows, or --yes to confirm"
+        )));
     }
     let mut total = 0;
     loop {
@@ -143,7 +141,6 @@ fn single(records: &[InboxRecord]) -> anyhow::Result<&InboxRecord> {
 
 /// Formats a record with one field per line.
 fn page(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -> String {
-    let text = |text: &Option<String>| or_dash(text.as_deref().map(escape));
     let lines = [
         ("consumer", escape(&row.consumer)),
         ("source", escape(&row.source)),
@@ -151,15 +148,15 @@ fn page(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -
         ("status", row.status.clone()),
         ("attempts", row.attempts.to_string()),
         ("received", row.received_at.clone()),
-        ("completed", text(&row.completed_at)),
-        ("content sha256", text(content_sha256)),
-        ("lease owner", text(&row.lease_owner)),
-        ("lease until", text(lease_until)),
+        ("completed", escape_or_dash(row.completed_at.as_deref())),
+        ("content sha256", escape_or_dash(content_sha256.as_deref())),
+        ("lease owner", escape_or_dash(row.lease_owner.as_deref())),
+        ("lease until", escape_or_dash(lease_until.as_deref())),
         ("fence", fence.to_string()),
-        ("outcome", text(&row.outcome)),
-        ("last error", text(&row.last_error)),
+        ("outcome", escape_or_dash(row.outcome.as_deref())),
+        ("last error", escape_or_dash(row.last_error.as_deref())),
     ];
-    table::properties(&lines)
+    properties(&lines)
 }
 
 fn cells(row: &InboxRow) -> Vec<String> {
@@ -170,6 +167,6 @@ fn cells(row: &InboxRow) -> Vec<String> {
         row.status.clone(),
         row.attempts.to_string(),
         row.received_at.clone(),
-        or_dash(row.last_error.as_deref().map(escape)),
+        escape_or_dash(row.last_error.as_deref()),
     ]
 }

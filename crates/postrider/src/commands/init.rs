@@ -10,9 +10,8 @@ use postrider_postgres::{
 
 use super::backfill;
 use crate::cli::{self, Init, SlotCreation};
-use crate::config::Config;
-use crate::config::build;
-use crate::output::table::{print, print_stderr};
+use crate::config::{Config, build};
+use crate::output::{notice, print, print_stderr};
 
 /// Prints each object as `created` or `present`, followed by the next command to run.
 pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
@@ -76,7 +75,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         print(&format!("backfill abandoned: {}\n", unfinished.what))?;
     }
     if publishes && source == Source::Polling && recorded == Source::Wal {
-        print_stderr("postrider: inserts into the outbox wait while its existing rows are copied");
+        notice("inserts into the outbox wait while its existing rows are copied");
     }
     let on_progress = &mut |progress| print_progress(&progress);
     match source {
@@ -115,7 +114,7 @@ async fn handle_existing_rows(
                 print(&format!("skipped: {gap}\n"))?;
             }
         } else if let Err(gap) = inspection.check_no_gap(&target) {
-            print_stderr(&format!("postrider: {}: {}", gap.what, gap.why));
+            notice(&format!("{}: {}", gap.what, gap.why));
         }
     } else if has_added_rows
         && inspection.check_backfill_done(&target).is_ok()

@@ -14,9 +14,9 @@ use postrider_rabbitmq::{ParkedMessage, ParkingQueue};
 
 use super::EXIT_USAGE;
 use crate::cli::{ActionArgs, Parked, Selection};
-use crate::config::Config;
-use crate::config::build;
-use crate::output::table::{self, JsonArray};
+use crate::config::{Config, build};
+use crate::output::table::{self, print_table};
+use crate::output::{JsonArray, notice, print, print_json};
 use interrupt::InterruptGuard;
 use page::Summary;
 use send_back::{Destination, InboxCheck, Outcome, Report};
@@ -71,9 +71,7 @@ async fn with_queue<T>(
     closed?;
     reader.guard.finish();
     if waiting > read {
-        table::print_stderr(&format!(
-            "postrider: read the first {read} of {waiting} messages; raise --limit to read more"
-        ));
+        notice(&format!("read the first {read} of {waiting} messages; raise --limit to read more"));
     }
     Ok((value, reader.counts))
 }
@@ -136,9 +134,9 @@ impl Counts {
 fn list(messages: &[ParkedMessage], json: bool) -> anyhow::Result<ExitCode> {
     let messages: Vec<_> = messages.iter().map(Summary::of).collect();
     if json {
-        return table::print_json(&messages);
+        return print_json(&messages);
     }
-    table::print_table(&page::HEADER, &messages.iter().map(Summary::cells).collect::<Vec<_>>())?;
+    print_table(&page::HEADER, messages.iter().map(Summary::cells))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -147,7 +145,7 @@ fn show(messages: &[ParkedMessage], payload: bool, json: bool) -> anyhow::Result
     for (index, message) in messages.iter().enumerate() {
         match &mut array {
             Some(array) => array.print(&[page::Details::of(message, payload)])?,
-            None => table::print(&page::page(message, payload, index == 0))?,
+            None => print(&page::page(message, payload, index == 0))?,
         }
     }
     array.map_or(Ok(()), JsonArray::end)
@@ -218,8 +216,8 @@ fn preview_discard(
         Report::new(args.output.json).end()?;
     }
     if marked.messages > 0 {
-        table::print_stderr(&format!(
-            "postrider: discarding loses {} parked messages ({}) permanently; add --yes to confirm",
+        notice(&format!(
+            "discarding loses {} parked messages ({}) permanently; add --yes to confirm",
             marked.messages,
             marked.size()
         ));
@@ -227,8 +225,8 @@ fn preview_discard(
     if others.messages > 0 {
         let (effect, flags) =
             if unmarked { ("loses", "--yes") } else { ("does not touch", "--unmarked and --yes") };
-        table::print_stderr(&format!(
-            "postrider: discarding {effect} {} messages ({}) that have no header inbox_parked_reason: check \
+        notice(&format!(
+            "discarding {effect} {} messages ({}) that have no header inbox_parked_reason: check \
              that {queue:?} is a parking queue; to discard them, add {flags}",
             others.messages,
             others.size()

@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use postrider_postgres::{Admin, TableName, TableSample};
+use postrider_postgres::{TableName, TableSample};
 use postrider_relay::{AggregateKey, Change, Frame, HeaderValue, Mapper, Message, Position, UnmappableRow};
 use serde::Serialize;
 
-use super::column_types;
+use super::{column_types, connect, exit_code};
 use crate::cli::Preview;
 use crate::config::{Config, build};
 use crate::output::payload::Payload;
-use crate::output::table::{escape, print, print_json, print_stderr, properties};
+use crate::output::table::{escape, properties};
+use crate::output::{notice, print, print_json};
 
 /// One message, or the reason why there is none. Also one element of the `--json` output.
 #[derive(Default, Serialize)]
@@ -34,7 +35,7 @@ struct Entry {
 
 /// Exits with 1 if a row would be quarantined or a column is missing or unsuitable.
 pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<ExitCode> {
-    let admin = Admin::connect(&build::server(config)?).await?;
+    let admin = connect(config).await?;
     let target = build::target(config)?;
     let (mut entries, mut problems) = (Vec::new(), Vec::new());
     for name in target.tables() {
@@ -43,7 +44,7 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
         problems.extend(mismatches.iter().map(|mismatch| format!("{}: {}", mismatch.what, mismatch.fix)));
         admin.read_recent_rows(&mut table, args.limit).await?;
         if table.rows.is_empty() {
-            print_stderr(&format!("postrider: {name} has no rows to preview"));
+            notice(&format!("{name} has no rows to preview"));
         }
         entries.extend(map_rows(config, name, &table, args.payload)?);
     }
@@ -56,10 +57,10 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
         print(&entries.iter().map(Entry::text).collect::<Vec<_>>().join("\n"))?;
     }
     for problem in &problems {
-        print_stderr(&format!("postrider: {problem}"));
+        notice(problem);
     }
     let is_clean = problems.is_empty() && entries.iter().all(|entry| entry.reason.is_none());
-    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(is_clean))
 }
 
 fn map_rows(
@@ -86,7 +87,7 @@ fn map_rows(
             _ => continue,
         };
         if let Some(event_type) = mapper.take_unlisted_type() {
-            print_stderr(&format!("postrider: message.type_names has no entry for {event_type:?}"));
+            notice(&format!("message.type_names has no entry for {event_type:?}"));
         }
         let aggregate = aggregate.as_ref().map(AggregateKey::parts).map(|(kind, id)| format!("{kind}/{id}"));
         for result in std::iter::once(first).chain(further.into_iter().rev()) {

@@ -4,12 +4,12 @@ use std::process::ExitCode;
 
 use postrider_postgres::{Admin, Pruned};
 
-use super::EXIT_USAGE;
+use super::unconfirmed;
 use crate::cli::Prune;
-use crate::config::Config;
-use crate::config::build;
+use crate::config::{Config, build};
 use crate::output::progress::Progress;
-use crate::output::table::{self, escape, print, print_stderr};
+use crate::output::table::escape;
+use crate::output::{notice, print, print_json};
 
 /// Prunes each outbox table. Without `--yes` the rows are only counted.
 pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
@@ -17,9 +17,7 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
     let retention = build::retention(config, args.older_than);
     let admin = Admin::connect(&server).await?;
     let delivered = admin.delivered_xid(&target).await.inspect_err(|_| {
-        print_stderr(
-            "postrider: nothing was deleted, because it is unknown which events have been delivered",
-        );
+        notice("nothing was deleted, because it is unknown which events have been delivered");
     })?;
     let (mut tables, counts_only) = (Vec::new(), !args.yes);
     for table in target.tables() {
@@ -34,19 +32,18 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
         tables.push(pruned);
     }
     if let Some(archive) = &config.prune.archive_table {
-        print_stderr(&format!("postrider: rows deleted from the outbox are kept in {archive}"));
+        notice(&format!("rows deleted from the outbox are kept in {archive}"));
     }
     if counts_only && !args.dry_run {
         let lines: Vec<_> = tables.iter().map(|pruned| line(pruned, true)).collect();
-        print_stderr(&format!(
-            "postrider: {}; deleted rows cannot be replayed or recovered; nothing was deleted, add --yes \
+        return Ok(unconfirmed(&format!(
+            "{}; deleted rows cannot be replayed or recovered; nothing was deleted, add --yes \
              to confirm",
             lines.join("; ")
-        ));
-        return Ok(ExitCode::from(EXIT_USAGE));
+        )));
     }
     if args.output.json {
-        return table::print_json(&tables);
+        return print_json(&tables);
     }
     Ok(ExitCode::SUCCESS)
 }

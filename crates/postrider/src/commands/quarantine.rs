@@ -11,29 +11,31 @@ use std::process::ExitCode;
 use postrider_postgres::{Admin, Filter, ParkedEvent};
 use postrider_relay::{OperatorAction, Position};
 
+use super::connect;
 use crate::cli;
-use crate::config::Config;
-use crate::config::build;
-use crate::output::table::{self, JsonArray, Size, Table};
+use crate::config::{Config, build};
+use crate::output::table::{Table, escape, escape_or_dash, or_dash, size_cell};
+use crate::output::{JsonArray, notice, print};
 
 pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
-    let connect = async || anyhow::Ok(Admin::connect(&build::server(config)?).await?);
     let submit = async |action: OperatorAction, args: &cli::RequestArgs| {
         let filter = args.filter(action.as_str())?;
-        let admin = connect().await?;
+        let admin = connect(config).await?;
         admin.check_relay_reads_requests(&build::target(config)?).await?;
         request::submit(&admin, slot, action, &filter, args).await
     };
     match command {
-        cli::Quarantine::List(args) => list(&connect().await?, slot, args).await,
-        cli::Quarantine::Show { args, payload } => show::show(&connect().await?, slot, args, *payload).await,
+        cli::Quarantine::List(args) => list(&connect(config).await?, slot, args).await,
+        cli::Quarantine::Show { args, payload } => {
+            show::show(&connect(config).await?, slot, args, *payload).await
+        }
         cli::Quarantine::Retry(args) => submit(OperatorAction::Retry, args).await,
         cli::Quarantine::Park(args) => submit(OperatorAction::Park, args).await,
         cli::Quarantine::Discard { args, yes: true } => submit(OperatorAction::Discard, args).await,
         cli::Quarantine::Discard { args, yes: false } => {
             let filter = args.filter("discard")?;
-            request::preview_discard(&connect().await?, slot, &filter, args.output.json).await
+            request::preview_discard(&connect(config).await?, slot, &filter, args.output.json).await
         }
     }
 }
@@ -111,12 +113,10 @@ impl<'a> Pages<'a> {
     fn end(&self, array: Option<JsonArray>, found: u64) -> anyhow::Result<ExitCode> {
         array.map_or(Ok(()), JsonArray::end)?;
         if self.truncated {
-            table::print_stderr(&format!(
-                "postrider: these are the first {found} events; raise --limit to see more"
-            ));
+            notice(&format!("these are the first {found} events; raise --limit to see more"));
         } else if found == 0 && !self.all_states {
-            table::print_stderr(
-                "postrider: no such event is parked or released; add --all-states to include delivered and \
+            notice(
+                "no such event is parked or released; add --all-states to include delivered and \
                  discarded events",
             );
         }
@@ -138,37 +138,34 @@ async fn list(admin: &Admin, slot: &str, args: &cli::ListArgs) -> anyhow::Result
         match &mut array {
             Some(array) => array.print(&page)?,
             None if page.is_empty() => {}
-            None => table.print(&page.iter().map(cells).collect::<Vec<_>>())?,
+            None => print(&table.render(&page.iter().map(cells).collect::<Vec<_>>()))?,
         }
     }
     if array.is_none() && found == 0 {
-        table.print(&[])?;
+        print(&table.render(&[]))?;
     }
     pages.end(array, found)
 }
 
 fn cells(event: &ParkedEvent) -> Vec<String> {
-    let text = |text: &Option<String>| table::or_dash(text.as_deref().map(table::escape));
     vec![
         event.position.to_string(),
         event.state.clone(),
         event.reason.clone(),
         aggregate(event),
-        text(&event.message_id),
-        text(&event.event_type),
+        escape_or_dash(event.message_id.as_deref()),
+        escape_or_dash(event.event_type.as_deref()),
         event.attempts.to_string(),
-        table::or_dash(event.bytes.map(|bytes| Size::for_stdout().text(bytes))),
+        or_dash(event.bytes.map(size_cell)),
         event.parked_at.clone(),
-        table::escape(&event.detail),
+        escape(&event.detail),
     ]
 }
 
 /// Formats the aggregate in the syntax of `--aggregate`.
 fn aggregate(event: &ParkedEvent) -> String {
     match (&event.aggregate_type, &event.aggregate_id) {
-        (None, None) => table::or_dash(None::<String>),
-        (kind, id) => {
-            table::escape(&format!("{}/{}", table::or_dash(kind.as_ref()), table::or_dash(id.as_ref())))
-        }
+        (None, None) => "-".to_owned(),
+        (kind, id) => escape(&format!("{}/{}", or_dash(kind.as_ref()), or_dash(id.as_ref()))),
     }
 }

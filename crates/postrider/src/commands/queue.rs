@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{DeclareArgs, Queue};
 use crate::config::{Config, ConfigError, build};
-use crate::output::table;
+use crate::output::{print, print_json};
 
 pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Result<ExitCode> {
     let mut settings = build::publisher(config)?;
@@ -34,10 +34,10 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
     let results =
         declarations.iter().map(|Declaration { object, existed }| (object, state(*existed, args.dry_run)));
     if args.output.json {
-        return table::print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
+        return print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
     }
     for (object, state) in results {
-        table::print(&format!("{object}: {state}\n"))?;
+        print(&format!("{object}: {state}\n"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -9,10 +9,11 @@ use postrider_postgres::{
     Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair,
 };
 
-use super::{EXIT_USAGE, backfill, init};
+use super::{backfill, connect, init, unconfirmed};
 use crate::cli::Recover;
 use crate::config::{Config, build};
-use crate::output::table::{escape, print, print_stderr};
+use crate::output::table::escape;
+use crate::output::{notice, print};
 
 /// Resumes an interrupted backfill, then repairs the slot and its gaps.
 pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<ExitCode> {
@@ -20,7 +21,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if !args.dismiss {
         build::publisher(config)?;
     }
-    let admin = Admin::connect(&build::server(config)?).await?;
+    let admin = connect(config).await?;
     let mut backfill_config = config.clone();
     if args.include_filtered {
         backfill_config.outbox.only.clear();
@@ -56,12 +57,12 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.dismiss {
         return dismiss(&admin, &target, args.yes).await;
     }
-    print_stderr(
-        "postrider: an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message",
+    notice(
+        "an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message",
     );
     if !backfill_config.outbox.only.is_empty() {
-        print_stderr(
-            "postrider: outbox.only is applied to the rows as they are now; use --include-filtered if those columns change after the insert",
+        notice(
+            "outbox.only is applied to the rows as they are now; use --include-filtered if those columns change after the insert",
         );
     }
     if args.dry_run {
@@ -90,10 +91,9 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
 
 async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow::Result<ExitCode> {
     if !confirmed {
-        print_stderr(
-            "postrider: these rows would never be sent, and prune could delete them; nothing was changed, add --yes to confirm",
-        );
-        return Ok(ExitCode::from(EXIT_USAGE));
+        return Ok(unconfirmed(
+            "these rows would never be sent, and prune could delete them; nothing was changed, add --yes to confirm",
+        ));
     }
     admin.dismiss_gaps(target, |_| true).await?;
     print("the gap is dismissed\n")?;

@@ -8,11 +8,12 @@ use postrider_postgres::{Admin, RelayTarget};
 use postrider_relay::{Lsn, RowFilter};
 use serde::Serialize;
 
+use super::{connect, failure};
 use crate::cli::Replay;
-use crate::config::Config;
-use crate::config::build;
+use crate::config::{Config, build};
 use crate::output::progress::Progress;
-use crate::output::table::{self, count, print, print_stderr};
+use crate::output::table::count;
+use crate::output::{print, print_json};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -39,7 +40,7 @@ struct ResultJson {
 pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode> {
     let filter = replay.filter()?;
     let target = build::target(config)?;
-    let admin = Admin::connect(&build::server(config)?).await?;
+    let admin = connect(config).await?;
     let mut found = admin.plan_replay(&target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
         Some(only) if !replay.include_filtered => admin.filter_replay(&mut found, &only).await?,
@@ -55,7 +56,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         ResultJson { events: found.len(), filtered, asked: 0, end_lsn: None, settled: None, parked: None };
     if found.is_empty() || replay.dry_run {
         if json {
-            return table::print_json(&output);
+            return print_json(&output);
         }
         print(&format!("{} in the outbox\n", count(found.len() as u64, "event")))?;
         return Ok(ExitCode::SUCCESS);
@@ -75,24 +76,18 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         output.parked = Some(admin.replays_parked(&target, before).await?);
     }
     if json {
-        table::print_json(&output)?;
+        print_json(&output)?;
     }
     match output.settled {
-        Some(false) => {
-            print_stderr(
-                "postrider: the result is not known yet, because the slot has not passed the requests. Do \
+        Some(false) => Ok(failure(
+            "the result is not known yet, because the slot has not passed the requests. Do \
                  not repeat the command: the relay has published these events or will do so, and an \
                  earlier event may be holding the slot back. See postrider status and postrider quarantine \
                  list",
-            );
-            Ok(ExitCode::FAILURE)
-        }
+        )),
         Some(true) if output.parked > Some(0) => {
             let parked = count(output.parked.unwrap_or_default(), "event");
-            print_stderr(&format!(
-                "postrider: {parked} could not be delivered: see postrider quarantine list"
-            ));
-            Ok(ExitCode::FAILURE)
+            Ok(failure(&format!("{parked} could not be delivered: see postrider quarantine list")))
         }
         Some(true) if !json => {
             print("all events were delivered\n")?;

@@ -11,11 +11,11 @@ use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, UnsendableLock};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
-use super::{EXIT_USAGE, init};
+use super::{EXIT_USAGE, connect, init, unconfirmed};
 use crate::cli::{self, Target};
-use crate::config::build;
-use crate::config::{Config, ConfigError};
-use crate::output::table::{self, Size};
+use crate::config::{Config, ConfigError, build};
+use crate::output::table::{self, or_dash, print_table, size_cell};
+use crate::output::{notice, print, print_json};
 
 pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result<ExitCode> {
     let server = build::server(config)?;
@@ -106,25 +106,24 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<ExitCode> {
     let slots = admin.slot_list().await?;
     if json {
         let output: Vec<SlotJson<'_>> = slots.iter().map(SlotJson::from).collect();
-        return table::print_json(&output);
+        return print_json(&output);
     }
-    let size = Size::for_stdout();
     let row = |slot: &Slot| {
         vec![
             slot.name.clone(),
-            table::or_dash(slot.plugin.as_ref()),
-            table::or_dash(slot.database.as_ref()),
+            or_dash(slot.plugin.as_ref()),
+            or_dash(slot.database.as_ref()),
             slot.active_pid.map_or_else(|| "no".to_owned(), |pid| format!("pid {pid}")),
-            table::or_dash(slot.wal_status.as_ref()),
-            table::or_dash(slot.confirmed_flush_lsn),
-            table::or_dash(slot.restart_lsn),
-            table::or_dash(slot.lag_bytes.map(|bytes| size.text(bytes))),
-            table::or_dash(slot.retained_bytes.map(|bytes| size.text(bytes))),
-            table::or_dash(slot.safe_bytes.map(|bytes| size.text(bytes))),
+            or_dash(slot.wal_status.as_ref()),
+            or_dash(slot.confirmed_flush_lsn),
+            or_dash(slot.restart_lsn),
+            or_dash(slot.lag_bytes.map(size_cell)),
+            or_dash(slot.retained_bytes.map(size_cell)),
+            or_dash(slot.safe_bytes.map(size_cell)),
             if slot.recorded { "yes" } else { "no" }.to_owned(),
         ]
     };
-    table::print_table(&HEADER, &slots.iter().map(row).collect::<Vec<_>>())?;
+    print_table(&HEADER, slots.iter().map(row))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -143,7 +142,7 @@ async fn create(
     json: bool,
 ) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
-    let admin = Admin::connect(&build::server(config)?).await?;
+    let admin = connect(config).await?;
     let mut created = false;
     let mut print_progress = |progress: Progress| {
         if !json {
@@ -157,7 +156,7 @@ async fn create(
     };
     admin.slot_create(&target, init::options(creation), &mut print_progress).await?;
     if json {
-        return table::print_json(&CreateJson { slot: name, created });
+        return print_json(&CreateJson { slot: name, created });
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -184,17 +183,17 @@ async fn drop_slot(admin: &Admin, name: &str, yes: bool, json: bool) -> anyhow::
     let lost = slot.lag_bytes.map_or_else(|| "an unknown amount".to_owned(), table::bytes);
     if !yes {
         let position = slot.confirmed_flush_lsn.map_or_else(String::new, |lsn| format!(" after {lsn}"));
-        table::print_stderr(&format!(
-            "postrider: dropping the slot {name} loses every event that it has not delivered: {lost} of \
+        notice(&format!(
+            "dropping the slot {name} loses every event that it has not delivered: {lost} of \
              WAL{position}; add --yes to confirm"
         ));
     } else if !admin.slot_drop(name).await? {
         bail!("drop the slot {name}: it does not exist");
     } else if !json {
-        table::print(&format!("slot {name}: dropped, with {lost} of WAL undelivered\n"))?;
+        print(&format!("slot {name}: dropped, with {lost} of WAL undelivered\n"))?;
     }
     if json {
-        table::print_json(&DropJson { slot: name, dropped: yes, lost_bytes: slot.lag_bytes })?;
+        print_json(&DropJson { slot: name, dropped: yes, lost_bytes: slot.lag_bytes })?;
     }
     Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
 }
@@ -213,7 +212,7 @@ struct AdvanceJson<'a> {
 
 async fn advance(admin: &Admin, name: &str, to: Target, yes: bool, json: bool) -> anyhow::Result<ExitCode> {
     let slot = find(admin, name, "advance").await?;
-    let from = table::or_dash(slot.confirmed_flush_lsn);
+    let from = or_dash(slot.confirmed_flush_lsn);
     let (destination, description) = match to {
         Target::Lsn(lsn) => (AdvanceTo::Lsn(lsn), lsn.to_string()),
         Target::End => (AdvanceTo::End, "the end of the WAL".to_owned()),
@@ -232,11 +231,11 @@ async fn advance(admin: &Admin, name: &str, to: Target, yes: bool, json: bool) -
         let now = admin.slot_advance(name, destination).await?;
         new_lsn = Some(now);
         if !json {
-            table::print(&format!("slot {name}: advanced from {from} to {now}\n"))?;
+            print(&format!("slot {name}: advanced from {from} to {now}\n"))?;
         }
     } else {
-        table::print_stderr(&format!(
-            "postrider: advancing the slot {name} from {from} to {description} loses every event between: {}; \
+        notice(&format!(
+            "advancing the slot {name} from {from} to {description} loses every event between: {}; \
              add --yes to confirm",
             skipped_wal(&slot, to)
         ));
@@ -244,7 +243,7 @@ async fn advance(admin: &Admin, name: &str, to: Target, yes: bool, json: bool) -
     if json {
         let from_lsn = slot.confirmed_flush_lsn.map(|lsn| lsn.to_string());
         let to_lsn = new_lsn.map(|lsn| lsn.to_string());
-        table::print_json(&AdvanceJson { slot: name, advanced: yes, from_lsn, to_lsn })?;
+        print_json(&AdvanceJson { slot: name, advanced: yes, from_lsn, to_lsn })?;
     }
     Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
 }
@@ -261,10 +260,9 @@ fn skipped_wal(slot: &Slot, to: Target) -> String {
 
 async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode> {
     if !yes {
-        table::print_stderr(&format!(
-            "postrider: prune could then delete rows that the slot {name} has not delivered; add --yes to confirm"
-        ));
-        return Ok(ExitCode::from(EXIT_USAGE));
+        return Ok(unconfirmed(&format!(
+            "prune could then delete rows that the slot {name} has not delivered; add --yes to confirm"
+        )));
     }
     if admin.source(name).await? == postrider_postgres::Source::Polling {
         bail!("forget the relay {name}: it polls; remove it with: select postrider.stop_polling('{name}')");
@@ -274,7 +272,7 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
             "forget the slot {name}: it is not recorded, or it still exists (run postrider slot drop first)"
         );
     }
-    table::print(&format!("slot {name}: forgotten\n"))?;
+    print(&format!("slot {name}: forgotten\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use postrider_postgres::SQL_FILES;
 
-use crate::output::table::print;
+use crate::output::print;
 
 /// Prints one file, or the names of all files. The argument parser has already validated `wanted`.
 pub(crate) fn sql(wanted: Option<&str>) -> anyhow::Result<ExitCode> {

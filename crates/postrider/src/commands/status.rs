@@ -14,12 +14,12 @@ use postrider_postgres::{
 };
 use serde::Serialize;
 
+use super::exit_code;
 use crate::cli::Status;
-use crate::config::build;
-use crate::config::{Config, Http};
+use crate::config::{Config, Http, build};
 use crate::http;
 use crate::http::status;
-use crate::output::table;
+use crate::output::{print, print_json};
 
 /// The collected status, and the output of `--json`.
 #[derive(Serialize)]
@@ -81,15 +81,16 @@ struct Problem {
 pub(crate) async fn status(config: &Config, args: Status) -> anyhow::Result<ExitCode> {
     let mut collector = Collector::new(config)?;
     if let Some(seconds) = args.watch {
-        return watch::watch(&mut collector, Duration::from_secs(seconds), args.output.json).await;
+        watch::watch(&mut collector, Duration::from_secs(seconds), args.output.json).await?;
+        return Ok(ExitCode::SUCCESS);
     }
     let report = collector.collect().await;
     if args.output.json {
-        table::print_json(&report)?;
+        print_json(&report)?;
     } else {
-        table::print(&page::page(&report, collector.target.slot()))?;
+        print(&page::page(&report, collector.target.slot()))?;
     }
-    Ok(if report.postgres_error.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(report.postgres_error.is_none()))
 }
 
 /// Collects the status, reusing its database connection between refreshes.

@@ -7,14 +7,15 @@ use anyhow::{Context as _, anyhow};
 use postrider_postgres::{Admin, Payloads};
 use serde::Serialize;
 
+use super::connect;
 use super::status::{fetch_status, relay_address};
 use crate::cli::Tail;
-use crate::config::build;
-use crate::config::{Config, Http};
+use crate::config::{Config, Http, build};
 use crate::http::authorization;
 use crate::http::events::{Client, Entry, Filter, Line};
 use crate::output::payload::Payload;
-use crate::output::table::{self, Table, escape, print_stderr, print_while_open};
+use crate::output::table::{Table, escape, escape_or_dash, or_dash};
+use crate::output::{notice, print_while_open};
 use crate::signals::Signals;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -48,14 +49,9 @@ async fn follow(config: &Config, args: &Tail) -> anyhow::Result<()> {
             Ok(lines) if printer.print(&lines).await? => {}
             Ok(_) => return Ok(()),
             Err(error) => {
-                print_stderr(&format!(
-                    "postrider: lost the relay on http://{}: {error}; trying again",
-                    relay.address
-                ));
+                notice(&format!("lost the relay on http://{}: {error}; trying again", relay.address));
                 client = relay.reconnect().await;
-                print_stderr(
-                    "postrider: the relay answers again; events published in the meantime are not shown",
-                );
+                notice("the relay answers again; events published in the meantime are not shown");
                 relay.warn_if_not_ready().await;
             }
         }
@@ -85,7 +81,7 @@ impl Relay<'_> {
                 Ok(client) => return client,
                 Err(error) if error == last_error => {}
                 Err(error) => {
-                    print_stderr(&format!("postrider: {error}"));
+                    notice(&error);
                     last_error = error;
                 }
             }
@@ -98,10 +94,7 @@ impl Relay<'_> {
             && let Some(reason) = relay.reason
         {
             let address = &self.address;
-            print_stderr(&format!(
-                "postrider: the relay on http://{address} is not ready: {reason}: {}",
-                relay.detail
-            ));
+            notice(&format!("the relay on http://{address} is not ready: {reason}: {}", relay.detail));
         }
     }
 }
@@ -129,7 +122,7 @@ struct EventJson<'a> {
 impl Printer {
     async fn new(config: &Config, args: &Tail) -> anyhow::Result<Self> {
         let payloads = if args.payload {
-            let admin = Admin::connect(&build::server(config)?).await?;
+            let admin = connect(config).await?;
             let payloads = admin.payloads(&build::target(config)?, &config.outbox.columns()).await?;
             Some((admin, payloads))
         } else {
@@ -156,9 +149,7 @@ impl Printer {
                     if !print_while_open(&std::mem::take(&mut text))? {
                         return Ok(false);
                     }
-                    print_stderr(&format!(
-                        "postrider: skipped {lost} events that arrived too fast to be shown"
-                    ));
+                    notice(&format!("skipped {lost} events that arrived too fast to be shown"));
                 }
             }
         }
@@ -197,8 +188,8 @@ fn cells(event: &Entry<'_>) -> Vec<String> {
     vec![
         escape(time),
         escape(&event.position),
-        table::or_dash(aggregate.map(|(kind, id)| escape(&format!("{kind}/{id}")))),
-        table::or_dash(event.event_type.as_deref().map(escape)),
+        or_dash(aggregate.map(|(kind, id)| escape(&format!("{kind}/{id}")))),
+        escape_or_dash(event.event_type.as_deref()),
         escape(&verdict),
         delay,
     ]

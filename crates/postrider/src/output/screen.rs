@@ -9,7 +9,7 @@ use console::{Term, truncate_str};
 use nix::sys::signal::{Signal as Number, raise};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::table::print_while_open;
+use super::print_while_open;
 use crate::signals::Signals;
 
 /// ANSI sequences that enter and leave the alternate screen, with the cursor hidden.
@@ -19,15 +19,6 @@ const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 const HOME: &str = "\x1b[H";
 const WIPE_LINE: &str = "\x1b[K";
 const WIPE_REST: &str = "\x1b[J";
-
-/// An event that the caller must handle between refreshes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ScreenEvent {
-    /// SIGINT or SIGTERM arrived.
-    End,
-    /// The terminal was resized, or the process resumed.
-    Redraw,
-}
 
 /// Displays pages on stdout and restores the terminal when dropped.
 pub(crate) struct Screen {
@@ -70,7 +61,7 @@ impl Screen {
     }
 
     /// Redraws the current page to fit the terminal.
-    pub(crate) fn draw(&mut self) -> anyhow::Result<()> {
+    fn draw(&mut self) -> anyhow::Result<()> {
         let Some(terminal) = &self.terminal else { return Ok(()) };
         let (height, width) = terminal.size();
         let mut text = if self.active { String::new() } else { ENTER.to_owned() };
@@ -86,26 +77,19 @@ impl Screen {
         write(&text)
     }
 
-    /// Waits for SIGINT or SIGTERM, redrawing when necessary.
-    pub(crate) async fn ended(&mut self) {
-        while self.next().await != ScreenEvent::End {
-            if self.draw().is_err() {
-                return;
+    /// Waits for SIGINT or SIGTERM, redrawing when the terminal is resized or the process resumes. Cancel safe.
+    pub(crate) async fn ended(&mut self) -> anyhow::Result<()> {
+        loop {
+            tokio::select! {
+                _ = self.signals.next() => return Ok(()),
+                _ = self.resize.recv() => {}
+                _ = self.stop.recv() => {
+                    self.leave();
+                    // `raise` returns when the process is resumed.
+                    let _ = raise(Number::SIGSTOP);
+                }
             }
-        }
-    }
-
-    /// Waits for the next signal. Cancel safe.
-    pub(crate) async fn next(&mut self) -> ScreenEvent {
-        tokio::select! {
-            _ = self.signals.next() => ScreenEvent::End,
-            _ = self.resize.recv() => ScreenEvent::Redraw,
-            _ = self.stop.recv() => {
-                self.leave();
-                // `raise` returns when the process is resumed.
-                let _ = raise(Number::SIGSTOP);
-                ScreenEvent::Redraw
-            }
+            self.draw()?;
         }
     }
 

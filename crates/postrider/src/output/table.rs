@@ -1,38 +1,16 @@
-//! Prints text, tables and JSON. Tables are aligned on a terminal and tab-separated otherwise.
+//! Formats tables and the values in them. Tables are aligned on a terminal and tab-separated otherwise.
 
-use std::io::{ErrorKind, IsTerminal, Write};
-use std::process::ExitCode;
+use std::io::IsTerminal;
 
-use anyhow::Context;
-use serde::Serialize;
+use super::color::{state, title};
+use super::print;
 
-use crate::output::color::{state, title};
-use crate::output::progress::suspend_bar;
-
-/// Writes to stdout. A closed pipe, as with `| head`, is not an error.
-pub(crate) fn print(text: &str) -> anyhow::Result<()> {
-    print_while_open(text).map(drop)
-}
-
-/// Writes to stdout and returns false if the pipe is closed, so that a streaming command can stop.
-pub(crate) fn print_while_open(text: &str) -> anyhow::Result<bool> {
-    match suspend_bar(|| std::io::stdout().write_all(text.as_bytes())) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(error).context("write to stdout"),
-    }
-}
-
-/// Writes a message and a newline to stderr, ignoring write errors.
-///
-/// Control characters are escaped, because server errors can quote untrusted text.
-pub(crate) fn print_stderr(text: &str) {
-    let _ = suspend_bar(|| std::io::stderr().write_all(escape_lines(text).as_bytes()));
-}
+/// The column titles.
+type Header = &'static [&'static str];
 
 /// Prints a header and its rows to stdout.
-pub(crate) fn print_table(header: &'static [&'static str], rows: &[Vec<String>]) -> anyhow::Result<()> {
-    Table::new(header).print(rows)
+pub(crate) fn print_table(header: Header, rows: impl Iterator<Item = Vec<String>>) -> anyhow::Result<()> {
+    print(&Table::new(header).render(&rows.collect::<Vec<_>>()))
 }
 
 /// The columns whose values are coloured by state.
@@ -44,68 +22,53 @@ const CELL_MAX: usize = 60;
 /// A table that is printed in batches of rows. Columns can grow between batches but never shrink.
 pub(crate) struct Table {
     terminal: bool,
-    /// `None` once the header has been printed.
-    header: Option<&'static [&'static str]>,
+    header: Header,
+    header_printed: bool,
     widths: Vec<usize>,
-    /// For each column, whether it is in [`STATES`].
-    states: Vec<bool>,
 }
 
 impl Table {
     /// Creates a table in the format that suits stdout.
-    pub(crate) fn new(header: &'static [&'static str]) -> Self {
+    pub(crate) fn new(header: Header) -> Self {
         Self::with_format(std::io::stdout().is_terminal(), header)
     }
 
-    fn with_format(terminal: bool, header: &'static [&'static str]) -> Self {
-        let states = header.iter().map(|title| STATES.contains(title)).collect();
-        Self { terminal, header: Some(header), widths: Vec::new(), states }
+    fn with_format(terminal: bool, header: Header) -> Self {
+        let widths = header.iter().map(|title| title.len()).collect();
+        Self { terminal, header, header_printed: false, widths }
     }
 
-    /// Prints a batch of rows, preceded by the header on the first call.
-    pub(crate) fn print(&mut self, rows: &[Vec<String>]) -> anyhow::Result<()> {
-        print(&self.render(rows))
-    }
-
-    /// Like [`Self::print`], but returns the text.
+    /// Formats a batch of rows, preceded by the header on the first call.
     pub(crate) fn render(&mut self, rows: &[Vec<String>]) -> String {
-        let header = self.header.take().unwrap_or_default();
-        let titles: Vec<String> = header.iter().map(|&title| title.to_owned()).collect();
-        let mut text = String::new();
-        if self.terminal {
-            for row in (!titles.is_empty()).then_some(&titles).into_iter().chain(rows) {
-                self.widen(row);
+        for row in rows {
+            for (width, cell) in self.widths.iter_mut().zip(row) {
+                *width = (*width).max(cell.chars().count().min(CELL_MAX));
             }
         }
-        if !titles.is_empty() {
-            text += &self.line(&titles, |_, cell| title(cell));
+        let mut text = String::new();
+        if !self.header_printed {
+            self.header_printed = true;
+            text += &self.line(self.header, |_, cell| title(cell));
+            if self.terminal {
+                let rules: Vec<_> = self.widths.iter().map(|width| "─".repeat(*width)).collect();
+                text += &(rules.join("  ") + "\n");
+            }
         }
-        if self.terminal && !titles.is_empty() {
-            text +=
-                &(self.widths.iter().map(|width| "─".repeat(*width)).collect::<Vec<_>>().join("  ") + "\n");
-        }
-        let painted =
-            |column: usize, cell: &str| if self.states[column] { state(cell) } else { cell.to_owned() };
-        rows.iter().fold(text, |text, row| text + &self.line(row, painted))
+        let is_state = |column: usize| STATES.contains(&self.header[column]);
+        let paint = |column, cell: &str| if is_state(column) { state(cell) } else { cell.to_owned() };
+        rows.iter().fold(text, |text, row| text + &self.line(row, paint))
     }
 
-    fn widen(&mut self, row: &[String]) {
-        self.widths.resize(row.len(), 0);
-        for (width, cell) in self.widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.chars().count().min(CELL_MAX));
-        }
-    }
-
-    fn line(&self, row: &[String], paint: impl Fn(usize, &str) -> String) -> String {
+    fn line(&self, row: &[impl AsRef<str>], paint: impl Fn(usize, &str) -> String) -> String {
         if !self.terminal {
-            let cells = row.iter().enumerate().map(|(column, cell)| paint(column, cell));
+            let cells = row.iter().enumerate().map(|(column, cell)| paint(column, cell.as_ref()));
             return cells.collect::<Vec<_>>().join("\t") + "\n";
         }
         let mut line = String::new();
         // Padding is deferred to avoid trailing spaces.
         let mut padding = 0;
         for (column, (cell, width)) in row.iter().zip(&self.widths).enumerate() {
-            let cell = truncate(cell);
+            let cell = truncate(cell.as_ref());
             if !cell.is_empty() {
                 line += &" ".repeat(std::mem::take(&mut padding));
                 line += &paint(column, &cell);
@@ -168,51 +131,9 @@ pub(crate) fn properties(lines: &[(&str, String)]) -> String {
     lines.iter().map(line).collect()
 }
 
-/// Prints one JSON document.
-pub(crate) fn print_json(document: &impl Serialize) -> anyhow::Result<ExitCode> {
-    print(&(serde_json::to_string_pretty(document)? + "\n"))?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// A JSON array that is printed incrementally, one element per line.
-#[derive(Default)]
-pub(crate) struct JsonArray {
-    /// The opening bracket has been printed.
-    begun: bool,
-}
-
-impl JsonArray {
-    /// Prints the next elements.
-    pub(crate) fn print(&mut self, elements: &[impl Serialize]) -> anyhow::Result<()> {
-        let mut text = String::new();
-        for element in elements {
-            text += if self.begun { ",\n" } else { "[\n" };
-            text += &serde_json::to_string(element)?;
-            self.begun = true;
-        }
-        print(&text)
-    }
-
-    /// Closes the array.
-    pub(crate) fn end(self) -> anyhow::Result<()> {
-        print(if self.begun { "\n]\n" } else { "[]\n" })
-    }
-}
-
-/// Formats sizes with a unit on a terminal and as plain byte counts otherwise.
-#[derive(Clone, Copy)]
-pub(crate) struct Size {
-    terminal: bool,
-}
-
-impl Size {
-    pub(crate) fn for_stdout() -> Self {
-        Self { terminal: std::io::stdout().is_terminal() }
-    }
-
-    pub(crate) fn text(self, count: i64) -> String {
-        if self.terminal { bytes(count) } else { count.to_string() }
-    }
+/// Formats a byte count with a unit on a terminal, and as a plain number otherwise.
+pub(crate) fn size_cell(count: impl Into<i128>) -> String {
+    if std::io::stdout().is_terminal() { bytes(count) } else { count.into().to_string() }
 }
 
 /// Formats a byte count with a unit, in powers of 1024.
@@ -240,6 +161,11 @@ pub(crate) fn count(number: u64, noun: &str) -> String {
 /// Formats `None` as a dash.
 pub(crate) fn or_dash(text: Option<impl ToString>) -> String {
     text.map_or_else(|| "-".to_owned(), |text| text.to_string())
+}
+
+/// Escapes untrusted text, and formats `None` as a dash.
+pub(crate) fn escape_or_dash(text: Option<&str>) -> String {
+    escape(text.unwrap_or("-"))
 }
 
 #[cfg(test)]

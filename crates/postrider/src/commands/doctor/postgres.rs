@@ -5,9 +5,8 @@ use postrider_postgres::{self as postgres, Admin, Error, FatalProblem, FindingCo
 use super::certificates;
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::commands::column_types;
-use crate::config::Config;
-use crate::config::build;
+use crate::commands::{column_types, connect};
+use crate::config::{Config, build};
 use crate::http::metrics::Side;
 
 /// Checks the database. A connection failure is returned as a finding.
@@ -68,7 +67,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
 
 /// Returns the publication that `--fix` may alter. If it cannot be inspected, it is treated as shared.
 pub(super) async fn exclusive_publication(config: &Config) -> Option<String> {
-    let admin = Admin::connect(&build::server(config).ok()?).await.ok()?;
+    let admin = connect(config).await.ok()?;
     admin.exclusive_publication(&build::target(config).ok()?).await.ok()?
 }
 

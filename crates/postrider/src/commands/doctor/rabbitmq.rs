@@ -17,8 +17,7 @@ use super::definitions::{self, quoted};
 use super::finding::{Finding, Level};
 use super::list::Code;
 use super::queues;
-use crate::config::build;
-use crate::config::{Config, RabbitMq};
+use crate::config::{Config, RabbitMq, build};
 use crate::http::metrics::Side;
 use crate::http_client::management::{Management, Unauthorized};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use crate::output::table::print_stderr;
+use crate::output::notice;
 use crate::signals::Signals;
 
 const EXIT_INTERRUPTED: i32 = 130;
@@ -32,9 +32,7 @@ impl InterruptGuard {
             drop(report);
             runtime.block_on(signals.next());
             if !tripped.swap(true, SeqCst) {
-                print_stderr(
-                    "postrider: putting the messages back; a second signal exits at once and costs them a delivery",
-                );
+                notice("putting the messages back; a second signal exits at once and costs them a delivery");
                 runtime.block_on(signals.next());
             }
             std::process::exit(EXIT_INTERRUPTED);

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::output::payload::Payload;
-use crate::output::table::{self, Size, escape, or_dash};
+use crate::output::table::{self, escape, escape_or_dash, or_dash, properties, size_cell};
 
 pub(super) const HEADER: [&str; 9] =
     ["id", "type", "reason", "attempts", "first failure", "queue", "bytes", "deliveries", "error"];
@@ -59,17 +59,16 @@ impl Summary {
     }
 
     pub(super) fn cells(&self) -> Vec<String> {
-        let text = |text: &Option<String>| or_dash(text.as_deref().map(escape));
         vec![
-            text(&self.message_id),
-            text(&self.event_type),
-            text(&self.reason),
+            escape_or_dash(self.message_id.as_deref()),
+            escape_or_dash(self.event_type.as_deref()),
+            escape_or_dash(self.reason.as_deref()),
             or_dash(self.attempts),
-            text(&self.first_failure_at),
-            text(&self.queue),
-            Size::for_stdout().text(i64::try_from(self.bytes).unwrap_or(i64::MAX)),
+            escape_or_dash(self.first_failure_at.as_deref()),
+            escape_or_dash(self.queue.as_deref()),
+            size_cell(self.bytes as u64),
             or_dash(self.deliveries),
-            text(&self.error),
+            escape_or_dash(self.error.as_deref()),
         ]
     }
 }
@@ -110,25 +109,24 @@ impl Details {
 /// Formats one property per line, followed by the payload. Messages after the first start with a blank line.
 pub(super) fn page(message: &ParkedMessage, payload: bool, first: bool) -> String {
     let Details { summary, correlation_id, content_type, headers, payload } = Details::of(message, payload);
-    let text = |text: &Option<String>| or_dash(text.as_deref().map(escape));
     let exchange = or_dash(summary.exchange.as_ref().map(|name| format!("{name:?}")));
     let lines = [
-        ("id", text(&summary.message_id)),
-        ("type", text(&summary.event_type)),
-        ("reason", text(&summary.reason)),
-        ("error", text(&summary.error)),
+        ("id", escape_or_dash(summary.message_id.as_deref())),
+        ("type", escape_or_dash(summary.event_type.as_deref())),
+        ("reason", escape_or_dash(summary.reason.as_deref())),
+        ("error", escape_or_dash(summary.error.as_deref())),
         ("attempts", or_dash(summary.attempts)),
-        ("first failure", text(&summary.first_failure_at)),
-        ("consumer", text(&summary.consumer)),
-        ("queue", text(&summary.queue)),
+        ("first failure", escape_or_dash(summary.first_failure_at.as_deref())),
+        ("consumer", escape_or_dash(summary.consumer.as_deref())),
+        ("queue", escape_or_dash(summary.queue.as_deref())),
         ("exchange", exchange),
-        ("routing key", text(&summary.routing_key)),
+        ("routing key", escape_or_dash(summary.routing_key.as_deref())),
         ("deliveries", or_dash(summary.deliveries)),
-        ("correlation", text(&correlation_id)),
-        ("content type", text(&content_type)),
+        ("correlation", escape_or_dash(correlation_id.as_deref())),
+        ("content type", escape_or_dash(content_type.as_deref())),
         ("headers", escape(&Value::from(headers).to_string())),
-        ("payload", table::bytes(i64::try_from(summary.bytes).unwrap_or(i64::MAX))),
+        ("payload", table::bytes(summary.bytes as u64)),
     ];
     let gap = if first { "" } else { "\n" };
-    gap.to_owned() + &table::properties(&lines) + &payload.map_or_else(String::new, |payload| payload.lines())
+    gap.to_owned() + &properties(&lines) + &payload.map_or_else(String::new, |payload| payload.lines())
 }

@@ -8,10 +8,10 @@ use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 use serde::Serialize;
 
 use crate::commands::inbox::NO_INBOX;
-use crate::config::Config;
-use crate::config::build;
+use crate::config::{Config, build};
 use crate::output::shell::quoted;
-use crate::output::table::{JsonArray, escape, or_dash, print, print_stderr};
+use crate::output::table::{escape, escape_or_dash};
+use crate::output::{JsonArray, notice, print};
 
 /// Sends one message back, or returns the reason why it stays parked.
 ///
@@ -74,9 +74,7 @@ impl InboxCheck {
     pub(super) async fn open(config: &Config, consumer: Option<&str>) -> anyhow::Result<Self> {
         let consumer = consumer.map(str::to_owned);
         if config.postgres.url.is_none() && consumer.is_none() {
-            print_stderr(
-                "postrider: postgres.url is not set, so the messages are not checked against an inbox",
-            );
+            notice("postgres.url is not set, so the messages are not checked against an inbox");
             return Ok(Self { admin: None, consumer, unknown_consumer: false });
         }
         let admin = Admin::connect(&build::server(config)?.allow_pooler()).await?;
@@ -90,7 +88,7 @@ impl InboxCheck {
         if consumer.is_some() {
             bail!(NO_INBOX);
         }
-        print_stderr("postrider: the database has no inbox, so the messages are sent without checking it");
+        notice("the database has no inbox, so the messages are sent without checking it");
         Ok(Self { admin: None, consumer, unknown_consumer: false })
     }
 
@@ -225,11 +223,11 @@ impl Report {
     }
 
     pub(super) fn record(&mut self, message: &ParkedMessage, outcome: Outcome) -> anyhow::Result<()> {
-        let id = or_dash(message.message_id().map(escape));
+        let id = escape_or_dash(message.message_id());
         if let Outcome::Parked { why } | Outcome::Left { why } = &outcome {
             self.left += 1;
             let place = if matches!(outcome, Outcome::Parked { .. }) { "parked" } else { "in the queue" };
-            print_stderr(&format!("postrider: {id} stays {place}: {why}"));
+            notice(&format!("{id} stays {place}: {why}"));
         }
         match (&mut self.array, &outcome) {
             (Some(array), _) => array.print(&[OutcomeJson { message_id: message.message_id(), outcome }]),

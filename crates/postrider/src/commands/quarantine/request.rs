@@ -14,8 +14,9 @@ use serde::Serialize;
 
 use super::aggregate;
 use crate::cli::RequestArgs;
-use crate::commands::EXIT_USAGE;
-use crate::output::table::{self, count};
+use crate::commands::{EXIT_USAGE, exit_code};
+use crate::output::table::{self, count, escape, escape_or_dash, print_table};
+use crate::output::{notice, print, print_json};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -138,14 +139,14 @@ pub(super) async fn preview_discard(
         return report_no_match(OperatorAction::Discard, &output, json);
     }
     let bytes = table::bytes(totals.bytes);
-    table::print_stderr(&format!(
-        "postrider: discarding loses {} of {} ({bytes}) permanently: no consumer will receive them; add \
+    notice(&format!(
+        "discarding loses {} of {} ({bytes}) permanently: no consumer will receive them; add \
          --yes to confirm",
         count(totals.events, "event"),
         count(totals.aggregates, "aggregate"),
     ));
     if json {
-        table::print_json(&output)?;
+        print_json(&output)?;
     }
     Ok(ExitCode::from(EXIT_USAGE))
 }
@@ -173,11 +174,11 @@ pub(super) async fn submit(
         return report_no_match(verb, &output, json);
     }
     if !json {
-        table::print(&format!("{}\n", describe_request(verb, &asked)))?;
+        print(&format!("{}\n", describe_request(verb, &asked)))?;
     }
     let Some(wait) = args.waiting.limit() else {
         if json {
-            table::print_json(&output)?;
+            print_json(&output)?;
         }
         return Ok(ExitCode::SUCCESS);
     };
@@ -195,19 +196,19 @@ pub(super) async fn submit(
     if json {
         output.outcomes = outcomes.into_iter().map(|outcome| EventJson::of(verb, outcome, passed)).collect();
         output.became = Some(counts.clone());
-        table::print_json(&output)?;
+        print_json(&output)?;
     } else {
         let row = |outcome: &EventResult| {
             cells(outcome, EventStatus::of(verb, &outcome.event.state, outcome.ours, passed))
         };
-        table::print_table(&HEADER, &outcomes.iter().map(row).collect::<Vec<_>>())?;
-        table::print(&format!("{}\n", describe_counts(&counts)))?;
+        print_table(&HEADER, outcomes.iter().map(row))?;
+        print(&format!("{}\n", describe_counts(&counts)))?;
     }
     let failures = failures(verb, &counts, wait);
     for failure in &failures {
-        table::print_stderr(&format!("postrider: {failure}"));
+        notice(failure);
     }
-    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(failures.is_empty()))
 }
 
 /// Polls until the request is complete or `wait` expires. Returns whether the slot has passed the request.
@@ -233,14 +234,14 @@ async fn wait_for_result(admin: &Admin, asked: &SubmittedRequest, wait: Duration
 
 fn report_no_match(verb: OperatorAction, output: &ResultJson, json: bool) -> anyhow::Result<ExitCode> {
     if json {
-        return table::print_json(output);
+        return print_json(output);
     }
     let states = match verb {
         OperatorAction::Retry => "parked",
         OperatorAction::Park => "released",
         OperatorAction::Discard => "parked or released",
     };
-    table::print(&format!("nothing to {}: no such event is {states}\n", output.verb))?;
+    print(&format!("nothing to {}: no such event is {states}\n", output.verb))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -275,13 +276,13 @@ const HEADER: [&str; 5] = ["position", "aggregate", "id", "became", "detail"];
 fn cells(outcome: &EventResult, became: EventStatus) -> Vec<String> {
     let event = &outcome.event;
     let detail = match became {
-        EventStatus::ParkedAgain => format!("{}: {}", event.reason, table::escape(&event.detail)),
-        _ => table::or_dash(None::<String>),
+        EventStatus::ParkedAgain => format!("{}: {}", event.reason, escape(&event.detail)),
+        _ => "-".to_owned(),
     };
     vec![
         event.position.to_string(),
         aggregate(event),
-        table::or_dash(event.message_id.as_deref().map(table::escape)),
+        escape_or_dash(event.message_id.as_deref()),
         became.describe().to_owned(),
         detail,
     ]

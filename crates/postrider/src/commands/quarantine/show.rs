@@ -8,7 +8,8 @@ use serde::Serialize;
 use super::{Pages, aggregate};
 use crate::cli::ListArgs;
 use crate::output::payload::Payload;
-use crate::output::table::{self, JsonArray};
+use crate::output::table::{self, escape, escape_or_dash, or_dash};
+use crate::output::{JsonArray, print};
 
 /// One element of the `--json` output, which extends that of `quarantine list`.
 #[derive(Serialize)]
@@ -42,7 +43,7 @@ pub(super) async fn show(
                 array.print(&[EventJson { event: &event, rest: &rest, payload }])?;
             } else {
                 let gap = if found == 0 { "" } else { "\n" };
-                table::print(&(gap.to_owned() + &format_event(&event, &rest, payload.as_ref())))?;
+                print(&(gap.to_owned() + &format_event(&event, &rest, payload.as_ref())))?;
             }
             found += 1;
         }
@@ -52,30 +53,28 @@ pub(super) async fn show(
 
 /// Formats one property per line, followed by the payload.
 fn format_event(event: &ParkedEvent, rest: &MessageRest, payload: Option<&Payload>) -> String {
-    let text = |text: &Option<String>| table::or_dash(text.as_deref().map(table::escape));
-    let by =
-        event.changed_by.as_deref().map_or_else(String::new, |who| format!(" by {}", table::escape(who)));
+    let by = event.changed_by.as_deref().map_or_else(String::new, |who| format!(" by {}", escape(who)));
     let request = rest.command_id.map_or_else(String::new, |id| format!(" (request {id})"));
     let bytes = event.bytes.map_or_else(|| "none".to_owned(), table::bytes);
     let lines = [
         ("position", event.position.to_string()),
         ("state", format!("{} since {}{by}{request}", event.state, event.changed_at)),
-        ("reason", format!("{}: {}", event.reason, table::escape(&event.detail))),
+        ("reason", format!("{}: {}", event.reason, escape(&event.detail))),
         ("attempts", event.attempts.to_string()),
         ("scope", event.scope.clone()),
         ("aggregate", aggregate(event)),
         ("committed", event.committed_at.clone()),
         ("parked", event.parked_at.clone()),
-        ("exchange", event.exchange.as_deref().map_or_else(|| text(&None), |name| format!("{name:?}"))),
-        ("routing key", text(&event.routing_key)),
-        ("id", text(&event.message_id)),
-        ("type", text(&event.event_type)),
-        ("correlation", text(&rest.correlation_id)),
-        ("content type", text(&rest.content_type)),
-        ("timestamp", table::or_dash(rest.timestamp_s)),
-        ("headers", table::escape(rest.headers.get())),
-        ("outbox row", table::or_dash(rest.outbox_row.as_ref().map(|row| table::escape(row.get())))),
-        ("more messages", table::or_dash(rest.further.as_ref().map(|further| table::escape(further.get())))),
+        ("exchange", or_dash(event.exchange.as_ref().map(|name| format!("{name:?}")))),
+        ("routing key", escape_or_dash(event.routing_key.as_deref())),
+        ("id", escape_or_dash(event.message_id.as_deref())),
+        ("type", escape_or_dash(event.event_type.as_deref())),
+        ("correlation", escape_or_dash(rest.correlation_id.as_deref())),
+        ("content type", escape_or_dash(rest.content_type.as_deref())),
+        ("timestamp", or_dash(rest.timestamp_s)),
+        ("headers", escape(rest.headers.get())),
+        ("outbox row", or_dash(rest.outbox_row.as_ref().map(|row| escape(row.get())))),
+        ("more messages", or_dash(rest.further.as_ref().map(|further| escape(further.get())))),
         ("payload", bytes),
     ];
     let page =

@@ -7,7 +7,7 @@ use postrider_postgres::{Admin, Continuity, Error, Reason, RelayTarget};
 use serde::Serialize;
 
 use crate::commands::EXIT_USAGE;
-use crate::output::table;
+use crate::output::{notice, print, print_json};
 
 /// The output of `slot adopt --json`.
 #[derive(Serialize)]
@@ -28,9 +28,9 @@ pub(super) async fn adopt(
     let slot = target.slot();
     let inspection = admin.inspect(target).await?;
     let problem = match inspection.check(target) {
-        Ok(()) if json => return table::print_json(&AdoptJson { slot, adopted: false, gap: false }),
+        Ok(()) if json => return print_json(&AdoptJson { slot, adopted: false, gap: false }),
         Ok(()) => {
-            table::print(&format!("slot {slot}: already recorded, nothing to adopt\n"))?;
+            print(&format!("slot {slot}: already recorded, nothing to adopt\n"))?;
             return Ok(ExitCode::SUCCESS);
         }
         Err(problem) if matches!(problem.reason, Reason::SlotElsewhere | Reason::SlotReplaced) => problem,
@@ -47,13 +47,13 @@ pub(super) async fn adopt(
         let adopted = admin.adopt_slot(target, &inspection, continuity).await?;
         ensure!(adopted, "adopt the slot {slot}: it changed meanwhile; stop whatever reads it and try again");
         if !json {
-            table::print(&format!("found: {}\nslot {slot}: adopted; {effect}\n", problem.what))?;
+            print(&format!("found: {}\nslot {slot}: adopted; {effect}\n", problem.what))?;
         }
     } else {
-        table::print_stderr(&format!("postrider: {}; {effect}; add --yes to confirm", problem.what));
+        notice(&format!("{}; {effect}; add --yes to confirm", problem.what));
     }
     if json {
-        table::print_json(&AdoptJson { slot, adopted: yes, gap })?;
+        print_json(&AdoptJson { slot, adopted: yes, gap })?;
     }
     Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
 }

@@ -9,7 +9,7 @@ use super::Report;
 use crate::http::health::LimitingAggregate;
 use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
-use crate::output::table;
+use crate::output::table::{self, escape, escape_lines, or_dash};
 
 /// Formats one property per line. `name` is the configured slot.
 pub(super) fn page(report: &Report, name: &str) -> String {
@@ -21,7 +21,7 @@ pub(super) fn page(report: &Report, name: &str) -> String {
                 slot.active_pid.map_or_else(|| "inactive".to_owned(), |pid| format!("read by pid {pid}"));
             let status = slot.wal_status.as_deref().unwrap_or("unknown");
             lines.push(("slot", format!("{} ({user}; WAL {status})", slot.name)));
-            let confirmed = table::or_dash(slot.confirmed_flush_lsn.as_ref());
+            let confirmed = or_dash(slot.confirmed_flush_lsn.as_ref());
             lines.push(("position", format!("{confirmed}, the server is at {}", slot.server_lsn)));
             lines.push(("lag", bytes(slot.lag_bytes)));
             let safe = slot.safe_bytes.map_or_else(
@@ -50,7 +50,7 @@ pub(super) fn page(report: &Report, name: &str) -> String {
     }
     match (&report.relay, &report.relay_error) {
         (Some(relay), _) => lines.extend(relay_lines(relay)),
-        (None, error) => lines.push(("relay", table::or_dash(error.as_ref()))),
+        (None, error) => lines.push(("relay", or_dash(error.as_ref()))),
     }
     lines.iter().map(|(name, value)| title(&format!("{name:<10}")) + " " + &colorize(name, value)).collect()
 }
@@ -70,7 +70,7 @@ fn polling_lines(polling: &super::PollingStatus, name: &str) -> [(&'static str, 
 
 fn colorize(name: &str, value: &str) -> String {
     // The value may contain text from a server.
-    let value = table::escape_lines(value);
+    let value = escape_lines(value);
     match name {
         "trouble" => color::error(&value),
         "slot" if value.starts_with("unknown: ") => color::error(&value),
@@ -116,7 +116,7 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
     let rate = format!("{published} events in {} s, now {published_per_s} per second", relay.uptime_s);
     lines.push(("published", rate));
     if let Some(aggregate) = &relay.limiting_aggregate {
-        let (name, queued) = (table::escape(&aggregate.name()), aggregate.queued_events);
+        let (name, queued) = (escape(&aggregate.name()), aggregate.queued_events);
         lines.push(("limited by", format!("aggregate {name}, with {queued} events queued")));
         lines.push(("cause", LimitingAggregate::CAUSE.to_owned()));
         lines.extend(LimitingAggregate::OPTIONS.map(|option| ("option", option.to_owned())));

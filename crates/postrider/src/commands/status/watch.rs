@@ -1,25 +1,20 @@
 //! `postrider status --watch`: refreshes the status at a fixed interval.
 
-use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use postrider_relay::rfc3339;
 
 use super::{Collector, page};
 use crate::output::color::title;
-use crate::output::screen::{Screen, ScreenEvent};
+use crate::output::screen::Screen;
 
 /// Runs until SIGINT or SIGTERM, or until stdout is closed.
-pub(super) async fn watch(
-    collector: &mut Collector<'_>,
-    every: Duration,
-    json: bool,
-) -> anyhow::Result<ExitCode> {
+pub(super) async fn watch(collector: &mut Collector<'_>, every: Duration, json: bool) -> anyhow::Result<()> {
     let mut screen = Screen::open(json)?;
     loop {
         let report = tokio::select! {
             report = collector.collect() => report,
-            () = screen.ended() => return Ok(ExitCode::SUCCESS),
+            result = screen.ended() => return result,
         };
         let text = if json {
             // One object per line, so that the output can be processed as a stream.
@@ -30,18 +25,11 @@ pub(super) async fn watch(
             title(&head) + "\n\n" + &page::page(&report, collector.target.slot())
         };
         if !screen.show(text)? {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
-        let due = tokio::time::sleep(every);
-        tokio::pin!(due);
-        loop {
-            tokio::select! {
-                () = &mut due => break,
-                event = screen.next() => match event {
-                    ScreenEvent::End => return Ok(ExitCode::SUCCESS),
-                    ScreenEvent::Redraw => screen.draw()?,
-                },
-            }
+        tokio::select! {
+            () = tokio::time::sleep(every) => {}
+            result = screen.ended() => return result,
         }
     }
 }
