@@ -14,10 +14,10 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
-use postrider_relay::Lsn;
+use postrider_postgres::{AdvanceTo, SlotOptions};
 
-pub(crate) use inbox::Inbox;
-pub(crate) use parked::{ActionArgs, Parked, Selection};
+pub(crate) use inbox::{Inbox, MessageKey};
+pub(crate) use parked::{Parked, Selection};
 pub(crate) use prune::Prune;
 pub(crate) use quarantine::{ListArgs, Quarantine, RequestArgs};
 pub(crate) use queue::{DeclareArgs, Queue};
@@ -175,10 +175,16 @@ impl WaitArgs {
 pub(crate) struct SlotCreation {
     /// How long to wait for open transactions that block the creation of the slot
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86400))]
-    pub(crate) wait: u64,
+    wait: u64,
     /// Create the slot without the `failover` option of PostgreSQL 17 and later
     #[arg(long)]
-    pub(crate) no_failover: bool,
+    no_failover: bool,
+}
+
+impl SlotCreation {
+    pub(crate) fn options(self) -> SlotOptions {
+        SlotOptions { wait: Duration::from_secs(self.wait), failover: !self.no_failover }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -247,8 +253,8 @@ pub(crate) enum Slot {
         /// The slot name (default: `postgres.slot`)
         name: Option<String>,
         /// An LSN such as 0/16B3748, or `end` for the current end of the WAL
-        #[arg(long, value_name = "LSN|end")]
-        to: Target,
+        #[arg(long, value_name = "LSN|end", value_parser = advance_to)]
+        to: AdvanceTo,
         /// Confirm that the skipped events will not be delivered
         #[arg(long)]
         yes: bool,
@@ -265,20 +271,9 @@ pub(crate) enum Slot {
     },
 }
 
-/// The argument of `slot advance --to`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
-    Lsn(Lsn),
-    /// The current end of the WAL.
-    End,
-}
-
-impl std::str::FromStr for Target {
-    type Err = postrider_relay::LsnError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "end" { Ok(Target::End) } else { text.parse().map(Target::Lsn) }
-    }
+/// Parses the argument of `slot advance --to`.
+fn advance_to(text: &str) -> Result<AdvanceTo, postrider_relay::LsnError> {
+    if text == "end" { Ok(AdvanceTo::End) } else { text.parse().map(AdvanceTo::Lsn) }
 }
 
 /// Rejects an empty name or id, which usually comes from an unset shell variable.

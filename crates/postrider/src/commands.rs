@@ -1,9 +1,8 @@
-//! Implementations of all subcommands except `run`.
+//! Implementations of all subcommands except `run` and plain `config`.
 
 mod backfill;
 mod column_types;
 mod completions;
-mod config;
 mod doctor;
 mod from_table;
 mod inbox;
@@ -29,7 +28,6 @@ use crate::config::{Config, build};
 use crate::output::notice;
 
 pub(crate) use completions::{completions, man};
-pub(crate) use config::{config, example, preset};
 pub(crate) use doctor::doctor;
 #[cfg(test)]
 pub(crate) use doctor::findings_reference;

@@ -36,32 +36,32 @@ fn main() -> ExitCode {
     let ring = rustls::crypto::ring::default_provider().install_default();
     assert!(ring.is_ok(), "the provider is installed once");
 
-    match start(Cli::parse()) {
-        Ok(code) => code,
-        Err(error) => {
-            match error.downcast_ref() {
-                // A fatal problem already includes its cause and its fix.
-                Some(Error::Stop(stop)) => output::notice(&stop.to_string()),
-                Some(Error::Standby { .. } | Error::Outage(_)) | None => {
-                    output::notice(&format!("failed to {error:#}"));
-                }
-            }
-            // Usage and configuration errors exit with 2, all other failures with 1.
-            ExitCode::from(if error.is::<ConfigError>() { 2 } else { 1 })
-        }
-    }
+    start(Cli::parse()).unwrap_or_else(|error| {
+        output::notice(&match error.downcast_ref() {
+            // A fatal problem already includes its cause and its fix.
+            Some(Error::Stop(problem)) => problem.to_string(),
+            Some(Error::Standby { .. } | Error::Outage(_)) | None => format!("failed to {error:#}"),
+        });
+        // Usage and configuration errors exit with 2, all other failures with 1.
+        ExitCode::from(if error.is::<ConfigError>() { 2 } else { 1 })
+    })
 }
 
 fn start(cli: Cli) -> anyhow::Result<ExitCode> {
     cli.color.choose();
+    // These commands work without a valid configuration.
     match &cli.command {
-        Command::Config { example: true, .. } => return commands::example(),
-        Command::Config { preset: Some(name), .. } => return commands::preset(name),
-        Command::Completions { shell } => return commands::completions(*shell),
-        Command::Sql { name } => return commands::sql(name.as_deref()),
-        Command::Man { folder } => return commands::man(folder),
-        _ => {}
+        Command::Config { example: true, .. } => output::print(&config::example())?,
+        Command::Config { preset: Some(name), .. } => output::print(&config::print_preset(name)?)?,
+        Command::Completions { shell } => commands::completions(*shell)?,
+        Command::Sql { name } => commands::sql(name.as_deref())?,
+        Command::Man { folder } => commands::man(folder)?,
+        _ => return start_configured(cli),
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
     let sources = Sources { file: cli.config, variables: std::env::vars_os().collect(), set: cli.set };
     let loaded = sources.load()?;
     let recent = logs::init(&loaded.config.log);
@@ -78,7 +78,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Run => Box::pin(run::run(loaded, recent)).await,
         Command::Config { from_table: Some(table), .. } => commands::from_table(&loaded.config, &table).await,
         Command::Preview(preview) => commands::preview(&loaded.config, preview).await,
-        Command::Config { .. } => commands::config(&loaded),
+        Command::Config { .. } => output::print(&config::effective(&loaded)).map(|()| ExitCode::SUCCESS),
         Command::Completions { .. } | Command::Man { .. } | Command::Sql { .. } => {
             unreachable!("handled before the configuration is loaded")
         }
@@ -91,7 +91,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Parked(parked) => commands::parked(&loaded.config, &parked).await,
         Command::Queue(queue) => commands::queue(&loaded.config, &queue).await,
         Command::Prune(prune) => commands::prune(&loaded.config, &prune).await,
-        Command::Doctor(how) => Box::pin(commands::doctor(&loaded.config, how)).await,
+        Command::Doctor(doctor) => Box::pin(commands::doctor(&loaded.config, doctor)).await,
         Command::Status(status) if status.live => commands::live(&loaded.config).await,
         Command::Status(status) => commands::status(&loaded.config, status).await,
         Command::Tail(tail) => commands::tail(&loaded.config, &tail).await,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use super::{Output, non_empty};
 use crate::config::age::age;
@@ -28,12 +28,8 @@ pub(crate) enum Inbox {
     },
     /// Show all stored details of one message
     Show {
-        /// The consumer name
-        #[arg(long, value_name = "NAME", value_parser = non_empty())]
-        consumer: String,
-        /// The message id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
-        id: String,
+        #[command(flatten)]
+        key: MessageKey,
         /// The message source, needed if several sources used this id
         #[arg(long, value_name = "SOURCE")]
         source: Option<String>,
@@ -42,24 +38,16 @@ pub(crate) enum Inbox {
     },
     /// Reset a failed or unreconciled message so that its next delivery is processed
     Retry {
-        /// The consumer name
-        #[arg(long, value_name = "NAME", value_parser = non_empty())]
-        consumer: String,
-        /// The message id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
-        id: String,
+        #[command(flatten)]
+        key: MessageKey,
         /// The message source, if the consumer sets one
         #[arg(long, value_name = "SOURCE", default_value = "")]
         source: String,
     },
     /// Delete the row of a failed or unreconciled message that will not be delivered again
     Discard {
-        /// The consumer name
-        #[arg(long, value_name = "NAME", value_parser = non_empty())]
-        consumer: String,
-        /// The message id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
-        id: String,
+        #[command(flatten)]
+        key: MessageKey,
         /// The message source, if the consumer sets one
         #[arg(long, value_name = "SOURCE", default_value = "")]
         source: String,
@@ -85,4 +73,15 @@ pub(crate) enum Inbox {
         #[arg(long)]
         yes: bool,
     },
+}
+
+/// Identifies a message in the inbox, together with its source.
+#[derive(Debug, Args)]
+pub(crate) struct MessageKey {
+    /// The consumer name
+    #[arg(long, value_name = "NAME", value_parser = non_empty())]
+    pub(crate) consumer: String,
+    /// The message id
+    #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
+    pub(crate) id: String,
 }

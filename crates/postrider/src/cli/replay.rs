@@ -62,11 +62,8 @@ impl Replay {
             until: until.clone(),
         };
         if filter == postgres::Replay::default() && !all {
-            return Err(ConfigError(
-                "select events to replay: give one or more of --id, --aggregate, --since and --until, or \
-                 --all"
-                    .to_owned(),
-            ));
+            let options = "one or more of --id, --aggregate, --since and --until, or --all";
+            return Err(ConfigError(format!("select events to replay: give {options}")));
         }
         Ok(filter)
     }

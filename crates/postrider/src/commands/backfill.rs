@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotOptions, SlotRepair};
+use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair};
 
 use super::failure;
+use super::init::print_progress;
+use crate::cli::SlotCreation;
 use crate::config::Config;
 use crate::http::health::HealthState;
 use crate::http::metrics::Metrics;
@@ -45,25 +47,18 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
             never = show_progress(&health_state, rows - sent) => match never {},
         }
     }
-    match admin.inspect(target).await?.backfill() {
-        Some(now) if !now.is_all() => Ok(failure(&format!(
-            "{} of {rows} existing rows are sent; run the same command again to send the rest",
-            now.sent
-        ))),
-        _ => {
-            admin.finish_backfill(target).await?;
-            let quarantined = quarantined(&health_state);
-            if quarantined == 0 {
-                print(&format!("existing rows: {rows} sent\n"))?;
-            } else {
-                let sent = rows.saturating_sub(quarantined);
-                print(&format!(
-                    "existing rows: {sent} sent, {quarantined} in quarantine (postrider quarantine list)\n"
-                ))?;
-            }
-            Ok(ExitCode::SUCCESS)
-        }
+    if let Some(now) = admin.inspect(target).await?.backfill().filter(|now| !now.is_all()) {
+        let advice = "run the same command again to send the rest";
+        return Ok(failure(&format!("{} of {rows} existing rows are sent; {advice}", now.sent)));
     }
+    admin.finish_backfill(target).await?;
+    let quarantined = quarantined(&health_state);
+    let in_quarantine = match quarantined {
+        0 => String::new(),
+        _ => format!(", {quarantined} in quarantine (postrider quarantine list)"),
+    };
+    print(&format!("existing rows: {} sent{in_quarantine}\n", rows.saturating_sub(quarantined)))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Carries out the recovery and sends its rows.
@@ -72,11 +67,10 @@ pub(super) async fn repair(
     admin: &Admin,
     target: &RelayTarget,
     recovery: &Recovery,
-    options: SlotOptions,
-    on_progress: fn(&postrider_postgres::Progress),
+    creation: SlotCreation,
 ) -> anyhow::Result<ExitCode> {
-    let prepared =
-        admin.prepare_recovery(target, recovery, options, &mut |progress| on_progress(&progress)).await;
+    let on_progress = &mut |progress| print_progress(&progress);
+    let prepared = admin.prepare_recovery(target, recovery, creation.options(), on_progress).await;
     if let Err(Error::Standby { pid: Some(pid) }) = prepared {
         bail!("send the rows: server pid {pid} is reading the slot {}; stop that relay first", target.slot());
     }

@@ -1,9 +1,7 @@
 //! `postrider completions` and `postrider man`: generates shell completions and man pages.
 
 use std::fs;
-use std::io::Write as _;
 use std::path::Path;
-use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Command, CommandFactory as _};
@@ -16,20 +14,18 @@ use crate::config;
 use crate::output::print;
 
 /// Prints the completion script for `shell`.
-pub(crate) fn completions(shell: Shell) -> anyhow::Result<ExitCode> {
+pub(crate) fn completions(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "postrider", &mut script);
-    print(&String::from_utf8(script).context("generate the completion script")?)?;
-    Ok(ExitCode::SUCCESS)
+    print(&String::from_utf8(script).context("generate the completion script")?)
 }
 
 /// Writes `postrider.1`, and a page for each command, into a folder.
-pub(crate) fn man(folder: &Path) -> anyhow::Result<ExitCode> {
+pub(crate) fn man(folder: &Path) -> anyhow::Result<()> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
-    write_pages(&command, folder)?;
-    Ok(ExitCode::SUCCESS)
+    write_pages(&command, folder)
 }
 
 fn write_pages(command: &Command, folder: &Path) -> anyhow::Result<()> {
@@ -41,8 +37,7 @@ fn write_pages(command: &Command, folder: &Path) -> anyhow::Result<()> {
         extra_sections().to_writer(&mut page).context("write a page")?;
     }
     let path = folder.join(format!("{name}.1"));
-    let write = || fs::File::create(&path)?.write_all(&page);
-    write().with_context(|| format!("write {}", path.display()))?;
+    fs::write(&path, page).with_context(|| format!("write {}", path.display()))?;
     command
         .get_subcommands()
         .filter(|command| !command.is_hide_set())

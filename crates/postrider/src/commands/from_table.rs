@@ -26,11 +26,8 @@ pub(crate) async fn from_table(config: &Config, name: &TableName) -> anyhow::Res
     let mut proposal = Proposal::default();
     proposal.set("table", name.to_string(), "");
     if let Some(preset) = matching_preset(&table) {
-        proposal.set(
-            "preset",
-            preset,
-            &format!("guess: the columns match; see `postrider config --preset {preset}`"),
-        );
+        let comment = format!("guess: the columns match; see `postrider config --preset {preset}`");
+        proposal.set("preset", preset, &comment);
     } else {
         if let Err(error) = admin.read_recent_rows(&mut table, SAMPLE_ROWS).await {
             notice(&format!("using only column names and types: {error}"));

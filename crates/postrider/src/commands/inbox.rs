@@ -6,7 +6,7 @@ use anyhow::bail;
 use postrider_postgres::{Admin, InboxFilter, InboxRecord, InboxRow, Prunable};
 
 use super::unconfirmed;
-use crate::cli::Inbox;
+use crate::cli::{Inbox, MessageKey};
 use crate::config::{Config, build};
 use crate::output::table::{escape, escape_or_dash, or_dash, print_table, properties};
 use crate::output::{print, print_json};
@@ -32,21 +32,21 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
             }
             print_table(&HEADER, rows.iter().map(cells))?;
         }
-        Inbox::Show { consumer, id, source, output } => {
+        Inbox::Show { key: MessageKey { consumer, id }, source, output } => {
             let records = admin.inbox_records(consumer, id, source.as_deref()).await?;
             let record = single(&records)?;
             if output.json {
                 return print_json(record);
             }
-            print(&page(record))?;
+            print(&format_record(record))?;
         }
-        Inbox::Retry { consumer, id, source } => {
+        Inbox::Retry { key: MessageKey { consumer, id }, source } => {
             if !admin.inbox_retry(consumer, source, id).await? {
                 bail!("find a failed or unreconciled message with this id: see `postrider inbox list`");
             }
             print("the message will be processed on its next delivery\n")?;
         }
-        Inbox::Discard { consumer, id, source, yes } => {
+        Inbox::Discard { key: MessageKey { consumer, id }, source, yes } => {
             let records = admin.inbox_records(consumer, id, Some(source)).await?;
             return discard(&admin, single(&records)?, *yes).await;
         }
@@ -114,11 +114,8 @@ async fn prune(admin: &Admin, rows: &Prunable, dry_run: bool, yes: bool) -> anyh
         )));
     }
     let mut total = 0;
-    loop {
-        match admin.inbox_prune(rows).await? {
-            0 => break,
-            pruned => total += pruned,
-        }
+    while let pruned @ 1.. = admin.inbox_prune(rows).await? {
+        total += pruned;
     }
     print(&format!("deleted {total} {kind} rows\n"))?;
     Ok(ExitCode::SUCCESS)
@@ -140,7 +137,7 @@ fn single(records: &[InboxRecord]) -> anyhow::Result<&InboxRecord> {
 }
 
 /// Formats a record with one field per line.
-fn page(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -> String {
+fn format_record(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -> String {
     let lines = [
         ("consumer", escape(&row.consumer)),
         ("source", escape(&row.source)),

@@ -9,7 +9,7 @@ use postrider_postgres::{
 };
 
 use super::backfill;
-use crate::cli::{self, Init, SlotCreation};
+use crate::cli::{self, Init};
 use crate::config::{Config, build};
 use crate::output::{notice, print, print_stderr};
 
@@ -28,7 +28,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     }
     let target = build::target(config)?;
     let admin = Admin::connect(&server).await?;
-    let options = options(init.creation);
+    let options = init.creation.options();
     let publishes = init.existing == Some(cli::Existing::Publish);
     let rows = Backfill { columns: config.outbox.columns(), delivered: None };
     let recorded = admin.source(target.slot()).await?;
@@ -84,11 +84,8 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         Source::Wal => admin.init_with_backfill(&target, options, backfill, on_progress).await?,
     }
     if switches {
-        print(if source == Source::Wal {
-            "source: switched to wal\n"
-        } else {
-            "source: switched to polling\n"
-        })?;
+        let name = if source == Source::Wal { "wal" } else { "polling" };
+        print(&format!("source: switched to {name}\n"))?;
     }
     if init.roles {
         admin.init_roles(&target, on_progress).await?;
@@ -120,9 +117,7 @@ async fn handle_existing_rows(
         && inspection.check_backfill_done(&target).is_ok()
         && let Some(recovery) = inspection.recovery(&target, rows.columns, Duration::ZERO)?
     {
-        if backfill::repair(config, admin, &target, &recovery, options(init.creation), print_progress).await?
-            != ExitCode::SUCCESS
-        {
+        if backfill::repair(config, admin, &target, &recovery, init.creation).await? != ExitCode::SUCCESS {
             return Ok(ExitCode::FAILURE);
         }
     } else if inspection.backfill().is_none() {
@@ -150,7 +145,7 @@ async fn dry_run(
     backfill: Option<&Backfill>,
 ) -> anyhow::Result<()> {
     print_plan(&match source {
-        Source::Wal => admin.init_plan(target, options(init.creation)).await?,
+        Source::Wal => admin.init_plan(target, init.creation.options()).await?,
         Source::Polling => admin.polling_plan(target).await?,
     })?;
     if init.roles {
@@ -191,14 +186,6 @@ fn print_plan(plan: &[Planned]) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Converts the command-line options for slot creation.
-pub(super) fn options(creation: SlotCreation) -> postrider_postgres::SlotOptions {
-    postrider_postgres::SlotOptions {
-        wait: Duration::from_secs(creation.wait),
-        failover: !creation.no_failover,
-    }
 }
 
 /// Prints objects to stdout and waiting notices to stderr.

@@ -3,8 +3,8 @@
 //! A quorum queue counts a delivery against each message that is not put back properly. The queue is therefore
 //! closed after an error or a signal too, and `list` and `show` print only after closing it.
 
+mod format;
 mod interrupt;
-mod page;
 mod send_back;
 
 use std::process::ExitCode;
@@ -13,12 +13,12 @@ use anyhow::{Context, bail};
 use postrider_rabbitmq::{ParkedMessage, ParkingQueue};
 
 use super::EXIT_USAGE;
-use crate::cli::{ActionArgs, Parked, Selection};
+use crate::cli::{Parked, Selection};
 use crate::config::{Config, build};
 use crate::output::table::{self, print_table};
 use crate::output::{JsonArray, notice, print, print_json};
+use format::Summary;
 use interrupt::InterruptGuard;
-use page::Summary;
 use send_back::{Destination, InboxCheck, Outcome, Report};
 
 pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCode> {
@@ -30,21 +30,21 @@ pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<
             counts.require_match(selection, ExitCode::SUCCESS)
         }
         Parked::Retry { consumer, to_queue, by_exchange, args } => {
-            let selection = args.selection("retry")?;
+            let (selection, json) = (args.selection("retry")?, args.output.json);
             let inbox = InboxCheck::open(config, consumer.as_deref()).await?;
             let destination = Destination { to_queue: to_queue.as_deref(), by_exchange: *by_exchange };
             let (code, counts) =
-                with_queue(config, selection, async |reader| retry(reader, &inbox, &destination, args).await)
+                with_queue(config, selection, async |reader| retry(reader, &inbox, &destination, json).await)
                     .await?;
             counts.require_match(selection, code)
         }
         Parked::Discard { yes, unmarked, args } => {
-            let selection = args.selection("discard")?;
+            let (selection, json) = (args.selection("discard")?, args.output.json);
             let (code, counts) = if *yes {
-                with_queue(config, selection, async |reader| discard(reader, *unmarked, args).await).await?
+                with_queue(config, selection, async |reader| discard(reader, *unmarked, json).await).await?
             } else {
                 let (messages, counts) = inspect(config, selection).await?;
-                (preview_discard(&messages, &selection.queue, *unmarked, args)?, counts)
+                (preview_discard(&messages, &selection.queue, *unmarked, json)?, counts)
             };
             counts.require_match(selection, code)
         }
@@ -136,7 +136,7 @@ fn list(messages: &[ParkedMessage], json: bool) -> anyhow::Result<ExitCode> {
     if json {
         return print_json(&messages);
     }
-    print_table(&page::HEADER, messages.iter().map(Summary::cells))?;
+    print_table(&format::HEADER, messages.iter().map(Summary::cells))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -144,8 +144,8 @@ fn show(messages: &[ParkedMessage], payload: bool, json: bool) -> anyhow::Result
     let mut array = json.then(JsonArray::default);
     for (index, message) in messages.iter().enumerate() {
         match &mut array {
-            Some(array) => array.print(&[page::Details::of(message, payload)])?,
-            None => print(&page::page(message, payload, index == 0))?,
+            Some(array) => array.print(&[format::Details::of(message, payload)])?,
+            None => print(&format::text(message, payload, index == 0))?,
         }
     }
     array.map_or(Ok(()), JsonArray::end)
@@ -155,9 +155,9 @@ async fn retry(
     reader: &mut QueueReader<'_>,
     inbox: &InboxCheck,
     destination: &Destination<'_>,
-    args: &ActionArgs,
+    json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let mut report = Report::new(args.output.json);
+    let mut report = Report::new(json);
     let sent = async {
         while let Some(message) = reader.next().await? {
             let outcome = send_back::send(&mut reader.queue, inbox, destination, &message).await?;
@@ -166,22 +166,18 @@ async fn retry(
         anyhow::Ok(())
     };
     let sent = sent.await;
-    let left = report.end()?;
+    let code = report.end()?;
     sent.context(
         "send parked messages back; messages not listed as sent stay parked, but a copy may have been \
          published",
     )?;
-    Ok(if left > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(code)
 }
 
 /// Deletes the selected messages. Those without the parking header are kept unless `unmarked` is set, because
 /// a mistyped queue name could otherwise empty a consumer's work queue.
-async fn discard(
-    reader: &mut QueueReader<'_>,
-    unmarked: bool,
-    args: &ActionArgs,
-) -> anyhow::Result<ExitCode> {
-    let mut report = Report::new(args.output.json);
+async fn discard(reader: &mut QueueReader<'_>, unmarked: bool, json: bool) -> anyhow::Result<ExitCode> {
+    let mut report = Report::new(json);
     while let Some(message) = reader.next().await? {
         if message.is_marked() || unmarked {
             reader.queue.discard(&message).await?;
@@ -195,8 +191,7 @@ async fn discard(
             report.record(&message, Outcome::Left { why })?;
         }
     }
-    let left = report.end()?;
-    Ok(if left > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    report.end()
 }
 
 /// Reports what `discard --yes` would delete.
@@ -204,45 +199,32 @@ fn preview_discard(
     messages: &[ParkedMessage],
     queue: &str,
     unmarked: bool,
-    args: &ActionArgs,
+    json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let (mut marked, mut others) = (Totals::default(), Totals::default());
-    for message in messages {
-        let totals = if message.is_marked() { &mut marked } else { &mut others };
-        totals.messages += 1;
-        totals.bytes += message.body().len();
-    }
+    let (marked, others): (Vec<_>, Vec<_>) = messages.iter().partition(|message| message.is_marked());
     if messages.is_empty() {
-        Report::new(args.output.json).end()?;
+        Report::new(json).end()?;
     }
-    if marked.messages > 0 {
+    if !marked.is_empty() {
         notice(&format!(
             "discarding loses {} parked messages ({}) permanently; add --yes to confirm",
-            marked.messages,
-            marked.size()
+            marked.len(),
+            total_size(&marked)
         ));
     }
-    if others.messages > 0 {
+    if !others.is_empty() {
         let (effect, flags) =
             if unmarked { ("loses", "--yes") } else { ("does not touch", "--unmarked and --yes") };
         notice(&format!(
             "discarding {effect} {} messages ({}) that have no header inbox_parked_reason: check \
              that {queue:?} is a parking queue; to discard them, add {flags}",
-            others.messages,
-            others.size()
+            others.len(),
+            total_size(&others)
         ));
     }
     Ok(ExitCode::from(EXIT_USAGE))
 }
 
-#[derive(Default)]
-struct Totals {
-    messages: u32,
-    bytes: usize,
-}
-
-impl Totals {
-    fn size(&self) -> String {
-        table::bytes(i64::try_from(self.bytes).unwrap_or(i64::MAX))
-    }
+fn total_size(messages: &[&ParkedMessage]) -> String {
+    table::bytes(messages.iter().map(|message| message.body().len() as u64).sum::<u64>())
 }

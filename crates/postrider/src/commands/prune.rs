@@ -49,10 +49,8 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
 }
 
 /// Formats the result for one table.
-fn line(
-    Pruned { table, rows, partitions, waiting, quarantined, held_by }: &Pruned,
-    counts_only: bool,
-) -> String {
+fn line(pruned: &Pruned, counts_only: bool) -> String {
+    let Pruned { table, rows, partitions, waiting, quarantined, held_by } = pruned;
     let verb = if counts_only { "would delete" } else { "deleted" };
     let mut parts = vec![format!("{}: {verb} {rows} rows", escape(table))];
     if !partitions.is_empty() {

@@ -8,7 +8,7 @@ mod show;
 use std::collections::VecDeque;
 use std::process::ExitCode;
 
-use postrider_postgres::{Admin, Filter, ParkedEvent};
+use postrider_postgres::{Admin, ParkedEvent};
 use postrider_relay::{OperatorAction, Position};
 
 use super::connect;
@@ -41,7 +41,7 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
 }
 
 /// The number of positions fetched per query.
-const POSITION_BATCH: u32 = 50_000;
+const POSITION_BATCH: u64 = 50_000;
 
 /// The number of full rows fetched per query.
 const PAGE_ROWS: usize = 500;
@@ -53,33 +53,18 @@ const PAGE_ROWS: usize = 500;
 struct Pages<'a> {
     admin: &'a Admin,
     slot: &'a str,
-    filter: Filter,
-    all_states: bool,
+    args: &'a cli::ListArgs,
     buffered: VecDeque<Position>,
     after: Option<Position>,
-    /// The remainder of `--limit`.
-    remaining: u64,
-    /// More rows match than `--limit` allows.
-    truncated: bool,
+    /// The number of positions that the queries have returned. It exceeds `--limit` if the result is truncated.
+    fetched: u64,
     /// No further query is needed.
     complete: bool,
 }
 
 impl<'a> Pages<'a> {
-    fn new(admin: &'a Admin, slot: &'a str, args: &cli::ListArgs) -> Self {
-        let (filter, all_states, remaining) = (args.filter(), args.all_states, args.limit);
-        let (buffered, after) = (VecDeque::new(), None);
-        Self {
-            admin,
-            slot,
-            filter,
-            all_states,
-            buffered,
-            after,
-            remaining,
-            truncated: false,
-            complete: false,
-        }
+    fn new(admin: &'a Admin, slot: &'a str, args: &'a cli::ListArgs) -> Self {
+        Self { admin, slot, args, buffered: VecDeque::new(), after: None, fetched: 0, complete: false }
     }
 
     /// Returns the next non-empty page, or `None` after the last one.
@@ -92,19 +77,16 @@ impl<'a> Pages<'a> {
     }
 
     async fn fetch(&mut self) -> anyhow::Result<()> {
+        let Self { admin, slot, args, after, .. } = *self;
         // Fetch one extra row to detect whether the limit truncates the result.
-        let rows =
-            POSITION_BATCH.min(u32::try_from(self.remaining.saturating_add(1)).unwrap_or(POSITION_BATCH));
-        let Self { admin, slot, filter, all_states, after, .. } = self;
-        let mut found = admin.parked_positions(slot, filter, *all_states, *after, rows).await?;
-        self.complete = found.len() < usize::try_from(rows)?;
-        let remaining = usize::try_from(self.remaining).unwrap_or(usize::MAX);
-        if found.len() > remaining {
-            found.truncate(remaining);
-            (self.truncated, self.complete) = (true, true);
+        let rows = u32::try_from(POSITION_BATCH.min((args.limit - self.fetched).saturating_add(1)))?;
+        let mut found = admin.parked_positions(slot, &args.filter(), args.all_states, after, rows).await?;
+        self.fetched += u64::try_from(found.len())?;
+        if self.fetched > args.limit {
+            found.pop();
         }
-        self.remaining -= u64::try_from(found.len())?;
-        self.after = found.last().copied().or(self.after);
+        self.complete = found.len() < usize::try_from(rows)?;
+        self.after = found.last().copied();
         self.buffered = found.into();
         Ok(())
     }
@@ -112,9 +94,9 @@ impl<'a> Pages<'a> {
     /// Closes the JSON array, if any, and prints a hint if the result was truncated or empty.
     fn end(&self, array: Option<JsonArray>, found: u64) -> anyhow::Result<ExitCode> {
         array.map_or(Ok(()), JsonArray::end)?;
-        if self.truncated {
+        if self.fetched > self.args.limit {
             notice(&format!("these are the first {found} events; raise --limit to see more"));
-        } else if found == 0 && !self.all_states {
+        } else if found == 0 && !self.args.all_states {
             notice(
                 "no such event is parked or released; add --all-states to include delivered and \
                  discarded events",

@@ -46,11 +46,11 @@ fn partitions(config: &Config, args: &DeclareArgs) -> Result<Option<Partitions>,
     let Some(count) = args.partitions.and_then(NonZeroU16::new) else { return Ok(None) };
     // RabbitMQ sends all messages that lack the header to the same partition.
     let default = config.message.own_headers.then(|| "aggregate_id".to_owned());
-    let hash_header = args.hash_header.clone().or(default).ok_or_else(|| {
-        ConfigError(
-            "partition by aggregate: with message.own_headers = false, messages have no aggregate_id header; \
-             give --hash-header with a header that identifies the aggregate".to_owned())
-    })?;
+    let Some(hash_header) = args.hash_header.clone().or(default) else {
+        let message = "partition by aggregate: with message.own_headers = false, messages have no aggregate_id \
+                       header; give --hash-header with a header that identifies the aggregate";
+        return Err(ConfigError(message.to_owned()));
+    };
     Ok(Some(Partitions { count, hash_header }))
 }
 

@@ -9,7 +9,7 @@ use postrider_postgres::{
     Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair,
 };
 
-use super::{backfill, connect, init, unconfirmed};
+use super::{backfill, connect, exit_code, unconfirmed};
 use crate::cli::Recover;
 use crate::config::{Config, build};
 use crate::output::table::escape;
@@ -34,7 +34,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
             print(
                 "found: an interrupted backfill; postrider recover resumes it, and postrider init --existing skip abandons it\n",
             )?;
-            return Ok(if args.dismiss { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+            return Ok(exit_code(!args.dismiss));
         }
         print("resuming an interrupted backfill\n")?;
         if backfill::send(&backfill_config, &admin, &target).await? != ExitCode::SUCCESS {
@@ -71,15 +71,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.include_filtered && inspection.poller().is_some_and(|poller| poller.leased) {
         anyhow::bail!("send filtered rows: the running relay would apply outbox.only to them; stop it first");
     }
-    let mut exit = backfill::repair(
-        &backfill_config,
-        &admin,
-        &target,
-        &recovery,
-        init::options(args.creation),
-        init::print_progress,
-    )
-    .await?;
+    let mut exit = backfill::repair(&backfill_config, &admin, &target, &recovery, args.creation).await?;
     if exit == ExitCode::SUCCESS && recovery.slot == SlotRepair::Keep {
         exit = backfill::drain_slot(config, &admin, &target).await?;
     }

@@ -6,13 +6,13 @@ mod adopt;
 
 use std::process::ExitCode;
 
-use anyhow::bail;
-use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, UnsendableLock};
+use anyhow::{anyhow, bail};
+use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, SlotOptions, UnsendableLock};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
 use super::{EXIT_USAGE, connect, init, unconfirmed};
-use crate::cli::{self, Target};
+use crate::cli;
 use crate::config::{Config, ConfigError, build};
 use crate::output::table::{self, or_dash, print_table, size_cell};
 use crate::output::{notice, print, print_json};
@@ -24,7 +24,7 @@ pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result
     match command {
         cli::Slot::List(output) => list(&Admin::connect(&server).await?, output.json).await,
         cli::Slot::Create { name: wanted, creation, output } => {
-            create(config, &name(wanted), *creation, output.json).await
+            create(config, &name(wanted), creation.options(), output.json).await
         }
         cli::Slot::Forget { name: wanted, yes } => {
             forget(&Admin::connect(&server).await?, &name(wanted), *yes).await
@@ -135,12 +135,7 @@ struct CreateJson<'a> {
     created: bool,
 }
 
-async fn create(
-    config: &Config,
-    name: &str,
-    creation: cli::SlotCreation,
-    json: bool,
-) -> anyhow::Result<ExitCode> {
+async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
     let admin = connect(config).await?;
     let mut created = false;
@@ -154,7 +149,7 @@ async fn create(
             matches!(&progress, Progress::Object { object, created: true } if object.starts_with("slot "));
         init::print_waiting(&progress);
     };
-    admin.slot_create(&target, init::options(creation), &mut print_progress).await?;
+    admin.slot_create(&target, options, &mut print_progress).await?;
     if json {
         return print_json(&CreateJson { slot: name, created });
     }
@@ -210,17 +205,20 @@ struct AdvanceJson<'a> {
     to_lsn: Option<String>,
 }
 
-async fn advance(admin: &Admin, name: &str, to: Target, yes: bool, json: bool) -> anyhow::Result<ExitCode> {
+async fn advance(
+    admin: &Admin,
+    name: &str,
+    to: AdvanceTo,
+    yes: bool,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
     let slot = find(admin, name, "advance").await?;
     let from = or_dash(slot.confirmed_flush_lsn);
-    let (destination, description) = match to {
-        Target::Lsn(lsn) => (AdvanceTo::Lsn(lsn), lsn.to_string()),
-        Target::End => (AdvanceTo::End, "the end of the WAL".to_owned()),
-    };
     let mut new_lsn = match to {
-        Target::Lsn(lsn) => Some(lsn),
-        Target::End => None,
+        AdvanceTo::Lsn(lsn) => Some(lsn),
+        AdvanceTo::End => None,
     };
+    let description = new_lsn.map_or_else(|| "the end of the WAL".to_owned(), |lsn| lsn.to_string());
     if yes {
         if let Some(UnsendableLock { pid, is_settled: false, .. }) = admin.unsendable_lock(name).await? {
             bail!(
@@ -228,7 +226,7 @@ async fn advance(admin: &Admin, name: &str, to: Target, yes: bool, json: bool) -
                  and could be lost; wait until the relay logs the command to run"
             );
         }
-        let now = admin.slot_advance(name, destination).await?;
+        let now = admin.slot_advance(name, to).await?;
         new_lsn = Some(now);
         if !json {
             print(&format!("slot {name}: advanced from {from} to {now}\n"))?;
@@ -249,11 +247,11 @@ async fn advance(admin: &Admin, name: &str, to: Target, yes: bool, json: bool) -
 }
 
 /// Formats the amount of WAL that advancing to `to` would skip.
-fn skipped_wal(slot: &Slot, to: Target) -> String {
+fn skipped_wal(slot: &Slot, to: AdvanceTo) -> String {
     let bytes = match (to, slot.confirmed_flush_lsn) {
-        (Target::End, _) => slot.lag_bytes,
-        (Target::Lsn(Lsn(to)), Some(Lsn(from))) => i64::try_from(to.saturating_sub(from)).ok(),
-        (Target::Lsn(_), None) => None,
+        (AdvanceTo::End, _) => slot.lag_bytes,
+        (AdvanceTo::Lsn(Lsn(to)), Some(Lsn(from))) => i64::try_from(to.saturating_sub(from)).ok(),
+        (AdvanceTo::Lsn(_), None) => None,
     };
     bytes.map_or_else(|| "an unknown amount".to_owned(), |bytes| format!("{} of WAL", table::bytes(bytes)))
 }
@@ -277,8 +275,6 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
 }
 
 async fn find(admin: &Admin, name: &str, action: &str) -> anyhow::Result<Slot> {
-    match admin.slot_list().await?.into_iter().find(|slot| slot.name == name) {
-        Some(slot) => Ok(slot),
-        None => bail!("{action} the slot {name}: it does not exist"),
-    }
+    let slot = admin.slot_list().await?.into_iter().find(|slot| slot.name == name);
+    slot.ok_or_else(|| anyhow!("{action} the slot {name}: it does not exist"))
 }

@@ -1,13 +1,11 @@
 //! `postrider sql`: prints the SQL files that are embedded in the binary.
 
-use std::process::ExitCode;
-
 use postrider_postgres::SQL_FILES;
 
 use crate::output::print;
 
 /// Prints one file, or the names of all files. The argument parser has already validated `wanted`.
-pub(crate) fn sql(wanted: Option<&str>) -> anyhow::Result<ExitCode> {
+pub(crate) fn sql(wanted: Option<&str>) -> anyhow::Result<()> {
     for &(name, content) in SQL_FILES {
         match wanted {
             None => print(&format!("{name}\n"))?,
@@ -15,5 +13,5 @@ pub(crate) fn sql(wanted: Option<&str>) -> anyhow::Result<ExitCode> {
             Some(_) => {}
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

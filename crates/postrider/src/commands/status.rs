@@ -5,7 +5,7 @@
 mod page;
 mod watch;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::http::status;
 use crate::output::{print, print_json};
 
 /// The collected status, and the output of `--json`.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Report {
     /// Null if the slot does not exist, the relay polls, or PostgreSQL is unreachable.
     slot: Option<SlotStatus>,
@@ -79,7 +79,8 @@ struct Problem {
 /// Prints the status once, or repeatedly with `--watch`. A single run exits with 1 if PostgreSQL is
 /// unreachable.
 pub(crate) async fn status(config: &Config, args: Status) -> anyhow::Result<ExitCode> {
-    let mut collector = Collector::new(config)?;
+    let (server, target) = (build::server(config)?, build::target(config)?);
+    let mut collector = Collector { config, server, target, admin: None };
     if let Some(seconds) = args.watch {
         watch::watch(&mut collector, Duration::from_secs(seconds), args.output.json).await?;
         return Ok(ExitCode::SUCCESS);
@@ -101,79 +102,55 @@ struct Collector<'a> {
     admin: Option<Admin>,
 }
 
-type DatabaseStatus = (Inspection, Result<Undelivered, Error>);
-
-impl<'a> Collector<'a> {
-    fn new(config: &'a Config) -> anyhow::Result<Self> {
-        Ok(Self { config, server: build::server(config)?, target: build::target(config)?, admin: None })
-    }
-
+impl Collector<'_> {
     /// Queries PostgreSQL and the relay concurrently.
     async fn collect(&mut self) -> Report {
         let config = self.config;
-        let (inspection, page) = tokio::join!(self.query_postgres(), local_relay_status(config));
-        let (inspection, quarantine, postgres_error) = match inspection {
-            Ok((inspection, quarantine)) => (Some(inspection), Some(quarantine), None),
-            Err(error) => (None, None, Some(error.to_string())),
-        };
-        let (quarantine, quarantine_error) = match quarantine.transpose() {
-            Ok(quarantine) => (quarantine, None),
-            Err(error) => (None, Some(error.to_string())),
-        };
-        let (relay, relay_error) = match page {
-            Ok(page) => (Some(page), None),
-            Err(error) => (None, Some(error)),
-        };
-        let target = &self.target;
-        let poller = inspection.as_ref().and_then(Inspection::poller);
-        Report {
-            source: inspection.is_some().then_some(if poller.is_some() {
-                Source::Polling
-            } else {
-                Source::Wal
-            }),
-            polling: poller.map(|poller| PollingStatus {
-                active: poller.leased,
-                confirmed: poller.confirmed.to_string(),
-                pending_events: poller.pending_events,
-                oldest_pending_seconds: poller.oldest_pending_seconds,
-            }),
-            slot: inspection.as_ref().and_then(|inspection| slot_status(target.slot(), inspection)),
-            trouble: inspection
-                .as_ref()
-                .and_then(|inspection| {
-                    inspection.check(target).and_then(|()| inspection.check_backfill_done(target)).err()
-                })
-                .map(Problem::from),
-            gaps: inspection.as_ref().map(Inspection::gaps).unwrap_or_default(),
-            gap_summary: inspection
-                .and_then(|inspection| inspection.check_no_gap(target).err())
-                .map(Problem::from),
-            postgres_error,
-            quarantine,
-            quarantine_error,
-            relay,
-            relay_error,
+        let (database, relay) = tokio::join!(self.query_postgres(), local_relay_status(config));
+        let report = database
+            .unwrap_or_else(|error| Report { postgres_error: Some(error.to_string()), ..Report::default() });
+        match relay {
+            Ok(relay) => Report { relay: Some(relay), ..report },
+            Err(error) => Report { relay_error: Some(error), ..report },
         }
     }
 
-    async fn query_postgres(&mut self) -> Result<DatabaseStatus, Error> {
+    async fn query_postgres(&mut self) -> Result<Report, Error> {
         // Reconnect if the previous connection has failed.
         if let Some(admin) = self.admin.take()
-            && let Ok(inspection) = query(&admin, &self.target).await
+            && let Ok(report) = query(&admin, &self.target).await
         {
             self.admin = Some(admin);
-            return Ok(inspection);
+            return Ok(report);
         }
         let admin = Admin::connect(&self.server).await?;
-        let inspection = query(&admin, &self.target).await?;
+        let report = query(&admin, &self.target).await?;
         self.admin = Some(admin);
-        Ok(inspection)
+        Ok(report)
     }
 }
 
-async fn query(admin: &Admin, target: &RelayTarget) -> Result<DatabaseStatus, Error> {
-    Ok((admin.inspect(target).await?, admin.undelivered(target.slot()).await))
+/// Collects the part of the report that comes from PostgreSQL.
+async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
+    let inspection = admin.inspect(target).await?;
+    let quarantine = admin.undelivered(target.slot()).await;
+    let runnable = inspection.check(target).and_then(|()| inspection.check_backfill_done(target));
+    Ok(Report {
+        slot: slot_status(target.slot(), &inspection),
+        source: Some(if inspection.poller().is_some() { Source::Polling } else { Source::Wal }),
+        polling: inspection.poller().map(|poller| PollingStatus {
+            active: poller.leased,
+            confirmed: poller.confirmed.to_string(),
+            pending_events: poller.pending_events,
+            oldest_pending_seconds: poller.oldest_pending_seconds,
+        }),
+        trouble: runnable.err().map(Problem::from),
+        gaps: inspection.gaps(),
+        gap_summary: inspection.check_no_gap(target).err().map(Problem::from),
+        quarantine_error: quarantine.as_ref().err().map(Error::to_string),
+        quarantine: quarantine.ok(),
+        ..Report::default()
+    })
 }
 
 fn slot_status(name: &str, inspection: &Inspection) -> Option<SlotStatus> {
@@ -201,11 +178,11 @@ impl From<FatalProblem> for Problem {
 /// Fetches the status of the relay at `http.listen` and checks that it reads the configured slot.
 async fn local_relay_status(config: &Config) -> Result<status::Status, String> {
     let address = relay_address(config)?;
-    let page = fetch_status(&config.http, &address).await?;
-    if page.slot != config.postgres.slot {
-        return Err(format!("the relay on http://{address} has another slot: {}", page.slot));
+    let relay = fetch_status(&config.http, &address).await?;
+    if relay.slot != config.postgres.slot {
+        return Err(format!("the relay on http://{address} has another slot: {}", relay.slot));
     }
-    Ok(page)
+    Ok(relay)
 }
 
 /// Derives the address of the local relay from `http.listen`.
@@ -240,9 +217,7 @@ pub(super) async fn fetch_status(http: &Http, address: &str) -> Result<status::S
 /// Replaces a wildcard address with the loopback address.
 fn reachable(listen: &str) -> String {
     match listen.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_unspecified() => {
-            SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()).to_string()
-        }
+        Ok(address) if address.ip().is_unspecified() => format!("127.0.0.1:{}", address.port()),
         _ => listen.to_owned(),
     }
 }

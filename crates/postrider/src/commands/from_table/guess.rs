@@ -82,11 +82,8 @@ impl Proposal {
                     self.decide(format!("set outbox.{key} to one of: {unused}"));
                 }
                 (Role::AggregateId, None) => {
-                    self.set(
-                        "ordered",
-                        false,
-                        "guess: no aggregate; for ordered events, set aggregate_id instead",
-                    );
+                    let comment = "guess: no aggregate; for ordered events, set aggregate_id instead";
+                    self.set("ordered", false, comment);
                 }
                 (Role::AggregateType | Role::EventType, None) => {
                     defaults.push(format!("{key}={}", name.table));
@@ -128,15 +125,10 @@ impl Proposal {
                 .find(|unit| (1_000_000_000..4_000_000_000).contains(&(value / unit.per_second)))
         });
         let name = &column.name;
-        match unit {
-            Some(unit) => {
-                self.set("occurred_at", format!("{name}{}", unit.suffix), "guess: unit from recent rows");
-            }
-            None => self.set(
-                "occurred_at",
-                "",
-                &format!("no row shows the unit; you can set \"{name}::epoch_ms\""),
-            ),
+        if let Some(unit) = unit {
+            self.set("occurred_at", format!("{name}{}", unit.suffix), "guess: unit from recent rows");
+        } else {
+            self.set("occurred_at", "", &format!("no row shows the unit; you can set \"{name}::epoch_ms\""));
         }
     }
 }

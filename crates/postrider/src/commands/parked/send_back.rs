@@ -1,12 +1,14 @@
 //! Sends a parked message back, after checking that the consumer's inbox would not park it again.
 
 use std::collections::BTreeSet;
+use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRow};
 use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 use serde::Serialize;
 
+use crate::commands::exit_code;
 use crate::commands::inbox::NO_INBOX;
 use crate::config::{Config, build};
 use crate::output::shell::quoted;
@@ -183,11 +185,8 @@ fn mistyped(unknown_consumer: &str, rows: &[InboxRow]) -> Option<String> {
 fn retry_command(row: &InboxRow) -> String {
     let source =
         if row.source.is_empty() { String::new() } else { format!(" --source={}", quoted(&row.source)) };
-    format!(
-        "postrider inbox retry --consumer={} --id={}{source}",
-        quoted(&row.consumer),
-        quoted(&row.message_id)
-    )
+    let (consumer, id) = (quoted(&row.consumer), quoted(&row.message_id));
+    format!("postrider inbox retry --consumer={consumer} --id={id}{source}")
 }
 
 /// The result for one message, as printed by `--json`.
@@ -237,11 +236,9 @@ impl Report {
         }
     }
 
-    /// Finishes the output and returns the number of messages that stayed in the queue.
-    pub(super) fn end(self) -> anyhow::Result<u32> {
-        if let Some(array) = self.array {
-            array.end()?;
-        }
-        Ok(self.left)
+    /// Finishes the output. The exit code is 1 if a message stayed in the queue.
+    pub(super) fn end(self) -> anyhow::Result<ExitCode> {
+        self.array.map_or(Ok(()), JsonArray::end)?;
+        Ok(exit_code(self.left == 0))
     }
 }

@@ -1,6 +1,6 @@
 //! `postrider quarantine retry`, `park` and `discard`: submits a request to the relay and reports the result.
 //!
-//! A request is a row in `postrider.command`, which the relay reads from its slot. Once committed, it is
+//! A request is a row in `postrider.command`, which the relay reads like an event. Once committed, it is
 //! executed even if this command stops waiting.
 
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ impl EventStatus {
     ];
 
     /// Interprets the state of a quarantine row. `ours` means that this request last changed the row, and
-    /// `passed` that the slot has advanced past the request.
+    /// `passed` that the relay has advanced past the request.
     fn of(verb: OperatorAction, state: &str, ours: bool, passed: bool) -> Self {
         match state {
             "delivered" => EventStatus::Delivered,
@@ -160,39 +160,36 @@ pub(super) async fn submit(
     args: &RequestArgs,
 ) -> anyhow::Result<ExitCode> {
     let json = args.output.json;
-    let asked = admin.submit(slot, verb, filter).await?;
+    let request = admin.submit(slot, verb, filter).await?;
     let mut output = ResultJson {
         verb: verb.as_str(),
-        asked: !asked.commands.is_empty(),
-        requests: asked.commands.clone(),
-        events: asked.events,
-        followers: asked.followers,
-        aggregates: asked.aggregates,
+        asked: !request.commands.is_empty(),
+        requests: request.commands.clone(),
+        events: request.events,
+        followers: request.followers,
+        aggregates: request.aggregates,
         ..ResultJson::default()
     };
     if !output.asked {
         return report_no_match(verb, &output, json);
     }
     if !json {
-        print(&format!("{}\n", describe_request(verb, &asked)))?;
+        print(&format!("{}\n", describe_request(verb, &request)))?;
     }
     let Some(wait) = args.waiting.limit() else {
-        if json {
-            print_json(&output)?;
-        }
-        return Ok(ExitCode::SUCCESS);
+        return if json { print_json(&output) } else { Ok(ExitCode::SUCCESS) };
     };
     let result = async {
-        let passed = wait_for_result(admin, &asked, wait).await?;
+        let passed = wait_for_result(admin, &request, wait).await?;
         let mut counts = Counts::from(EventStatus::ALL.map(|status| (status, 0)));
-        for group in admin.result_counts(&asked).await? {
+        for group in admin.result_counts(&request).await? {
             *counts.entry(EventStatus::of(verb, &group.state, group.ours, passed)).or_default() +=
                 group.events;
         }
-        anyhow::Ok((passed, counts, admin.event_results(&asked, LISTED_MAX).await?))
+        anyhow::Ok((passed, counts, admin.event_results(&request, LISTED_MAX).await?))
     };
     let (passed, counts, outcomes) =
-        result.await.with_context(|| format!("wait for the result of {}", request_ids(&asked)))?;
+        result.await.with_context(|| format!("wait for the result of {}", request_ids(&request)))?;
     if json {
         output.outcomes = outcomes.into_iter().map(|outcome| EventJson::of(verb, outcome, passed)).collect();
         output.became = Some(counts.clone());
@@ -211,17 +208,17 @@ pub(super) async fn submit(
     Ok(exit_code(failures.is_empty()))
 }
 
-/// Polls until the request is complete or `wait` expires. Returns whether the slot has passed the request.
-async fn wait_for_result(admin: &Admin, asked: &SubmittedRequest, wait: Duration) -> anyhow::Result<bool> {
+/// Polls until the request is complete or `wait` expires. Returns whether the relay has passed the request.
+async fn wait_for_result(admin: &Admin, request: &SubmittedRequest, wait: Duration) -> anyhow::Result<bool> {
     let deadline = Instant::now() + wait;
     let mut passed = false;
     loop {
         let began = Instant::now();
-        let advance = admin.request_progress(asked).await?;
+        let progress = admin.request_progress(request).await?;
         // Use `passed` from the previous poll: only a query that starts after that sees all of the relay's
         // changes.
-        let finished = advance.released == 0 && (advance.untouched == 0 || passed);
-        passed = advance.passed;
+        let finished = progress.released == 0 && (progress.untouched == 0 || passed);
+        passed = progress.passed;
         let now = Instant::now();
         if finished || now >= deadline {
             return Ok(passed);
@@ -245,26 +242,22 @@ fn report_no_match(verb: OperatorAction, output: &ResultJson, json: bool) -> any
     Ok(ExitCode::SUCCESS)
 }
 
-fn describe_request(verb: OperatorAction, asked: &SubmittedRequest) -> String {
-    let followers = match asked.followers {
+fn describe_request(verb: OperatorAction, request: &SubmittedRequest) -> String {
+    let followers = match request.followers {
         0 => String::new(),
         1 => ", and 1 event that waits behind them".to_owned(),
         many => format!(", and {many} events that wait behind them"),
     };
-    let aggregates = match asked.aggregates {
+    let aggregates = match request.aggregates {
         0 => String::new(),
         some => format!(", with {}", count(some, "aggregate")),
     };
-    format!(
-        "{}: {} {}{followers}{aggregates}",
-        request_ids(asked),
-        verb.as_str(),
-        count(asked.events, "event")
-    )
+    let events = count(request.events, "event");
+    format!("{}: {} {events}{followers}{aggregates}", request_ids(request), verb.as_str())
 }
 
-fn request_ids(asked: &SubmittedRequest) -> String {
-    match &*asked.commands {
+fn request_ids(request: &SubmittedRequest) -> String {
+    match &*request.commands {
         [first, .., last] => format!("requests {first} to {last}"),
         [only] => format!("request {only}"),
         [] => "no request".to_owned(),

@@ -40,13 +40,11 @@ pub(super) fn page(report: &Report, name: &str) -> String {
         lines.push(("trouble", format!("{}: {}", trouble.what, trouble.why)));
         lines.extend(trouble.cure.iter().map(|cure| ("cure", cure.clone())));
     }
-    match (&report.quarantine, &report.quarantine_error) {
-        (Some(quarantine), _) => lines.push(("quarantine", quarantine_summary(quarantine))),
+    if let Some(quarantine) = &report.quarantine {
+        lines.push(("quarantine", quarantine_summary(quarantine)));
+    } else if let Some(error) = &report.quarantine_error {
         // The first line describes the problem. The rest are fixes.
-        (None, Some(error)) => {
-            lines.push(("quarantine", format!("unknown: {}", error.lines().next().unwrap_or_default())));
-        }
-        (None, None) => {}
+        lines.push(("quarantine", format!("unknown: {}", error.lines().next().unwrap_or_default())));
     }
     match (&report.relay, &report.relay_error) {
         (Some(relay), _) => lines.extend(relay_lines(relay)),
@@ -100,17 +98,13 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         Some(reason) => format!("not ready: {reason}: {}", relay.detail),
     };
     let mut lines = vec![("relay", format!("{state} (for {} s; version {})", relay.since_s, relay.version))];
-    if let Some(broker) = &relay.broker {
-        lines.push(("broker", broker.clone()));
-    }
+    lines.extend(relay.broker.clone().map(|broker| ("broker", broker)));
     if let Some(outstanding) = &relay.outstanding {
         let oldest =
             outstanding.oldest_s.map_or_else(String::new, |age| format!(", the oldest for {age:.1} s"));
         let size = table::bytes(outstanding.bytes as u64);
-        lines.push((
-            "in flight",
-            format!("{} events, {size}{oldest}; {} held", outstanding.events, outstanding.held),
-        ));
+        let summary = format!("{} events, {size}{oldest}; {} held", outstanding.events, outstanding.held);
+        lines.push(("in flight", summary));
     }
     let status::Events { published, published_per_s, retried, .. } = &relay.events;
     let rate = format!("{published} events in {} s, now {published_per_s} per second", relay.uptime_s);
@@ -123,10 +117,8 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
     }
     if !retried.is_empty() {
         let attempts: u64 = retried.values().sum();
-        lines.push((
-            "retried",
-            format!("{attempts} attempts failed since the start ({})", by_reason(retried)),
-        ));
+        let summary = format!("{attempts} attempts failed since the start ({})", by_reason(retried));
+        lines.push(("retried", summary));
     }
     lines
 }

@@ -107,7 +107,7 @@ impl Details {
 }
 
 /// Formats one property per line, followed by the payload. Messages after the first start with a blank line.
-pub(super) fn page(message: &ParkedMessage, payload: bool, first: bool) -> String {
+pub(super) fn text(message: &ParkedMessage, payload: bool, first: bool) -> String {
     let Details { summary, correlation_id, content_type, headers, payload } = Details::of(message, payload);
     let exchange = or_dash(summary.exchange.as_ref().map(|name| format!("{name:?}")));
     let lines = [
