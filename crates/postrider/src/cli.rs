@@ -47,13 +47,13 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run the relay until it receives SIGTERM or SIGINT
     Run,
-    /// Create or upgrade the schema, and create the publication and slot
+    /// Create or upgrade the schema, and create the publication and slot or the polling triggers
     Init(Init),
     /// Check PostgreSQL and RabbitMQ and suggest a fix for each problem
     Doctor(Doctor),
     /// Show the messages that recent outbox rows would become, without publishing them
     Preview(Preview),
-    /// Show the state of the slot, the quarantine and the running relay
+    /// Show the state of the event source, the quarantine and the running relay
     Status(Status),
     /// Print the outcome of each event as the relay publishes it
     Tail(Tail),
@@ -65,7 +65,7 @@ pub(crate) enum Command {
     Quarantine(Quarantine),
     /// Publish events from the outbox table again, with their original ids
     Replay(Replay),
-    /// Replace a lost replication slot and publish the events it had not delivered
+    /// Replace a lost replication slot or polling trigger, and publish the events that were missed
     Recover(Recover),
     /// Inspect and maintain the inbox table in a consumer's database
     #[command(subcommand)]

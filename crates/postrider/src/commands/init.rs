@@ -154,7 +154,9 @@ async fn dry_run(
     if let Some(backfill) = backfill {
         let count = admin.count_backfill(target, backfill).await?;
         let rows = count.rows - count.sent;
-        print(&format!("-- existing rows: {rows} would be sent first, unless the slot already exists\n"))?;
+        let exception =
+            if source == Source::Wal { "the slot already exists" } else { "the relay already polls" };
+        print(&format!("-- existing rows: {rows} would be sent first, unless {exception}\n"))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `postrider recover`: repairs the slot and publishes the events that the stream has missed.
+//! `postrider recover`: repairs the slot or the polling triggers and publishes the events that were missed.
 //!
 //! Every outbox row that is not known to be delivered is published with its original id and body, before any
 //! further event from the slot.
@@ -57,9 +57,11 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.dismiss {
         return dismiss(&admin, &target, args.yes).await;
     }
-    notice(
-        "an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message",
-    );
+    notice(if inspection.poller().is_some() {
+        "an event that the trigger has missed cannot be recovered if its row was deleted"
+    } else {
+        "an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message"
+    });
     if !backfill_config.outbox.only.is_empty() {
         notice(
             "outbox.only is applied to the rows as they are now; use --include-filtered if those columns change after the insert",

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, RelayTarget};
+use postrider_postgres::{Admin, RelayTarget, Source};
 use postrider_relay::{Lsn, RowFilter};
 use serde::Serialize;
 
@@ -27,9 +27,9 @@ struct ResultJson {
     /// The number of requests submitted: 0 with `--dry-run`, and less than `events` if rows were deleted
     /// meanwhile.
     asked: u64,
-    /// The WAL position after the last request, or null if none was submitted.
+    /// The position after the last request, or null if none was submitted.
     end_lsn: Option<String>,
-    /// Whether the slot has passed `end_lsn`, so that every event is delivered or quarantined. Null with
+    /// Whether the relay has passed `end_lsn`, so that every event is delivered or quarantined. Null with
     /// `--no-wait`.
     settled: Option<bool>,
     /// The number of events that were quarantined. Null with `--no-wait`.
@@ -72,19 +72,22 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         print(&format!("asked the relay to send {} again\n", count(asked, "event")))?;
     }
     if let Some(wait) = replay.waiting.limit() {
-        output.settled = Some(wait_for_slot(&admin, &target, before..end, asked, wait).await?);
+        output.settled = Some(wait_for_relay(&admin, &target, before..end, asked, wait).await?);
         output.parked = Some(admin.replays_parked(&target, before).await?);
     }
     if json {
         print_json(&output)?;
     }
     match output.settled {
-        Some(false) => Ok(failure(
-            "the result is not known yet, because the slot has not passed the requests. Do \
-                 not repeat the command: the relay has published these events or will do so, and an \
-                 earlier event may be holding the slot back. See postrider status and postrider quarantine \
-                 list",
-        )),
+        Some(false) => {
+            let polls = matches!(admin.source(target.slot()).await, Ok(Source::Polling));
+            let position = if polls { "the confirmed position" } else { "the slot" };
+            Ok(failure(&format!(
+                "the result is not known yet, because {position} has not passed the requests. Do not repeat \
+                 the command: the relay has published these events or will do so, and an earlier event may \
+                 be holding {position} back. See postrider status and postrider quarantine list"
+            )))
+        }
         Some(true) if output.parked > Some(0) => {
             let parked = count(output.parked.unwrap_or_default(), "event");
             Ok(failure(&format!("{parked} could not be delivered: see postrider quarantine list")))
@@ -97,11 +100,11 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     }
 }
 
-/// Waits until the slot has passed the WAL range that contains the requests. Returns false on timeout.
-async fn wait_for_slot(
+/// Waits until the relay has confirmed the positions of all requests. Returns false on timeout.
+async fn wait_for_relay(
     admin: &Admin,
     target: &RelayTarget,
-    wal: Range<Lsn>,
+    requests: Range<Lsn>,
     asked: u64,
     wait: Duration,
 ) -> anyhow::Result<bool> {
@@ -109,10 +112,10 @@ async fn wait_for_slot(
     let mut progress = Progress::begin("events sent (estimated)", asked);
     loop {
         let confirmed = admin.confirmed(target).await?.unwrap_or_default();
-        if confirmed >= wal.end {
+        if confirmed >= requests.end {
             return Ok(true);
         }
-        progress.set_done(estimate_sent(asked, &wal, confirmed));
+        progress.set_done(estimate_sent(asked, &requests, confirmed));
         let now = Instant::now();
         if now >= deadline {
             return Ok(false);
@@ -122,8 +125,8 @@ async fn wait_for_slot(
 }
 
 /// Estimates how many of the events lie before `position`, assuming that they are of equal size.
-fn estimate_sent(events: u64, wal: &Range<Lsn>, position: Lsn) -> u64 {
-    let passed = u128::from(position.0.saturating_sub(wal.start.0));
-    let all = u128::from(wal.end.0.saturating_sub(wal.start.0)).max(1);
+fn estimate_sent(events: u64, requests: &Range<Lsn>, position: Lsn) -> u64 {
+    let passed = u128::from(position.0.saturating_sub(requests.start.0));
+    let all = u128::from(requests.end.0.saturating_sub(requests.start.0)).max(1);
     u64::try_from(u128::from(events) * passed / all).unwrap_or(events)
 }

@@ -1,4 +1,4 @@
-//! `postrider status`: shows the state of the slot, the quarantine and the running relay.
+//! `postrider status`: shows the state of the event source, the quarantine and the running relay.
 //!
 //! PostgreSQL and the relay are queried independently, so that either can be shown while the other is down.
 
