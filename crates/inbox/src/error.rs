@@ -37,11 +37,7 @@ pub enum Error {
 
 impl Error {
     /// Maps the SQLSTATEs that have their own variant.
-    fn by_code<'a>(
-        code: &str,
-        message: &str,
-        more: impl IntoIterator<Item = Option<&'a str>>,
-    ) -> Option<Self> {
+    fn by_code(code: &str, message: &str, details: [Option<&str>; 2]) -> Option<Self> {
         let known = match code {
             "PR001" => Self::NotReadCommitted,
             "PR002" => Self::StaleFence,
@@ -53,15 +49,15 @@ impl Error {
             "42883" | "3F000" | "42501" => Self::NotInstalled,
             _ => return None,
         };
-        let text = more.into_iter().flatten().fold(message.to_owned(), |text, more| text + "; " + more);
+        let text = details.into_iter().flatten().fold(message.to_owned(), |text, more| text + "; " + more);
         Some(known(text))
     }
 }
 
 impl From<tokio_postgres::Error> for Error {
     fn from(error: tokio_postgres::Error) -> Self {
-        let known = error.as_db_error().and_then(|answer| {
-            Self::by_code(answer.code().code(), answer.message(), [answer.detail(), answer.hint()])
+        let known = error.as_db_error().and_then(|reported| {
+            Self::by_code(reported.code().code(), reported.message(), [reported.detail(), reported.hint()])
         });
         known.unwrap_or(Self::Postgres(error))
     }
@@ -70,11 +66,11 @@ impl From<tokio_postgres::Error> for Error {
 #[cfg(feature = "sqlx")]
 impl From<sqlx::Error> for Error {
     fn from(error: sqlx::Error) -> Self {
-        let answer = error
+        let reported = error
             .as_database_error()
-            .and_then(|answer| answer.try_downcast_ref::<sqlx::postgres::PgDatabaseError>());
-        let known = answer.and_then(|answer| {
-            Self::by_code(answer.code(), answer.message(), [answer.detail(), answer.hint()])
+            .and_then(|reported| reported.try_downcast_ref::<sqlx::postgres::PgDatabaseError>());
+        let known = reported.and_then(|reported| {
+            Self::by_code(reported.code(), reported.message(), [reported.detail(), reported.hint()])
         });
         known.unwrap_or(Self::Sqlx(error))
     }

@@ -3,13 +3,16 @@
 use std::time::{Duration, SystemTime};
 
 use sha2::{Digest as _, Sha256};
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Transaction};
 
 use crate::error::Error;
 
 /// Parameters: consumer, message id, source, aggregate, sequence number, `start_at_one`, content hash.
 pub(crate) const CLAIM: &str = "select postrider.inbox_claim($1, $2, $3, null, $4, $5, $6, $7)";
+
+/// The values and types of a statement's parameters.
+pub(crate) type Parameters<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
 /// What to do with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,10 +32,10 @@ pub enum Verdict {
 /// The identity of a message in the inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
-    id: &'a str,
-    source: &'a str,
+    pub(crate) id: &'a str,
+    pub(crate) source: &'a str,
     content_sha256: Option<[u8; 32]>,
-    sequence: Option<(&'a str, i64)>,
+    pub(crate) sequence: Option<(&'a str, i64)>,
 }
 
 impl Verdict {
@@ -76,14 +79,6 @@ impl<'a> Message<'a> {
     pub fn sequence(mut self, aggregate: &'a str, seq: i64) -> Self {
         self.sequence = Some((aggregate, seq));
         self
-    }
-
-    pub(crate) fn id_and_source(&self) -> (&'a str, &'a str) {
-        (self.id, self.source)
-    }
-
-    pub(crate) fn aggregate_and_seq(&self) -> (Option<&'a str>, Option<i64>) {
-        self.sequence.unzip()
     }
 
     pub(crate) fn hash(&self) -> Option<&[u8]> {
@@ -131,7 +126,7 @@ pub struct Failed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inbox {
     consumer: String,
-    start_at_one: bool,
+    pub(crate) start_at_one: bool,
 }
 
 impl Inbox {
@@ -154,29 +149,20 @@ impl Inbox {
         &self.consumer
     }
 
-    #[cfg(feature = "sqlx")]
-    pub(crate) fn starts_at_one(&self) -> bool {
-        self.start_at_one
-    }
-
     /// Claims a message in one round trip. This must be the transaction's first statement. A concurrent claim
     /// of the same message waits until this transaction ends.
     pub async fn claim(&self, transaction: &Transaction<'_>, message: Message<'_>) -> Result<Verdict, Error> {
-        let (aggregate, seq) = message.aggregate_and_seq();
-        let verdict = transaction
-            .query_typed_one(
-                CLAIM,
-                &[
-                    (&self.consumer, Type::TEXT),
-                    (&message.id, Type::TEXT),
-                    (&message.source, Type::TEXT),
-                    (&aggregate, Type::TEXT),
-                    (&seq, Type::INT8),
-                    (&self.start_at_one, Type::BOOL),
-                    (&message.hash(), Type::BYTEA),
-                ],
-            )
-            .await?;
+        let (aggregate, seq) = message.sequence.unzip();
+        let parameters: &Parameters<'_> = &[
+            (&self.consumer, Type::TEXT),
+            (&message.id, Type::TEXT),
+            (&message.source, Type::TEXT),
+            (&aggregate, Type::TEXT),
+            (&seq, Type::INT8),
+            (&self.start_at_one, Type::BOOL),
+            (&message.hash(), Type::BYTEA),
+        ];
+        let verdict = transaction.query_typed_one(CLAIM, parameters).await?;
         Verdict::parse(verdict.try_get(0)?)
     }
 
@@ -201,17 +187,14 @@ impl Inbox {
         message: Message<'_>,
         error: &str,
     ) -> Result<Option<Failed>, Error> {
-        let failed = client
-            .query_typed_one(
-                "select attempts, first_failed_at from postrider.inbox_record_failure($1, $2, $3, $4)",
-                &[
-                    (&self.consumer, Type::TEXT),
-                    (&message.id, Type::TEXT),
-                    (&error, Type::TEXT),
-                    (&message.source, Type::TEXT),
-                ],
-            )
-            .await?;
+        let call = "select attempts, first_failed_at from postrider.inbox_record_failure($1, $2, $3, $4)";
+        let parameters: &Parameters<'_> = &[
+            (&self.consumer, Type::TEXT),
+            (&message.id, Type::TEXT),
+            (&error, Type::TEXT),
+            (&message.source, Type::TEXT),
+        ];
+        let failed = client.query_typed_one(call, parameters).await?;
         Ok(match failed.try_get(0)? {
             Some(attempts) => Some(Failed { attempts, first_at: failed.try_get(1)? }),
             None => None,
@@ -226,17 +209,14 @@ impl Inbox {
         aggregate: &str,
         seq: i64,
     ) -> Result<(), Error> {
-        client
-            .query_typed_one(
-                "select postrider.inbox_resynchronise($1, $2, $3, $4)",
-                &[
-                    (&self.consumer, Type::TEXT),
-                    (&aggregate, Type::TEXT),
-                    (&seq, Type::INT8),
-                    (&source, Type::TEXT),
-                ],
-            )
-            .await?;
+        let call = "select postrider.inbox_resynchronise($1, $2, $3, $4)";
+        let parameters: &Parameters<'_> = &[
+            (&self.consumer, Type::TEXT),
+            (&aggregate, Type::TEXT),
+            (&seq, Type::INT8),
+            (&source, Type::TEXT),
+        ];
+        client.query_typed_one(call, parameters).await?;
         Ok(())
     }
 
@@ -249,16 +229,10 @@ impl Inbox {
     /// [`Error::InsideWindow`] if `older_than` is shorter than the duplicate window: 22 days, unless set in
     /// `postrider.inbox_window`.
     pub async fn prune(&self, client: &Client, older_than: Duration, batch: i32) -> Result<i64, Error> {
-        let pruned = client
-            .query_typed_one(
-                "select postrider.inbox_prune(make_interval(secs => $1), $2, $3)",
-                &[
-                    (&older_than.as_secs_f64(), Type::FLOAT8),
-                    (&batch, Type::INT4),
-                    (&self.consumer, Type::TEXT),
-                ],
-            )
-            .await?;
+        let call = "select postrider.inbox_prune(make_interval(secs => $1), $2, $3)";
+        let parameters: &Parameters<'_> =
+            &[(&older_than.as_secs_f64(), Type::FLOAT8), (&batch, Type::INT4), (&self.consumer, Type::TEXT)];
+        let pruned = client.query_typed_one(call, parameters).await?;
         Ok(pruned.try_get(0)?)
     }
 }

@@ -52,15 +52,14 @@ impl Inbox {
         transaction: &mut Transaction<'_, Postgres>,
         message: Message<'_>,
     ) -> Result<Verdict, Error> {
-        let (aggregate, seq) = message.aggregate_and_seq();
-        let (id, source) = message.id_and_source();
+        let (aggregate, seq) = message.sequence.unzip();
         let verdict = sqlx::query(CLAIM)
             .bind(self.consumer())
-            .bind(id)
-            .bind(source)
+            .bind(message.id)
+            .bind(message.source)
             .bind(aggregate)
             .bind(seq)
-            .bind(self.starts_at_one())
+            .bind(self.start_at_one)
             .bind(message.hash())
             .fetch_one(&mut **transaction)
             .await?;
@@ -87,16 +86,15 @@ impl Inbox {
         message: Message<'_>,
         error: &str,
     ) -> Result<Option<Failed>, Error> {
-        let (id, source) = message.id_and_source();
         // Reading the time as a number avoids depending on one of sqlx's date and time features.
         let failed = sqlx::query(
             "select attempts, extract(epoch from first_failed_at)::float8
              from postrider.inbox_record_failure($1, $2, $3, $4)",
         )
         .bind(self.consumer())
-        .bind(id)
+        .bind(message.id)
         .bind(error)
-        .bind(source)
+        .bind(message.source)
         .fetch_one(connection)
         .await?;
         Ok(match failed.try_get(0)? {

@@ -9,7 +9,7 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
 use crate::error::Error;
-use crate::inbox::{Inbox, Message, storable_texts};
+use crate::inbox::{Inbox, Message, Parameters, storable_texts};
 
 /// What to do with a message whose effect lies outside the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,21 +107,18 @@ impl TwoPhase {
 
     /// Tries to lease the message. Sequence numbers are not checked.
     pub async fn begin(&self, client: &Client, message: Message<'_>) -> Result<Begun, Error> {
-        let (id, source) = message.id_and_source();
-        let begun = client
-            .query_typed_one(
-                "select verdict, fence
-             from postrider.inbox_begin($1, $2, $3, null, make_interval(secs => $4), $5, $6)",
-                &[
-                    (&self.inbox.consumer(), Type::TEXT),
-                    (&id, Type::TEXT),
-                    (&source, Type::TEXT),
-                    (&self.lease.as_secs_f64(), Type::FLOAT8),
-                    (&self.owner, Type::TEXT),
-                    (&message.hash(), Type::BYTEA),
-                ],
-            )
-            .await?;
+        let Message { id, source, .. } = message;
+        let call = "select verdict, fence
+             from postrider.inbox_begin($1, $2, $3, null, make_interval(secs => $4), $5, $6)";
+        let parameters: &Parameters<'_> = &[
+            (&self.inbox.consumer(), Type::TEXT),
+            (&id, Type::TEXT),
+            (&source, Type::TEXT),
+            (&self.lease.as_secs_f64(), Type::FLOAT8),
+            (&self.owner, Type::TEXT),
+            (&message.hash(), Type::BYTEA),
+        ];
+        let begun = client.query_typed_one(call, parameters).await?;
         let fence = || -> Result<Fence, Error> {
             Ok(Fence { id: id.to_owned(), source: source.to_owned(), number: begun.try_get(1)? })
         };
@@ -151,13 +148,13 @@ impl TwoPhase {
     pub async fn fail(&self, client: &Client, fence: &Fence, error: &str) -> Result<i32, Error> {
         let call = "select postrider.inbox_fail($1, $2, $3, $4, $5)";
         let [error, ascii] = storable_texts(error);
-        let begun = match self.call_fenced(client, call, fence, (&error, Type::TEXT)).await {
+        let row = match self.call_fenced(client, call, fence, (&error, Type::TEXT)).await {
             Err(Error::Argument(_)) if error != ascii => {
                 self.call_fenced(client, call, fence, (&ascii, Type::TEXT)).await?
             }
             result => result?,
         };
-        Ok(begun.try_get(0)?)
+        Ok(row.try_get(0)?)
     }
 
     /// Renews the lease.
@@ -177,13 +174,13 @@ impl TwoPhase {
         fence: &Fence,
         argument: (&(dyn ToSql + Sync), Type),
     ) -> Result<Row, Error> {
-        let arguments = [
-            (&self.inbox.consumer() as &(dyn ToSql + Sync), Type::TEXT),
+        let parameters: &Parameters<'_> = &[
+            (&self.inbox.consumer(), Type::TEXT),
             (&fence.id, Type::TEXT),
             (&fence.number, Type::INT8),
             argument,
             (&fence.source, Type::TEXT),
         ];
-        Ok(client.query_typed_one(call, &arguments).await?)
+        Ok(client.query_typed_one(call, parameters).await?)
     }
 }

@@ -28,12 +28,12 @@ pub(super) struct Parking {
 impl Parking {
     /// Describes a message whose properties are not valid UTF-8.
     pub(super) fn bad_property(which: &str) -> Self {
-        Self {
-            reason: Reason::BadProperty,
-            error: format!("not UTF-8, in hexadecimal digits: {which}"),
-            attempts: 0,
-            first_failed_at: SystemTime::now(),
-        }
+        Self::without_attempt(Reason::BadProperty, format!("not UTF-8, in hexadecimal digits: {which}"))
+    }
+
+    /// Describes a message that is parked although the handler has not failed on it.
+    pub(super) fn without_attempt(reason: Reason, error: String) -> Self {
+        Self { reason, error, attempts: 0, first_failed_at: SystemTime::now() }
     }
 }
 
@@ -60,15 +60,12 @@ impl Reason {
 }
 
 /// Publishes parked messages on a dedicated channel, which is replaced after any failure.
+#[derive(Default)]
 pub(super) struct ParkingPublisher {
     channel: Mutex<Option<Channel>>,
 }
 
 impl ParkingPublisher {
-    pub(super) fn new() -> Self {
-        Self { channel: Mutex::new(None) }
-    }
-
     /// Parks one message.
     pub(super) async fn park(
         &self,

@@ -78,7 +78,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
     ) -> Result<Self, String> {
         let mut database = Some(open_step(shared.checked_database()).await?);
         let connection = Arc::new(open_step(shared.connect.broker()).await?);
-        let parking = Arc::new(ParkingPublisher::new());
+        let parking = Arc::new(ParkingPublisher::default());
         let mut already_parked = None;
         if let Some(delivery) = blocked {
             let worker = Worker {
@@ -86,12 +86,9 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 connection: Arc::clone(&connection),
                 parking: Arc::clone(&parking),
             };
-            if let Err(outage) = worker.step(delivery, database.take(), &mut database).await {
-                return Err(format!(
-                    "process message {:?}: {}",
-                    delivery.event.message_id,
-                    describe(&*outage)
-                ));
+            if let Err(outage) = worker.step(delivery, &mut database).await {
+                let id = &delivery.event.message_id;
+                return Err(format!("process message {id:?}: {}", describe(&*outage)));
             }
             already_parked =
                 blocked.take().filter(|delivery| delivery.parking.is_some()).map(|delivery| delivery.event);
@@ -248,10 +245,10 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 self.tasks.spawn(async move {
                     TaskResult::GapResolved { key, deliveries: worker.close_gap(deliveries).await }
                 });
-            } else if let Some((key, delivery)) = self.scheduler.next(now) {
-                let database = self.idle.pop();
+            } else if let Some((key, mut delivery)) = self.scheduler.next(now) {
+                let mut database = self.idle.pop();
                 self.tasks.spawn(async move {
-                    let (delivery, outcome, database) = worker.work(delivery, database).await;
+                    let outcome = worker.work(&mut delivery, &mut database).await;
                     TaskResult::Processed { key, delivery: Box::new(delivery), outcome, database }
                 });
             } else {

@@ -91,14 +91,9 @@ impl<C: Connect, H> Shared<C, H> {
 }
 
 impl<C: Connect, H: Handle> Worker<C, H> {
-    /// Processes a message. Returns the database connection if it can be reused.
-    pub(super) async fn work(
-        self,
-        mut delivery: Delivery,
-        database: Option<Database>,
-    ) -> (Delivery, Outcome, Option<Database>) {
-        let mut kept = None;
-        let outcome = match self.step(&mut delivery, database, &mut kept).await {
+    /// Like [`Self::step`], but schedules a retry after an outage.
+    pub(super) async fn work(self, delivery: &mut Delivery, idle: &mut Option<Database>) -> Outcome {
+        match self.step(delivery, idle).await {
             Ok(outcome) => {
                 delivery.outages = 0;
                 outcome
@@ -115,21 +110,21 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 }
                 Outcome::Retry
             }
-        };
-        (delivery, outcome, kept)
+        }
     }
 
     /// Makes one attempt, or parks the message. An error means that a server is unavailable.
+    ///
+    /// The connection in `idle` is used if there is one. A connection that can be reused is left there.
     pub(super) async fn step(
         &self,
         delivery: &mut Delivery,
-        database: Option<Database>,
-        kept: &mut Option<Database>,
+        idle: &mut Option<Database>,
     ) -> Result<Outcome, BoxError> {
         let settings = &self.shared.settings;
         if delivery.parking.is_none() {
             // The server or a pooler may have closed the connection while it was idle.
-            let mut database = match database.filter(|database| !database.client.is_closed()) {
+            let mut database = match idle.take().filter(|database| !database.client.is_closed()) {
                 Some(database) => database,
                 None => self.shared.database().await?,
             };
@@ -142,13 +137,12 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 AttemptResult::Failed(format!("it was not handled within {:?}", settings.handle_limit))
             };
             let outcome = self.record_result(delivery, &mut database, result).await?;
-            *kept = Some(database);
+            *idle = Some(database);
             if let Some(outcome) = outcome {
                 return Ok(outcome);
             }
-        } else {
-            *kept = database;
         }
+
         let Some(parking) = &delivery.parking else { return Ok(Outcome::Retry) };
         self.parking
             .park(&self.connection, settings, self.shared.inbox.consumer(), &delivery.event, parking)
@@ -296,19 +290,12 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             deliveries.first().and_then(|delivery| delivery.event.aggregate()).unwrap_or_default();
         let gap = Gap { aggregate, waiting };
         let asked = AssertUnwindSafe(self.shared.handler.gap(&gap)).catch_unwind();
-        match timeout(self.shared.settings.handle_limit, asked)
-            .await?
-            .map_err(|_| "the gap handler panicked")?
-        {
+        let answer = timeout(self.shared.settings.handle_limit, asked).await?;
+        match answer.map_err(|_| "the gap handler panicked")? {
             GapAnswer::Park => {
                 let error = format!("messages of {} before it are missing", gap.aggregate);
                 for delivery in &mut *deliveries {
-                    delivery.parking = Some(Parking {
-                        reason: Reason::Early,
-                        error: error.clone(),
-                        attempts: 0,
-                        first_failed_at: SystemTime::now(),
-                    });
+                    delivery.parking = Some(Parking::without_attempt(Reason::Early, error.clone()));
                 }
             }
             GapAnswer::Resynchronise => {
