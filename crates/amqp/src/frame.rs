@@ -20,7 +20,7 @@ const FRAME_MIN: usize = 4096;
 /// Incrementally rewrites the incoming frames of one connection.
 pub(crate) struct FrameFilter {
     /// The frame size that the client requests; `None` accepts the broker's.
-    accepted: Option<u32>,
+    requested_max: Option<u32>,
     frame_max: usize,
     /// The bytes received so far of a frame that must be inspected whole.
     partial: Vec<u8>,
@@ -31,9 +31,9 @@ pub(crate) struct FrameFilter {
 }
 
 impl FrameFilter {
-    pub(crate) fn new(accepted: Option<u32>) -> Self {
+    pub(crate) fn new(requested_max: Option<u32>) -> Self {
         let (partial, routes) = (Vec::new(), HashMap::new());
-        Self { accepted, frame_max: FRAME_MIN, partial, passing: 0, routes }
+        Self { requested_max, frame_max: FRAME_MIN, partial, passing: 0, routes }
     }
 
     /// Consumes `bytes` and appends the output that is ready to `out`.
@@ -72,7 +72,8 @@ impl FrameFilter {
             match parse_method(&self.partial[payload.clone()]) {
                 Some(Method::Tune { frame_max }) => {
                     let offered = if frame_max == 0 { u32::MAX } else { frame_max };
-                    let agreed = self.accepted.filter(|max| *max > 0).map_or(offered, |max| max.min(offered));
+                    let agreed =
+                        self.requested_max.filter(|max| *max > 0).map_or(offered, |max| max.min(offered));
                     self.frame_max = usize::try_from(agreed).unwrap_or(usize::MAX).max(FRAME_MIN);
                 }
                 Some(Method::Content(short_strings)) => {

@@ -41,10 +41,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Utf8Stream<S> {
             this.taken = 0;
             this.frames.pass(&this.chunk[..read], &mut this.ready);
         }
-        let some = buf.len().min(this.ready.len() - this.taken);
-        buf[..some].copy_from_slice(&this.ready[this.taken..this.taken + some]);
-        this.taken += some;
-        Poll::Ready(Ok(some))
+        let length = buf.len().min(this.ready.len() - this.taken);
+        buf[..length].copy_from_slice(&this.ready[this.taken..this.taken + length]);
+        this.taken += length;
+        Poll::Ready(Ok(length))
     }
 }
 

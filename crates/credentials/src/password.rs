@@ -22,18 +22,10 @@ impl Password {
             Password::Known(password) => return Ok(password.clone()),
             Password::File(path) => path,
         };
-        let mut text =
+        let text =
             std::fs::read_to_string(path).map_err(|error| Unusable::new(Purpose::Password, path, &error))?;
-        if text.starts_with('\u{FEFF}') {
-            text.remove(0);
-        }
-        if text.ends_with('\n') {
-            text.pop();
-            if text.ends_with('\r') {
-                text.pop();
-            }
-        }
-        Ok(text)
+        let text = text.strip_prefix('\u{FEFF}').unwrap_or(&text);
+        Ok(text.strip_suffix("\r\n").or(text.strip_suffix('\n')).unwrap_or(text).to_owned())
     }
 }
 

@@ -76,7 +76,7 @@ fn verifier(
     options: Options<'_>,
     provider: Arc<rustls::crypto::CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, Unusable> {
-    let (roots, name) = match trust {
+    let (roots, verify_name) = match trust {
         Trust::Anybody => return Ok(Arc::new(Verifier::accept_any(provider))),
         Trust::Chain(roots) => (roots, false),
         Trust::ChainAndName(roots) => (roots, true),
@@ -98,5 +98,5 @@ fn verifier(
         .build()
         .map_err(|error| Unusable::new(Purpose::Roots, path, &format!("cannot verify with it: {error}")))?;
     let trusted = if matches!(roots, Roots::System) { Vec::new() } else { trusted };
-    Ok(Arc::new(Verifier::new(chain, name, legacy, trusted, provider)))
+    Ok(Arc::new(Verifier::new(chain, verify_name, legacy, trusted, provider)))
 }

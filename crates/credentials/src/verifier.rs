@@ -32,7 +32,7 @@ const VERSION_1: &str = "the server has an X.509 version 1 certificate, which ca
 pub(crate) struct Verifier {
     chain: Option<Arc<WebPkiServerVerifier>>,
     /// Whether the certificate must match the host name.
-    name: bool,
+    verify_name: bool,
     /// Whether to accept version 1 certificates and common names.
     legacy: bool,
     trusted: Vec<CertificateDer<'static>>,
@@ -42,19 +42,19 @@ pub(crate) struct Verifier {
 impl Verifier {
     /// Accepts every certificate.
     pub(crate) fn accept_any(provider: Arc<CryptoProvider>) -> Self {
-        Self { chain: None, name: false, legacy: false, trusted: Vec::new(), provider }
+        Self { chain: None, verify_name: false, legacy: false, trusted: Vec::new(), provider }
     }
 
-    /// Verifies the chain, and the host name if `name` is set. `trusted` may contain the server's own
+    /// Verifies the chain, and the host name if `verify_name` is set. `trusted` may contain the server's own
     /// certificate.
     pub(crate) fn new(
         chain: Arc<WebPkiServerVerifier>,
-        name: bool,
+        verify_name: bool,
         legacy: bool,
         trusted: Vec<CertificateDer<'static>>,
         provider: Arc<CryptoProvider>,
     ) -> Self {
-        Self { chain: Some(chain), name, legacy, trusted, provider }
+        Self { chain: Some(chain), verify_name, legacy, trusted, provider }
     }
 }
 
@@ -68,14 +68,10 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(chain) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
+        let algorithms = &self.provider.signature_verification_algorithms;
         let result = match legacy::version_1(end_entity) {
             Some(_) if !self.legacy => Err(Error::General(VERSION_1.to_owned())),
-            Some(leaf) => match legacy::verify_issuer(
-                &leaf,
-                &self.trusted,
-                now,
-                &self.provider.signature_verification_algorithms,
-            ) {
+            Some(leaf) => match legacy::verify_issuer(&leaf, &self.trusted, now, algorithms) {
                 // Version 1 has no alternative names, so the name is decided below.
                 Ok(()) => Err(CertificateError::NotValidForName.into()),
                 Err(CertificateError::UnknownIssuer) => Err(Error::General(VERSION_1.to_owned())),
@@ -88,10 +84,8 @@ impl ServerCertVerifier for Verifier {
                         if format!("{why:?}").contains("CaUsedAsEndEntity")
                             && self.trusted.iter().any(|root| root.as_ref() == end_entity.as_ref()) =>
                     {
-                        rustls::client::verify_server_name(
-                            &ParsedCertificate::try_from(end_entity)?,
-                            server_name,
-                        )
+                        let certificate = ParsedCertificate::try_from(end_entity)?;
+                        rustls::client::verify_server_name(&certificate, server_name)
                     }
                     result => result.map(drop),
                 }
@@ -107,7 +101,7 @@ impl ServerCertVerifier for Verifier {
             // The chain is checked first, so a name error implies a valid chain.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if !self.name || common_name_matches() => Ok(ServerCertVerified::assertion()),
+            )) if !self.verify_name || common_name_matches() => Ok(ServerCertVerified::assertion()),
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(UnknownIssuer)))))
             }

@@ -82,18 +82,13 @@ fn url(rest: &str, is_jdbc: bool) -> Result<Pairs, UrlError> {
             "there is an @ after the first /: in a password write / as %2F and @ as %40",
         ));
     }
-    let (login, hosts) = match authority.rsplit_once('@') {
-        Some((login, hosts)) => (Some(login), hosts),
-        None => (None, authority),
-    };
-    if let Some(login) = login {
-        let (user, password) = login.split_once(':').map_or((login, None), |(u, p)| (u, Some(p)));
-        if !user.is_empty() {
-            set("user", user)?;
-        }
-        if let Some(password) = password {
-            set("password", password)?;
-        }
+    let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
+    let (user, password) = login.split_once(':').map_or((login, None), |(u, p)| (u, Some(p)));
+    if !user.is_empty() {
+        set("user", user)?;
+    }
+    if let Some(password) = password {
+        set("password", password)?;
     }
     if !hosts.is_empty() {
         let pairs = hosts.split(',').map(host_and_port).collect::<Result<Vec<_>, _>>()?;
