@@ -180,9 +180,14 @@ async fn local_relay_status(config: &Config) -> Result<status::Status, String> {
     let address = relay_address(config)?;
     let relay = fetch_status(&config.http, &address).await?;
     if relay.slot != config.postgres.slot {
-        return Err(format!("the relay on http://{address} has another slot: {}", relay.slot));
+        let setting = if polls(&relay) { "name" } else { "slot" };
+        return Err(format!("the relay on http://{address} has another {setting}: {}", relay.slot));
     }
     Ok(relay)
+}
+
+fn polls(relay: &status::Status) -> bool {
+    relay.source.as_deref() == Some("polling")
 }
 
 /// Derives the address of the local relay from `http.listen`.

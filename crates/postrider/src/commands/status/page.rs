@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use postrider_postgres::Undelivered;
 
-use super::Report;
+use super::{Report, polls};
 use crate::http::health::LimitingAggregate;
 use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
@@ -30,7 +30,10 @@ pub(super) fn page(report: &Report, name: &str) -> String {
             );
             lines.push(("retained", format!("{} ({safe})", bytes(slot.retained_bytes))));
         }
-        (None, Some(error)) => lines.push(("slot", format!("unknown: failed to {error}"))),
+        (None, Some(error)) => {
+            let label = if report.relay.as_ref().is_some_and(polls) { "source" } else { "slot" };
+            lines.push((label, format!("unknown: failed to {error}")));
+        }
         (None, None) => match &report.polling {
             Some(polling) => lines.extend(polling_lines(polling, name)),
             None => lines.push(("slot", format!("{name} does not exist"))),
@@ -71,7 +74,7 @@ fn colorize(name: &str, value: &str) -> String {
     let value = escape_lines(value);
     match name {
         "trouble" => color::error(&value),
-        "slot" if value.starts_with("unknown: ") => color::error(&value),
+        "slot" | "source" if value.starts_with("unknown: ") => color::error(&value),
         "relay" | "broker" | "quarantine" => color::state(&value),
         _ => value,
     }
