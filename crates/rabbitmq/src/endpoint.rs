@@ -167,6 +167,21 @@ impl Endpoint {
         }
     }
 
+    /// Describes the login for an error message.
+    pub(crate) fn login_step(&self) -> String {
+        format!("log in to {} as {:?} on vhost {:?}", self.peer(), self.login(), self.vhost)
+    }
+
+    /// The name that the broker's certificate must contain.
+    pub(crate) fn server_name(&self) -> &str {
+        self.tls.as_ref().and_then(|files| files.server_name.as_ref()).unwrap_or(&self.host)
+    }
+
+    /// The heartbeat interval to request, in seconds. The URL takes precedence over `default`.
+    pub(crate) fn requested_heartbeat_s(&self, default: Duration) -> u16 {
+        self.heartbeat_s.unwrap_or_else(|| u16::try_from(default.as_secs()).unwrap_or(u16::MAX))
+    }
+
     /// The virtual host.
     pub fn vhost(&self) -> &str {
         &self.vhost

@@ -3,8 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use lapin::protocol::AMQPError;
-
 /// Why the broker cannot be used. The message completes "failed to …" and contains no secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
@@ -77,16 +75,6 @@ impl Outage {
     pub(crate) fn silent(step: &str, limit: Duration) -> Self {
         Self::new(OutageKind::Silent, format!("{step}: no answer within {} s", limit.as_secs_f32()))
     }
-
-    /// The connection to `peer` was lost after it had been set up.
-    pub(crate) fn lost(peer: &str, error: &lapin::Error) -> Self {
-        let kind = match error.kind() {
-            lapin::ErrorKind::ProtocolError(_) => OutageKind::Closed,
-            lapin::ErrorKind::MissingHeartbeatError => OutageKind::Silent,
-            _ => OutageKind::Broken,
-        };
-        Self::new(kind, format!("keep the connection to {peer}: {}", describe(error)))
-    }
 }
 
 /// Runs `work`, reporting a timeout as an outage of the operation `step`.
@@ -96,21 +84,4 @@ pub(crate) async fn with_timeout<T>(
     work: impl Future<Output = Result<T, Outage>>,
 ) -> Result<T, Outage> {
     tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(Outage::silent(step, limit)))
-}
-
-/// Returns the broker's reply if the error came from the broker.
-pub(crate) fn server_error(error: &lapin::Error) -> Option<&AMQPError> {
-    match error.kind() {
-        lapin::ErrorKind::ProtocolError(reply) => Some(reply),
-        _ => None,
-    }
-}
-
-/// Formats a lapin error, as reply code and text if it came from the broker.
-pub(crate) fn describe(error: &lapin::Error) -> String {
-    match error.kind() {
-        lapin::ErrorKind::ProtocolError(reply) => format!("{} {}", reply.get_id(), reply.get_message()),
-        lapin::ErrorKind::IOError(error) => error.to_string(),
-        _ => error.to_string(),
-    }
 }

@@ -2,8 +2,8 @@
 
 pub(crate) mod canary;
 pub(crate) mod certificates;
-mod channel_error;
 mod connection;
 pub(crate) mod inspect;
+mod lapin_error;
 pub(crate) mod parking;
 pub(crate) mod topology;

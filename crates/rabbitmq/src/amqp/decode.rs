@@ -92,7 +92,7 @@ impl<'a> Cursor<'a> {
     fn method(&mut self) -> Option<ServerFrame<'a>> {
         Some(match (self.u16()?, self.u16()?) {
             method::CONNECTION_START => {
-                self.take(2)?;
+                self.take(2)?; // protocol version
                 let version = Cursor(self.long()?).text(b"version");
                 ServerFrame::Start { mechanisms: std::str::from_utf8(self.long()?).ok()?, version }
             }
@@ -119,9 +119,11 @@ impl<'a> Cursor<'a> {
         })
     }
 
+    /// Reads a content header as far as its header table.
     fn header(&mut self) -> Option<ServerFrame<'a>> {
-        self.take(2 + 2 + 8)?;
+        self.take(2 + 2 + 8)?; // class, weight and body size
         let flags = self.u16()?;
+        // The content type (bit 15) and the content encoding (14) precede the header table (13).
         for flag in [15, 14] {
             if flags & (1 << flag) != 0 {
                 self.short()?;
@@ -289,7 +291,7 @@ mod tests {
             frames.method(0, method::CONNECTION_START, |out| {
                 out.u8(0);
                 out.u8(9);
-                out.length(properties);
+                out.length_prefixed(properties);
                 out.long(b"PLAIN AMQPLAIN");
                 out.long(b"en_US");
             });
@@ -302,13 +304,12 @@ mod tests {
         let usual = |out: &mut Frames| {
             out.short("capabilities");
             out.u8(b'F');
-            out.length(|out| {
+            out.length_prefixed(|out| {
                 out.short("basic.nack");
                 out.u8(b't');
                 out.u8(1);
             });
-            out.short("version");
-            out.text_value("3.13.7");
+            out.text_field("version", "3.13.7");
         };
         check(&start(&usual), Some("3.13.7"));
         check(&start(&|_| {}), None);
@@ -316,8 +317,7 @@ mod tests {
         let odd = |out: &mut Frames| {
             out.short("odd");
             out.u8(b'?');
-            out.short("version");
-            out.text_value("1");
+            out.text_field("version", "1");
         };
         check(&start(&odd), None);
     }

@@ -1,6 +1,6 @@
 //! Encodes client frames (AMQP 0-9-1, section 2.3.5) directly into the write buffer.
 
-use postrider_relay::Message;
+use postrider_relay::{APP_ID, Message};
 
 use super::method;
 
@@ -18,7 +18,6 @@ pub(crate) const END: u8 = 0xCE;
 /// The size of a frame without its payload: type, channel, length and end marker.
 pub(crate) const OVERHEAD: usize = 8;
 
-const APP_ID: &str = "postrider";
 const PERSISTENT: u8 = 2;
 
 /// A buffer of encoded frames.
@@ -32,8 +31,7 @@ impl Frames {
     fn frame(&mut self, kind: u8, channel: u16, fill: impl FnOnce(&mut Self)) {
         self.u8(kind);
         self.u16(channel);
-        let length = self.length(fill);
-        debug_assert!(length <= self.bytes.len());
+        self.length_prefixed(fill);
         self.u8(END);
     }
 
@@ -59,9 +57,9 @@ impl Frames {
     pub(crate) fn close(&mut self, channel: u16) {
         let id = if channel == 0 { method::CONNECTION_CLOSE } else { method::CHANNEL_CLOSE };
         self.method(channel, id, |out| {
-            out.u16(200);
-            out.short("");
-            out.u32(0);
+            out.u16(200); // reply code: success
+            out.short(""); // reply text
+            out.u32(0); // class and method that failed
         });
     }
 
@@ -69,14 +67,14 @@ impl Frames {
     /// bytes.
     pub(crate) fn publish(&mut self, channel: u16, message: &Message, frame_max: usize) {
         self.method(channel, method::BASIC_PUBLISH, |out| {
-            out.u16(0);
+            out.u16(0); // reserved
             out.short(&message.exchange);
             out.short(message.routing_key());
-            out.u8(1);
+            out.u8(1); // mandatory
         });
         self.frame(HEADER, channel, |out| {
-            out.u16(60);
-            out.u16(0);
+            out.u16(60); // class: basic
+            out.u16(0); // weight
             out.u64(message.body().len() as u64);
             out.properties(message);
         });
@@ -114,11 +112,11 @@ impl Frames {
         }
         self.u16(flags);
         self.short_if_any(message.content_type());
-        self.length(|out| {
+        self.length_prefixed(|out| {
             out.bytes.extend_from_slice(message.header_table());
             out.short(POSITION);
             out.u8(b'S');
-            out.length(|out| {
+            out.length_prefixed(|out| {
                 use std::io::Write as _;
                 // Writing to a vector does not fail.
                 let _ = write!(out.bytes, "{}", message.position);
@@ -140,8 +138,9 @@ impl Frames {
         self.short(APP_ID);
     }
 
-    /// Appends a string as a table value. RabbitMQ accepts only long strings in tables.
-    pub(crate) fn text_value(&mut self, text: &str) {
+    /// Appends a table entry whose value is a string. RabbitMQ accepts only long strings in tables.
+    pub(crate) fn text_field(&mut self, name: &str, text: &str) {
+        self.short(name);
         self.u8(b'S');
         self.long(text.as_bytes());
     }
@@ -177,17 +176,16 @@ impl Frames {
     }
 
     pub(crate) fn long(&mut self, bytes: &[u8]) {
-        self.length(|out| out.bytes.extend_from_slice(bytes));
+        self.length_prefixed(|out| out.bytes.extend_from_slice(bytes));
     }
 
-    /// Appends what `fill` writes, prefixed by its 32-bit length, and returns that length.
-    pub(crate) fn length(&mut self, fill: impl FnOnce(&mut Self)) -> usize {
+    /// Appends what `fill` writes, prefixed by its 32-bit length.
+    pub(crate) fn length_prefixed(&mut self, fill: impl FnOnce(&mut Self)) {
         let at = self.bytes.len();
         self.u32(0);
         fill(self);
         let length = self.bytes.len() - at - 4;
         let written = u32::try_from(length).expect("a frame is no larger than was agreed");
         self.bytes[at..at + 4].copy_from_slice(&written.to_be_bytes());
-        length
     }
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use lapin::uri::SASLMechanism;
 
 use super::decode::ServerFrame;
@@ -25,14 +26,6 @@ pub(crate) struct OpenConnection {
     pub(crate) version: Option<String>,
 }
 
-/// The parameters negotiated during the handshake.
-struct Negotiated {
-    version: Option<String>,
-    channel_max: u16,
-    /// 0 disables heartbeats.
-    heartbeat_s: u16,
-}
-
 /// Why an expected reply did not arrive.
 enum HandshakeError {
     Closed { code: u16, text: String },
@@ -42,7 +35,7 @@ enum HandshakeError {
 impl OpenConnection {
     /// Connects to the endpoint and declares the exchange, or checks that it exists.
     pub(crate) async fn open(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
-        let mut login = Self::open_vhost(endpoint, settings).await?;
+        let mut connection = Self::connect(endpoint, settings).await?;
         let step = if settings.declare {
             format!("declare exchange {:?} as durable {}", settings.exchange, settings.exchange_type)
         } else {
@@ -52,45 +45,30 @@ impl OpenConnection {
             let reason = "declare the exchange: its name is longer than 255 bytes".to_owned();
             return Err(Outage::new(OutageKind::Exchange, reason));
         }
-        let ensuring = async {
-            let ensured = ensure_exchange(&mut login.socket, settings).await;
-            ensured.map_err(|error| error.outage(&step, |_| OutageKind::Exchange))
-        };
+        let ensuring = ensure_exchange(&mut connection.socket, settings)
+            .map_err(|error| error.outage(&step, |_| OutageKind::Exchange));
         with_timeout(endpoint.connect_timeout, "declare or check the exchange", ensuring).await?;
-        Ok(login)
+        Ok(connection)
     }
 
     /// Logs in only to learn the connection's parameters, and closes it again.
     async fn probe(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
-        let mut connection = Self::open_vhost(endpoint, settings).await?;
+        let mut connection = Self::connect(endpoint, settings).await?;
         connection.socket.out.close(0);
-        let closed =
-            wait_for(&mut connection.socket, |frame| matches!(frame, ServerFrame::CloseOk).then_some(()));
+        let closed = wait_for_frame(&mut connection.socket, ServerFrame::CloseOk);
         // A clean close only avoids a warning in the broker's log.
         let _ = tokio::time::timeout(endpoint.connect_timeout, closed).await;
         Ok(connection)
     }
 
     /// Connects, logs in and opens the vhost.
-    async fn open_vhost(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
-        let (peer, limit) = (endpoint.peer(), endpoint.connect_timeout);
+    async fn connect(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
         let password = read_password(endpoint).await?;
-        let mut socket = AmqpSocket::new(connect(endpoint).await?);
-        let step = format!("log in to {peer} as {:?} on vhost {:?}", endpoint.login(), endpoint.vhost);
-        let negotiating = async {
-            let negotiated = open_vhost(&mut socket, endpoint, &password, settings).await;
-            negotiated.map_err(|error| error.outage(&step, OutageKind::of_login))
-        };
-        let Negotiated { version, channel_max, heartbeat_s } =
-            with_timeout(limit, &step, negotiating).await?;
-        tracing::debug!(
-            channel_max,
-            heartbeat_s,
-            frame_max = socket.frame_max,
-            "logged in to RabbitMQ at {peer}"
-        );
-        let heartbeat = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
-        Ok(Self { socket, channel_max, heartbeat, peer, version })
+        let socket = AmqpSocket::new(connect(endpoint).await?);
+        let step = endpoint.login_step();
+        let login = log_in(socket, endpoint, &password, settings)
+            .map_err(|error| error.outage(&step, OutageKind::of_login));
+        with_timeout(endpoint.connect_timeout, &step, login).await
     }
 }
 
@@ -105,16 +83,16 @@ pub async fn agreed_frame_max(endpoint: &Endpoint, settings: &Settings) -> Resul
     Ok(OpenConnection::probe(endpoint, settings).await?.socket.frame_max)
 }
 
-/// Logs in and opens the vhost.
-async fn open_vhost(
-    socket: &mut AmqpSocket,
+/// Authenticates, negotiates the limits and opens the vhost.
+async fn log_in(
+    mut socket: AmqpSocket,
     endpoint: &Endpoint,
     password: &str,
     settings: &Settings,
-) -> Result<Negotiated, HandshakeError> {
+) -> Result<OpenConnection, HandshakeError> {
     socket.out.bytes.extend_from_slice(&PROTOCOL_HEADER);
     let (mechanism, response) = credentials(endpoint, password);
-    let start = wait_for(socket, |frame| match frame {
+    let start = wait_for(&mut socket, |frame| match frame {
         ServerFrame::Start { mechanisms, version } => {
             Some((mechanisms.split(' ').any(|offered| offered == mechanism), version.map(str::to_owned)))
         }
@@ -125,28 +103,22 @@ async fn open_vhost(
         return Err(HandshakeError::Lost(format!("the broker does not offer the mechanism {mechanism}")));
     }
     socket.out.method(0, method::CONNECTION_START_OK, |out| {
-        out.length(|out| client_properties(out, settings));
+        out.length_prefixed(|out| client_properties(out, settings));
         out.short(mechanism);
         out.long(&response);
         out.short("en_US");
     });
-    let tune = wait_for(socket, |frame| match frame {
+    let tune = wait_for(&mut socket, |frame| match frame {
         ServerFrame::Tune { channel_max, frame_max, heartbeat_s } => {
             Some((*channel_max, *frame_max, *heartbeat_s))
         }
         _ => None,
     });
-    // Zero means no limit, so the other side's value applies.
-    let least =
-        |ours: u32, theirs: u32| if ours == 0 || theirs == 0 { ours.max(theirs) } else { ours.min(theirs) };
     let (channel_max, frame_max, heartbeat_s) = tune.await?;
-    let agreed = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
-    let channel_max = agreed(least(endpoint.channel_max.into(), channel_max.into()));
-    let frame_max = least(endpoint.frame_max, frame_max);
-    let wanted = endpoint
-        .heartbeat_s
-        .unwrap_or_else(|| u16::try_from(settings.heartbeat.as_secs()).unwrap_or(u16::MAX));
-    let heartbeat_s = if wanted == 0 { 0 } else { agreed(least(wanted.into(), heartbeat_s.into())) };
+    let channel_max = lower_limit(endpoint.channel_max, channel_max);
+    let frame_max = lower_limit(endpoint.frame_max, frame_max);
+    let requested = endpoint.requested_heartbeat_s(settings.heartbeat);
+    let heartbeat_s = if requested == 0 { 0 } else { lower_limit(requested, heartbeat_s) };
     socket.out.method(0, method::CONNECTION_TUNE_OK, |out| {
         out.u16(channel_max);
         out.u32(frame_max);
@@ -159,12 +131,17 @@ async fn open_vhost(
     });
     // Both peers must accept 4,096 bytes whatever was negotiated (section 4.2.3).
     socket.frame_max = usize::try_from(frame_max).unwrap_or(usize::MAX).max(socket.frame_max);
-    wait_for(socket, |frame| matches!(frame, ServerFrame::Opened).then_some(())).await?;
-    Ok(Negotiated {
-        version,
-        channel_max: if channel_max == 0 { u16::MAX } else { channel_max },
-        heartbeat_s,
-    })
+    wait_for_frame(&mut socket, ServerFrame::Opened).await?;
+    let channel_max = if channel_max == 0 { u16::MAX } else { channel_max };
+    let heartbeat = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
+    let (peer, frame_max) = (endpoint.peer(), socket.frame_max);
+    tracing::debug!(channel_max, heartbeat_s, frame_max, "logged in to RabbitMQ at {peer}");
+    Ok(OpenConnection { socket, channel_max, heartbeat, peer, version })
+}
+
+/// Returns the stricter of two limits, where zero means no limit.
+fn lower_limit<T: Ord + From<u8>>(ours: T, theirs: T) -> T {
+    if ours == T::from(0) || theirs == T::from(0) { ours.max(theirs) } else { ours.min(theirs) }
 }
 
 /// Returns the SASL mechanism's name and its response (RFC 4616 for PLAIN).
@@ -174,10 +151,8 @@ fn credentials(endpoint: &Endpoint, password: &str) -> (&'static str, Vec<u8>) {
         SASLMechanism::External => ("EXTERNAL", Vec::new()),
         SASLMechanism::AMQPlain => {
             let mut table = Frames::default();
-            for (name, value) in [("LOGIN", login), ("PASSWORD", password)] {
-                table.short(name);
-                table.text_value(value);
-            }
+            table.text_field("LOGIN", login);
+            table.text_field("PASSWORD", password);
             ("AMQPLAIN", table.bytes)
         }
         _ => ("PLAIN", [b"\0", login.as_bytes(), b"\0", password.as_bytes()].concat()),
@@ -186,17 +161,12 @@ fn credentials(endpoint: &Endpoint, password: &str) -> (&'static str, Vec<u8>) {
 
 /// Writes the properties shown in the management UI and the protocol extensions that the publisher supports.
 fn client_properties(out: &mut Frames, settings: &Settings) {
-    for (name, value) in [
-        ("connection_name", settings.connection_name.as_str()),
-        ("product", "postrider"),
-        ("version", env!("CARGO_PKG_VERSION")),
-    ] {
-        out.short(name);
-        out.text_value(value);
-    }
+    out.text_field("connection_name", &settings.connection_name);
+    out.text_field("product", "postrider");
+    out.text_field("version", env!("CARGO_PKG_VERSION"));
     out.short("capabilities");
     out.u8(b'F');
-    out.length(|out| {
+    out.length_prefixed(|out| {
         for name in ["publisher_confirms", "basic.nack", "connection.blocked", "authentication_failure_close"]
         {
             out.short(name);
@@ -221,9 +191,13 @@ async fn ensure_exchange(socket: &mut AmqpSocket, settings: &Settings) -> Result
         out.u8(if settings.declare { DURABLE } else { DURABLE | PASSIVE });
         out.u32(0);
     });
-    wait_for(socket, |frame| matches!(frame, ServerFrame::Declared).then_some(())).await?;
+    wait_for_frame(socket, ServerFrame::Declared).await?;
     socket.out.close(1);
-    wait_for(socket, |frame| matches!(frame, ServerFrame::ChannelCloseOk).then_some(())).await
+    wait_for_frame(socket, ServerFrame::ChannelCloseOk).await
+}
+
+async fn wait_for_frame(socket: &mut AmqpSocket, wanted: ServerFrame<'_>) -> Result<(), HandshakeError> {
+    wait_for(socket, |frame| (*frame == wanted).then_some(())).await
 }
 
 /// Reads frames until `wanted` accepts one, or the broker closes the channel or the connection.
@@ -248,10 +222,8 @@ async fn wait_for<T>(
 impl HandshakeError {
     fn outage(self, step: &str, kind: impl Fn(u16) -> OutageKind) -> Outage {
         match self {
-            HandshakeError::Closed { code, text } => {
-                Outage::new(kind(code), format!("{step}: {code} {text}"))
-            }
-            HandshakeError::Lost(why) => Outage::new(OutageKind::Broken, format!("{step}: {why}")),
+            Self::Closed { code, text } => Outage::new(kind(code), format!("{step}: {code} {text}")),
+            Self::Lost(why) => Outage::new(OutageKind::Broken, format!("{step}: {why}")),
         }
     }
 }

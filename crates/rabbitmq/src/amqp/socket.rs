@@ -29,8 +29,6 @@ pub(crate) struct AmqpSocket {
     pub(crate) out: Frames,
     written: usize,
     unflushed: bool,
-    /// A reusable buffer for replies produced while decoded frames still borrow the socket.
-    pub(crate) replies: Frames,
     /// Set when a write failed. Reading continues, because a `connection.close` with the reason may still
     /// arrive.
     write_error: Option<(Instant, io::Error)>,
@@ -56,7 +54,6 @@ impl AmqpSocket {
             out: Frames::default(),
             written: 0,
             unflushed: false,
-            replies: Frames::default(),
             write_error: None,
             frame_max: 4096,
         }
@@ -117,12 +114,6 @@ impl AmqpSocket {
             self.out.bytes.drain(..self.written);
             self.written = 0;
         }
-    }
-
-    /// Queues `replies` for writing and keeps the buffer for reuse.
-    pub(crate) fn reply(&mut self, mut replies: Frames) {
-        self.out.bytes.append(&mut replies.bytes);
-        self.replies = replies;
     }
 
     /// Whether a write failed at least `limit` ago.

@@ -4,8 +4,11 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::TryFutureExt as _;
 use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::socket::Duplex;
@@ -33,14 +36,9 @@ pub(crate) async fn start_tls(
     stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>, Outage> {
     let step = format!("agree on TLS with {}", endpoint.peer());
-    let handshake = async {
-        let name = endpoint.tls.as_ref().and_then(|files| files.server_name.as_ref());
-        let name = name.unwrap_or(&endpoint.host).clone();
-        let failed = |error: &dyn std::fmt::Display| Outage::new(OutageKind::Tls, format!("{step}: {error}"));
-        let name = rustls_pki_types::ServerName::try_from(name).map_err(|error| failed(&error))?;
-        let encrypted = tokio_rustls::TlsConnector::from(config).connect(name, stream).await;
-        encrypted.map_err(|error| failed(&error))
-    };
+    let failed = |error: &dyn Display| Outage::new(OutageKind::Tls, format!("{step}: {error}"));
+    let name = ServerName::try_from(endpoint.server_name().to_owned()).map_err(|error| failed(&error))?;
+    let handshake = TlsConnector::from(config).connect(name, stream).map_err(|error| failed(&error));
     with_timeout(endpoint.connect_timeout, &step, handshake).await
 }
 
@@ -49,7 +47,7 @@ pub(crate) async fn start_tls(
 pub(crate) async fn connect_tcp<S, E: Display, F: Future<Output = Result<S, E>>>(
     endpoint: &Endpoint,
     connect: impl Fn(SocketAddr) -> F,
-) -> Result<(S, Option<Arc<rustls::ClientConfig>>), Outage> {
+) -> Result<(S, Option<Arc<ClientConfig>>), Outage> {
     let (limit, step) = (endpoint.connect_timeout, format!("connect to {}", endpoint.peer()));
     let addresses = with_timeout(limit, &step, resolve(endpoint)).await?;
     let config = match &endpoint.tls {
@@ -84,7 +82,7 @@ pub(crate) async fn read_password(endpoint: &Endpoint) -> Result<String, Outage>
     password.map_err(|error| Outage::new(OutageKind::Login, format!("read the password {error}")))
 }
 
-async fn read_tls(files: TlsFiles) -> Result<Arc<rustls::ClientConfig>, Outage> {
+async fn read_tls(files: TlsFiles) -> Result<Arc<ClientConfig>, Outage> {
     let read = tokio::task::spawn_blocking(move || tls::client_config(&files)).await;
     read.map_err(|end| Outage::new(OutageKind::Tls, format!("read the files for TLS: {end}")))?
 }

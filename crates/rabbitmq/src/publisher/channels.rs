@@ -30,9 +30,10 @@ const CLOSING_PER_LANE: usize = 8;
 /// Encoding pauses when the write buffer holds this many bytes.
 const UNWRITTEN_MAX: usize = 256 * 1024;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Channels {
-    count: usize,
+    /// The current number of lanes.
+    lanes: usize,
     /// The number of lanes that may still be added when windows have to wait.
     extra: usize,
     channel_max: usize,
@@ -40,6 +41,7 @@ pub(crate) struct Channels {
     /// The timeout for confirming a window and for opening a channel.
     confirm_timeout: Duration,
     by_number: BTreeMap<u16, Channel>,
+    /// Open channels that have no window in flight.
     free: Vec<u16>,
     /// The number of lanes for which `channel.open` has yet to be sent.
     without_channel: usize,
@@ -53,7 +55,7 @@ pub(crate) struct Channels {
     finished: VecDeque<WindowId>,
     /// Channels whose window is only partly encoded.
     writing: VecDeque<u16>,
-    answers: VecDeque<PublishResult>,
+    results: VecDeque<PublishResult>,
 }
 
 #[derive(Debug)]
@@ -78,41 +80,25 @@ impl Channels {
     /// [`check_timeouts`](Self::check_timeouts) opens their channels.
     pub(crate) fn new(wanted: usize, channel_max: u16, frame_max: usize, confirm_timeout: Duration) -> Self {
         let channel_max = usize::from(channel_max);
-        let count = wanted.min(channel_max);
-        if count < wanted {
+        let lanes = wanted.min(channel_max);
+        if lanes < wanted {
             tracing::warn!(
-                lanes = count,
+                lanes,
                 channel_max,
                 "the broker allows fewer channels than rabbitmq.lanes: publishing on as many as it allows"
             );
         }
-        Self {
-            count,
-            extra: 0,
-            channel_max,
-            frame_max,
-            confirm_timeout,
-            by_number: BTreeMap::new(),
-            free: Vec::new(),
-            without_channel: count,
-            opening_since: Duration::ZERO,
-            reopened_at: Duration::ZERO,
-            waiting: VecDeque::new(),
-            finished: VecDeque::new(),
-            writing: VecDeque::new(),
-            answers: VecDeque::new(),
-        }
+        Self { lanes, channel_max, frame_max, confirm_timeout, without_channel: lanes, ..Self::default() }
     }
 
     /// Allows up to `extra` more lanes, as long as each lane could still have a detached and a closing channel.
     pub(crate) fn with_extra_lanes(self, extra: usize) -> Self {
-        Self { extra: extra.min((self.channel_max / 3).saturating_sub(self.count)), ..self }
+        Self { extra: extra.min((self.channel_max / 3).saturating_sub(self.lanes)), ..self }
     }
 
     /// Whether every lane has an open channel.
     pub(crate) fn are_open(&self) -> bool {
-        self.without_channel == 0
-            && !self.by_number.values().any(|channel| matches!(channel.state, State::Opening))
+        self.without_channel == 0 && self.opening() == 0
     }
 
     /// Queues a window for the next free lane, or for the channel of its predecessor.
@@ -121,8 +107,8 @@ impl Channels {
     }
 
     /// Takes the next publish result.
-    pub(crate) fn answer(&mut self) -> Option<PublishResult> {
-        self.answers.pop_front()
+    pub(crate) fn next_result(&mut self) -> Option<PublishResult> {
+        self.results.pop_front()
     }
 
     /// Assigns queued windows to free lanes and encodes their messages. Must not be called while the
@@ -169,7 +155,7 @@ impl Channels {
                 return;
             }
         }
-        self.answers.push_back(PublishResult {
+        self.results.push_back(PublishResult {
             window: window.id,
             verdicts: vec![Verdict::Unanswered; window.messages.len()],
             end: WindowEnd::Disconnected,
@@ -183,9 +169,8 @@ impl Channels {
             return;
         }
         let needed = self.waiting.iter().filter(|(_, predecessor)| predecessor.is_none()).count();
-        let opening = self.by_number.values().filter(|channel| matches!(channel.state, State::Opening));
-        for _ in 0..needed.saturating_sub(opening.count() + self.without_channel).min(self.extra) {
-            (self.count, self.extra) = (self.count + 1, self.extra - 1);
+        for _ in 0..needed.saturating_sub(self.opening() + self.without_channel).min(self.extra) {
+            (self.lanes, self.extra) = (self.lanes + 1, self.extra - 1);
             self.channel_lost(now);
             self.send_opens(out);
         }
@@ -210,11 +195,14 @@ impl Channels {
                 self.free.push(number);
                 self.opening_since = now;
             }
-            ServerFrame::Ack { tag, multiple } => {
-                self.on_confirm(now, number, (tag, multiple), Verdict::Confirmed, out);
-            }
-            ServerFrame::Nack { tag, multiple } => {
-                self.on_confirm(now, number, (tag, multiple), Verdict::Nacked, out);
+            ServerFrame::Ack { tag, multiple } | ServerFrame::Nack { tag, multiple } => {
+                let Some(pipeline) = channel.pipeline() else { return };
+                let is_ack = matches!(frame, ServerFrame::Ack { .. });
+                let verdict = if is_ack { Verdict::Confirmed } else { Verdict::Nacked };
+                pipeline.on_confirm(now, (tag, multiple), verdict, &mut self.results);
+                if pipeline.is_empty() {
+                    self.on_pipeline_empty(now, number, out);
+                }
             }
             ServerFrame::Returned { code } => channel.returning = Some(code),
             ServerFrame::Properties { position } => {
@@ -234,7 +222,7 @@ impl Channels {
                 let channel = self.remove(number);
                 let is_lane = match channel.state {
                     State::InFlight(pipeline) => {
-                        self.answers.extend(pipeline.answers(&WindowEnd::ChannelClosed { code, text }));
+                        self.results.extend(pipeline.results(&WindowEnd::ChannelClosed { code, text }));
                         !pipeline.detached
                     }
                     State::Opening | State::Free | State::Closing => true,
@@ -251,64 +239,52 @@ impl Channels {
         }
     }
 
-    fn on_confirm(
-        &mut self,
-        now: Duration,
-        number: u16,
-        tags: (u64, bool),
-        verdict: Verdict,
-        out: &mut Frames,
-    ) {
-        let Some(pipeline) = self.by_number.get_mut(&number).and_then(Channel::pipeline) else { return };
-        pipeline.on_confirm(now, tags, verdict, &mut self.answers);
-        if !pipeline.is_empty() {
+    /// Frees or closes a channel whose last window has finished.
+    fn on_pipeline_empty(&mut self, now: Duration, number: u16, out: &mut Frames) {
+        let channel = self.by_number.get_mut(&number).expect("the caller found the channel");
+        let Some(&mut Pipeline { detached, all_nacked, last, next_tag, .. }) = channel.pipeline() else {
             return;
-        }
-        let Pipeline { detached, refused, last, .. } = *pipeline;
+        };
+        (channel.state, channel.next_tag) = (State::Free, next_tag);
         if detached {
             self.close(number, out);
-        } else if refused && self.should_reopen(now) {
+        } else if all_nacked && self.should_reopen(now) {
             self.channel_lost(now);
             self.close(number, out);
         } else {
-            let channel = self.by_number.get_mut(&number).expect("the channel was found above");
-            if let State::InFlight(pipeline) = std::mem::replace(&mut channel.state, State::Free) {
-                channel.next_tag = pipeline.next_tag;
-            }
             self.free.push(number);
             self.finished.push_front(last);
-            self.finished.truncate(self.count + self.extra);
+            self.finished.truncate(self.lanes + self.extra);
         }
     }
 
     /// Detaches stalled windows, ends overdue ones and opens missing channels. Returns an outage if the
     /// connection must be replaced. Must not be called while the connection is blocked.
     pub(crate) fn check_timeouts(&mut self, now: Duration, out: &mut Frames) -> Option<Outage> {
-        let detached_max = self.count.min((self.channel_max - self.count) / 2);
+        // Each detached channel needs a spare channel number, and another is left for one that is closing.
+        let detached_max = self.lanes.min((self.channel_max - self.lanes) / 2);
         let pipelines = self.by_number.iter_mut();
         let pipelines = pipelines.filter_map(|(number, channel)| Some((*number, channel.pipeline()?)));
         let mut pipelines: Vec<_> = pipelines.collect();
         pipelines.sort_by_key(|(_, pipeline)| pipeline.oldest().window);
         let (mut detached, mut overdue, mut lost) = (0, Vec::new(), 0);
-        let mut silent = Vec::new();
+        let mut stalled = Vec::new();
         for (number, pipeline) in pipelines {
             detached += usize::from(pipeline.detached);
             if now.saturating_sub(pipeline.oldest().since) > self.confirm_timeout {
-                self.answers.extend(pipeline.answers(&WindowEnd::Overdue));
+                self.results.extend(pipeline.results(&WindowEnd::Overdue));
                 lost += usize::from(!pipeline.detached);
                 overdue.push(number);
             } else if !pipeline.detached
                 && now.saturating_sub(pipeline.oldest().last_progress) >= STALL_TIMEOUT
             {
-                silent.push(pipeline);
+                stalled.push(pipeline);
             }
         }
-        for pipeline in silent {
-            if detached < detached_max {
-                self.answers.extend(pipeline.answers(&WindowEnd::Stalled));
-                pipeline.detached = true;
-                (detached, lost) = (detached + 1, lost + 1);
-            }
+        for pipeline in stalled.into_iter().take(detached_max.saturating_sub(detached)) {
+            self.results.extend(pipeline.results(&WindowEnd::Stalled));
+            pipeline.detached = true;
+            lost += 1;
         }
         for number in overdue {
             self.close(number, out);
@@ -323,7 +299,7 @@ impl Channels {
     /// limit.
     fn open_channels(&mut self, now: Duration, out: &mut Frames) -> Option<Outage> {
         let closing = self.closing();
-        if closing > CLOSING_PER_LANE * self.count {
+        if closing > CLOSING_PER_LANE * self.lanes {
             let reason = format!("close {closing} channels: the broker has not closed them yet");
             return Some(Outage::new(OutageKind::Silent, reason));
         }
@@ -351,7 +327,7 @@ impl Channels {
     pub(crate) fn end(&mut self, end: &WindowEnd) {
         for channel in std::mem::take(&mut self.by_number).into_values() {
             if let State::InFlight(pipeline) = channel.state {
-                self.answers.extend(pipeline.answers(end));
+                self.results.extend(pipeline.results(end));
             }
         }
     }
@@ -371,6 +347,10 @@ impl Channels {
             self.reopened_at = now;
         }
         should_reopen
+    }
+
+    fn opening(&self) -> usize {
+        self.by_number.values().filter(|channel| matches!(channel.state, State::Opening)).count()
     }
 
     fn closing(&self) -> usize {

@@ -22,14 +22,6 @@ impl Clock {
         self.at(Instant::now())
     }
 
-    pub(crate) fn pause(&mut self) {
-        self.pause_at(Instant::now());
-    }
-
-    pub(crate) fn resume(&mut self) {
-        self.resume_at(Instant::now());
-    }
-
     pub(crate) fn is_paused(&self) -> bool {
         self.paused_at.is_some()
     }
@@ -38,11 +30,11 @@ impl Clock {
         self.paused_at.unwrap_or(now).duration_since(self.started).saturating_sub(self.total_paused)
     }
 
-    fn pause_at(&mut self, now: Instant) {
+    pub(crate) fn pause(&mut self, now: Instant) {
         self.paused_at.get_or_insert(now);
     }
 
-    fn resume_at(&mut self, now: Instant) {
+    pub(crate) fn resume(&mut self, now: Instant) {
         if let Some(since) = self.paused_at.take() {
             self.total_paused += now.duration_since(since);
         }
@@ -58,11 +50,11 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut clock = Clock::start();
         let began = clock.started;
-        clock.pause_at(began + second);
-        clock.pause_at(began + 2 * second);
+        clock.pause(began + second);
+        clock.pause(began + 2 * second);
         assert_eq!(clock.at(began + 101 * second), second);
-        clock.resume_at(began + 101 * second);
-        clock.resume_at(began + 102 * second);
+        clock.resume(began + 101 * second);
+        clock.resume(began + 102 * second);
         assert_eq!(clock.at(began + 102 * second), 2 * second);
     }
 }

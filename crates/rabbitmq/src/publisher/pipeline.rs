@@ -22,13 +22,13 @@ pub(crate) struct Pipeline {
     /// Whether the windows were reported as stalled and the lane moved on to a new channel.
     pub(crate) detached: bool,
     /// Whether every message of the window that finished last was nacked.
-    pub(crate) refused: bool,
+    pub(crate) all_nacked: bool,
 }
 
 impl Pipeline {
     pub(crate) fn new(window: Window, next_tag: u64, now: Duration) -> Self {
         let batches = VecDeque::with_capacity(1);
-        let mut pipeline = Self { batches, last: window.id, next_tag, detached: false, refused: false };
+        let mut pipeline = Self { batches, last: window.id, next_tag, detached: false, all_nacked: false };
         pipeline.push(window, now);
         pipeline
     }
@@ -76,8 +76,8 @@ impl Pipeline {
             let tag = if multiple { tag.min(batch.next_tag() - 1) } else { tag };
             batch.on_confirm(now, tag, multiple, verdict);
             if batch.is_complete() {
-                results.push_back(batch.answer(WindowEnd::Complete));
-                self.refused = batch.all_nacked();
+                results.push_back(batch.result(WindowEnd::Complete));
+                self.all_nacked = batch.all_nacked();
             }
             !batch.is_complete()
         });
@@ -101,7 +101,7 @@ impl Pipeline {
     }
 
     /// The results so far of every unfinished window.
-    pub(crate) fn answers(&self, end: &WindowEnd) -> impl Iterator<Item = PublishResult> {
-        self.batches.iter().map(|batch| batch.answer(end.clone()))
+    pub(crate) fn results(&self, end: &WindowEnd) -> impl Iterator<Item = PublishResult> {
+        self.batches.iter().map(|batch| batch.result(end.clone()))
     }
 }

@@ -13,6 +13,7 @@ use super::clock::Clock;
 use super::close::{connection_end, needs_new_connection};
 use super::event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
 use crate::amqp::decode::ServerFrame;
+use crate::amqp::encode::Frames;
 use crate::amqp::handshake::OpenConnection;
 use crate::amqp::method;
 use crate::amqp::socket::{AmqpSocket, IoProgress};
@@ -27,14 +28,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reply code with which RabbitMQ closes a connection that exceeds the channel limit of its user or node.
 const NOT_ALLOWED: u16 = 530;
-
-/// How a session ended.
-pub(crate) enum End {
-    /// The publisher was closed.
-    Closed,
-    /// The connection was lost. Every window in flight has received its final result.
-    Lost(Outage),
-}
 
 /// Why the connection ended, and the result to report for the windows in flight.
 struct Lost {
@@ -54,9 +47,9 @@ pub(crate) struct Session<'a> {
     wrote_at: Instant,
     clock: Clock,
     ticks: Interval,
-    lanes: Channels,
-    /// Whether any window finished while the connection stayed open.
-    published_anything: bool,
+    channels: Channels,
+    /// Whether any window finished while the connection stayed open, which shows that it worked.
+    pub(crate) published_anything: bool,
     /// Whether the broker closed the connection instead of opening another channel.
     pub(crate) hit_channel_limit: bool,
 }
@@ -64,19 +57,18 @@ pub(crate) struct Session<'a> {
 impl<'a> Session<'a> {
     /// Opens a channel for each lane.
     pub(crate) async fn open(
-        login: OpenConnection,
+        connection: OpenConnection,
         number: SessionNumber,
         settings: &'a Settings,
         extra_lanes: usize,
         events: &'a UnboundedSender<SessionEvent>,
     ) -> Result<Self, Outage> {
-        let OpenConnection { socket, channel_max, heartbeat, peer, version } = login;
-        let lanes = Channels::new(settings.lanes, channel_max, socket.frame_max, settings.confirm_timeout)
+        let OpenConnection { socket, channel_max, heartbeat, peer, version } = connection;
+        let channels = Channels::new(settings.lanes, channel_max, socket.frame_max, settings.confirm_timeout)
             .with_extra_lanes(extra_lanes);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let now = Instant::now();
-        let clock = Clock::start();
         let mut session = Self {
             number,
             events,
@@ -87,39 +79,31 @@ impl<'a> Session<'a> {
             exchange: &settings.exchange,
             read_at: now,
             wrote_at: now,
-            clock,
+            clock: Clock::start(),
             ticks,
-            lanes,
+            channels,
             published_anything: false,
             hit_channel_limit: false,
         };
-        while !session.lanes.are_open() {
+        while !session.channels.are_open() {
             let step = select! {
                 biased;
-                progress = session.socket.transfer() => Some(progress),
-                _ = session.ticks.tick() => None,
+                progress = session.socket.transfer() => session.on_io(progress),
+                _ = session.ticks.tick() => session.tick(),
             };
-            let lost = match step {
-                Some(progress) => session.on_io(progress),
-                None => session.tick(),
-            };
-            lost.map_err(|lost| lost.outage)?;
+            step.map_err(|lost| lost.outage)?;
         }
         Ok(session)
     }
 
-    /// Whether any window finished, which shows that the connection worked.
-    pub(crate) fn published_anything(&self) -> bool {
-        self.published_anything
-    }
-
-    /// Publishes until the connection is gone or the publisher is closed.
-    pub(crate) async fn run(&mut self, windows: &mut UnboundedReceiver<SessionWindow>) -> End {
+    /// Publishes until the publisher is closed. If the connection is lost, every window in flight receives its
+    /// final result before the outage is returned.
+    pub(crate) async fn run(&mut self, windows: &mut UnboundedReceiver<SessionWindow>) -> Result<(), Outage> {
         self.report_ready();
         loop {
             if !self.clock.is_paused() {
                 self.socket.drop_written();
-                self.lanes.write(self.clock.now(), &mut self.socket.out);
+                self.channels.write(self.clock.now(), &mut self.socket.out);
                 self.report_results();
             }
             let ended = select! {
@@ -129,7 +113,7 @@ impl<'a> Session<'a> {
                 window = windows.recv() => {
                     let Some(window) = window else {
                         self.close_connection().await;
-                        return End::Closed;
+                        return Ok(());
                     };
                     self.enqueue(window);
                     Ok(())
@@ -142,9 +126,9 @@ impl<'a> Session<'a> {
             }
             self.report_results();
             if let Err(Lost { outage, end }) = ended {
-                self.lanes.end(&end);
+                self.channels.end(&end);
                 self.report_results();
-                return End::Lost(outage);
+                return Err(outage);
             }
         }
     }
@@ -153,22 +137,19 @@ impl<'a> Session<'a> {
     /// those.
     fn enqueue(&mut self, SessionWindow { session, window, predecessor }: SessionWindow) {
         if session == self.number {
-            self.lanes.publish(window, predecessor);
+            self.channels.publish(window, predecessor);
         }
     }
 
     /// Handles the outcome of one round of socket I/O.
     fn on_io(&mut self, progress: std::io::Result<IoProgress>) -> Result<(), Lost> {
-        let IoProgress { read, wrote } = progress.map_err(|error| {
-            let why = match error.kind() {
-                std::io::ErrorKind::UnexpectedEof => "it was closed".to_owned(),
-                _ => error.to_string(),
-            };
-            self.broken(OutageKind::Broken, &why)
+        let IoProgress { read, wrote } = progress.map_err(|error| match error.kind() {
+            std::io::ErrorKind::UnexpectedEof => self.lost(OutageKind::Broken, "it was closed"),
+            _ => self.lost(OutageKind::Broken, &error.to_string()),
         })?;
         if wrote {
             self.wrote_at = Instant::now();
-            self.lanes.on_write(self.clock.now());
+            self.channels.on_write(self.clock.now());
         }
         if read {
             self.read_at = Instant::now();
@@ -180,22 +161,23 @@ impl<'a> Session<'a> {
     /// Handles all complete frames in the read buffer.
     fn read_frames(&mut self) -> Result<(), Lost> {
         let now = self.clock.now();
-        let mut replies = std::mem::take(&mut self.socket.replies);
+        // Replies are collected separately, because a decoded frame borrows the socket.
+        let mut replies = Frames::default();
         let ended = loop {
             match self.socket.next() {
                 Ok(Some((0, frame))) => match frame {
                     ServerFrame::Blocked { reason } => {
-                        self.clock.pause();
+                        self.clock.pause(Instant::now());
                         self.report_state(State::Blocked { reason });
                     }
                     ServerFrame::Unblocked => {
-                        self.clock.resume();
+                        self.clock.resume(Instant::now());
                         self.report_ready();
                     }
                     ServerFrame::Closed { code, text } => {
-                        self.hit_channel_limit = code == NOT_ALLOWED && !self.lanes.are_open();
+                        self.hit_channel_limit = code == NOT_ALLOWED && !self.channels.are_open();
                         replies.method(0, method::CONNECTION_CLOSE_OK, |_| {});
-                        let lost = self.broken(OutageKind::Closed, &format!("{code} {text}"));
+                        let lost = self.lost(OutageKind::Closed, &format!("{code} {text}"));
                         break Err(Lost { end: connection_end(code, text), ..lost });
                     }
                     _ => {}
@@ -203,28 +185,28 @@ impl<'a> Session<'a> {
                 Ok(Some((_, ServerFrame::ChannelClosed { code, text })))
                     if needs_new_connection(code, &text, self.exchange, now) =>
                 {
-                    break Err(self.broken(OutageKind::Closed, &format!("{code} {text}")));
+                    break Err(self.lost(OutageKind::Closed, &format!("{code} {text}")));
                 }
-                Ok(Some((channel, frame))) => self.lanes.on_frame(now, channel, frame, &mut replies),
+                Ok(Some((channel, frame))) => self.channels.on_frame(now, channel, frame, &mut replies),
                 Ok(None) => break Ok(()),
-                Err(malformed) => break Err(self.broken(OutageKind::Broken, &malformed.to_string())),
+                Err(malformed) => break Err(self.lost(OutageKind::Broken, &malformed.to_string())),
             }
         };
         self.socket.drop_parsed();
-        self.socket.reply(replies);
+        self.socket.out.bytes.extend(replies.bytes);
         ended
     }
 
     /// Checks timeouts and sends heartbeats.
     fn tick(&mut self) -> Result<(), Lost> {
         if self.socket.write_failed_for(CLOSE_REASON_TIMEOUT) {
-            return Err(self.broken(OutageKind::Broken, "it was closed"));
+            return Err(self.lost(OutageKind::Broken, "it was closed"));
         }
         if let Some(heartbeat) = self.heartbeat {
             if self.read_at.elapsed() > heartbeat * 2 {
                 let why =
                     format!("no data or heartbeat was received for {} s", self.read_at.elapsed().as_secs());
-                return Err(self.broken(OutageKind::Silent, &why));
+                return Err(self.lost(OutageKind::Silent, &why));
             }
             if self.wrote_at.elapsed() >= heartbeat / 2 && self.socket.unwritten() == 0 {
                 self.socket.out.heartbeat();
@@ -233,13 +215,13 @@ impl<'a> Session<'a> {
         if self.clock.is_paused() {
             return Ok(());
         }
-        match self.lanes.check_timeouts(self.clock.now(), &mut self.socket.out) {
+        match self.channels.check_timeouts(self.clock.now(), &mut self.socket.out) {
             Some(outage) => Err(Lost { outage, end: WindowEnd::Disconnected }),
             None => Ok(()),
         }
     }
 
-    fn broken(&self, kind: OutageKind, why: &str) -> Lost {
+    fn lost(&self, kind: OutageKind, why: &str) -> Lost {
         let outage = Outage::new(kind, format!("keep the connection to {}: {why}", self.peer));
         Lost { outage, end: WindowEnd::Disconnected }
     }
@@ -274,10 +256,10 @@ impl<'a> Session<'a> {
     }
 
     fn report_results(&mut self) {
-        while let Some(answer) = self.lanes.answer() {
+        while let Some(result) = self.channels.next_result() {
             self.published_anything |=
-                matches!(answer.end, WindowEnd::Complete | WindowEnd::ChannelClosed { .. });
-            self.report(Event::Answer(answer));
+                matches!(result.end, WindowEnd::Complete | WindowEnd::ChannelClosed { .. });
+            self.report(Event::Answer(result));
         }
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::sleep;
 
 use super::event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
-use super::session::{End, Session};
+use super::session::Session;
 use crate::amqp::handshake::OpenConnection;
 use crate::outage::Outage;
 use crate::settings::{Backoff, Settings};
@@ -23,14 +23,15 @@ pub(crate) async fn supervise(
     let backoff = postrider_relay::Backoff { first, max, jitter };
     let mut random = fastrand::Rng::with_seed(settings.seed);
     let mut failed_rounds = 0u32;
-    let mut reported = ReportedOutages::new(settings.endpoints.len());
+    // The last outage of each endpoint, so that repeated failures are reported only once.
+    let mut reported: Vec<Option<Outage>> = vec![None; settings.endpoints.len()];
     for number in 1.. {
         let number = SessionNumber(number);
-        let at = usize::try_from(number.0 - 1).unwrap_or(0) % settings.endpoints.len();
+        let endpoint = usize::try_from(number.0 - 1).unwrap_or(0) % settings.endpoints.len();
         let began = Instant::now();
         let opening = async {
-            let login = OpenConnection::open(&settings.endpoints[at], &settings).await?;
-            Session::open(login, number, &settings, extra_lanes, &events).await
+            let connection = OpenConnection::open(&settings.endpoints[endpoint], &settings).await?;
+            Session::open(connection, number, &settings, extra_lanes, &events).await
         };
         let opened = select! {
             biased;
@@ -41,9 +42,9 @@ pub(crate) async fn supervise(
         let outage = match opened {
             Err(outage) => outage,
             Ok(mut session) => {
-                reported.clear();
+                reported.fill(None);
                 let end = session.run(&mut windows).await;
-                if session.published_anything() || began.elapsed() > settings.backoff.max {
+                if session.published_anything || began.elapsed() > settings.backoff.max {
                     failed_rounds = 0;
                 }
                 if session.hit_channel_limit && std::mem::take(&mut extra_lanes) > 0 {
@@ -52,20 +53,20 @@ pub(crate) async fn supervise(
                     );
                 }
                 match end {
-                    End::Closed => return,
-                    End::Lost(outage) => outage,
+                    Ok(()) => return,
+                    Err(outage) => outage,
                 }
             }
         };
-        if reported.is_new(at, &outage) {
-            let event = Event::State(State::Down(outage));
-            // Sending fails only if the publisher was dropped, which also aborts this task.
-            let _ = events.send(SessionEvent { session: number, event });
-        } else {
+        if reported[endpoint].as_ref() == Some(&outage) {
             tracing::debug!(%outage, "RabbitMQ is still unreachable");
+        } else {
+            reported[endpoint] = Some(outage.clone());
+            // Sending fails only if the publisher was dropped, which also aborts this task.
+            let _ = events.send(SessionEvent { session: number, event: Event::State(State::Down(outage)) });
         }
         // Back off only after every endpoint has been tried.
-        let delay = if at + 1 == settings.endpoints.len() {
+        let delay = if endpoint + 1 == settings.endpoints.len() {
             failed_rounds = failed_rounds.saturating_add(1);
             backoff.wait(failed_rounds, &mut random)
         } else {
@@ -82,21 +83,4 @@ pub(crate) async fn supervise(
 /// Discards windows while there is no connection. Returns when the publisher is closed.
 async fn discard(windows: &mut UnboundedReceiver<SessionWindow>) {
     while windows.recv().await.is_some() {}
-}
-
-/// The last outage reported for each endpoint, so that repeated failures are reported only once.
-struct ReportedOutages(Vec<Option<Outage>>);
-
-impl ReportedOutages {
-    fn new(endpoints: usize) -> Self {
-        Self(vec![None; endpoints])
-    }
-
-    fn is_new(&mut self, endpoint: usize, outage: &Outage) -> bool {
-        self.0[endpoint].replace(outage.clone()).as_ref() != Some(outage)
-    }
-
-    fn clear(&mut self) {
-        self.0.fill(None);
-    }
 }

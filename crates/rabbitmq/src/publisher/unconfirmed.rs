@@ -129,7 +129,7 @@ impl UnconfirmedBatch {
     }
 
     /// Returns the results so far. `end` is replaced by [`WindowEnd::Complete`] if every result is known.
-    pub(crate) fn answer(&self, end: WindowEnd) -> PublishResult {
+    pub(crate) fn result(&self, end: WindowEnd) -> PublishResult {
         let mut verdicts = self.verdicts.clone();
         if self.unmatched.is_some() {
             // Any confirmed message could be the returned one, so none counts as delivered.
@@ -195,15 +195,15 @@ pub(crate) mod tests {
                 _ => batch.on_return(now, 312, None),
             }
         }
-        let answer = batch.answer(WindowEnd::Stalled);
+        let result = batch.result(WindowEnd::Stalled);
         let letter = |verdict: &Verdict| match verdict {
             Verdict::Confirmed => 'c',
             Verdict::Nacked => 'n',
             Verdict::Returned { .. } => 'r',
             Verdict::Unanswered => 'u',
         };
-        let mut letters: String = answer.verdicts.iter().map(letter).collect();
-        letters.push(match answer.end {
+        let mut letters: String = result.verdicts.iter().map(letter).collect();
+        letters.push(match result.end {
             WindowEnd::Complete => '.',
             WindowEnd::Stalled => '-',
             _ => '!',

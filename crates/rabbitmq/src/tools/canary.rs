@@ -4,16 +4,16 @@
 //! without a consumer. Its arguments must never change, because RabbitMQ refuses to redeclare a queue with
 //! different ones.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use lapin::options::{BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
-use lapin::{BasicProperties, Channel, Confirmation, Connection};
+use lapin::{BasicProperties, Channel, Confirmation};
 
-use super::connection::{LapinConnection, open_confirm_channel};
-use crate::outage::{Outage, OutageKind, describe, server_error, with_timeout};
+use super::connection::LapinConnection;
+use super::lapin_error::{describe, reply_code};
+use crate::outage::{Outage, OutageKind, with_timeout};
 use crate::settings::Settings;
 
 const MESSAGE_TTL_MS: i32 = 60_000;
@@ -38,14 +38,10 @@ impl CanaryQueue {
     pub async fn open(settings: &Settings, queue: &str) -> Result<Self, Outage> {
         let broker = Box::pin(LapinConnection::connect_any(settings)).await?;
         let step = format!("open the canary's queue {queue:?}");
-        let subscribe = subscribe(Arc::clone(&broker.connection), queue);
-        let opening = async {
-            subscribe.await.map_err(|error| {
-                let refused = server_error(&error).is_some_and(|reply| reply.get_id() == 403);
-                let permission_hint = if refused { permission_hint(queue) } else { String::new() };
-                Outage::new(OutageKind::Closed, format!("{step}: {}{permission_hint}", describe(&error)))
-            })
-        };
+        let opening = subscribe(&broker, queue).map_err(|error| {
+            let hint = if reply_code(&error) == Some(403) { permission_hint(queue) } else { String::new() };
+            Outage::new(OutageKind::Closed, format!("{step}: {}{hint}", describe(&error)))
+        });
         let (channel, deliveries) = with_timeout(settings.confirm_timeout, &step, opening).await?;
         Ok(Self { broker, _channel: channel, deliveries })
     }
@@ -59,7 +55,7 @@ impl CanaryQueue {
         loop {
             let delivery = match self.deliveries.next().await {
                 Some(Ok(delivery)) => delivery,
-                Some(Err(error)) => return Err(Outage::lost(&self.broker.peer, &error)),
+                Some(Err(error)) => return Err(self.broker.lost(&error)),
                 None => {
                     let why = "read the canary's queue: the broker cancelled the consumer".to_owned();
                     return Err(Outage::new(OutageKind::Closed, why));
@@ -72,14 +68,14 @@ impl CanaryQueue {
     }
 
     /// Closes the connection.
-    pub async fn close(mut self) {
+    pub async fn close(self) {
         self.broker.close(CLOSE_TIMEOUT).await;
     }
 }
 
-async fn subscribe(connection: Arc<Connection>, queue: &str) -> lapin::Result<(Channel, lapin::Consumer)> {
+async fn subscribe(broker: &LapinConnection, queue: &str) -> lapin::Result<(Channel, lapin::Consumer)> {
     let name = ShortString::from(queue);
-    let channel = open_confirm_channel(connection).await?;
+    let channel = broker.confirm_channel().await?;
     let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     channel.queue_declare(name.clone(), durable, arguments()).await?;
     let options = BasicPublishOptions { mandatory: true, immediate: false };

@@ -6,11 +6,9 @@
 
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::BoxStream;
+use futures_util::TryFutureExt as _;
 use lapin::options::ConfirmSelectOptions;
 use lapin::tcp::{AsyncTcpStream, RustlsConnector};
 use lapin::types::{LongString, ShortString};
@@ -18,16 +16,15 @@ use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserIn
 use lapin::{Channel, Connection, ConnectionProperties};
 use tokio::time::timeout;
 
+use super::lapin_error::{describe, reply_code};
 use crate::amqp::transport::{connect_tcp, read_password};
 use crate::endpoint::Endpoint;
-use crate::outage::{Outage, OutageKind, describe, server_error, with_timeout};
+use crate::outage::{Outage, OutageKind, with_timeout};
 use crate::settings::Settings;
 
-/// An open connection and its event stream.
+/// An open connection.
 pub(crate) struct LapinConnection {
-    pub(crate) connection: Arc<Connection>,
-    pub(crate) events: BoxStream<'static, lapin::Event>,
-    pub(crate) peer: String,
+    pub(crate) connection: Connection,
     pub(crate) endpoint: Endpoint,
     _socket: Socket,
 }
@@ -60,26 +57,16 @@ impl LapinConnection {
 
         if let Some(config) = config {
             let step = format!("agree on TLS with {peer}");
-            let name = endpoint.tls.as_ref().and_then(|files| files.server_name.as_ref());
-            let handshake = async {
-                let connector = RustlsConnector::from(config);
-                let stream = stream.into_rustls(&connector, name.unwrap_or(&endpoint.host)).await;
-                stream.map_err(|error| Outage::new(OutageKind::Tls, format!("{step}: {error}")))
-            };
+            let connector = RustlsConnector::from(config);
+            let failed = |error| Outage::new(OutageKind::Tls, format!("{step}: {error}"));
+            let handshake = stream.into_rustls(&connector, endpoint.server_name()).map_err(failed);
             stream = with_timeout(limit, &step, handshake).await?;
         }
 
         let opening = postrider_amqp::open(uri(endpoint, password, settings), stream, properties(settings));
-        let step = format!("log in to {peer} as {:?} on vhost {:?}", endpoint.login(), endpoint.vhost);
-        let opening = async { opening.await.map_err(|error| refused(&step, &error)) };
-        let connection = with_timeout(limit, &step, opening).await?;
-        Ok(Self {
-            events: connection.events_listener().boxed(),
-            connection: Arc::new(connection),
-            peer,
-            endpoint: endpoint.clone(),
-            _socket: socket,
-        })
+        let step = endpoint.login_step();
+        let connection = with_timeout(limit, &step, opening.map_err(|error| refused(&step, &error))).await?;
+        Ok(Self { connection, endpoint: endpoint.clone(), _socket: socket })
     }
 
     /// Connects to the first endpoint that accepts the login.
@@ -94,22 +81,36 @@ impl LapinConnection {
         Err(last)
     }
 
+    /// Opens a channel in confirm mode.
+    pub(crate) async fn confirm_channel(&self) -> lapin::Result<Channel> {
+        let channel = self.connection.create_channel().await?;
+        channel.confirm_select(ConfirmSelectOptions::default()).await?;
+        Ok(channel)
+    }
+
+    /// Like [`Self::confirm_channel`], but a failure or a timeout is an outage.
+    pub(crate) async fn confirm_channel_within(&self, limit: Duration) -> Result<Channel, Outage> {
+        with_timeout(limit, "open a channel", self.confirm_channel().map_err(|error| self.lost(&error))).await
+    }
+
+    /// Describes the loss of this connection.
+    pub(crate) fn lost(&self, error: &lapin::Error) -> Outage {
+        let kind = match error.kind() {
+            lapin::ErrorKind::ProtocolError(_) => OutageKind::Closed,
+            lapin::ErrorKind::MissingHeartbeatError => OutageKind::Silent,
+            _ => OutageKind::Broken,
+        };
+        Outage::new(kind, format!("keep the connection to {}: {}", self.endpoint.peer(), describe(error)))
+    }
+
     /// Closes the connection, waiting at most `limit` for the broker's reply.
-    pub(crate) async fn close(&mut self, limit: Duration) {
+    pub(crate) async fn close(&self, limit: Duration) {
         // The result does not matter, because the socket is shut down next.
         let _ = timeout(limit, self.connection.close(200, ShortString::default())).await;
     }
 }
 
-/// Opens a channel in confirm mode.
-pub(crate) async fn open_confirm_channel(connection: Arc<Connection>) -> lapin::Result<Channel> {
-    let channel = connection.create_channel().await?;
-    channel.confirm_select(ConfirmSelectOptions::default()).await?;
-    Ok(channel)
-}
-
 fn uri(endpoint: &Endpoint, password: String, settings: &Settings) -> AMQPUri {
-    let heartbeat = u16::try_from(settings.heartbeat.as_secs()).unwrap_or(u16::MAX);
     AMQPUri {
         // TLS, if any, is already established on the stream that lapin receives.
         scheme: AMQPScheme::AMQP,
@@ -122,7 +123,7 @@ fn uri(endpoint: &Endpoint, password: String, settings: &Settings) -> AMQPUri {
         query: AMQPQueryString {
             frame_max: Some(endpoint.frame_max),
             channel_max: Some(endpoint.channel_max),
-            heartbeat: Some(endpoint.heartbeat_s.unwrap_or(heartbeat)),
+            heartbeat: Some(endpoint.requested_heartbeat_s(settings.heartbeat)),
             connection_timeout: None,
             auth_mechanism: Some(endpoint.mechanism),
         },
@@ -140,6 +141,6 @@ fn properties(settings: &Settings) -> ConnectionProperties {
 
 /// Classifies a failed login.
 fn refused(step: &str, error: &lapin::Error) -> Outage {
-    let kind = server_error(error).map_or(OutageKind::Broken, |reply| OutageKind::of_login(reply.get_id()));
+    let kind = reply_code(error).map_or(OutageKind::Broken, OutageKind::of_login);
     Outage::new(kind, format!("{step}: {}", describe(error)))
 }

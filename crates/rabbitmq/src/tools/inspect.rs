@@ -8,15 +8,15 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use lapin::options::{BasicPublishOptions, ExchangeDeclareOptions};
-use lapin::protocol::AMQPError;
 use lapin::types::{FieldTable, ShortString};
 use lapin::{BasicProperties, Connection, ExchangeKind};
 use tokio::select;
 use tokio::time::timeout;
 
 use super::connection::LapinConnection;
+use super::lapin_error::{describe, reply_code};
 use crate::endpoint::Endpoint;
-use crate::outage::{Outage, OutageKind, describe, server_error, with_timeout};
+use crate::outage::{Outage, OutageKind, with_timeout};
 use crate::settings::Settings;
 
 /// The routing key of the test message.
@@ -68,30 +68,26 @@ pub enum WriteFound {
 ///
 /// The connection failed or timed out.
 pub async fn inspect(endpoint: &Endpoint, settings: &Settings) -> Result<Inspection, Outage> {
-    let mut broker = LapinConnection::connect(endpoint, settings).await?;
-    let found =
-        with_timeout(endpoint.connect_timeout, "check the exchange", check_exchange(&mut broker, settings))
-            .await;
+    let broker = LapinConnection::connect(endpoint, settings).await?;
+    let checking = check_exchange(&broker.connection, settings);
+    let found = with_timeout(endpoint.connect_timeout, "check the exchange", checking).await;
     broker.close(CLOSE_TIMEOUT).await;
     found
 }
 
-async fn check_exchange(broker: &mut LapinConnection, settings: &Settings) -> Result<Inspection, Outage> {
-    let channel_max = broker.connection.configuration().channel_max();
+async fn check_exchange(connection: &Connection, settings: &Settings) -> Result<Inspection, Outage> {
+    let mut events = connection.events_listener().boxed();
+    let channel_max = connection.configuration().channel_max();
     let passive = Settings { declare: false, ..settings.clone() };
-    if let Err(error) = declare_exchange(&broker.connection, &passive).await {
+    if let Err(error) = declare_exchange(connection, &passive).await {
         let exchange = ExchangeFound::Missing(refusal("find the exchange", &error)?.1);
         return Ok(Inspection { exchange, write: None, channel_max });
     }
     // `try_write` reads errors from the event stream, so it must precede anything else that can be refused.
-    let write = try_write(&broker.connection, &mut broker.events, &settings.exchange).await?;
-    let exchange = match write {
-        // A blocked connection would not answer the declaration.
-        WriteFound::Blocked(_) => ExchangeFound::There,
-        WriteFound::Allowed | WriteFound::Topics(_) | WriteFound::Refused(_) => {
-            try_declare(&broker.connection, settings).await?
-        }
-    };
+    let write = try_write(connection, &mut events, &settings.exchange).await?;
+    // A blocked connection would not answer the declaration.
+    let redeclare = settings.declare && !matches!(write, WriteFound::Blocked(_));
+    let exchange = if redeclare { try_declare(connection, settings).await? } else { ExchangeFound::There };
     Ok(Inspection { exchange, write: Some(write), channel_max })
 }
 
@@ -111,16 +107,11 @@ async fn declare_exchange(connection: &Connection, settings: &Settings) -> lapin
 
 /// Redeclares the existing exchange as the relay would at startup.
 async fn try_declare(connection: &Connection, settings: &Settings) -> Result<ExchangeFound, Outage> {
-    if !settings.declare {
-        return Ok(ExchangeFound::There);
-    }
-    match declare_exchange(connection, settings).await {
-        Ok(()) => Ok(ExchangeFound::There),
-        Err(error) => Ok(match refusal("declare the exchange", &error)? {
-            (403, text) => ExchangeFound::Refused(text),
-            (_, text) => ExchangeFound::Different(text),
-        }),
-    }
+    let Err(error) = declare_exchange(connection, settings).await else { return Ok(ExchangeFound::There) };
+    Ok(match refusal("declare the exchange", &error)? {
+        (403, text) => ExchangeFound::Refused(text),
+        (_, text) => ExchangeFound::Different(text),
+    })
 }
 
 /// Tests the `write` permission. RabbitMQ checks permissions at publish time, but routes a transactional
@@ -150,7 +141,7 @@ async fn try_write(
         published = publishing => match published {
             Ok(()) => return Ok(WriteFound::Allowed),
             // If the channel closed before the rollback was sent, the reason is only in the event stream.
-            Err(error) if server_error(&error).is_none() => match timeout(CLOSE_REASON_TIMEOUT, notification(events)).await {
+            Err(error) if reply_code(&error).is_none() => match timeout(CLOSE_REASON_TIMEOUT, notification(events)).await {
                 Ok(Some(Notification::Refused(reply))) => reply,
                 Ok(Some(Notification::Blocked(_)) | None) | Err(_) => error,
             },
@@ -175,7 +166,7 @@ async fn notification(events: &mut BoxStream<'static, lapin::Event>) -> Option<N
     while let Some(event) = events.next().await {
         match event {
             lapin::Event::ConnectionBlocked(reason) => return Some(Notification::Blocked(reason)),
-            lapin::Event::Error(error) if server_error(&error).is_some() => {
+            lapin::Event::Error(error) if reply_code(&error).is_some() => {
                 return Some(Notification::Refused(error));
             }
             _ => {}
@@ -186,7 +177,7 @@ async fn notification(events: &mut BoxStream<'static, lapin::Event>) -> Option<N
 
 /// Returns the reply code and message of a broker error. Any other error is an outage.
 fn refusal(step: &str, error: &lapin::Error) -> Result<(u16, String), Outage> {
-    match server_error(error).map(AMQPError::get_id) {
+    match reply_code(error) {
         Some(code) => Ok((code, describe(error))),
         None => Err(Outage::new(OutageKind::Broken, format!("{step}: {}", describe(error)))),
     }

@@ -11,16 +11,14 @@ mod error;
 mod message;
 mod reader;
 
-use std::time::Duration;
-
 use lapin::options::BasicPublishOptions;
 use lapin::types::ShortString;
 use lapin::{Channel, Confirmation};
 use tokio::time::timeout;
 
-use super::channel_error::is_channel_error;
-use super::connection::{LapinConnection, open_confirm_channel};
-use crate::outage::{Outage, describe, server_error, with_timeout};
+use super::connection::LapinConnection;
+use super::lapin_error::{describe, is_channel_error, reply_code};
+use crate::outage::Outage;
 use crate::settings::Settings;
 
 pub use destination::SendBackTo;
@@ -30,12 +28,10 @@ use reader::Reader;
 
 /// Appended to a queue's name to form the name of its parking queue.
 pub(super) const PARKED_SUFFIX: &str = ".parked";
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A reader of a parking queue, on its own connection. Messages that were neither sent back nor discarded
 /// stay in the queue. Call [`close`](Self::close) at the end: dropping it costs them a delivery.
 pub struct ParkingQueue {
-    broker: LapinConnection,
     reader: Reader,
     /// The channel for resending. It is opened on first use and again after a refusal.
     sending: Option<Channel>,
@@ -45,14 +41,13 @@ pub struct ParkingQueue {
     /// How many more messages `next` may return.
     remaining: u16,
     refresh_on_close: bool,
-    limit: Duration,
 }
 
 impl ParkingQueue {
     /// Connects and starts reading the first `limit` messages of the queue.
     pub async fn open(settings: &Settings, queue: &str, limit: u16) -> Result<Self, ParkingError> {
         let broker = Box::pin(LapinConnection::connect_any(settings)).await?;
-        let mut reader = Reader::open(&broker, queue, settings.confirm_timeout).await?;
+        let mut reader = Reader::open(broker, queue, settings.confirm_timeout).await?;
         let waiting = reader.settled_length().await?;
         let quorum = reader.is_quorum().await?;
         if quorum {
@@ -73,16 +68,7 @@ impl ParkingQueue {
         if refresh_on_close {
             reader.cancel().await?;
         }
-        Ok(Self {
-            broker,
-            reader,
-            sending: None,
-            waiting,
-            cursor: 0,
-            remaining: limit,
-            refresh_on_close,
-            limit: settings.confirm_timeout,
-        })
+        Ok(Self { reader, sending: None, waiting, cursor: 0, remaining: limit, refresh_on_close })
     }
 
     /// How many messages waited in the queue when it was opened.
@@ -110,10 +96,11 @@ impl ParkingQueue {
     ///
     /// The message stays parked, although after an outage it may also have been sent.
     pub async fn send_back(&mut self, message: &ParkedMessage, way: &SendBackTo) -> Result<(), ParkingError> {
+        let (broker, limit) = (&self.reader.broker, self.reader.timeout);
         // A refusal may close the channel, so it is kept for reuse only on success.
         let channel = match self.sending.take() {
             Some(channel) => channel,
-            None => self.open_sending().await?,
+            None => broker.confirm_channel_within(limit).await?,
         };
         let refused = |why: String| ParkingError::Refused { way: way.clone(), why };
         let (exchange, routing_key) = match way {
@@ -129,8 +116,8 @@ impl ParkingQueue {
             let properties = message.original_properties();
             channel.basic_publish(exchange, routing_key, options, message.body(), properties).await?.await
         };
-        let confirmation = timeout(self.limit, sending).await;
-        match confirmation.map_err(|_| Outage::silent(&format!("send it to {way}"), self.limit))? {
+        let confirmation = timeout(limit, sending).await;
+        match confirmation.map_err(|_| Outage::silent(&format!("send it to {way}"), limit))? {
             Ok(Confirmation::Ack(None)) => self.sending = Some(channel),
             Ok(Confirmation::Ack(Some(_))) => return Err(refused("no queue took it".to_owned())),
             Ok(Confirmation::Nack(_)) => return Err(refused("the broker refused it".to_owned())),
@@ -138,7 +125,7 @@ impl ParkingQueue {
             Err(error) if is_channel_error(&error) => {
                 return Err(refused(describe(&error) + &user_id_hint(&error, message)));
             }
-            Err(error) => return Err(Outage::lost(&self.broker.peer, &error).into()),
+            Err(error) => return Err(broker.lost(&error).into()),
         }
         self.reader.acknowledge(message.tag()).await
     }
@@ -146,12 +133,6 @@ impl ParkingQueue {
     /// Deletes a message permanently.
     pub async fn discard(&mut self, message: &ParkedMessage) -> Result<(), ParkingError> {
         self.reader.acknowledge(message.tag()).await
-    }
-
-    async fn open_sending(&self) -> Result<Channel, Outage> {
-        let open = open_confirm_channel(self.broker.connection.clone());
-        let open = async { open.await.map_err(|error| Outage::lost(&self.broker.peer, &error)) };
-        with_timeout(self.limit, "open a channel", open).await
     }
 
     /// Returns all unacknowledged messages to the queue and disconnects.
@@ -163,18 +144,15 @@ impl ParkingQueue {
         if self.refresh_on_close {
             self.reader.refresh().await?;
         }
-        let closed = self.reader.close().await;
-        self.broker.close(CLOSE_TIMEOUT).await;
-        closed
+        self.reader.close().await
     }
 }
 
 /// Suggests a fix if the broker refused the message because its `user_id` names another user:
 /// <https://www.rabbitmq.com/docs/validated-user-id>.
 fn user_id_hint(error: &lapin::Error, message: &ParkedMessage) -> String {
-    let precondition = server_error(error).filter(|reply| reply.get_id() == 406);
-    match (precondition, message.user_id()) {
-        (Some(reply), Some(user)) if reply.get_message().as_str().contains("user_id") => format!(
+    match message.user_id() {
+        Some(user) if reply_code(error) == Some(406) && describe(error).contains("user_id") => format!(
             "; log in as {user:?}, or give the user of this login the tag impersonator (`rabbitmqctl set_user_tags` \
              sets all of its tags)"
         ),

@@ -10,8 +10,9 @@ use lapin::types::ShortString;
 use tokio::time::timeout;
 
 use super::connection::LapinConnection;
+use super::lapin_error::{describe, reply_code};
 use crate::amqp::handshake::major_version;
-use crate::outage::{Outage, describe, server_error};
+use crate::outage::Outage;
 use crate::settings::Settings;
 
 use plan::CONSISTENT_HASH;
@@ -62,7 +63,7 @@ pub async fn declare_topology(
         Some(4..) => NO_LIMIT,
         _ => NO_LIMIT_BEFORE_4,
     };
-    let mut client = Client { broker, settings, delivery_limit };
+    let client = Client { broker, settings, delivery_limit };
     let result = client.apply(topology, objects, dry_run).await;
     client.broker.close(settings.confirm_timeout).await;
     result
@@ -170,9 +171,8 @@ impl Client<'_> {
             match object {
                 TopologyObject::Exchange { name, kind, .. } => {
                     let options = ExchangeDeclareOptions { durable: true, passive, ..Default::default() };
-                    channel
-                        .exchange_declare(short(name), ExchangeKind::Custom(kind.clone()), options, arguments)
-                        .await?;
+                    let kind = ExchangeKind::Custom(kind.clone());
+                    channel.exchange_declare(short(name), kind, options, arguments).await?;
                 }
                 TopologyObject::Queue { name, .. } => {
                     let options = QueueDeclareOptions { durable: true, passive, ..Default::default() };
@@ -195,9 +195,9 @@ impl Client<'_> {
         let result =
             timeout(limit, request).await.map_err(|_| Outage::silent(&format!("declare {object}"), limit))?;
         let Err(error) = result else { return Ok(None) };
-        match server_error(&error) {
-            Some(reply) => Ok(Some((reply.get_id(), describe(&error)))),
-            None => Err(Outage::lost(&self.broker.peer, &error)),
+        match reply_code(&error) {
+            Some(code) => Ok(Some((code, describe(&error)))),
+            None => Err(self.broker.lost(&error)),
         }
     }
 }

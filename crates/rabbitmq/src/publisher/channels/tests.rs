@@ -93,7 +93,7 @@ impl Fixture {
     }
 
     fn verdicts(&mut self) -> Vec<(u64, Vec<Verdict>)> {
-        self.0.answers.drain(..).map(|result| (result.window.0, result.verdicts)).collect()
+        self.0.results.drain(..).map(|result| (result.window.0, result.verdicts)).collect()
     }
 }
 
@@ -149,7 +149,7 @@ fn successors_are_not_sent_after_their_channel_has_failed() {
         fixture.publish(3, Some(2));
         fixture.publish(4, Some(3));
         assert!(fixture.1.bytes.is_empty(), "{end:?}");
-        let ends: Vec<_> = fixture.0.answers.drain(..).map(|result| result.end).collect();
+        let ends: Vec<_> = fixture.0.results.drain(..).map(|result| result.end).collect();
         assert_eq!(ends, [end.clone(), end, WindowEnd::Disconnected, WindowEnd::Disconnected]);
     }
 }
@@ -160,10 +160,10 @@ proptest! {
         let confirm_timeout = Duration::from_secs(5);
         let (mut lanes, mut out) = (Channels::new(LANES, 5, 4096, confirm_timeout), Frames::default());
         let (mut now, mut published) = (Duration::ZERO, 0);
-        let mut answers: HashMap<WindowId, Vec<WindowEnd>> = HashMap::new();
+        let mut results: HashMap<WindowId, Vec<WindowEnd>> = HashMap::new();
         let mut collect = |lanes: &mut Channels| {
-            while let Some(answer) = lanes.answer() {
-                answers.entry(answer.window).or_default().push(answer.end);
+            while let Some(result) = lanes.next_result() {
+                results.entry(result.window).or_default().push(result.end);
             }
         };
         for step in steps {
@@ -209,11 +209,11 @@ proptest! {
         lanes.end(&WindowEnd::Disconnected);
         collect(&mut lanes);
         for id in 0..published - waiting {
-            let ends = answers.remove(&WindowId(id)).unwrap_or_default();
+            let ends = results.remove(&WindowId(id)).unwrap_or_default();
             let (last, before) = ends.split_last().expect("each window that was out is answered");
             prop_assert!(*last != WindowEnd::Stalled && before.len() <= 1, "{ends:?}");
             prop_assert!(before.iter().all(|end| *end == WindowEnd::Stalled), "{ends:?}");
         }
-        prop_assert!(answers.is_empty(), "{answers:?}");
+        prop_assert!(results.is_empty(), "{results:?}");
     }
 }

@@ -202,12 +202,8 @@ impl ParkedMessage {
     }
 
     fn text(&self, name: &str) -> Option<String> {
-        match header_value(self.header(name)?) {
-            HeaderValue::Text(text) => Some(text.into()),
-            HeaderValue::Bool(_) | HeaderValue::Int(_) | HeaderValue::Long(_) | HeaderValue::Timestamp(_) => {
-                None
-            }
-        }
+        let HeaderValue::Text(text) = header_value(self.header(name)?) else { return None };
+        Some(text.into())
     }
 
     fn number(&self, name: &str) -> Option<i64> {

@@ -4,7 +4,6 @@
 //! separate consumer and requeues different consumers' messages in any order.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -14,14 +13,14 @@ use lapin::options::{
     BasicQosOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{BasicProperties, Channel, Confirmation, Connection};
+use lapin::{BasicProperties, Channel, Confirmation};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ParkingError;
 use super::message::ParkedMessage;
-use crate::outage::{Outage, describe, server_error};
-use crate::tools::channel_error::is_channel_error;
-use crate::tools::connection::{LapinConnection, open_confirm_channel};
+use crate::outage::Outage;
+use crate::tools::connection::LapinConnection;
+use crate::tools::lapin_error::{describe, is_channel_error, reply_code};
 
 /// After this long without a delivery, the queue is asked whether it is empty.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,21 +32,22 @@ const REFRESH_BATCH: u16 = 200;
 const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Bounds the repetitions on a network where every reply takes longer than that.
 const STATUS_ATTEMPTS: u32 = 10;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Reader {
-    connection: Arc<Connection>,
+    pub(super) broker: LapinConnection,
     channel: Channel,
     queue: ShortString,
     consumer: Option<lapin::Consumer>,
     /// Unacknowledged messages by delivery tag, which is their order in the queue.
     held: BTreeMap<u64, ParkedMessage>,
-    peer: String,
-    timeout: Duration,
+    /// The timeout of each request.
+    pub(super) timeout: Duration,
 }
 
 impl Reader {
     pub(super) async fn open(
-        broker: &LapinConnection,
+        broker: LapinConnection,
         queue: &str,
         limit: Duration,
     ) -> Result<Self, ParkingError> {
@@ -55,19 +55,8 @@ impl Reader {
             queue: queue.to_owned(),
             why: "its name has over 255 bytes".to_owned(),
         })?;
-        let channel = timeout(limit, open_confirm_channel(broker.connection.clone()))
-            .await
-            .map_err(|_| Outage::silent("open a channel", limit))?
-            .map_err(|error| Outage::lost(&broker.peer, &error))?;
-        Ok(Self {
-            connection: Arc::clone(&broker.connection),
-            channel,
-            queue,
-            consumer: None,
-            held: BTreeMap::new(),
-            peer: broker.peer.clone(),
-            timeout: limit,
-        })
+        let channel = broker.confirm_channel_within(limit).await?;
+        Ok(Self { broker, channel, queue, consumer: None, held: BTreeMap::new(), timeout: limit })
     }
 
     pub(super) fn held(&self) -> impl Iterator<Item = &ParkedMessage> {
@@ -93,11 +82,11 @@ impl Reader {
         let mut arguments = FieldTable::default();
         arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
         self.request(async {
-            let channel = self.connection.create_channel().await?;
+            let channel = self.broker.connection.create_channel().await?;
             let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
             match channel.basic_consume(self.queue.clone(), tag, options, arguments).await {
                 // A long queue name truncates the reply. Treating a classic queue as a quorum queue is safe.
-                Err(error) if server_error(&error).is_some_and(|reply| reply.get_id() == 406) => {
+                Err(error) if reply_code(&error) == Some(406) => {
                     Ok(!describe(&error).ends_with("rabbit_classic_queue"))
                 }
                 Err(error) => Err(error),
@@ -165,7 +154,7 @@ impl Reader {
         };
         let why = "the broker cancelled the consumer: the queue was deleted, or its node is down";
         let delivery = next.ok_or_else(|| self.error(why.to_owned()))?;
-        Ok(Some(delivery.map_err(|error| Outage::lost(&self.peer, &error))?))
+        Ok(Some(delivery.map_err(|error| self.broker.lost(&error))?))
     }
 
     /// Stops consuming, so that acknowledgements cause no further deliveries.
@@ -220,7 +209,7 @@ impl Reader {
     /// their number.
     async fn republish(&mut self, count: usize) -> Result<usize, ParkingError> {
         // A queue that was full goes on refusing the channels that filled it until it is well below its limit.
-        let channel = self.request(open_confirm_channel(Arc::clone(&self.connection))).await?;
+        let channel = self.request(self.broker.confirm_channel()).await?;
         let options = BasicPublishOptions { mandatory: true, immediate: false };
         let mut confirms = Vec::new();
         for message in self.held.values().take(count) {
@@ -248,9 +237,11 @@ impl Reader {
         ))
     }
 
-    /// Closes the channel, which requeues the held messages.
+    /// Closes the channel, which requeues the held messages, and then the connection.
     pub(super) async fn close(&self) -> Result<(), ParkingError> {
-        self.request(self.channel.close(200, ShortString::default())).await
+        let closed = self.request(self.channel.close(200, ShortString::default())).await;
+        self.broker.close(CLOSE_TIMEOUT).await;
+        closed
     }
 
     /// Returns the queue's length and number of consumers. A slow reply that reports no messages is repeated.
@@ -274,7 +265,7 @@ impl Reader {
         match timeout(self.timeout, request).await {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(error)) if is_channel_error(&error) => Err(self.error(describe(&error))),
-            Ok(Err(error)) => Err(Outage::lost(&self.peer, &error).into()),
+            Ok(Err(error)) => Err(self.broker.lost(&error).into()),
             Err(_) => {
                 Err(Outage::silent(&format!("look into queue {:?}", self.queue.as_str()), self.timeout)
                     .into())

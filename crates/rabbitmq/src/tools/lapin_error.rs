@@ -1,14 +1,31 @@
-//! Distinguishes channel errors from connection errors in lapin.
+//! Classifies and formats lapin's errors.
 
 use lapin::ErrorKind;
 
 /// Whether the error may have closed only its channel and left the connection usable.
 pub(crate) fn is_channel_error(error: &lapin::Error) -> bool {
-    let own = matches!(
+    let is_local = matches!(
         error.kind(),
         ErrorKind::InvalidChannelState(..) | ErrorKind::InvalidChannel(_) | ErrorKind::FutureCompleted
     );
-    own || error.is_amqp_soft_error()
+    is_local || error.is_amqp_soft_error()
+}
+
+/// Returns the AMQP reply code if the error came from the broker.
+pub(crate) fn reply_code(error: &lapin::Error) -> Option<u16> {
+    match error.kind() {
+        ErrorKind::ProtocolError(reply) => Some(reply.get_id()),
+        _ => None,
+    }
+}
+
+/// Formats a lapin error, as reply code and text if it came from the broker.
+pub(crate) fn describe(error: &lapin::Error) -> String {
+    match error.kind() {
+        ErrorKind::ProtocolError(reply) => format!("{} {}", reply.get_id(), reply.get_message()),
+        ErrorKind::IOError(error) => error.to_string(),
+        _ => error.to_string(),
+    }
 }
 
 #[cfg(test)]
