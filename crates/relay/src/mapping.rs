@@ -11,6 +11,7 @@ mod destination;
 mod envelope;
 mod extra_headers;
 mod extra_routes;
+mod json_writer;
 mod logical;
 mod placeholders;
 mod replay;
@@ -42,7 +43,7 @@ use crate::outbox::timestamp::Timestamp;
 use crate::pgoutput::decode::Value;
 
 use destination::Destination;
-use envelope::EncodedBody;
+use envelope::{BodyEncoder, EncodedBody};
 use extra_routes::Route;
 use shape::{Properties, PropertyTemplates};
 
@@ -96,15 +97,15 @@ const SCRATCH_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct Mapping {
     pub(crate) settings: Settings,
     destination: Destination,
-    encoder: envelope::BodyEncoder,
+    encoder: BodyEncoder,
     properties: PropertyTemplates,
-    further: Vec<Route>,
+    extra_routes: Vec<Route>,
     /// See [`Settings::renamed_roles`].
     renamed_roles: Vec<Role>,
     /// Whether any template uses `{position}`.
     uses_position: bool,
     /// `<system identifier>/<timeline>`, the prefix of generated ids.
-    origin: Box<str>,
+    id_prefix: Box<str>,
     /// When the open transaction was committed.
     committed_us: i64,
     scratch: RefCell<Scratch>,
@@ -122,7 +123,6 @@ struct Scratch {
 #[derive(Clone, Copy)]
 pub(crate) struct Event<'a> {
     row: &'a Row<'a>,
-    table: &'a RelationName,
     /// The id from the row, or a generated one.
     id: Option<&'a str>,
     occurred_at: Option<Timestamp>,
@@ -139,15 +139,9 @@ pub(crate) struct Event<'a> {
 }
 
 impl<'a> Event<'a> {
-    fn new(
-        row: &'a Row<'a>,
-        table: &'a RelationName,
-        id: Option<&'a str>,
-        occurred_at: Option<Timestamp>,
-    ) -> Event<'a> {
+    fn new(row: &'a Row<'a>, id: Option<&'a str>, occurred_at: Option<Timestamp>) -> Event<'a> {
         Event {
             row,
-            table,
             id,
             occurred_at,
             type_name: None,
@@ -164,21 +158,15 @@ impl Mapping {
     /// If a template uses a placeholder that is not in [`known_names`]. The configuration loader checks this.
     pub(crate) fn new(settings: Settings) -> Mapping {
         let extras = &settings.extras;
-        let mut names = settings.templates().flat_map(|(template, _)| template.fields());
-        let uses_position = names.any(|name| &**name == placeholders::POSITION);
-        drop(names);
+        let uses_position = settings.templates().any(|(template, _)| template.uses(placeholders::POSITION));
         Mapping {
             destination: Destination::new(&settings),
-            encoder: envelope::BodyEncoder::new(
-                &settings.format,
-                settings.shape.content_type.as_deref(),
-                extras,
-            ),
+            encoder: BodyEncoder::new(&settings.format, settings.shape.content_type.as_deref(), extras),
             properties: PropertyTemplates::new(&settings.shape, extras),
-            further: settings.further.iter().map(Route::new).collect(),
+            extra_routes: settings.further.iter().map(Route::new).collect(),
             renamed_roles: settings.renamed_roles().collect(),
             uses_position,
-            origin: "0/0".into(),
+            id_prefix: "0/0".into(),
             committed_us: 0,
             scratch: RefCell::default(),
             settings,
@@ -187,8 +175,8 @@ impl Mapping {
 
     /// Sets the prefix of generated message ids.
     pub(crate) fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
-        self.origin = format!("{system_identifier}/{timeline}").into();
-        for route in &mut self.further {
+        self.id_prefix = format!("{system_identifier}/{timeline}").into();
+        for route in &mut self.extra_routes {
             route.mapping.set_server_identity(system_identifier, timeline);
         }
     }
@@ -196,7 +184,7 @@ impl Mapping {
     /// Sets the commit time of the following rows, in microseconds since the Unix epoch.
     pub(crate) fn set_commit_time(&mut self, unix_us: i64) {
         self.committed_us = unix_us;
-        for route in &mut self.further {
+        for route in &mut self.extra_routes {
             route.mapping.set_commit_time(unix_us);
         }
     }
@@ -204,7 +192,14 @@ impl Mapping {
     /// Returns the type of the last event if the `type_names` of any of its routes lacked it.
     pub(crate) fn take_unlisted_type(&mut self) -> Option<Box<str>> {
         let own = self.properties.unlisted_type.get_mut().take();
-        self.further.iter_mut().map(|route| route.mapping.take_unlisted_type()).fold(own, Option::or)
+        self.extra_routes.iter_mut().map(|route| route.mapping.take_unlisted_type()).fold(own, Option::or)
+    }
+
+    /// Locates the configured columns in a row that has no relation message. `columns` are names with type OIDs.
+    fn layout<'a>(&self, table: RelationName, columns: impl Iterator<Item = (&'a str, u32)>) -> Layout {
+        let kind = |oid| ColumnType::built_in(oid).unwrap_or(ColumnType::Text);
+        let present: Vec<_> = columns.map(|(name, oid)| (name.as_bytes(), kind(oid))).collect();
+        Layout::new(table, &present, &self.settings.columns, &self.settings.extras)
     }
 
     /// Maps one row of an outbox table.
@@ -215,35 +210,29 @@ impl Mapping {
         position: Position,
     ) -> Result<Mapped, UnmappableRow> {
         layout.with_row(values, |row| {
-            if self.further.is_empty() {
-                self.map_one_route(row, &layout.table, position)
+            if self.extra_routes.is_empty() {
+                self.map_one_route(row, position)
             } else {
-                self.map_all_routes(row, &layout.table, position)
+                self.map_all_routes(row, position)
             }
         })
     }
 
-    fn map_one_route(
-        &self,
-        row: &Row<'_>,
-        table: &RelationName,
-        position: Position,
-    ) -> Result<Mapped, UnmappableRow> {
-        let generated_id = row.id.is_unmapped().then(|| format!("{}/{position}", self.origin));
-        let refused = |(reason, detail), aggregate| UnmappableRow {
+    fn map_one_route(&self, row: &Row<'_>, position: Position) -> Result<Mapped, UnmappableRow> {
+        let generated_id = row.id.is_unmapped().then(|| format!("{}/{position}", self.id_prefix));
+        let unmappable = |(reason, detail), aggregate| UnmappableRow {
             reason,
             detail,
             aggregate,
-            draft: Box::new(self.salvage(row, table, generated_id.as_deref(), position)),
+            draft: Box::new(self.salvage(row, generated_id.as_deref(), position)),
             further: Vec::new(),
         };
-        let (aggregate_type, aggregate_id) = aggregate(row).map_err(|error| refused(error, None))?;
-        let aggregate = AggregateKey::new(aggregate_type, aggregate_id);
-        match self.message(row, table, generated_id.as_deref(), position) {
+        let aggregate = aggregate_key(row).map_err(|error| unmappable(error, None))?;
+        match self.message(row, generated_id.as_deref(), position) {
             Ok((message, dropped_headers)) => {
                 Ok(Mapped { message, aggregate, dropped_headers, further: Vec::new() })
             }
-            Err(error) => Err(refused(error, Some(aggregate))),
+            Err(error) => Err(unmappable(error, Some(aggregate))),
         }
     }
 
@@ -278,13 +267,12 @@ impl Mapping {
     fn message(
         &self,
         row: &Row<'_>,
-        table: &RelationName,
         generated_id: Option<&str>,
         position: Position,
     ) -> Result<(Message, Vec<Box<str>>), MappingError> {
         self.check_due(row)?;
         // A logical message, which has no schema, may omit any optional field.
-        let is_table_row = !table.schema.is_empty();
+        let is_table_row = !row.table.schema.is_empty();
         for role in self.renamed_roles.iter().filter(|_| is_table_row) {
             row.get(*role).bytes()?;
         }
@@ -295,7 +283,7 @@ impl Mapping {
             None => row.id.required()?,
         };
         let position_text = self.uses_position.then(|| position.to_string());
-        let mut event = Event::new(row, table, Some(id), occurred_at);
+        let mut event = Event::new(row, Some(id), occurred_at);
         event.position = position_text.as_deref();
         let mut type_name = String::new();
         event.type_name = Some(self.properties.type_name(&event, event_type, &mut type_name)?);
@@ -307,6 +295,7 @@ impl Mapping {
         Ok(result)
     }
 
+    /// Builds the headers, the body and the properties in `scratch`, and copies them into a message.
     fn compose(
         &self,
         event: &Event<'_>,
@@ -322,8 +311,8 @@ impl Mapping {
             ..Headers::default()
         };
         self.add_headers(event, &mut headers)?;
-        let own = optional_short_string("content type", row.content_type.text()?)?;
-        let content_type = own.unwrap_or_else(|| content_type(row.payload.kind));
+        let from_row = optional_short_string("content type", row.content_type.text()?)?;
+        let content_type = from_row.unwrap_or_else(|| default_content_type(row.payload.kind));
         if row.payload.kind != ColumnType::Bytes {
             // A SQL_ASCII database accepts any bytes, but the content type promises UTF-8 to consumers.
             row.payload.utf8()?;
@@ -367,15 +356,16 @@ impl Mapping {
     /// error, so that the quarantine keeps as much as possible, and returns the first error.
     fn add_headers(&self, event: &Event<'_>, headers: &mut Headers) -> Result<(), MappingError> {
         let row = event.row;
-        let own = if self.properties.own_headers { own_headers(event, &mut headers.all) } else { Ok(()) };
+        let standard =
+            if self.properties.own_headers { standard_headers(event, &mut headers.all) } else { Ok(()) };
         let from_row =
             row.headers.decoded_text().and_then(|json| json.map_or(Ok(()), |json| headers.add_row(&json)));
         let from_columns = extra_headers::add(&self.settings.extras, row, headers);
-        own.and(from_row).and(from_columns)
+        standard.and(from_row).and(from_columns)
     }
 }
 
-fn own_headers(event: &Event<'_>, all: &mut HeaderTable) -> Result<(), MappingError> {
+fn standard_headers(event: &Event<'_>, all: &mut HeaderTable) -> Result<(), MappingError> {
     let (row, mut first) = (event.row, FirstError::default());
     all.push(AGGREGATE_TYPE, HeaderValue::Text(first.take(row.aggregate_type.text()).unwrap_or_default()));
     all.push(AGGREGATE_ID, HeaderValue::Text(first.take(row.aggregate_id.text()).unwrap_or_default()));
@@ -394,13 +384,13 @@ fn own_headers(event: &Event<'_>, all: &mut HeaderTable) -> Result<(), MappingEr
     if let Some(traceparent) = first.take(row.traceparent.text()) {
         all.push(TRACEPARENT, HeaderValue::Text(traceparent));
     }
-    if first.take(row.payload.bytes().map(|bytes| bytes.is_none().then_some(()))).is_some() {
+    if first.take(row.payload.bytes().map(|bytes| Some(bytes.is_none()))) == Some(true) {
         all.push(PAYLOAD_NULL, HeaderValue::Bool(true));
     }
     first.finish()
 }
 
-fn content_type(payload: ColumnType) -> &'static str {
+fn default_content_type(payload: ColumnType) -> &'static str {
     match payload {
         ColumnType::Json => "application/json",
         ColumnType::Bytes => "application/octet-stream",
@@ -408,8 +398,8 @@ fn content_type(payload: ColumnType) -> &'static str {
     }
 }
 
-fn aggregate<'a>(row: &Row<'a>) -> Result<(&'a str, &'a str), MappingError> {
-    Ok((row.aggregate_type.required()?, row.aggregate_id.required()?))
+fn aggregate_key(row: &Row<'_>) -> Result<AggregateKey, MappingError> {
+    Ok(AggregateKey::new(row.aggregate_type.required()?, row.aggregate_id.required()?))
 }
 
 fn optional_short_string<'a>(what: &str, text: Option<&'a str>) -> Result<Option<&'a str>, MappingError> {

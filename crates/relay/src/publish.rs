@@ -68,7 +68,8 @@ pub(crate) struct Scheduler {
     retries_first: bool,
     /// The number of confirmed messages. A change shows that the broker works.
     confirms: u64,
-    /// Send one ordinary window before the next suspect, to find out whether the broker works.
+    /// Send one ordinary window before the next message that may have closed the connection, to find out
+    /// whether the broker works.
     others_first: bool,
     /// The connection was closed by an error that may affect every message.
     broker_is_suspect: bool,

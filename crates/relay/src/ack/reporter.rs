@@ -54,7 +54,7 @@ struct Check {
 }
 
 /// Checks and reports of one session.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct AckReporter {
     interval: Duration,
     /// When the next regular check is due.
@@ -77,19 +77,7 @@ pub(crate) struct AckReporter {
 
 impl AckReporter {
     pub(crate) fn new(interval: Duration) -> Self {
-        Self {
-            interval,
-            next_check: Duration::ZERO,
-            next_fast_check: Duration::ZERO,
-            checking: None,
-            last_id: 0,
-            is_behind: false,
-            verified: Progress::default(),
-            reported: Progress::default(),
-            counting_since: Duration::ZERO,
-            reply_requests: 0,
-            disconnect: false,
-        }
+        Self { interval, ..Self::default() }
     }
 
     /// Starts a new session. The result of an earlier session's check will be ignored.

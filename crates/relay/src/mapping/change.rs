@@ -190,16 +190,8 @@ impl Mapper {
             Decoded::Message { .. } => Change::Ignored(Ignored::Message),
             Decoded::Unknown(letter) => Change::Ignored(Ignored::Unknown(letter)),
             Decoded::Relation(message) => {
-                let settings = &self.mapping.settings;
-                let command = settings.command.as_ref();
-                let described = self.relations.describe(
-                    &message,
-                    &settings.tables,
-                    &settings.columns,
-                    &settings.extras,
-                    command,
-                );
-                match described {
+                let Settings { tables, columns, extras, command, .. } = &self.mapping.settings;
+                match self.relations.describe(&message, tables, columns, extras, command.as_ref()) {
                     Described::Known => Change::Description,
                     Described::ColumnsLost(lost) => Change::ColumnsLost(lost),
                     Described::Other(name) => Change::OtherTable(name),

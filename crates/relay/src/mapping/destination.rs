@@ -52,14 +52,11 @@ impl Destination {
         {
             return Ok(exchange.into());
         }
-        let for_table = self.tables.iter().find(|(table, ..)| table == event.table);
+        let for_table = self.tables.iter().find(|(table, ..)| table == event.row.table);
         match for_table.and_then(|(_, exchange, _)| exchange.as_ref()).unwrap_or(&self.exchange) {
             Exchange::Constant(name) => Ok(Arc::clone(name)),
             Exchange::Template(template) => {
-                let mut name = String::new();
-                placeholders::render(template, event, &mut name)?;
-                short_string("exchange", &name)?;
-                Ok(name.into())
+                Ok(short_string("exchange", &placeholders::rendered(template, event)?)?.into())
             }
         }
     }
@@ -71,7 +68,7 @@ impl Destination {
         {
             out.push_str(key);
         } else {
-            let for_table = self.tables.iter().find(|(table, ..)| table == event.table);
+            let for_table = self.tables.iter().find(|(table, ..)| table == event.row.table);
             let template = for_table.and_then(|(_, _, key)| key.as_ref()).unwrap_or(&self.routing_key);
             placeholders::render(template, event, out)?;
         }

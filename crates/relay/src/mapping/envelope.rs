@@ -3,11 +3,8 @@
 //! A JSON payload is embedded byte for byte, which preserves its numbers, key order and whitespace.
 //! CloudEvents formats follow version 1.0 of the specification and of its JSON event format.
 
-use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
 
 use super::template::Template;
@@ -19,14 +16,13 @@ use crate::message::limits::short_string;
 use crate::message::reason::{MappingError, Reason};
 use crate::outbox::column_type::ColumnType;
 use crate::outbox::extra::{Extra, ExtraPlace};
-use crate::outbox::row::Cell;
 use crate::outbox::timestamp::Timestamp;
 
 use super::Event;
-use super::placeholders::{Placeholder, render, resolve};
+use super::json_writer::{JsonObject, cell_text, write_cell};
+use super::placeholders::{Placeholder, render, rendered, resolve};
 
 const JSON: &str = "application/json";
-const INVALID_JSON: &str = "is not valid JSON, but its content type is JSON";
 const CLOUD_EVENT: &str = "application/cloudevents+json";
 
 /// The format of the message body.
@@ -61,16 +57,17 @@ pub(super) enum EncodedBody {
     Envelope(Body<'static>, &'static str),
 }
 
-/// A [`Format`] with its templates resolved.
+/// Builds the bodies of one route.
 #[derive(Debug)]
 pub(super) struct BodyEncoder {
-    form: Form,
+    format: ResolvedFormat,
     /// The index and the field name of each extra column that goes into the envelope.
     members: Vec<(usize, Box<str>)>,
 }
 
+/// A [`Format`] with its templates resolved.
 #[derive(Debug)]
-enum Form {
+enum ResolvedFormat {
     Raw,
     JsonString,
     Envelope,
@@ -96,20 +93,20 @@ impl BodyEncoder {
             ExtraPlace::Header(_) | ExtraPlace::Template => None,
         });
         BodyEncoder {
-            form: match format {
-                Format::Raw => Form::Raw,
-                Format::JsonString => Form::JsonString,
-                Format::Envelope => Form::Envelope,
+            format: match format {
+                Format::Raw => ResolvedFormat::Raw,
+                Format::JsonString => ResolvedFormat::JsonString,
+                Format::Envelope => ResolvedFormat::Envelope,
                 Format::CloudEventsBinary { source, prefix } => {
-                    Form::Binary { source: resolve(source, extras), prefix: prefix.clone() }
+                    ResolvedFormat::Binary { source: resolve(source, extras), prefix: prefix.clone() }
                 }
                 Format::CloudEventsStructured { source } => {
-                    Form::Structured { source: resolve(source, extras) }
+                    ResolvedFormat::Structured { source: resolve(source, extras) }
                 }
                 Format::Template(body) => {
                     let body = resolve(body, extras);
                     let is_text = |name: &_| !matches!(name, Placeholder::Payload | Placeholder::RowHeaders);
-                    Form::Template {
+                    ResolvedFormat::Template {
                         has_raw: is_json(content_type.unwrap_or(JSON)) && body.has_raw(is_text),
                         body,
                     }
@@ -121,7 +118,7 @@ impl BodyEncoder {
 
     /// Whether the format adds nothing to the payload, not even headers.
     pub(super) fn is_payload(&self) -> bool {
-        matches!(self.form, Form::Raw)
+        matches!(self.format, ResolvedFormat::Raw)
     }
 
     /// Builds the body, limited to `max` bytes, and adds the headers that the format requires.
@@ -132,11 +129,14 @@ impl BodyEncoder {
         headers: &mut Headers,
         max: usize,
     ) -> Result<EncodedBody, MappingError> {
-        let (out, content_type) = match &self.form {
-            Form::Raw => return Ok(EncodedBody::Payload),
-            Form::JsonString => (json_string(event.row.payload)?, JSON),
-            Form::Envelope => (self.envelope(event, content_type)?, JSON),
-            Form::Binary { source, prefix } => {
+        let (out, content_type) = match &self.format {
+            ResolvedFormat::Raw => return Ok(EncodedBody::Payload),
+            ResolvedFormat::JsonString => {
+                let text = cell_text(event.row.payload, false)?;
+                (serde_json::to_vec(&text).expect("serializing a string cannot fail"), JSON)
+            }
+            ResolvedFormat::Envelope => (self.envelope(event, content_type)?, JSON),
+            ResolvedFormat::Binary { source, prefix } => {
                 for (name, value) in self.attributes(event, source)? {
                     for prefix in prefix.split(',') {
                         let name = format!("{prefix}{name}");
@@ -145,8 +145,10 @@ impl BodyEncoder {
                 }
                 return Ok(EncodedBody::Payload);
             }
-            Form::Structured { source } => (self.cloud_event(event, source, content_type)?, CLOUD_EVENT),
-            Form::Template { body, has_raw } => {
+            ResolvedFormat::Structured { source } => {
+                (self.cloud_event(event, source, content_type)?, CLOUD_EVENT)
+            }
+            ResolvedFormat::Template { body, has_raw } => {
                 let rendered = render_body(body, event, content_type, headers)?;
                 if *has_raw && serde_json::from_slice::<IgnoredAny>(&rendered).is_err() {
                     let detail = "message.body produces invalid JSON for this row: add |json to placeholders whose \
@@ -162,17 +164,17 @@ impl BodyEncoder {
 
     fn envelope(&self, event: &Event<'_>, content_type: &str) -> Result<Vec<u8>, MappingError> {
         let row = event.row;
-        let mut object = Object::new();
-        object.text("messageId", event.id.unwrap_or_default());
-        object.text("type", row.event_type.required()?);
+        let mut object = JsonObject::new();
+        object.field("messageId", event.id.unwrap_or_default());
+        object.field("type", row.event_type.required()?);
         if let Some(version) = row.event_version.parse::<i32>("32-bit integer")? {
-            object.raw("version", version.to_string().as_bytes());
+            object.field("version", version);
         }
         if let Some(occurred_at) = event.occurred_at.and_then(Timestamp::rfc3339) {
-            object.text("occurredAt", &occurred_at);
+            object.field("occurredAt", &*occurred_at);
         }
         if let Some(correlation_id) = row.correlation_id.text()? {
-            object.text("correlationId", correlation_id);
+            object.field("correlationId", correlation_id);
         }
         for (number, name) in &self.members {
             let cell = row.extra(*number);
@@ -191,20 +193,16 @@ impl BodyEncoder {
         content_type: &str,
     ) -> Result<Vec<u8>, MappingError> {
         let payload = event.row.payload;
-        let mut object = Object::new();
+        let mut object = JsonObject::new();
         for (name, value) in self.attributes(event, source)? {
-            object.text(&name, &value);
+            object.field(name, value);
         }
         if payload.bytes()?.is_some() {
             if !content_type.is_empty() {
-                object.text("datacontenttype", content_type);
+                object.field("datacontenttype", content_type);
             }
-            match payload.kind {
-                ColumnType::Bytes if !is_json(content_type) => {
-                    object.text("data_base64", &STANDARD.encode(&*payload.body(usize::MAX)?));
-                }
-                _ => object.cell("data", payload, is_json(content_type))?,
-            }
+            let is_binary = payload.kind == ColumnType::Bytes && !is_json(content_type);
+            object.cell(if is_binary { "data_base64" } else { "data" }, payload, is_json(content_type))?;
         }
         Ok(object.end())
     }
@@ -214,15 +212,13 @@ impl BodyEncoder {
         &self,
         event: &Event<'_>,
         source: &Template<Placeholder>,
-    ) -> Result<Vec<(Box<str>, String)>, MappingError> {
+    ) -> Result<Vec<(&str, String)>, MappingError> {
         let row = event.row;
-        let mut rendered = String::new();
-        render(source, event, &mut rendered)?;
-        let mut attributes: Vec<(Box<str>, String)> = vec![
-            ("specversion".into(), "1.0".to_owned()),
-            ("id".into(), event.id.unwrap_or_default().to_owned()),
-            ("source".into(), uri(&rendered)),
-            ("type".into(), row.event_type.required()?.to_owned()),
+        let mut attributes = vec![
+            ("specversion", "1.0".to_owned()),
+            ("id", event.id.unwrap_or_default().to_owned()),
+            ("source", uri(&rendered(source, event)?)),
+            ("type", row.event_type.required()?.to_owned()),
         ];
         let optional = [
             ("subject", row.aggregate_id.text()?.map(str::to_owned)),
@@ -231,8 +227,7 @@ impl BodyEncoder {
         ];
         // An optional attribute, where present, must not be empty.
         let present = optional.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        attributes
-            .extend(present.filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.into(), value)));
+        attributes.extend(present.filter(|(_, value)| !value.is_empty()));
         for (number, name) in &self.members {
             let cell = row.extra(*number);
             let Some(text) = cell.text()? else { continue };
@@ -241,7 +236,7 @@ impl BodyEncoder {
                 (ColumnType::Bool, _) => "false",
                 (_, text) => text,
             };
-            attributes.push((name.clone(), text.to_owned()));
+            attributes.push((name, text.to_owned()));
         }
         for (name, value) in &attributes {
             let problem = if value.is_empty() {
@@ -284,22 +279,19 @@ fn render_body(
     headers: &Headers,
 ) -> Result<Vec<u8>, MappingError> {
     let cell = event.row.payload;
-    let mut payload = Object { out: Vec::new() };
-    let payload = if template.fields().any(|name| *name == Placeholder::Payload) {
-        payload.value(cell, is_json(content_type))?;
-        Some(String::from_utf8(payload.out).expect("the JSON was checked to be UTF-8"))
+    let uses = |placeholder| template.fields().any(|field| *field == placeholder);
+    let payload = if uses(Placeholder::Payload) {
+        let mut json = Vec::new();
+        write_cell(&mut json, cell, is_json(content_type))?;
+        Some(String::from_utf8(json).expect("the JSON was checked to be UTF-8"))
     } else {
         None
     };
-    let payload_text = if template.fields().any(|name| *name == Placeholder::PayloadText) {
-        text(cell, is_json(content_type))?
-    } else {
-        None
-    };
+    let payload_text =
+        if uses(Placeholder::PayloadText) { cell_text(cell, is_json(content_type))? } else { None };
     let length = payload.as_ref().map_or(0, String::len) + payload_text.as_ref().map_or(0, |text| text.len());
     let mut out = String::with_capacity(length + 256);
-    let uses_headers = template.fields().any(|name| *name == Placeholder::RowHeaders);
-    let row_headers = uses_headers.then(|| row_headers(headers));
+    let row_headers = uses(Placeholder::RowHeaders).then(|| row_headers(headers));
     let event = Event {
         row_headers: row_headers.as_deref(),
         payload: payload.as_deref(),
@@ -312,114 +304,17 @@ fn render_body(
 
 /// The value of `{row_headers}`. At this stage, only the reserved headers do not come from the row.
 fn row_headers(headers: &Headers) -> String {
-    let mut object = Object::new();
+    let mut object = JsonObject::new();
     for (name, value) in read(headers.all.as_bytes()).filter(|(name, _)| !is_own_header(name)) {
-        object.name(name);
-        serde_json::to_writer(&mut object.out, &value).expect("serializing a scalar cannot fail");
+        object.field(name, value);
     }
     String::from_utf8(object.end()).expect("JSON is UTF-8")
-}
-
-/// A cell's text as a JSON string, bytes as Base64.
-fn json_string(cell: Cell<'_>) -> Result<Vec<u8>, MappingError> {
-    Ok(serde_json::to_vec(&text(cell, false)?).expect("serializing a string cannot fail"))
-}
-
-/// A cell's text, bytes as Base64 unless they are JSON.
-fn text(cell: Cell<'_>, is_json: bool) -> Result<Option<Cow<'_, str>>, MappingError> {
-    Ok(match (cell.utf8()?, cell.kind) {
-        (Some(_), ColumnType::Bytes) if is_json => Some(json_of_bytes(cell)?.into()),
-        (Some(_), ColumnType::Bytes) => Some(STANDARD.encode(&*cell.body(usize::MAX)?).into()),
-        (text, _) => text.map(Cow::from),
-    })
-}
-
-/// Decodes a `bytea` value that must contain JSON.
-fn json_of_bytes(cell: Cell<'_>) -> Result<String, MappingError> {
-    let text = std::str::from_utf8(&cell.body(usize::MAX)?).map(str::to_owned);
-    let json = text.ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
-    json.ok_or_else(|| cell.bad(INVALID_JSON))
 }
 
 /// Whether this is a JSON media type (RFC 8259, RFC 6839 section 3.1).
 pub(super) fn is_json(content_type: &str) -> bool {
     let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     essence == "application/json" || essence == "text/json" || essence.ends_with("+json")
-}
-
-/// A JSON object under construction.
-struct Object {
-    out: Vec<u8>,
-}
-
-impl Object {
-    fn new() -> Object {
-        Object { out: b"{".to_vec() }
-    }
-
-    fn end(mut self) -> Vec<u8> {
-        self.out.push(b'}');
-        self.out
-    }
-
-    fn name(&mut self, name: &str) {
-        if self.out.len() > 1 {
-            self.out.push(b',');
-        }
-        self.string(name);
-        self.out.push(b':');
-    }
-
-    fn string(&mut self, text: &str) {
-        serde_json::to_writer(&mut self.out, text).expect("serializing a string cannot fail");
-    }
-
-    fn text(&mut self, name: &str, text: &str) {
-        self.name(name);
-        self.string(text);
-    }
-
-    fn raw(&mut self, name: &str, json: &[u8]) {
-        self.name(name);
-        self.out.extend_from_slice(json);
-    }
-
-    /// Writes a field whose value comes from a column.
-    fn cell(&mut self, name: &str, cell: Cell<'_>, text_is_json: bool) -> Result<(), MappingError> {
-        self.name(name);
-        self.value(cell, text_is_json)
-    }
-
-    /// Writes a column's value as JSON. With `text_is_json`, text and `bytea` are validated and embedded
-    /// unquoted.
-    fn value(&mut self, cell: Cell<'_>, text_is_json: bool) -> Result<(), MappingError> {
-        let Some(printed) = cell.bytes()? else {
-            self.out.extend_from_slice(b"null");
-            return Ok(());
-        };
-        match cell.kind {
-            ColumnType::Bytes if text_is_json => self.out.extend_from_slice(json_of_bytes(cell)?.as_bytes()),
-            ColumnType::Bytes => self.string(&STANDARD.encode(&*cell.body(usize::MAX)?)),
-            ColumnType::Bool => self.out.extend_from_slice(if printed == b"t" { b"true" } else { b"false" }),
-            ColumnType::Int => self.out.extend_from_slice(printed),
-            ColumnType::Json => {
-                // In a SQL_ASCII database, even a json column can contain invalid UTF-8.
-                cell.utf8()?;
-                self.out.extend_from_slice(printed);
-            }
-            ColumnType::Text => {
-                let text = cell.utf8()?.unwrap_or_default();
-                if !text_is_json {
-                    self.string(text);
-                } else if serde_json::from_str::<IgnoredAny>(text).is_ok() {
-                    self.out.extend_from_slice(printed);
-                } else {
-                    return Err(cell.bad(INVALID_JSON));
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 
 use crate::lsn::Position;
 use crate::message::Message;
-use crate::outbox::relation::RelationName;
 use crate::outbox::row::Row;
 
 use super::{ExtraRoute, Mapped, Mapping, UnmappableRow};
@@ -22,10 +21,10 @@ pub(super) struct Route {
 }
 
 impl Route {
-    pub(super) fn new(further: &ExtraRoute) -> Route {
-        let mut mapping = Mapping::new(further.mapping.clone());
+    pub(super) fn new(route: &ExtraRoute) -> Route {
+        let mut mapping = Mapping::new(route.mapping.clone());
         mapping.destination.row_overrides = false;
-        Route { events: further.events.clone(), instead: further.instead, mapping }
+        Route { events: route.events.clone(), instead: route.instead, mapping }
     }
 
     /// A row without a readable type matches no extra route, so only the main mapping reports it.
@@ -41,34 +40,24 @@ impl Route {
 
 impl Mapping {
     /// Maps a row with the main mapping and each matching extra route.
-    pub(super) fn map_all_routes(
-        &self,
-        row: &Row<'_>,
-        table: &RelationName,
-        position: Position,
-    ) -> Result<Mapped, UnmappableRow> {
+    pub(super) fn map_all_routes(&self, row: &Row<'_>, position: Position) -> Result<Mapped, UnmappableRow> {
         let mut routes = Vec::new();
-        for route in self.further.iter().filter(|route| route.accepts(row)) {
+        for route in self.extra_routes.iter().filter(|route| route.accepts(row)) {
             routes.push(&route.mapping);
             if route.instead {
-                return map_with(routes, row, table, position);
+                return map_with(routes, row, position);
             }
         }
         routes.insert(0, self);
-        map_with(routes, row, table, position)
+        map_with(routes, row, position)
     }
 }
 
 /// Returns the first route's result, with those of the other routes attached in reverse order.
-fn map_with(
-    routes: Vec<&Mapping>,
-    row: &Row<'_>,
-    table: &RelationName,
-    position: Position,
-) -> Result<Mapped, UnmappableRow> {
-    let mut results = routes.into_iter().map(|route| route.map_one_route(row, table, position));
+fn map_with(routes: Vec<&Mapping>, row: &Row<'_>, position: Position) -> Result<Mapped, UnmappableRow> {
+    let mut results = routes.into_iter().map(|route| route.map_one_route(row, position));
     let first = results.next().expect("an event has a route");
-    let mut further: Vec<RouteResult> = results.map(|results| results.map(|mapped| mapped.message)).collect();
+    let mut further: Vec<RouteResult> = results.map(|result| result.map(|mapped| mapped.message)).collect();
     further.reverse();
     match first {
         Ok(mapped) => Ok(Mapped { further, ..mapped }),
@@ -80,15 +69,12 @@ fn map_with(
 fn matches(pattern: &str, text: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == text };
     let Some(mut remaining) = text.strip_prefix(head) else { return false };
-    let mut pieces = rest.split('*').peekable();
-    while let Some(piece) = pieces.next() {
-        if pieces.peek().is_none() {
-            return remaining.ends_with(piece);
-        }
-        let Some(at) = remaining.find(piece) else { return false };
-        remaining = &remaining[at + piece.len()..];
+    let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
+    for piece in middle.split('*') {
+        let Some((_, after)) = remaining.split_once(piece) else { return false };
+        remaining = after;
     }
-    true
+    remaining.ends_with(tail)
 }
 
 #[cfg(test)]

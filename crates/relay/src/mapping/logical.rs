@@ -33,15 +33,12 @@ impl Mapping {
 
     /// Maps the content of one message. If it has no id, one is generated from its position.
     pub(crate) fn map_message(&self, content: &[u8], position: Position) -> Result<Mapped, UnmappableRow> {
-        let fields = match self.read_fields(content) {
-            Ok(fields) => fields,
-            Err(why) => {
-                let body = Some(Bytes::copy_from_slice(content));
-                let draft = Box::new(StoredMessage { body, ..StoredMessage::default() });
-                let detail = format!("the logical message {why}");
-                return Err(UnmappableRow { draft, ..UnmappableRow::new(Reason::BadValue, detail) });
-            }
-        };
+        let fields = self.read_fields(content).map_err(|why| {
+            let body = Some(Bytes::copy_from_slice(content));
+            let draft = Box::new(StoredMessage { body, ..StoredMessage::default() });
+            let detail = format!("the logical message {why}");
+            UnmappableRow { draft, ..UnmappableRow::new(Reason::BadValue, detail) }
+        })?;
         let columns = &self.settings.columns;
         let present: Vec<_> = fields.iter().map(|(name, field)| (name.as_bytes(), field.kind)).collect();
         let table = RelationName::new("", self.settings.message_prefix.as_deref().unwrap_or_default());
@@ -49,11 +46,11 @@ impl Mapping {
         layout.columns.payload.kind = ColumnType::Json;
         let id = &mut layout.columns.id;
         if id.index.is_none() && id.default.is_none() {
+            // An empty column name makes the mapping generate the id.
             id.name = "".into();
         }
-        let texts = fields.values().map(|field| field.printed.as_deref());
         let values: Vec<_> =
-            texts.map(|text| text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))).collect();
+            fields.values().map(|field| Value::from_text(field.printed.as_deref())).collect();
         self.map(&layout, &values, position)
     }
 

@@ -56,25 +56,36 @@ pub fn known_names(extras: &[Extra]) -> Vec<&str> {
     names
 }
 
+/// Looks up the template's placeholders. An extra column takes precedence over a built-in name.
 pub(super) fn resolve(template: &Template, extras: &[Extra]) -> Template<Placeholder> {
-    let resolved = template.resolve(|name, is_text| {
+    template.resolve(|name, has_json_filter| {
         if let Some(at) = extras.iter().position(|extra| extra.column == *name) {
-            return Ok(Placeholder::Extra(at));
+            return Placeholder::Extra(at);
         }
         match &**name {
-            SCHEMA => Ok(Placeholder::Schema),
-            TABLE => Ok(Placeholder::Table),
-            TYPE_NAME => Ok(Placeholder::TypeName),
-            ROW_HEADERS => Ok(Placeholder::RowHeaders),
-            POSITION => Ok(Placeholder::Position),
-            PAYLOAD => Ok(if is_text { Placeholder::PayloadText } else { Placeholder::Payload }),
-            word => Role::named(word).map(Placeholder::Role).ok_or_else(|| word.to_owned()),
+            SCHEMA => Placeholder::Schema,
+            TABLE => Placeholder::Table,
+            TYPE_NAME => Placeholder::TypeName,
+            ROW_HEADERS => Placeholder::RowHeaders,
+            POSITION => Placeholder::Position,
+            PAYLOAD if has_json_filter => Placeholder::PayloadText,
+            PAYLOAD => Placeholder::Payload,
+            _ => Placeholder::Role(
+                Role::named(name)
+                    .unwrap_or_else(|| panic!("the unknown placeholder {{{name}}} passed validation")),
+            ),
         }
-    });
-    resolved.unwrap_or_else(|name| panic!("the unknown placeholder {{{name}}} passed validation"))
+    })
 }
 
-/// Renders the template for one event.
+/// Renders the template for one event into a new string.
+pub(super) fn rendered(template: &Template<Placeholder>, event: &Event<'_>) -> Result<String, MappingError> {
+    let mut out = String::new();
+    render(template, event, &mut out)?;
+    Ok(out)
+}
+
+/// Renders the template for one event and appends it to `out`.
 pub(super) fn render(
     template: &Template<Placeholder>,
     event: &Event<'_>,
@@ -84,8 +95,8 @@ pub(super) fn render(
         Placeholder::Role(Role::Id) => Ok(event.id),
         Placeholder::Role(role) => event.row.get(role).text(),
         Placeholder::Extra(number) => event.row.extra(number).text(),
-        Placeholder::Schema => Ok(Some(&*event.table.schema)),
-        Placeholder::Table => Ok(Some(&*event.table.name)),
+        Placeholder::Schema => Ok(Some(&*event.row.table.schema)),
+        Placeholder::Table => Ok(Some(&*event.row.table.name)),
         Placeholder::TypeName => Ok(event.type_name),
         Placeholder::Position => Ok(event.position),
         Placeholder::Payload => Ok(event.payload),

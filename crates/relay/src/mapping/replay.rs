@@ -7,9 +7,8 @@ use crate::message::Message;
 use crate::message::aggregate_key::AggregateKey;
 use crate::message::header_table::HeaderTable;
 use crate::message::headers::REPLAY;
-use crate::outbox::column_type::ColumnType;
 use crate::outbox::command::Replay;
-use crate::outbox::relation::{Layout, RelationName};
+use crate::outbox::relation::RelationName;
 use crate::pgoutput::decode::Value;
 
 use super::{Mapped, Mapping, RouteResult, UnmappableRow};
@@ -18,14 +17,10 @@ impl Mapping {
     /// Maps the row in a replay request. `position` is the request's position.
     pub(crate) fn replay(&self, replay: &Replay, position: Position) -> Result<Mapped, UnmappableRow> {
         let (schema, name) = &replay.table;
-        let kind = |type_id: &u32| ColumnType::built_in(*type_id).unwrap_or(ColumnType::Text);
-        let present = replay.columns.iter().map(|(name, type_id, _)| (name.as_bytes(), kind(type_id)));
-        let present: Vec<_> = present.collect();
-        let table = RelationName::new(schema, name);
-        let layout = Layout::new(table, &present, &self.settings.columns, &self.settings.extras);
-        let texts = replay.columns.iter().map(|(_, _, text)| text.as_deref());
+        let columns = replay.columns.iter().map(|(name, type_id, _)| (&**name, *type_id));
+        let layout = self.layout(RelationName::new(schema, name), columns);
         let values: Vec<_> =
-            texts.map(|text| text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))).collect();
+            replay.columns.iter().map(|(.., text)| Value::from_text(text.as_deref())).collect();
         let mapped = self.map(&layout, &values, position).map_err(|mut refused| {
             // The header lets the `replay` command find its event in the quarantine.
             refused.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));

@@ -1,9 +1,8 @@
 //! Applies `outbox.only` to rows that were read with SQL, using the same rules as for streamed rows.
 
 use super::{Mapping, Settings};
-use crate::outbox::column_type::ColumnType;
 use crate::outbox::json_path::columns_of;
-use crate::outbox::relation::{Layout, RelationName};
+use crate::outbox::relation::RelationName;
 use crate::pgoutput::decode::Value;
 
 /// The `outbox.only` filter of a mapping.
@@ -25,12 +24,9 @@ impl RowFilter {
 
     /// Whether a row is an event. `columns` are names with type OIDs, and `values` their text output.
     pub fn matches(&self, columns: &[(&str, u32)], values: &[Option<&[u8]>]) -> bool {
-        let kind = |oid| ColumnType::built_in(oid).unwrap_or(ColumnType::Text);
-        let columns: Vec<_> = columns.iter().map(|(name, oid)| (name.as_bytes(), kind(*oid))).collect();
         let values: Vec<_> = values.iter().map(|value| value.map_or(Value::Null, Value::Text)).collect();
-        let settings = &self.0.settings;
         // Filters do not depend on the table's name.
-        let layout = Layout::new(RelationName::new("", ""), &columns, &settings.columns, &settings.extras);
+        let layout = self.0.layout(RelationName::new("", ""), columns.iter().copied());
         self.0.matches_filters(&layout, &values)
     }
 }

@@ -20,7 +20,7 @@ use crate::outbox::timestamp::Timestamp;
 
 use super::Event;
 use super::envelope::is_json;
-use super::placeholders::{Placeholder, render, resolve};
+use super::placeholders::{Placeholder, render, rendered, resolve};
 
 /// The settings for a message's properties and headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -282,12 +282,6 @@ pub(super) struct Properties {
     pub(super) event_type: Option<String>,
     /// Also `None` if a placeholder was NULL.
     pub(super) correlation_id: Option<String>,
-}
-
-fn rendered(template: &Template<Placeholder>, event: &Event<'_>) -> Result<String, MappingError> {
-    let mut out = String::new();
-    render(template, event, &mut out)?;
-    Ok(out)
 }
 
 /// Renders a template, or returns `None` if one of its columns is NULL or missing.

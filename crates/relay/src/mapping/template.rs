@@ -85,21 +85,16 @@ impl<F> Template<F> {
 
     /// Replaces each placeholder with the result of `find`, whose second argument says whether it has the
     /// `json` filter.
-    pub(crate) fn resolve<G, E>(
-        &self,
-        mut find: impl FnMut(&F, bool) -> Result<G, E>,
-    ) -> Result<Template<G>, E> {
-        let parts = self.parts.iter().map(|part| {
-            Ok(match part {
-                Part::Text(text) => Part::Text(text.clone()),
-                Part::Field(Field { source, filters, default }) => Part::Field(Field {
-                    source: find(source, filters.contains(&Filter::Json))?,
-                    filters: filters.clone(),
-                    default: default.clone(),
-                }),
-            })
+    pub(crate) fn resolve<G>(&self, find: impl Fn(&F, bool) -> G) -> Template<G> {
+        let parts = self.parts.iter().map(|part| match part {
+            Part::Text(text) => Part::Text(text.clone()),
+            Part::Field(Field { source, filters, default }) => Part::Field(Field {
+                source: find(source, filters.contains(&Filter::Json)),
+                filters: filters.clone(),
+                default: default.clone(),
+            }),
         });
-        Ok(Template { parts: parts.collect::<Result<_, E>>()? })
+        Template { parts: parts.collect() }
     }
 
     /// Appends the rendered text to `out`. `value` looks up a placeholder and returns `None` for NULL. `null`
@@ -200,21 +195,10 @@ impl FromStr for Field<Box<str>> {
         let source = words.next().unwrap_or_default().into();
         let (mut filters, mut default) = (Vec::new(), None);
         for word in words {
-            let filter = match word.split_once(':') {
-                Some(("default", text)) => {
-                    default = Some(text.into());
-                    continue;
-                }
-                Some(("prefix", text)) => Some(Filter::Prefix(text.into())),
-                Some(("before", text)) => Some(Filter::Before(text.into())),
-                Some(("after", text)) => Some(Filter::After(text.into())),
-                Some(("replace", texts)) => texts
-                    .split_once('=')
-                    .filter(|(from, _)| !from.is_empty())
-                    .map(|(from, to)| Filter::Replace(from.into(), to.into())),
-                _ => Filter::WITHOUT_ARGUMENT.into_iter().find(|filter| filter.as_str() == word),
-            };
-            filters.push(filter.ok_or_else(|| TemplateError::Filter(word.to_owned()))?);
+            match word.strip_prefix("default:") {
+                Some(text) => default = Some(text.into()),
+                None => filters.push(Filter::parse(word).ok_or_else(|| TemplateError::Filter(word.into()))?),
+            }
         }
         Ok(Field { source, filters, default })
     }
@@ -226,13 +210,7 @@ impl fmt::Display for Template {
             Part::Text(text) => f.write_str(&text.replace('{', "{{").replace('}', "}}")),
             Part::Field(Field { source, filters, default }) => {
                 write!(f, "{{{source}")?;
-                filters.iter().try_for_each(|filter| match filter {
-                    Filter::Prefix(text) | Filter::Before(text) | Filter::After(text) => {
-                        write!(f, "|{}:{text}", filter.as_str())
-                    }
-                    Filter::Replace(from, to) => write!(f, "|{}:{from}={to}", filter.as_str()),
-                    word => write!(f, "|{}", word.as_str()),
-                })?;
+                filters.iter().try_for_each(|filter| write!(f, "|{filter}"))?;
                 default.iter().try_for_each(|default| write!(f, "|default:{default}"))?;
                 f.write_str("}")
             }

@@ -5,20 +5,18 @@ use crate::message::body::Body;
 use crate::message::header_table::read;
 use crate::message::headers::Headers;
 use crate::message::stored::{StoredMessage, owned, reserved_entries};
-use crate::outbox::relation::RelationName;
 use crate::outbox::row::{Cell, Row};
 use crate::outbox::timestamp::Timestamp;
 
 use super::envelope::EncodedBody;
 use super::shape::Properties;
-use super::{Event, Mapping, content_type};
+use super::{Event, Mapping, default_content_type};
 
 impl Mapping {
     /// Builds as many parts of the message as possible, ignoring size limits, and attaches the row's columns.
     pub(super) fn salvage(
         &self,
         row: &Row<'_>,
-        table: &RelationName,
         generated_id: Option<&str>,
         position: Position,
     ) -> StoredMessage {
@@ -26,7 +24,7 @@ impl Mapping {
         let occurred_at = row.occurred_at.parse::<Timestamp>("timestamp").ok().flatten();
         let id = generated_id.or_else(|| row.id.text().ok().flatten());
         let without_headers = row.without_headers();
-        let mut event = Event::new(&without_headers, table, id, occurred_at);
+        let mut event = Event::new(&without_headers, id, occurred_at);
         let position_text = self.uses_position.then(|| position.to_string());
         event.position = position_text.as_deref();
         let mut type_name = String::new();
@@ -42,7 +40,7 @@ impl Mapping {
             headers.add_row_leniently(&json);
         }
         let content_type =
-            row.content_type.text().ok().flatten().unwrap_or_else(|| content_type(row.payload.kind));
+            row.content_type.text().ok().flatten().unwrap_or_else(|| default_content_type(row.payload.kind));
         let wrapped = if routable {
             self.encoder.encode(&event, content_type, &mut headers, usize::MAX).ok()
         } else {

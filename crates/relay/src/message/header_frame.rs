@@ -13,19 +13,20 @@ impl Message {
         const DELIVERY_MODE: usize = 1;
         let short = |text: &str| 1 + text.len();
         // The publisher omits empty properties.
-        let any = |text: &str| if text.is_empty() { 0 } else { short(text) };
-        let position = header("postrider_position", 4 + printed_bytes(self.position));
+        let if_any = |text: &str| if text.is_empty() { 0 } else { short(text) };
+        // The header consists of its name, a type tag, a 32-bit length and the text.
+        let position = short("postrider_position") + 1 + 4 + printed_bytes(self.position);
         FRAME
             + CLASS_WEIGHT_BODY_SIZE_FLAGS
-            + any(self.content_type())
+            + if_any(self.content_type())
             + (4 + self.header_table().len() + position)
             + DELIVERY_MODE
             + usize::from(self.priority.is_some())
             + self.expiration_ms.map_or(0, |ms| 1 + digits(ms))
             + self.correlation_id().map_or(0, short)
-            + any(self.message_id())
+            + if_any(self.message_id())
             + self.timestamp_s.map_or(0, |_| 8)
-            + any(self.event_type())
+            + if_any(self.event_type())
             + short(APP_ID)
     }
 }
@@ -41,11 +42,6 @@ fn digits(number: u32) -> usize {
     number.checked_ilog10().unwrap_or(0) as usize + 1
 }
 
-fn header(name: &str, value_bytes: usize) -> usize {
-    const TYPE: usize = 1;
-    1 + name.len() + TYPE + value_bytes
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -57,7 +53,7 @@ mod tests {
     /// A reference encoder that follows the specification.
     fn frame(message: &Message) -> Vec<u8> {
         let short = |text: &str| [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat();
-        let any = |text: &str| if text.is_empty() { Vec::new() } else { short(text) };
+        let if_any = |text: &str| if text.is_empty() { Vec::new() } else { short(text) };
         let long = |bytes: &[u8]| [&u32::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat();
         let value = |value: HeaderValue<&str>| match value {
             HeaderValue::Text(text) => [b"S", &long(text.as_bytes())[..]].concat(),
@@ -77,15 +73,15 @@ mod tests {
             &0_u16.to_be_bytes(),
             &(message.body().len() as u64).to_be_bytes(),
             &0_u16.to_be_bytes(),
-            &any(message.content_type()),
+            &if_any(message.content_type()),
             &long(&table),
             &[2],
             message.priority.as_slice(),
             &message.correlation_id().map(short).unwrap_or_default(),
             &message.expiration_ms.map(|ms| short(&ms.to_string())).unwrap_or_default(),
-            &any(message.message_id()),
+            &if_any(message.message_id()),
             &message.timestamp_s.map(|s| s.to_be_bytes().to_vec()).unwrap_or_default(),
-            &any(message.event_type()),
+            &if_any(message.event_type()),
             &short(APP_ID),
         ]
         .concat();

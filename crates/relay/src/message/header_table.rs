@@ -1,6 +1,8 @@
 //! A header table in AMQP 0-9-1 wire format (section 4.2.5.5, with RabbitMQ's errata). It is encoded once,
 //! when the row is mapped, and the publisher copies it into the frame.
 
+use bytes::Buf as _;
+
 use super::header_value::HeaderValue;
 
 /// An encoded header table without its length prefix.
@@ -30,30 +32,25 @@ impl HeaderTable {
         match value {
             HeaderValue::Text(text) => {
                 let length = u32::try_from(text.len()).expect("a PostgreSQL value is at most 1 GiB");
-                self.0.push(b'S');
-                self.0.extend_from_slice(&length.to_be_bytes());
+                self.push_tagged(b'S', length.to_be_bytes());
                 self.0.extend_from_slice(text.as_bytes());
             }
-            HeaderValue::Bool(value) => self.0.extend_from_slice(&[b't', u8::from(value)]),
-            HeaderValue::Int(value) => {
-                self.0.push(b'I');
-                self.0.extend_from_slice(&value.to_be_bytes());
-            }
-            HeaderValue::Long(value) => {
-                self.0.push(b'l');
-                self.0.extend_from_slice(&value.to_be_bytes());
-            }
-            HeaderValue::Timestamp(value) => {
-                self.0.push(b'T');
-                self.0.extend_from_slice(&value.to_be_bytes());
-            }
+            HeaderValue::Bool(value) => self.push_tagged(b't', [value.into()]),
+            HeaderValue::Int(value) => self.push_tagged(b'I', value.to_be_bytes()),
+            HeaderValue::Long(value) => self.push_tagged(b'l', value.to_be_bytes()),
+            HeaderValue::Timestamp(value) => self.push_tagged(b'T', value.to_be_bytes()),
         }
+    }
+
+    fn push_tagged<const N: usize>(&mut self, type_tag: u8, value: [u8; N]) {
+        self.0.push(type_tag);
+        self.0.extend_from_slice(&value);
     }
 
     /// Appends a header, removing any existing one with that name.
     pub(crate) fn set(&mut self, name: &str, value: HeaderValue<&str>) {
-        let mut from = 0;
-        while let Some((existing, _, rest)) = first(&self.0[from..]) {
+        let (mut rest, mut from) = (self.as_bytes(), 0);
+        while let Some((existing, _)) = take_header(&mut rest) {
             let to = self.0.len() - rest.len();
             if existing == name {
                 self.0.drain(from..to);
@@ -67,43 +64,25 @@ impl HeaderTable {
 
 /// The headers of a table, in order.
 pub(crate) fn read(mut table: &[u8]) -> impl Iterator<Item = (&str, HeaderValue<&str>)> {
-    std::iter::from_fn(move || {
-        let (name, value, rest) = first(table)?;
-        table = rest;
-        Some((name, value))
-    })
+    std::iter::from_fn(move || take_header(&mut table))
 }
 
 /// Splits off the first header. The input is trusted, because only [`HeaderTable::push`] writes tables.
-fn first(table: &[u8]) -> Option<(&str, HeaderValue<&str>, &[u8])> {
+fn take_header<'a>(table: &mut &'a [u8]) -> Option<(&'a str, HeaderValue<&'a str>)> {
     let text = |bytes| std::str::from_utf8(bytes).expect("the bytes were copied from a str");
-    let (length, rest) = table.split_first()?;
-    let (name, rest) = rest.split_at(usize::from(*length));
-    let (kind, rest) = rest.split_first()?;
-    let (value, rest) = match kind {
+    let length = usize::from(*table.split_off_first()?);
+    let name = text(table.split_off(..length)?);
+    let value = match table.get_u8() {
         b'S' => {
-            let (length, rest) = rest.split_first_chunk()?;
-            let (value, rest) = rest.split_at(usize::try_from(u32::from_be_bytes(*length)).ok()?);
-            (HeaderValue::Text(text(value)), rest)
+            let length = table.get_u32() as usize;
+            HeaderValue::Text(text(table.split_off(..length)?))
         }
-        b't' => {
-            let (value, rest) = rest.split_first()?;
-            (HeaderValue::Bool(*value != 0), rest)
-        }
-        b'I' => {
-            let (value, rest) = rest.split_first_chunk()?;
-            (HeaderValue::Int(i32::from_be_bytes(*value)), rest)
-        }
-        b'T' => {
-            let (value, rest) = rest.split_first_chunk()?;
-            (HeaderValue::Timestamp(u64::from_be_bytes(*value)), rest)
-        }
-        _ => {
-            let (value, rest) = rest.split_first_chunk()?;
-            (HeaderValue::Long(i64::from_be_bytes(*value)), rest)
-        }
+        b't' => HeaderValue::Bool(table.get_u8() != 0),
+        b'I' => HeaderValue::Int(table.get_i32()),
+        b'T' => HeaderValue::Timestamp(table.get_u64()),
+        _ => HeaderValue::Long(table.get_i64()),
     };
-    Some((text(name), value, rest))
+    Some((name, value))
 }
 
 #[cfg(test)]

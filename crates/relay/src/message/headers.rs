@@ -97,24 +97,25 @@ impl Headers {
         .map_err(|_| (Reason::BadHeader, "the row's headers are not a JSON object".to_owned()))?;
         check_header_size(bytes)?;
         for (name, raw) in object {
-            if name.len() > u8::MAX.into() {
-                let why = format!("a header's name has {} bytes, the limit is 255", name.len());
+            if let Err(why) = self.add_member(&name, raw) {
                 on_invalid(self, name, raw, why)?;
-            } else if matches!(&*name, "CC" | "BCC") {
-                let why = format!("the header {name} would make the broker route copies of the message");
-                on_invalid(self, name, raw, why)?;
-            } else if is_own_header(&name) {
-                self.dropped.push(name);
-            } else {
-                match scalar(raw) {
-                    Ok(Some(value)) => self.all.push(&name, value.borrowed()),
-                    Ok(None) => {}
-                    Err(what) => {
-                        let why = format!("the header {name:?} {what}");
-                        on_invalid(self, name, raw, why)?;
-                    }
-                }
             }
+        }
+        Ok(())
+    }
+
+    /// Adds one member of the row's headers, given its JSON text, or explains why it is invalid.
+    fn add_member(&mut self, name: &str, raw: &str) -> Result<(), String> {
+        if name.len() > u8::MAX.into() {
+            return Err(format!("a header's name has {} bytes, the limit is 255", name.len()));
+        }
+        if matches!(name, "CC" | "BCC") {
+            return Err(format!("the header {name} would make the broker route copies of the message"));
+        }
+        if is_own_header(name) {
+            self.dropped.push(name.into());
+        } else if let Some(value) = scalar(raw).map_err(|what| format!("the header {name:?} {what}"))? {
+            self.all.push(name, value.borrowed());
         }
         Ok(())
     }

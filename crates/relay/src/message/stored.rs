@@ -119,15 +119,8 @@ impl StoredMessage {
     /// connection's `frame_max`.
     pub fn complete(self, position: Position, message_bytes_max: usize) -> Result<Message, MappingError> {
         fn required<T>(what: &str, part: Option<T>) -> Result<T, MappingError> {
-            part.ok_or_else(|| {
-                (
-                    Reason::NullColumn,
-                    format!(
-                        "the quarantined message has no {what}: discard it and replay the event, if its row \
-                         is still in the outbox"
-                    ),
-                )
-            })
+            let hint = "discard it and replay the event, if its row is still in the outbox";
+            part.ok_or_else(|| (Reason::NullColumn, format!("the quarantined message has no {what}: {hint}")))
         }
         let (priority, expiration_ms) = (self.number(PRIORITY)?, self.number(EXPIRATION)?);
         let body = required("body", self.body)?;

@@ -154,12 +154,13 @@ impl CommandLayout {
         let argument: Argument = serde_json::from_str(text(self.argument, "argument")?)
             .map_err(|e| format!("the argument of request {id} cannot be read: {e}"))?;
         let aggregates = argument.aggregates.iter().map(|digits| {
-            key(digits).ok_or_else(|| format!("request {id} names an aggregate that is not 32 hex digits"))
+            parse_hash(digits)
+                .ok_or_else(|| format!("request {id} names an aggregate that is not 32 hex digits"))
         });
         let positions = argument
             .positions
             .iter()
-            .map(|text| text.parse().map_err(|e: crate::lsn::PositionError| format!("request {id}: {e}")));
+            .map(|text| text.parse::<Position>().map_err(|e| format!("request {id}: {e}")));
         Ok(OperatorRequest::Quarantine(Command {
             slot: argument.slot,
             verb,
@@ -174,7 +175,7 @@ impl CommandLayout {
     }
 }
 
-fn key(digits: &str) -> Option<AggregateHash> {
+fn parse_hash(digits: &str) -> Option<AggregateHash> {
     hex::FromHex::from_hex(digits).ok().map(AggregateHash)
 }
 

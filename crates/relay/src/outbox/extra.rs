@@ -42,18 +42,15 @@ impl FromStr for Extra {
         let mut words = text.splitn(3, ':').map(str::trim);
         let column = words.next().unwrap_or_default();
         let (place, name) = (words.next(), words.next());
-        let (column, required) = match column.strip_suffix('?') {
-            Some(column) => (column, false),
-            None => (column, true),
-        };
+        let required = !column.ends_with('?');
+        let column = column.strip_suffix('?').unwrap_or(column);
         if column.is_empty() {
             return Err(ExtraError(format!("{text:?} has no column name")));
         }
-        let name = match name {
-            Some("") => return Err(ExtraError(format!("{text:?} needs a name after the last colon"))),
-            Some(name) => name,
-            None => column,
-        };
+        let name = name.unwrap_or(column);
+        if name.is_empty() {
+            return Err(ExtraError(format!("{text:?} needs a name after the last colon")));
+        }
         let place = match place {
             None => ExtraPlace::Template,
             Some("header") if name.len() > 255 => {

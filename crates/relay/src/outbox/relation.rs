@@ -135,17 +135,13 @@ impl Layout {
 
     /// The configured columns that `before` had and this layout lacks.
     fn lost(&self, before: &Layout) -> Vec<Box<str>> {
-        let mut lost = Vec::new();
-        let mut compare = |before: &ColumnRef, now: &ColumnRef| {
-            if before.index.is_some() && now.index.is_none() {
-                lost.push(before.name.clone());
-            }
-        };
-        for role in Role::ALL {
-            compare(before.columns.get(role), self.columns.get(role));
-        }
-        before.extras.iter().zip(&self.extras).for_each(|(before, now)| compare(before, now));
-        lost
+        let pairs = before.all_columns().zip(self.all_columns());
+        let lost = pairs.filter(|(before, now)| before.index.is_some() && now.index.is_none());
+        lost.map(|(before, _)| before.name.clone()).collect()
+    }
+
+    fn all_columns(&self) -> impl Iterator<Item = &ColumnRef> {
+        Role::ALL.into_iter().map(|role| self.columns.get(role)).chain(&self.extras)
     }
 }
 

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use super::column_type::ColumnType;
 use super::columns::Columns;
 use super::json_path::is_json_path;
-use super::relation::{ColumnRef, Layout};
+use super::relation::{ColumnRef, Layout, RelationName};
 use crate::message::body::{Body, check_body_size};
 use crate::message::reason::{MappingError, Reason};
 use crate::pgoutput::decode::Value;
@@ -15,6 +15,7 @@ use crate::pgoutput::decode::Value;
 /// A row of an outbox table: its columns by role, and the extra ones.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Row<'a> {
+    pub(crate) table: &'a RelationName,
     cells: Columns<Cell<'a>>,
     extras: &'a [ColumnRef],
     values: &'a [Value<'a>],
@@ -39,15 +40,14 @@ impl Layout {
             return f(&self.row(values));
         }
         let json_paths: Vec<_> = self.json_paths.iter().map(|path| path.read(values)).collect();
-        let json_paths = json_paths
-            .iter()
-            .map(|text| text.as_ref().map_or(Value::Null, |text| Value::Text(text.as_bytes())));
+        let json_paths = json_paths.iter().map(|text| Value::from_text(text.as_deref()));
         let all: Vec<_> = values.iter().copied().chain(json_paths).collect();
         f(&self.row(&all))
     }
 
     fn row<'a>(&'a self, values: &'a [Value<'a>]) -> Row<'a> {
-        Row { cells: self.columns.map(|column| column.cell(values)), extras: &self.extras, values }
+        let cells = self.columns.map(|column| column.cell(values));
+        Row { table: &self.table, cells, extras: &self.extras, values }
     }
 }
 
@@ -80,7 +80,8 @@ impl<'a> Row<'a> {
 
     /// A copy of the row in which the `headers` column is NULL.
     pub(crate) fn without_headers(&self) -> Row<'a> {
-        Row { cells: Columns { headers: self.headers.with_null(), ..self.cells }, ..*self }
+        let headers = Cell { value: self.headers.value.map(|_| Value::Null), ..self.headers };
+        Row { cells: Columns { headers, ..self.cells }, ..*self }
     }
 
     /// All mapped columns except the payload, as a JSON object of strings and nulls. Invalid UTF-8 is
@@ -110,10 +111,6 @@ impl<'a> Row<'a> {
 }
 
 impl<'a> Cell<'a> {
-    fn with_null(self) -> Cell<'a> {
-        Cell { value: self.value.map(|_| Value::Null), ..self }
-    }
-
     /// The bytes as PostgreSQL prints them, or `None` for NULL. Fails if the column is missing.
     pub(crate) fn bytes(self) -> Result<Option<&'a [u8]>, MappingError> {
         match self.value {

@@ -68,6 +68,13 @@ pub(crate) enum Value<'a> {
     Binary(&'a [u8]),
 }
 
+impl<'a> Value<'a> {
+    /// A value in text format, where `None` is NULL.
+    pub(crate) fn from_text(text: Option<&'a str>) -> Self {
+        text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))
+    }
+}
+
 /// The input is not a valid pgoutput message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode a change: expected {what} at byte {at}")]
@@ -110,23 +117,15 @@ pub(crate) fn decode(frame: &[u8]) -> Result<Decoded<'_>, DecodeError> {
         }
         b'U' => {
             let relation = reader.u32("relation id")?;
-            let old = match reader.peek() {
-                Some(b'K' | b'O') => {
-                    reader.u8("type byte of an old row")?;
-                    Some(tuple(&mut reader)?)
-                }
-                _ => None,
-            };
+            let old = old_tuple(&mut reader)?;
             reader.type_byte(b'N', "type byte K, O or N of a row")?;
             Decoded::Update { relation, old, new: tuple(&mut reader)? }
         }
         b'D' => {
             let relation = reader.u32("relation id")?;
-            match reader.peek() {
-                Some(b'K' | b'O') => reader.u8("type byte of an old row")?,
-                _ => return Err(reader.expected("type byte K or O of an old row")),
-            };
-            Decoded::Delete { relation, old: tuple(&mut reader)? }
+            let old =
+                old_tuple(&mut reader)?.ok_or_else(|| reader.expected("type byte K or O of an old row"))?;
+            Decoded::Delete { relation, old }
         }
         b'T' => truncate(&mut reader)?,
         b'M' => {
@@ -178,6 +177,11 @@ fn tuple<'a>(reader: &mut Reader<'a>) -> Result<Tuple<'a>, DecodeError> {
         });
     }
     Ok(values)
+}
+
+/// Reads the old key (`K`) or the old row (`O`) of an update or delete, if there is one.
+fn old_tuple<'a>(reader: &mut Reader<'a>) -> Result<Option<Tuple<'a>>, DecodeError> {
+    if reader.skip(b'K') || reader.skip(b'O') { tuple(reader).map(Some) } else { Ok(None) }
 }
 
 fn truncate<'a>(reader: &mut Reader<'a>) -> Result<Decoded<'a>, DecodeError> {
@@ -251,15 +255,14 @@ impl<'a> Reader<'a> {
     }
 
     fn type_byte(&mut self, type_byte: u8, what: &'static str) -> Result<(), DecodeError> {
-        if self.peek() != Some(type_byte) {
-            return Err(self.expected(what));
-        }
-        self.at += 1;
-        Ok(())
+        if self.skip(type_byte) { Ok(()) } else { Err(self.expected(what)) }
     }
 
-    fn peek(&self) -> Option<u8> {
-        self.frame.get(self.at).copied()
+    /// Consumes the next byte if it is `byte`.
+    fn skip(&mut self, byte: u8) -> bool {
+        let found = self.frame.get(self.at) == Some(&byte);
+        self.at += usize::from(found);
+        found
     }
 
     fn remaining(&self) -> usize {

@@ -68,7 +68,7 @@ pub(super) struct Aggregates {
     retry: VecDeque<AggregateId>,
     alone_on_channel: VecDeque<AggregateId>,
     alone_on_connection: VecDeque<AggregateId>,
-    backing_off: BinaryHeap<Reverse<(Duration, usize)>>,
+    backing_off: BinaryHeap<Reverse<(Duration, AggregateId)>>,
     waiting_for_route: VecDeque<AggregateId>,
     failed: VecDeque<AggregateId>,
     paused: Vec<AggregateId>,
@@ -265,7 +265,7 @@ impl Aggregates {
         }
         self.ready.retain(|id| !ids.contains(&id));
         self.paused.retain(|id| !ids.contains(id));
-        self.backing_off.retain(|Reverse((_, id))| !ids.contains(&AggregateId(*id)));
+        self.backing_off.retain(|Reverse((_, id))| !ids.contains(id));
         for &id in ids {
             if self.entries[id.0].in_flight == 0 {
                 self.cancelled.push_back(id);
@@ -308,7 +308,7 @@ impl Aggregates {
             && until <= now
         {
             self.backing_off.pop();
-            self.resume(AggregateId(id), Next::Ready);
+            self.resume(id, Next::Ready);
         }
     }
 
@@ -338,7 +338,7 @@ impl Aggregates {
             Next::Ready if head.send_alone => self.alone_on_channel.push_back(id),
             Next::Ready if head.failures > 0 => self.retry.push_back(id),
             Next::Ready => self.ready.push(head.position, id),
-            Next::RetryAt(until) => self.backing_off.push(Reverse((until, id.0))),
+            Next::RetryAt(until) => self.backing_off.push(Reverse((until, id))),
             Next::WaitForRoute => self.waiting_for_route.push_back(id),
         }
     }

@@ -85,25 +85,16 @@ impl Exchanges {
 
     /// Records that the message's exchange exists.
     pub(super) fn verified(&mut self, message: &Message) -> VecDeque<AggregateId> {
-        match self.others.get_mut(&message.exchange) {
-            Some(exchange @ Exchange::Probing(..)) => {
-                waiters(std::mem::replace(exchange, Exchange::Verified))
-            }
-            Some(Exchange::Verified) | None => VecDeque::new(),
-        }
+        let Some(exchange) = self.others.get_mut(&message.exchange) else { return VecDeque::new() };
+        waiters(std::mem::replace(exchange, Exchange::Verified))
     }
 
     /// If `message` is the probe, lets the next event probe instead.
     pub(super) fn cancel_probe(&mut self, message: &Message) -> VecDeque<AggregateId> {
-        match self.status(message) {
-            ExchangeStatus::Probe => self.others.remove(&message.exchange).map(waiters).unwrap_or_default(),
-            ExchangeStatus::Verified | ExchangeStatus::Unverified | ExchangeStatus::ProbePending => {
-                VecDeque::new()
-            }
-        }
+        if self.status(message) == ExchangeStatus::Probe { self.invalidate(message) } else { VecDeque::new() }
     }
 
-    /// Forgets the exchange, because the channel was closed while `message` was in flight.
+    /// Forgets the message's exchange, so that it is probed again.
     pub(super) fn invalidate(&mut self, message: &Message) -> VecDeque<AggregateId> {
         self.others.remove(&message.exchange).map(waiters).unwrap_or_default()
     }

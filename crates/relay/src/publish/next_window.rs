@@ -6,7 +6,7 @@ use super::Scheduler;
 use super::aggregates::{AggregateId, Next, SendClass, Taken};
 use super::event::{AckTarget, OutstandingEvent};
 use super::exchanges::{ExchangeStatus, Exchanges};
-use super::protocol::{Broker, Window, WindowId};
+use super::protocol::{Broker, BrokerLimits, Window, WindowId};
 use super::routes::{RouteStatus, Routes};
 use crate::context::Context;
 use crate::message::Message;
@@ -33,39 +33,46 @@ enum Decision {
     Unmappable,
 }
 
+/// What stays the same during one call of [`Scheduler::next_window`].
+#[derive(Clone, Copy)]
+struct Conditions {
+    now: Duration,
+    frame_max: u32,
+    withhold_open: bool,
+    is_holding: bool,
+}
+
 /// The inputs of a [`Decision`].
 struct SendRules<'a> {
     cx: &'a Context,
     routes: &'a Routes,
     exchanges: &'a Exchanges,
     class: SendClass,
-    frame_max: u32,
-    now: Duration,
-    withhold_open: bool,
-    is_holding: bool,
+    conditions: Conditions,
 }
 
 impl SendRules<'_> {
     fn decide(&self, event: &OutstandingEvent) -> Decision {
-        if self.withhold_open && is_in_open_transaction(self.cx, event) {
+        let Conditions { now, frame_max, withhold_open, is_holding } = self.conditions;
+        if withhold_open && is_in_open_transaction(self.cx, event) {
             return Decision::Withhold;
         }
         let Some(message) = event.message() else { return Decision::Unmappable };
-        if event.header_bytes > self.frame_max as usize {
-            return Decision::HeadersTooLarge { frame_max: self.frame_max };
+        if event.header_bytes > frame_max as usize {
+            return Decision::HeadersTooLarge { frame_max };
         }
         if event.send_alone && !self.class.is_alone() {
             return Decision::SendAlone;
         }
         // The route comes first, so that an event that has to wait never becomes the probe of its exchange.
         let accepts_unrouted = self.cx.settings.unrouted == Unrouted::Accept;
-        match self.routes.status(message, self.now) {
+        match self.routes.status(message, now) {
             // A probe may never be confirmed, so it must not delay other events.
             Some(RouteStatus::Probe) if !self.class.is_alone() => Decision::SendAlone,
             None | Some(RouteStatus::Probe) => self.check_exchange(message),
             Some(RouteStatus::GivenUp(Reason::Unrouted)) if accepts_unrouted => self.check_exchange(message),
             // A retried row may return to the quarantine even during a hold.
-            Some(RouteStatus::GivenUp(reason)) if !self.is_holding || event.retried_row().is_some() => {
+            Some(RouteStatus::GivenUp(reason)) if !is_holding || event.retried_row().is_some() => {
                 Decision::RouteGivenUp(reason)
             }
             Some(RouteStatus::GivenUp(_) | RouteStatus::Wait) => Decision::RouteWaiting,
@@ -97,7 +104,8 @@ impl Scheduler {
     ) -> Option<Window> {
         self.paced_until = None;
         self.lanes.expire(now);
-        if self.windows.is_connection_reserved() || !self.is_broker_ready() {
+        let Broker::Ready(BrokerLimits { frame_max }) = self.broker else { return None };
+        if self.windows.is_connection_reserved() {
             return None;
         }
         let (load, ready) = (self.windows.load(), self.aggregates.ready_len());
@@ -106,8 +114,10 @@ impl Scheduler {
             self.paced_until = Some(available_at);
             return None;
         }
+        let is_holding = self.hold.cause().is_some();
+        let conditions = Conditions { now, frame_max, withhold_open, is_holding };
         if (self.others_first || !self.aggregates.has(SendClass::AloneOnConnection))
-            && let Some(window) = self.next_ordinary_window(cx, now, withhold_open)
+            && let Some(window) = self.next_ordinary_window(cx, conditions)
         {
             self.others_first = false;
             return Some(window);
@@ -117,16 +127,11 @@ impl Scheduler {
         if load.lanes > 0 || !self.aggregates.has(SendClass::AloneOnConnection) {
             return None;
         }
-        self.build(cx, now, SendClass::AloneOnConnection, withhold_open)
+        self.build(cx, SendClass::AloneOnConnection, conditions)
     }
 
     /// Builds a window that may share the connection with others.
-    fn next_ordinary_window(
-        &mut self,
-        cx: &mut Context,
-        now: Duration,
-        withhold_open: bool,
-    ) -> Option<Window> {
+    fn next_ordinary_window(&mut self, cx: &mut Context, conditions: Conditions) -> Option<Window> {
         use SendClass::{AloneOnChannel, New, Retry};
         let lanes = cx.settings.lanes;
         let may_retry = self.windows.retry_lanes() < (lanes / 2).max(1);
@@ -139,17 +144,16 @@ impl Scheduler {
         };
         for class in classes {
             let allowed = if class == New { may_send_new } else { may_retry };
-            if allowed && let Some(window) = self.build(cx, now, class, withhold_open) {
+            if allowed && let Some(window) = self.build(cx, class, conditions) {
                 self.retries_first = class == New;
                 return Some(window);
             }
         }
-        if may_send_new { self.next_successor(cx, now, withhold_open) } else { None }
+        if may_send_new { self.next_successor(cx, conditions) } else { None }
     }
 
     /// Continues an aggregate that is in flight and has at least a window of events queued.
-    fn next_successor(&mut self, cx: &mut Context, now: Duration, withhold_open: bool) -> Option<Window> {
-        let Broker::Ready(limits) = self.broker else { return None };
+    fn next_successor(&mut self, cx: &mut Context, conditions: Conditions) -> Option<Window> {
         let settings = &cx.settings;
         // With extra routes, an event returns to the queue after each of its messages.
         let is_enabled =
@@ -157,10 +161,9 @@ impl Scheduler {
         if !is_enabled || !self.lanes.has_spare(self.windows.load()) {
             return None;
         }
-        let (routes, exchanges, class) = (&self.routes, &self.exchanges, SendClass::New);
-        let (frame_max, is_holding) = (limits.frame_max, self.hold.cause().is_some());
-        let rules = SendRules { cx, routes, exchanges, class, frame_max, now, withhold_open, is_holding };
-        let allowance = self.rate.allowance(now, settings.window_events);
+        let class = SendClass::New;
+        let rules = SendRules { cx, routes: &self.routes, exchanges: &self.exchanges, class, conditions };
+        let allowance = self.rate.allowance(conditions.now, settings.window_events);
         let (predecessor, items) = self.windows.open_ended().find_map(|(window, id)| {
             if self.aggregates.queue_len(id) < settings.window_events {
                 return None;
@@ -175,26 +178,18 @@ impl Scheduler {
             self.aggregates.take_from(id, count, may_send, |id, event| items.push(Some((id, event))));
             (!items.is_empty()).then_some((window, items))
         })?;
-        Some(self.send(cx, now, items, class, Some(predecessor)))
+        Some(self.send(cx, conditions.now, items, class, Some(predecessor)))
     }
 
-    fn build(
-        &mut self,
-        cx: &mut Context,
-        now: Duration,
-        class: SendClass,
-        withhold_open: bool,
-    ) -> Option<Window> {
-        let Broker::Ready(limits) = self.broker else { return None };
+    /// Builds a window from the aggregates of one class.
+    fn build(&mut self, cx: &mut Context, class: SendClass, conditions: Conditions) -> Option<Window> {
         let allowance =
-            self.rate.allowance(now, if class.is_alone() { 1 } else { cx.settings.window_events });
+            self.rate.allowance(conditions.now, if class.is_alone() { 1 } else { cx.settings.window_events });
         let mut items = Vec::with_capacity(allowance.min(self.aggregates.ready_len()));
         let mut bytes = 0;
         while items.len() < allowance && bytes < WINDOW_BYTES {
             let per_aggregate = cx.settings.events_per_key.min(allowance - items.len());
-            let (routes, exchanges) = (&self.routes, &self.exchanges);
-            let (frame_max, is_holding) = (limits.frame_max, self.hold.cause().is_some());
-            let rules = SendRules { cx, routes, exchanges, class, frame_max, now, withhold_open, is_holding };
+            let rules = SendRules { cx, routes: &self.routes, exchanges: &self.exchanges, class, conditions };
             let may_send = |event: &OutstandingEvent| rules.decide(event) == Decision::Send;
             let taken = self.aggregates.take(class, per_aggregate, may_send, |id, event| {
                 bytes += event.bytes;
@@ -209,7 +204,7 @@ impl Scheduler {
                 }
             }
         }
-        (!items.is_empty()).then(|| self.send(cx, now, items, class, None))
+        (!items.is_empty()).then(|| self.send(cx, conditions.now, items, class, None))
     }
 
     /// Records that `items` are in flight and returns their window.

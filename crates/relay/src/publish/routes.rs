@@ -98,8 +98,7 @@ impl Routes {
 
     /// If `message` is the probe, lets another event probe instead.
     pub(super) fn cancel_probe(&mut self, message: &Message) {
-        let position = message.position;
-        if let Some(route) = self.route_mut(message).filter(|route| route.probe == Some(position)) {
+        if let Some(route) = self.route_mut(message).filter(|route| route.probe == Some(message.position)) {
             route.probe = None;
             let due = route.due;
             self.wake_by(due);
@@ -162,9 +161,8 @@ impl Routes {
     }
 
     pub(super) fn start_probe(&mut self, message: &Message) {
-        let position = message.position;
         if let Some(route) = self.route_mut(message) {
-            route.probe = Some(position);
+            route.probe = Some(message.position);
         }
     }
 
@@ -198,16 +196,10 @@ impl Routes {
     }
 
     fn route(&self, message: &Message) -> Option<&Route> {
-        if self.len == 0 {
-            return None;
-        }
         self.failing.get(&message.exchange)?.get(message.routing_key())
     }
 
     fn route_mut(&mut self, message: &Message) -> Option<&mut Route> {
-        if self.len == 0 {
-            return None;
-        }
         self.failing.get_mut(&message.exchange)?.get_mut(message.routing_key())
     }
 

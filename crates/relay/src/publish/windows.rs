@@ -100,8 +100,7 @@ impl Windows {
 
     /// The aggregate of each event in flight that has neither failed nor stalled.
     pub(super) fn flowing_aggregates(&self) -> impl Iterator<Item = AggregateId> {
-        let flowing =
-            self.in_flight.values().filter(|window| !window.detached && window.class == SendClass::New);
+        let flowing = self.on_lanes().filter(|window| window.class == SendClass::New);
         flowing.flat_map(|window| &window.items).flatten().map(|(id, _)| *id)
     }
 
@@ -119,13 +118,17 @@ impl Windows {
     }
 
     pub(super) fn load(&self) -> Load {
-        let busy = self.in_flight.values().filter(|window| !window.detached);
-        Load { lanes: busy.clone().count(), weight: busy.map(|window| window.weight).sum() }
+        Load { lanes: self.on_lanes().count(), weight: self.on_lanes().map(|window| window.weight).sum() }
+    }
+
+    /// The windows that occupy a lane.
+    fn on_lanes(&self) -> impl Iterator<Item = &InFlightWindow> {
+        self.in_flight.values().filter(|window| !window.detached)
     }
 
     /// The number of lanes used by classes other than [`SendClass::New`].
     pub(super) fn retry_lanes(&self) -> usize {
-        self.in_flight.values().filter(|window| !window.detached && window.class != SendClass::New).count()
+        self.on_lanes().filter(|window| window.class != SendClass::New).count()
     }
 
     pub(super) fn is_connection_reserved(&self) -> bool {

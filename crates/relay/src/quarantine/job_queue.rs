@@ -103,14 +103,12 @@ impl JobQueue {
         }
         match item {
             // Queued requests must find these rows parked, so this goes first.
-            Item::PutBack(..) => self.push_front(item),
+            Item::PutBack(..) => {
+                self.cancel_started = false;
+                self.items.push_front(item);
+            }
             Item::Row(_) | Item::AutoRetry | Item::Request(..) => self.items.push_back(item),
         }
-    }
-
-    fn push_front(&mut self, item: Item) {
-        self.cancel_started = false;
-        self.items.push_front(item);
     }
 
     /// If the next item parks or discards rows, returns it once so that the caller can cancel their retry.
@@ -162,7 +160,8 @@ impl JobQueue {
             return Some((Job::Positions { after, positions: PAGE_POSITIONS }, OnFinish::Nothing));
         }
         let front_cancels = self.items.front().and_then(cancelling_job).is_some();
-        // Rotate among three kinds of job, so that a steady stream of new rows does not starve the retries.
+        // Rotate among reading released rows (0), marking delivered rows (1) and queued writes (2), so that a
+        // steady stream of new rows does not starve the retries.
         for _ in 0..3 {
             self.round_robin = (self.round_robin + 1) % 3;
             let next = match self.round_robin {

@@ -88,7 +88,8 @@ impl RetryBatch {
                 && let Some(count) = self.ordered.get_mut(&key)
             {
                 *count -= 1;
-                // An earlier query would scan the aggregate's remaining rows only to skip them.
+                // Ask for another page only now. While any row of the aggregate is loaded, the query would
+                // scan its remaining rows only to skip them.
                 if *count == 0 {
                     self.ordered.remove(&key);
                     self.more = true;

@@ -1,5 +1,7 @@
 //! The filters that transform a placeholder's value.
 
+use std::fmt;
+
 use uuid::Uuid;
 
 use crate::outbox::timestamp::Timestamp;
@@ -95,34 +97,46 @@ impl Filter {
         text.replace_range(at.., &value);
     }
 
-    pub(super) fn as_str(&self) -> &'static str {
+    /// Parses `NAME` or `NAME:ARGUMENT`.
+    pub(super) fn parse(text: &str) -> Option<Filter> {
+        Some(match (text, text.split_once(':')) {
+            ("lower", _) => Filter::Lower,
+            ("upper", _) => Filter::Upper,
+            ("escape", _) => Filter::Escape,
+            ("json", _) => Filter::Json,
+            ("uuid", _) => Filter::Uuid,
+            ("rfc3339", _) => Filter::Rfc3339,
+            ("package", _) => Filter::Package,
+            ("name", _) => Filter::Name,
+            ("colon", _) => Filter::Colon,
+            (_, Some(("prefix", argument))) => Filter::Prefix(argument.into()),
+            (_, Some(("before", argument))) => Filter::Before(argument.into()),
+            (_, Some(("after", argument))) => Filter::After(argument.into()),
+            (_, Some(("replace", argument))) => {
+                let (from, to) = argument.split_once('=').filter(|(from, _)| !from.is_empty())?;
+                Filter::Replace(from.into(), to.into())
+            }
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for Filter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Filter::Lower => "lower",
-            Filter::Upper => "upper",
-            Filter::Escape => "escape",
-            Filter::Json => "json",
-            Filter::Uuid => "uuid",
-            Filter::Rfc3339 => "rfc3339",
-            Filter::Package => "package",
-            Filter::Name => "name",
-            Filter::Colon => "colon",
-            Filter::Prefix(_) => "prefix",
-            Filter::Before(_) => "before",
-            Filter::After(_) => "after",
-            Filter::Replace(..) => "replace",
+            Filter::Lower => f.write_str("lower"),
+            Filter::Upper => f.write_str("upper"),
+            Filter::Escape => f.write_str("escape"),
+            Filter::Json => f.write_str("json"),
+            Filter::Uuid => f.write_str("uuid"),
+            Filter::Rfc3339 => f.write_str("rfc3339"),
+            Filter::Package => f.write_str("package"),
+            Filter::Name => f.write_str("name"),
+            Filter::Colon => f.write_str("colon"),
+            Filter::Prefix(text) => write!(f, "prefix:{text}"),
+            Filter::Before(text) => write!(f, "before:{text}"),
+            Filter::After(text) => write!(f, "after:{text}"),
+            Filter::Replace(from, to) => write!(f, "replace:{from}={to}"),
         }
     }
-
-    /// The filters that take no argument.
-    pub(super) const WITHOUT_ARGUMENT: [Filter; 9] = [
-        Filter::Lower,
-        Filter::Upper,
-        Filter::Escape,
-        Filter::Json,
-        Filter::Uuid,
-        Filter::Rfc3339,
-        Filter::Package,
-        Filter::Name,
-        Filter::Colon,
-    ];
 }
