@@ -1,10 +1,19 @@
-//! State that the relay lends to the scheduler and the quarantine for the duration of a call.
+//! What the scheduler and the quarantine share: the settings, the acknowledgement tracker, buffer usage and
+//! telemetry. The relay owns this state and lends it to them for the duration of a call.
+
+mod backoff;
+mod settings;
+mod telemetry;
 
 use std::time::Duration;
 
 use crate::ack::AckTracker;
-use crate::settings::Settings;
-use crate::telemetry::Telemetry;
+use telemetry::Telemetry;
+
+pub use backoff::Backoff;
+pub use settings::{QuarantineScope, Settings, Unrouted};
+pub(crate) use telemetry::Record;
+pub use telemetry::{Counters, Delivered, HoldCause, Notice, Outcome, OutcomeKind};
 
 /// The current time, supplied by the caller.
 #[derive(Clone, Copy, Debug)]

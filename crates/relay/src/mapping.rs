@@ -4,7 +4,7 @@
 //! contains no column values. A message copies its data out of the frame, because a slice would keep the
 //! whole network buffer alive.
 
-pub(crate) mod change;
+mod change;
 #[cfg(test)]
 mod corpus;
 mod destination;
@@ -18,41 +18,32 @@ mod replay;
 mod row_filter;
 mod settings;
 mod shape;
-pub(crate) mod template;
+mod template;
 mod unmappable;
 
 use std::cell::RefCell;
 
-use crate::lsn::Position;
-use crate::message::aggregate_key::AggregateKey;
-use crate::message::header_table::HeaderTable;
-use crate::message::header_value::HeaderValue;
-use crate::message::headers::{
-    AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, CAUSATION_ID, EVENT_VERSION, Headers, OCCURRED_AT,
-    PAYLOAD_NULL, TRACEPARENT,
+use crate::message::{
+    AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, AggregateKey, CAUSATION_ID, EVENT_VERSION, FirstError,
+    HeaderTable, HeaderValue, Headers, MappingError, Message, OCCURRED_AT, PAYLOAD_NULL, Parts, Reason,
+    StoredMessage, TRACEPARENT, short_string,
 };
-use crate::message::limits::short_string;
-use crate::message::reason::{FirstError, MappingError, Reason};
-use crate::message::stored::StoredMessage;
-use crate::message::{Message, Parts};
-use crate::outbox::column_type::ColumnType;
-use crate::outbox::columns::Role;
-use crate::outbox::relation::{Layout, RelationName};
-use crate::outbox::row::Row;
-use crate::outbox::timestamp::Timestamp;
-use crate::pgoutput::decode::Value;
+use crate::outbox::{ColumnType, Layout, RelationName, Role, Row, Timestamp};
+use crate::pgoutput::{Position, Value};
 
 use destination::Destination;
 use envelope::{BodyEncoder, EncodedBody};
 use extra_routes::Route;
 use shape::{Properties, PropertyTemplates};
 
+pub use change::{Change, Ignored, Mapper};
 pub use envelope::Format;
 pub(crate) use extra_routes::RouteResult;
 pub use placeholders::{PAYLOAD, ROW_HEADERS, TYPE_NAME, known_names};
 pub use row_filter::RowFilter;
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
+pub use template::{Template, TemplateError};
 
 /// A successfully mapped event.
 #[derive(Clone, Debug, PartialEq, Eq)]

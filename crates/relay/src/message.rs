@@ -1,26 +1,39 @@
 //! The AMQP message, its parts and limits, and the form in which the quarantine stores it.
 
-pub(crate) mod aggregate_key;
-pub(crate) mod body;
+mod aggregate_key;
+mod body;
 mod header_frame;
-pub(crate) mod header_table;
-pub(crate) mod header_value;
-pub(crate) mod headers;
-pub(crate) mod limits;
-pub(crate) mod reason;
-pub(crate) mod stored;
+mod header_table;
+mod header_value;
+mod headers;
+mod json;
+mod limits;
+mod reason;
+mod stored;
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::lsn::Position;
+use crate::pgoutput::Position;
 
-use body::Body;
-use header_value::HeaderValue;
-use limits::short_string;
-use reason::MappingError;
+pub use aggregate_key::{AggregateHash, AggregateKey, AggregateKeyError};
+pub(crate) use body::{Body, check_body_size};
+pub(crate) use header_table::{HeaderTable, read_headers};
+pub use header_value::HeaderValue;
+pub use headers::is_own_header;
+pub(crate) use headers::{
+    AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, CAUSATION_ID, EVENT_VERSION, Headers, OCCURRED_AT,
+    PAYLOAD_NULL, REPLAY, TRACEPARENT,
+};
+pub(crate) use json::{find_member, for_each_member};
+pub use limits::APP_ID;
+pub(crate) use limits::{SHORT_STRING_BYTES_MAX, check_header_size, short_string};
+pub use reason::Reason;
+pub(crate) use reason::{FirstError, MappingError};
+pub use stored::StoredMessage;
+pub(crate) use stored::{owned_headers, reserved_entries};
 
 /// A message that is ready to publish. The publisher adds `delivery_mode`, `mandatory` and `app_id`.
 ///
@@ -174,7 +187,7 @@ impl Message {
 
     /// All headers except `postrider_position`. Names are unique and at most 255 bytes long.
     pub fn headers(&self) -> impl Iterator<Item = (&str, HeaderValue<&str>)> {
-        header_table::read(self.header_table())
+        header_table::read_headers(self.header_table())
     }
 
     /// The headers in AMQP wire format, without the table's length prefix.

@@ -1,11 +1,26 @@
 //! Reads decoded rows: finds the configured columns of each outbox table, and parses operator requests.
 
-pub(crate) mod column_type;
-pub(crate) mod columns;
-pub(crate) mod command;
-pub(crate) mod epoch;
-pub(crate) mod extra;
-pub(crate) mod json_path;
-pub(crate) mod relation;
-pub(crate) mod row;
-pub(crate) mod timestamp;
+mod column_type;
+mod columns;
+mod command;
+mod epoch;
+mod extra;
+mod json_path;
+mod relation;
+mod row;
+mod timestamp;
+
+pub(crate) use column_type::ColumnType;
+pub use columns::{Columns, Role, Source};
+pub use command::{Command, OperatorAction, Request};
+pub(crate) use command::{OperatorRequest, Replay};
+pub use epoch::EpochUnit;
+pub use extra::{Extra, ExtraError, ExtraPlace};
+pub(crate) use json_path::columns_of;
+#[cfg(test)]
+pub(crate) use relation::ColumnRef;
+pub(crate) use relation::{Described, Layout, Relation, Relations};
+pub use relation::{FollowedTable, RelationName};
+pub(crate) use row::{Cell, Row};
+pub(crate) use timestamp::Timestamp;
+pub use timestamp::{rfc3339, rfc3339_us};

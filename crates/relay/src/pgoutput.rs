@@ -1,4 +1,10 @@
-//! The logical replication stream: its frames and the pgoutput messages inside them.
+//! The logical replication stream: its positions, its frames and the pgoutput messages inside them.
 
-pub(crate) mod decode;
-pub(crate) mod frame;
+mod decode;
+mod frame;
+mod lsn;
+
+pub use decode::DecodeError;
+pub(crate) use decode::{Decoded, RelationMessage, Value, decode};
+pub use frame::Frame;
+pub use lsn::{Lsn, LsnError, Position, PositionError};

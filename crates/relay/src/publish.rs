@@ -26,11 +26,8 @@ mod withdraw;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::context::Context;
-use crate::message::Message;
-use crate::message::aggregate_key::AggregateKey;
-use crate::settings::{QuarantineScope, Settings};
-use crate::telemetry::HoldCause;
+use crate::context::{Context, HoldCause, QuarantineScope, Settings};
+use crate::message::{AggregateKey, Message};
 
 use aggregates::{Aggregates, Next, SendClass};
 use exchanges::Exchanges;

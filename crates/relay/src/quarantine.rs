@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use crate::ack::PendingAck;
 use crate::context::Context;
-use crate::outbox::command::{Command, OperatorAction};
+use crate::outbox::{Command, OperatorAction};
 use crate::publish::{RetriedRow, Scheduler};
 
 use auto_retry::AutoRetry;
@@ -26,9 +26,8 @@ use index::QuarantineIndex;
 use job_queue::{Item, JobQueue, Preconditions};
 use retry::RetryBatch;
 
-pub use crate::message::aggregate_key::AggregateHash;
-pub use crate::message::stored::StoredMessage;
-pub use crate::outbox::command::Request;
+pub use crate::message::{AggregateHash, StoredMessage};
+pub use crate::outbox::Request;
 pub use job::{FailedRetry, Job, JobId, JobResult, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
 
 #[expect(deprecated, reason = "re-exports the deprecated names")]

@@ -8,12 +8,11 @@ mod snapshot;
 use std::time::Duration;
 
 use crate::ack::{AckReporter, CheckId, CheckOutcome};
-use crate::context::{BufferUsage, Context, Now};
-use crate::mapping::change::Mapper;
-use crate::outbox::relation::FollowedTable;
+use crate::context::{BufferUsage, Context, Now, Settings};
+use crate::mapping::Mapper;
+use crate::outbox::FollowedTable;
 use crate::publish::{Broker, PublishResult, Scheduler, WindowId};
 use crate::quarantine::{JobId, JobResult, Quarantine};
-use crate::settings::Settings;
 
 pub use effect::Effect;
 pub use snapshot::{NotReadyReason, Snapshot};

@@ -162,7 +162,7 @@ impl AckReporter {
 mod tests {
     use super::*;
     use crate::ack::tracker::AckTracker;
-    use crate::lsn::Lsn;
+    use crate::pgoutput::Lsn;
 
     fn progress(lsn: u64, events: u64) -> Progress {
         let mut tracker = AckTracker::default();

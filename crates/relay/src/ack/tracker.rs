@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::lsn::Lsn;
+use crate::pgoutput::Lsn;
 
 /// A position that may be acknowledged to PostgreSQL. Only the acknowledgement tracker can construct one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,11 +1,9 @@
 //! Classifies each change of a transaction as an event, an operator request, metadata, or something to
 //! ignore.
 
-use crate::lsn::Position;
 use crate::mapping::{Mapped, Mapping, Settings, UnmappableRow};
-use crate::outbox::command::{Command, OperatorRequest};
-use crate::outbox::relation::{Described, FollowedTable, Relation, RelationName, Relations};
-use crate::pgoutput::decode::{DecodeError, Decoded, decode};
+use crate::outbox::{Command, Described, FollowedTable, OperatorRequest, Relation, RelationName, Relations};
+use crate::pgoutput::{DecodeError, Decoded, Position, decode};
 
 /// The meaning of one pgoutput message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -219,7 +217,7 @@ fn event(mapped: Result<Mapped, UnmappableRow>) -> Change {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Lsn;
+    use crate::pgoutput::Lsn;
 
     const POSITION: Position = Position { commit_lsn: Lsn(1), index: 0 };
     const INSERT: &[u8] = b"I\0\0\0\x07N\0\x01n";

@@ -5,12 +5,10 @@ use std::fmt::Write as _;
 use proptest::prelude::*;
 
 use super::change::{Change, Mapper};
-use crate::lsn::{Lsn, Position};
 use crate::mapping::{Mapped, Settings, UnmappableRow};
-use crate::message::aggregate_key::AggregateKey;
-use crate::message::header_value::HeaderValue;
-use crate::outbox::relation::RelationName;
-use crate::pgoutput::decode::{Decoded, decode};
+use crate::message::{AggregateKey, HeaderValue};
+use crate::outbox::RelationName;
+use crate::pgoutput::{Decoded, Lsn, Position, decode};
 
 const DEFAULT: &[u8] = include_bytes!("../../corpus/default.bin");
 const TYPES: &[u8] = include_bytes!("../../corpus/types.bin");

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use super::template::Template;
-use crate::message::limits::short_string;
-use crate::message::reason::MappingError;
-use crate::outbox::relation::RelationName;
+use crate::message::{MappingError, short_string};
+use crate::outbox::RelationName;
 
 use super::placeholders::{self, Placeholder};
 use super::{Event, Settings, optional_short_string};

@@ -8,15 +8,11 @@ use std::fmt::Write as _;
 use serde::de::IgnoredAny;
 
 use super::template::Template;
-use crate::message::body::{Body, check_body_size};
-use crate::message::header_table::read;
-use crate::message::header_value::HeaderValue;
-use crate::message::headers::{Headers, is_own_header};
-use crate::message::limits::short_string;
-use crate::message::reason::{MappingError, Reason};
-use crate::outbox::column_type::ColumnType;
-use crate::outbox::extra::{Extra, ExtraPlace};
-use crate::outbox::timestamp::Timestamp;
+use crate::message::{
+    Body, HeaderValue, Headers, MappingError, Reason, check_body_size, is_own_header, read_headers,
+    short_string,
+};
+use crate::outbox::{ColumnType, Extra, ExtraPlace, Timestamp};
 
 use super::Event;
 use super::json_writer::{JsonObject, cell_text, write_cell};
@@ -305,7 +301,7 @@ fn render_body(
 /// The value of `{row_headers}`. At this stage, only the reserved headers do not come from the row.
 fn row_headers(headers: &Headers) -> String {
     let mut object = JsonObject::new();
-    for (name, value) in read(headers.all.as_bytes()).filter(|(name, _)| !is_own_header(name)) {
+    for (name, value) in read_headers(headers.all.as_bytes()).filter(|(name, _)| !is_own_header(name)) {
         object.field(name, value);
     }
     String::from_utf8(object.end()).expect("JSON is UTF-8")

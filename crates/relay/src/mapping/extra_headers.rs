@@ -1,12 +1,7 @@
 //! Copies extra columns into message headers.
 
-use crate::message::header_value::HeaderValue;
-use crate::message::headers::Headers;
-use crate::message::limits::check_header_size;
-use crate::message::reason::{FirstError, MappingError};
-use crate::outbox::column_type::ColumnType;
-use crate::outbox::extra::{Extra, ExtraPlace};
-use crate::outbox::row::{Cell, Row};
+use crate::message::{FirstError, HeaderValue, Headers, MappingError, check_header_size};
+use crate::outbox::{Cell, ColumnType, Extra, ExtraPlace, Row};
 
 /// Adds the headers, replacing row headers of the same name. Continues after an error and returns the first
 /// one.
@@ -42,12 +37,10 @@ fn value(cell: Cell<'_>) -> Result<Option<HeaderValue<&str>>, MappingError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::{Lsn, Position};
     use crate::mapping::{Mapped, Mapping, Settings, TableRoute};
-    use crate::message::reason::Reason;
-    use crate::outbox::columns::{Columns, Source};
-    use crate::outbox::relation::{ColumnRef, Layout, RelationName};
-    use crate::pgoutput::decode::Value;
+    use crate::message::Reason;
+    use crate::outbox::{ColumnRef, Columns, Layout, RelationName, Source};
+    use crate::pgoutput::{Lsn, Position, Value};
 
     const POSITION: Position = Position { commit_lsn: Lsn(0x16B_3748), index: 7 };
 

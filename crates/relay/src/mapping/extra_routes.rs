@@ -2,9 +2,9 @@
 //!
 //! The messages share the event's position. The event completes when the last of them does.
 
-use crate::lsn::Position;
 use crate::message::Message;
-use crate::outbox::row::Row;
+use crate::outbox::Row;
+use crate::pgoutput::Position;
 
 use super::{ExtraRoute, Mapped, Mapping, UnmappableRow};
 

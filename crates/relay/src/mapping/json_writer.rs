@@ -7,9 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-use crate::message::reason::MappingError;
-use crate::outbox::column_type::ColumnType;
-use crate::outbox::row::Cell;
+use crate::message::MappingError;
+use crate::outbox::{Cell, ColumnType};
 
 const INVALID_JSON: &str = "is not valid JSON, but its content type is JSON";
 

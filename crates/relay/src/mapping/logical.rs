@@ -7,15 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::json::for_each_member;
-use crate::lsn::Position;
-use crate::message::reason::Reason;
-use crate::message::stored::StoredMessage;
-use crate::outbox::column_type::ColumnType;
-use crate::outbox::columns::Role;
-use crate::outbox::json_path::columns_of;
-use crate::outbox::relation::{Layout, RelationName};
-use crate::pgoutput::decode::Value;
+use crate::message::{Reason, StoredMessage, for_each_member};
+use crate::outbox::{ColumnType, Layout, RelationName, Role, columns_of};
+use crate::pgoutput::{Position, Value};
 
 use super::{Mapped, Mapping, Settings, UnmappableRow};
 
@@ -91,8 +85,8 @@ fn field(raw: &str, is_payload: bool) -> Result<Field<'_>, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Lsn;
-    use crate::message::header_value::HeaderValue;
+    use crate::message::HeaderValue;
+    use crate::pgoutput::Lsn;
 
     const POSITION: Position = Position { commit_lsn: Lsn(0x16B_3748), index: 2 };
 

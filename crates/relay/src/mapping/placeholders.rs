@@ -1,9 +1,8 @@
 //! The placeholders that templates can use, and their values for an event.
 
 use super::template::Template;
-use crate::message::reason::{MappingError, Reason};
-use crate::outbox::columns::Role;
-use crate::outbox::extra::Extra;
+use crate::message::{MappingError, Reason};
+use crate::outbox::{Extra, Role};
 
 use super::Event;
 

@@ -2,14 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::lsn::Position;
-use crate::message::Message;
-use crate::message::aggregate_key::AggregateKey;
-use crate::message::header_table::HeaderTable;
-use crate::message::headers::REPLAY;
-use crate::outbox::command::Replay;
-use crate::outbox::relation::RelationName;
-use crate::pgoutput::decode::Value;
+use crate::message::{AggregateKey, HeaderTable, Message, REPLAY};
+use crate::outbox::{RelationName, Replay};
+use crate::pgoutput::{Position, Value};
 
 use super::{Mapped, Mapping, RouteResult, UnmappableRow};
 
@@ -65,10 +60,9 @@ impl Mapping {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Lsn;
     use crate::mapping::Settings;
-    use crate::message::header_value::HeaderValue;
-    use crate::message::reason::Reason;
+    use crate::message::{HeaderValue, Reason};
+    use crate::pgoutput::Lsn;
 
     const POSITION: Position = Position { commit_lsn: Lsn(9), index: 3 };
 

@@ -1,9 +1,8 @@
 //! Applies `outbox.only` to rows that were read with SQL, using the same rules as for streamed rows.
 
 use super::{Mapping, Settings};
-use crate::outbox::json_path::columns_of;
-use crate::outbox::relation::RelationName;
-use crate::pgoutput::decode::Value;
+use crate::outbox::{RelationName, columns_of};
+use crate::pgoutput::Value;
 
 /// The `outbox.only` filter of a mapping.
 #[derive(Debug)]

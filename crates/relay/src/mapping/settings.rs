@@ -1,10 +1,7 @@
 //! The settings that control how rows become messages.
 
 use super::template::Template;
-use crate::outbox::columns::{Columns, Role, Source};
-use crate::outbox::extra::Extra;
-use crate::outbox::json_path::columns_of;
-use crate::outbox::relation::RelationName;
+use crate::outbox::{Columns, Extra, RelationName, Role, Source, columns_of};
 
 use super::envelope::Format;
 use super::shape::{HeaderTemplate, Shape};

@@ -8,15 +8,11 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use super::template::{Template, TemplateError};
-use crate::message::body::Body;
-use crate::message::header_table::{HeaderTable, read};
-use crate::message::header_value::HeaderValue;
-use crate::message::headers::is_own_header;
-use crate::message::limits::{SHORT_STRING_BYTES_MAX, check_header_size, short_string};
-use crate::message::reason::{MappingError, Reason};
-use crate::outbox::extra::Extra;
-use crate::outbox::row::Cell;
-use crate::outbox::timestamp::Timestamp;
+use crate::message::{
+    Body, HeaderTable, HeaderValue, MappingError, Reason, SHORT_STRING_BYTES_MAX, check_header_size,
+    is_own_header, read_headers, short_string,
+};
+use crate::outbox::{Cell, Extra, Timestamp};
 
 use super::Event;
 use super::envelope::is_json;
@@ -305,7 +301,7 @@ fn number<T: FromStr>(
 
 fn as_text(table: &HeaderTable) -> HeaderTable {
     let mut texts = HeaderTable::default();
-    for (name, value) in read(table.as_bytes()) {
+    for (name, value) in read_headers(table.as_bytes()) {
         let printed = match value {
             HeaderValue::Text(text) => {
                 texts.push(name, HeaderValue::Text(text));

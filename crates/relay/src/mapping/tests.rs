@@ -1,9 +1,8 @@
 //! Tests the mapping with values that the recorded corpus does not contain.
 
 use super::*;
-use crate::lsn::Lsn;
-use crate::outbox::columns::Columns;
-use crate::outbox::relation::ColumnRef;
+use crate::outbox::{ColumnRef, Columns};
+use crate::pgoutput::Lsn;
 
 const POSITION: Position = Position { commit_lsn: Lsn(1), index: 2 };
 

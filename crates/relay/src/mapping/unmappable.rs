@@ -1,12 +1,8 @@
 //! Builds what the quarantine stores for a row that cannot be mapped.
 
-use crate::lsn::Position;
-use crate::message::body::Body;
-use crate::message::header_table::read;
-use crate::message::headers::Headers;
-use crate::message::stored::{StoredMessage, owned, reserved_entries};
-use crate::outbox::row::{Cell, Row};
-use crate::outbox::timestamp::Timestamp;
+use crate::message::{Body, Headers, StoredMessage, owned_headers, read_headers, reserved_entries};
+use crate::outbox::{Cell, Row, Timestamp};
+use crate::pgoutput::Position;
 
 use super::envelope::EncodedBody;
 use super::shape::Properties;
@@ -81,7 +77,7 @@ impl Mapping {
             content_type: is_complete
                 .then(|| self.properties.content_type.as_deref().unwrap_or(content_type).into()),
             timestamp_s: occurred_at.and_then(Timestamp::amqp),
-            headers: [owned(read(headers.all.as_bytes())), reserved].concat(),
+            headers: [owned_headers(read_headers(headers.all.as_bytes())), reserved].concat(),
             bad_headers: headers.bad,
             body: body.map(Body::into_bytes),
             row: Some(row.to_json().into()),

@@ -1,8 +1,8 @@
 //! Computes the size of a message's content header frame without encoding it.
 
 use super::limits::APP_ID;
-use crate::lsn::{Lsn, Position};
 use crate::message::Message;
+use crate::pgoutput::{Lsn, Position};
 
 impl Message {
     /// The size of the content header frame, including `postrider_position` and the 8 bytes of framing (AMQP

@@ -63,7 +63,7 @@ impl HeaderTable {
 }
 
 /// The headers of a table, in order.
-pub(crate) fn read(mut table: &[u8]) -> impl Iterator<Item = (&str, HeaderValue<&str>)> {
+pub(crate) fn read_headers(mut table: &[u8]) -> impl Iterator<Item = (&str, HeaderValue<&str>)> {
     std::iter::from_fn(move || take_header(&mut table))
 }
 
@@ -114,9 +114,9 @@ mod tests {
                 expected.retain(|(existing, _)| existing != name);
                 expected.push((name, value));
             }
-            let found: Vec<_> = read(all.as_bytes()).map(|(name, value)| (name.to_owned(), value.owned())).collect();
+            let found: Vec<_> = read_headers(all.as_bytes()).map(|(name, value)| (name.to_owned(), value.owned())).collect();
             prop_assert_eq!(&found, &headers);
-            let found: Vec<_> = read(set.as_bytes()).collect();
+            let found: Vec<_> = read_headers(set.as_bytes()).collect();
             let expected: Vec<_> = expected.into_iter().map(|(name, value)| (name, value.borrowed())).collect();
             prop_assert_eq!(found, expected);
         }

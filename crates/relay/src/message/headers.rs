@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::header_table::HeaderTable;
 use super::header_value::HeaderValue;
+use super::json::for_each_member;
 use super::limits::{HEADER_BYTES_MAX, check_header_size};
 use super::reason::{MappingError, Reason};
-use crate::json::for_each_member;
 
 /// The headers of a message under construction.
 #[derive(Debug, Default)]
@@ -139,7 +139,7 @@ fn scalar(raw: &str) -> Result<Option<HeaderValue>, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::header_table::read;
+    use crate::message::header_table::read_headers;
     use HeaderValue::{Bool, Long, Text};
 
     #[test]
@@ -148,7 +148,7 @@ mod tests {
             let mut headers = Headers::default();
             headers.add_row(json).unwrap();
             let expected: Vec<_> = expected.iter().map(|(name, value)| (*name, value.borrowed())).collect();
-            assert_eq!(read(headers.all.as_bytes()).collect::<Vec<_>>(), expected, "{json}");
+            assert_eq!(read_headers(headers.all.as_bytes()).collect::<Vec<_>>(), expected, "{json}");
             assert_eq!(headers.dropped.iter().map(|name| &**name).collect::<Vec<_>>(), dropped, "{json}");
         };
         check("{}", vec![], &[]);
@@ -201,7 +201,7 @@ mod tests {
     fn lists_and_objects_can_be_left_out() {
         let mut headers = Headers { only_flat: true, ..Headers::default() };
         headers.add_row(r#"{"a": ["x"], "b": {}, "c": "[1]", "CC": []}"#).unwrap();
-        assert_eq!(read(headers.all.as_bytes()).collect::<Vec<_>>(), [("c", Text("[1]"))]);
+        assert_eq!(read_headers(headers.all.as_bytes()).collect::<Vec<_>>(), [("c", Text("[1]"))]);
     }
 
     #[test]
@@ -209,7 +209,11 @@ mod tests {
         let check = |json: &str, all: &[&str], bad: &[(&str, &str)]| {
             let mut headers = Headers::default();
             headers.add_row_leniently(json);
-            assert_eq!(read(headers.all.as_bytes()).map(|(name, _)| name).collect::<Vec<_>>(), all, "{json}");
+            assert_eq!(
+                read_headers(headers.all.as_bytes()).map(|(name, _)| name).collect::<Vec<_>>(),
+                all,
+                "{json}"
+            );
             let found: Vec<_> = headers.bad.iter().map(|(name, raw)| (&**name, &**raw)).collect();
             assert_eq!(found, bad, "{json}");
         };

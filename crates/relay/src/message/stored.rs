@@ -10,8 +10,8 @@ use super::header_table::HeaderTable;
 use super::header_value::HeaderValue;
 use super::limits::SHORT_STRING_BYTES_MAX;
 use super::reason::{MappingError, Reason};
-use crate::lsn::Position;
 use crate::message::{Message, Parts};
+use crate::pgoutput::Position;
 
 // Reserved entries of `StoredMessage::headers`, which are stored but not published as headers.
 const OUTBOX_ID: &str = "postrider_outbox_id";
@@ -50,7 +50,7 @@ pub struct StoredMessage {
 
 impl From<&Message> for StoredMessage {
     fn from(message: &Message) -> StoredMessage {
-        let mut headers = owned(message.headers());
+        let mut headers = owned_headers(message.headers());
         headers.extend(reserved_entries(message.outbox_id(), message.priority, message.expiration_ms));
         StoredMessage {
             exchange: Some(Arc::clone(&message.exchange)),
@@ -80,11 +80,11 @@ pub(crate) fn reserved_entries(
         priority.map(|priority| (PRIORITY, HeaderValue::Long(priority.into()))),
         expiration_ms.map(|ms| (EXPIRATION, HeaderValue::Long(ms.into()))),
     ];
-    owned(entries.into_iter().flatten())
+    owned_headers(entries.into_iter().flatten())
 }
 
 /// Copies headers out of an encoded table.
-pub(crate) fn owned<'a>(
+pub(crate) fn owned_headers<'a>(
     headers: impl Iterator<Item = (&'a str, HeaderValue<&'a str>)>,
 ) -> Vec<(Arc<str>, HeaderValue)> {
     headers.map(|(name, value)| (name.into(), value.owned())).collect()
@@ -175,7 +175,7 @@ impl StoredMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Lsn;
+    use crate::pgoutput::Lsn;
 
     #[test]
     fn missing_or_oversized_parts_are_rejected() {

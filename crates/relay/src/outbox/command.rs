@@ -5,9 +5,8 @@
 
 use serde::Deserialize;
 
-use crate::lsn::Position;
-use crate::message::aggregate_key::AggregateHash;
-use crate::pgoutput::decode::{RelationMessage, Value};
+use crate::message::AggregateHash;
+use crate::pgoutput::{Position, RelationMessage, Value};
 
 /// A valid request concerning quarantine rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,7 +181,7 @@ fn parse_hash(digits: &str) -> Option<AggregateHash> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Lsn;
+    use crate::pgoutput::Lsn;
 
     const POSITION: Position = Position { commit_lsn: Lsn(9), index: 1 };
     const LAYOUT: CommandLayout =

@@ -9,8 +9,8 @@ use std::borrow::Cow;
 
 use super::column_type::ColumnType;
 use super::epoch::EpochUnit;
-use crate::json;
-use crate::pgoutput::decode::Value;
+use crate::message::find_member;
+use crate::pgoutput::Value;
 
 const ARROW: &str = "->";
 const OR: char = '|';
@@ -75,7 +75,7 @@ impl JsonPath {
         if self.path.is_empty() {
             return Some(Cow::Borrowed(document));
         }
-        match self.path.iter().try_fold(document, |object, step| json::member(object, step))? {
+        match self.path.iter().try_fold(document, |object, step| find_member(object, step))? {
             "null" => None,
             text if self.is_text && text.starts_with('"') => serde_json::from_str(text).ok().map(Cow::Owned),
             text => Some(Cow::Borrowed(text)),

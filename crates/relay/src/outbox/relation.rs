@@ -11,8 +11,7 @@ use super::columns::{Columns, Role};
 use super::command::CommandLayout;
 use super::extra::Extra;
 use super::json_path::JsonPath;
-use crate::lsn::Lsn;
-use crate::pgoutput::decode::RelationMessage;
+use crate::pgoutput::{Lsn, RelationMessage};
 
 /// The relations and types of one session.
 #[derive(Debug, Default)]

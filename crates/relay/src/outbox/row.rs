@@ -8,9 +8,8 @@ use super::column_type::ColumnType;
 use super::columns::Columns;
 use super::json_path::is_json_path;
 use super::relation::{ColumnRef, Layout, RelationName};
-use crate::message::body::{Body, check_body_size};
-use crate::message::reason::{MappingError, Reason};
-use crate::pgoutput::decode::Value;
+use crate::message::{Body, MappingError, Reason, check_body_size};
+use crate::pgoutput::Value;
 
 /// A row of an outbox table: its columns by role, and the extra ones.
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,7 @@
 
 use smallvec::SmallVec;
 
-use crate::lsn::Lsn;
+use super::lsn::Lsn;
 
 /// One message, borrowed from its frame.
 #[derive(Clone, Debug, PartialEq, Eq)]

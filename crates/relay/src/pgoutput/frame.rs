@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::lsn::Lsn;
+use super::lsn::Lsn;
 
 /// One message of the logical replication stream (PostgreSQL manual, "Streaming Replication
 /// Protocol" and "Logical Replication Message Formats").

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::event::OutstandingEvent;
 use super::ready::Ready;
-use crate::lsn::Position;
-use crate::message::aggregate_key::AggregateKey;
+use crate::message::AggregateKey;
+use crate::pgoutput::Position;
 
 /// Up to this many empty queues, each with at most this capacity, are reused to save an allocation per event.
 const SPARE_QUEUES: usize = 1024;
@@ -371,7 +371,7 @@ pub(super) enum Taken {
 mod tests {
     use super::*;
     use crate::mapping::UnmappableRow;
-    use crate::message::reason::Reason;
+    use crate::message::Reason;
     use crate::publish::AckTarget;
 
     /// An event for tests in which its content does not matter.

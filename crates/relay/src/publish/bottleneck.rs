@@ -2,7 +2,7 @@
 
 use super::Scheduler;
 use crate::context::Context;
-use crate::message::aggregate_key::AggregateKey;
+use crate::message::AggregateKey;
 
 /// A shorter queue is an ordinary burst, unless it fills half of the buffer.
 const QUEUED_MIN: usize = 100;

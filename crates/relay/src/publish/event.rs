@@ -1,16 +1,12 @@
 //! An event that has been read but not yet delivered or quarantined.
 
 use crate::ack::PendingAck;
-use crate::context::Context;
-use crate::lsn::Position;
+use crate::context::{Context, Outcome, OutcomeKind};
 use crate::mapping::{RouteResult, UnmappableRow};
-use crate::message::Message;
-use crate::message::aggregate_key::{AggregateHash, AggregateKey};
-use crate::message::header_value::HeaderValue;
-use crate::message::headers::{AGGREGATE_ID, AGGREGATE_TYPE};
-use crate::message::reason::Reason;
-use crate::message::stored::StoredMessage;
-use crate::telemetry::{Outcome, OutcomeKind};
+use crate::message::{
+    AGGREGATE_ID, AGGREGATE_TYPE, AggregateHash, AggregateKey, HeaderValue, Message, Reason, StoredMessage,
+};
+use crate::pgoutput::Position;
 
 /// An event with its retry state. With extra routes it has several messages, which are sent one at a time.
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::aggregates::AggregateId;
-use crate::lsn::Position;
 use crate::message::Message;
+use crate::pgoutput::Position;
 
 /// Exchange names can come from rows. At this many, the verified ones are forgotten and probed again when
 /// needed.

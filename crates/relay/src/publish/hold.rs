@@ -3,7 +3,7 @@
 //! Many failures in a row suggest a misconfiguration, not bad events. The relay then *holds*: failed events stay in
 //! memory and are retried instead of filling the quarantine. One successful delivery resets the count.
 
-use crate::telemetry::HoldCause;
+use crate::context::HoldCause;
 
 #[derive(Debug)]
 pub(super) struct Hold {

@@ -8,10 +8,8 @@ use super::event::{AckTarget, OutstandingEvent};
 use super::exchanges::{ExchangeStatus, Exchanges};
 use super::protocol::{Broker, BrokerLimits, Window, WindowId};
 use super::routes::{RouteStatus, Routes};
-use crate::context::Context;
-use crate::message::Message;
-use crate::message::reason::Reason;
-use crate::settings::Unrouted;
+use crate::context::{Context, Unrouted};
+use crate::message::{Message, Reason};
 
 /// A window is closed once it reaches this size, because the publisher copies it into a write buffer.
 const WINDOW_BYTES: usize = 1 << 20;

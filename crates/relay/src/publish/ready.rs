@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-use crate::lsn::Position;
+use crate::pgoutput::Position;
 
 /// Most entries arrive in position order and take a constant-time path. Only the others use the heap.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::lsn::Lsn;
+    use crate::pgoutput::Lsn;
 
     proptest! {
         #[test]

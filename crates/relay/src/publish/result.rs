@@ -7,11 +7,8 @@ use super::aggregates::{AggregateId, Next};
 use super::close_code::CloseCause;
 use super::event::{OutstandingEvent, RetriedRow};
 use super::protocol::{PublishResult, Verdict, WindowEnd};
-use crate::context::{Context, Now};
-use crate::message::Message;
-use crate::message::reason::Reason;
-use crate::settings::Unrouted;
-use crate::telemetry::{Delivered, Notice, OutcomeKind, Record};
+use crate::context::{Context, Delivered, Notice, Now, OutcomeKind, Record, Unrouted};
+use crate::message::{Message, Reason};
 
 /// Nacks are logged only after this many, because a queue nacks briefly while it elects a leader.
 const NACKS_BEFORE_NOTICE: u32 = 3;

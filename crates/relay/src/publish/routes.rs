@@ -10,9 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::aggregates::AggregateId;
-use crate::lsn::Position;
-use crate::message::Message;
-use crate::message::reason::Reason;
+use crate::message::{Message, Reason};
+use crate::pgoutput::Position;
 
 /// Bounds memory. Events on additional failing routes back off individually.
 const ROUTES_MAX: usize = 4096;

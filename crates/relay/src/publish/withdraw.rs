@@ -8,10 +8,8 @@ use std::time::Duration;
 use super::Scheduler;
 use super::aggregates::{AggregateId, Next};
 use super::event::{DeliveryFailure, OutstandingEvent, RetriedRow};
-use crate::context::Context;
-use crate::message::aggregate_key::AggregateKey;
-use crate::message::reason::Reason;
-use crate::telemetry::{Notice, OutcomeKind};
+use crate::context::{Context, Notice, OutcomeKind};
+use crate::message::{AggregateKey, Reason};
 
 impl Scheduler {
     /// Returns the next aggregate whose head has failed permanently, and that head. The aggregate stays

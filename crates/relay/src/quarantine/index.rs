@@ -7,8 +7,8 @@
 use std::collections::{HashMap, VecDeque};
 
 use super::job::{ParkedAggregate, PositionPage};
-use crate::lsn::{Lsn, Position};
-use crate::message::aggregate_key::{AggregateHash, AggregateKey};
+use crate::message::{AggregateHash, AggregateKey};
+use crate::pgoutput::{Lsn, Position};
 
 /// Stored positions are loaded in pages of this size, which bounds their memory.
 pub(super) const PAGE_POSITIONS: usize = 4096;

@@ -5,11 +5,9 @@
 
 use std::time::Duration;
 
-use crate::lsn::Position;
-use crate::message::aggregate_key::{AggregateHash, AggregateKey};
-use crate::message::reason::Reason;
-use crate::message::stored::StoredMessage;
-use crate::outbox::command::Request;
+use crate::message::{AggregateHash, AggregateKey, Reason, StoredMessage};
+use crate::outbox::Request;
+use crate::pgoutput::Position;
 
 /// Identifies one run of a job. Ids are never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use super::index::{PAGE_POSITIONS, QuarantineIndex};
 use super::job::{Job, JobId, NewRow, Scope};
 use super::retry::RetryBatch;
 use crate::ack::PendingAck;
-use crate::lsn::Position;
-use crate::message::aggregate_key::{AggregateHash, AggregateKey};
-use crate::outbox::command::Request;
+use crate::message::{AggregateHash, AggregateKey};
+use crate::outbox::Request;
+use crate::pgoutput::Position;
 use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
 
 /// A [`Job::Store`] batch ends at this many rows, or once it reaches this many bytes.

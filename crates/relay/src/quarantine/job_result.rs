@@ -5,11 +5,10 @@ use std::time::Duration;
 use super::Quarantine;
 use super::job::{Job, JobId, JobResult};
 use super::job_queue::{EventToQuarantine, OnFinish};
-use crate::context::Context;
-use crate::message::aggregate_key::AggregateHash;
-use crate::outbox::command::OperatorAction;
+use crate::context::{Context, Notice, OutcomeKind};
+use crate::message::AggregateHash;
+use crate::outbox::OperatorAction;
 use crate::publish::Scheduler;
-use crate::telemetry::{Notice, OutcomeKind};
 
 /// The longest delay before a failed job is repeated. It is short because the slot may be waiting for the job.
 const JOB_BACKOFF_MAX: Duration = Duration::from_secs(5);

@@ -6,11 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::job::{Job, RowToRetry, Scope};
-use crate::lsn::Position;
 use crate::mapping::UnmappableRow;
-use crate::message::aggregate_key::AggregateHash;
-use crate::message::reason::Reason;
-use crate::message::stored::StoredMessage;
+use crate::message::{AggregateHash, Reason, StoredMessage};
+use crate::pgoutput::Position;
 use crate::publish::{AckTarget, OutstandingEvent, RetriedRow};
 
 /// A page ends at this many rows, or once its bodies reach this many bytes.
@@ -136,7 +134,7 @@ fn to_event(row: RowToRetry, key: Option<AggregateHash>, message_bytes_max: usiz
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Lsn;
+    use crate::pgoutput::Lsn;
 
     #[test]
     fn the_next_page_is_read_once_an_aggregate_has_no_loaded_rows() {

@@ -7,12 +7,9 @@ use std::time::Duration;
 use super::Quarantine;
 use super::job::{FailedRetry, Job, Scope};
 use super::job_queue::{EventToQuarantine, Item};
-use crate::context::Context;
-use crate::message::aggregate_key::{AggregateHash, AggregateKey};
-use crate::message::reason::Reason;
+use crate::context::{Context, Notice, OutcomeKind, QuarantineScope, Settings, Unrouted};
+use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::publish::{AckTarget, AggregateId, DeliveryFailure, OutstandingEvent, Scheduler};
-use crate::settings::{QuarantineScope, Settings, Unrouted};
-use crate::telemetry::{Notice, OutcomeKind};
 
 impl Quarantine {
     /// Checks an event that was just read from the stream. Takes it if it already has a row or its aggregate

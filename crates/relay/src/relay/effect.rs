@@ -5,9 +5,9 @@ use std::sync::Arc;
 #[cfg(doc)]
 use super::Relay;
 use crate::ack::{Action, CheckId, Watermark};
+use crate::context::{Delivered, Notice, Outcome, Record};
 use crate::publish::Window;
 use crate::quarantine::{Job, JobId};
-use crate::telemetry::{Delivered, Notice, Outcome, Record};
 
 /// An action that the caller of [`Relay::poll`] must perform.
 #[derive(Debug)]

@@ -2,17 +2,12 @@
 
 use super::{Relay, Transaction};
 use crate::ack::ProtocolError;
-use crate::context::{Context, Now};
-use crate::lsn::Position;
-use crate::mapping::change::{Change, Ignored};
-use crate::mapping::{Mapped, RouteResult, UnmappableRow};
-use crate::message::aggregate_key::AggregateKey;
-use crate::message::reason::Reason;
-use crate::message::{Message, Parts};
-use crate::outbox::relation::RelationName;
-use crate::pgoutput::frame::Frame;
+use crate::context::{Context, Notice, Now};
+use crate::mapping::{Change, Ignored, Mapped, RouteResult, UnmappableRow};
+use crate::message::{AggregateKey, Message, Parts, Reason};
+use crate::outbox::RelationName;
+use crate::pgoutput::{Frame, Position};
 use crate::publish::{AckTarget, OutstandingEvent};
-use crate::telemetry::Notice;
 
 impl Relay {
     /// Handles one frame of the replication stream. After an error the caller must start a new session.

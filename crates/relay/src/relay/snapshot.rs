@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use super::Relay;
 use crate::ack::Watermark;
-use crate::context::{Context, Now};
-use crate::message::aggregate_key::AggregateKey;
+use crate::context::{Context, Counters, HoldCause, Now};
+use crate::message::AggregateKey;
 use crate::publish::Broker;
-use crate::telemetry::{Counters, HoldCause};
 
 /// The relay's state at one point in time.
 #[derive(Clone, Debug)]

@@ -1,11 +1,9 @@
 //! Tests each body format with each type of payload.
 
 use super::*;
-use crate::lsn::{Lsn, Position};
 use crate::mapping::{Mapped, Mapping, Settings, UnmappableRow};
-use crate::outbox::columns::Columns;
-use crate::outbox::relation::{ColumnRef, Layout, RelationName};
-use crate::pgoutput::decode::Value;
+use crate::outbox::{ColumnRef, Columns, Layout, RelationName};
+use crate::pgoutput::{Lsn, Position, Value};
 
 const POSITION: Position = Position { commit_lsn: Lsn(1), index: 0 };
 const COLUMNS: [&str; 8] = [

@@ -4,7 +4,7 @@ use std::fmt;
 
 use uuid::Uuid;
 
-use crate::outbox::timestamp::Timestamp;
+use crate::outbox::Timestamp;
 
 /// The namespace of generated version 5 UUIDs. Changing it would change message ids.
 const NAMESPACE: Uuid = Uuid::from_u128(0x6a1c_9f0e_58a4_4f0b_9d3c_7b1f_22e8_b6d5);

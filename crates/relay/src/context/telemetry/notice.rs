@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::lsn::Position;
-use crate::message::reason::Reason;
+use crate::message::Reason;
+use crate::pgoutput::Position;
 
 /// Why the relay holds undeliverable events in memory instead of quarantining them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,7 +22,7 @@ pub(crate) fn for_each_member<'a>(
 }
 
 /// Returns the JSON text of the last member called `wanted`.
-pub(crate) fn member<'a>(json: &'a str, wanted: &str) -> Option<&'a str> {
+pub(crate) fn find_member<'a>(json: &'a str, wanted: &str) -> Option<&'a str> {
     let mut found = None;
     for_each_member(json, |name, value| {
         if name == wanted {

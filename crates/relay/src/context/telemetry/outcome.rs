@@ -1,8 +1,7 @@
 //! Per-event outcomes for live observers. They contain no payload, so they are safe to expose.
 
-use crate::lsn::Position;
-use crate::message::aggregate_key::AggregateKey;
-use crate::message::reason::Reason;
+use crate::message::{AggregateKey, Reason};
+use crate::pgoutput::Position;
 
 #[cfg(doc)]
 use crate::{Counters, Relay};

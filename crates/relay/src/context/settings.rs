@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::backoff::Backoff;
+use super::backoff::Backoff;
 use crate::mapping;
 
 /// The limits and policies of a relay.

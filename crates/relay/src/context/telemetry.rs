@@ -6,7 +6,7 @@ mod outcome;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::message::reason::Reason;
+use crate::message::Reason;
 
 pub use notice::{HoldCause, Notice};
 pub use outcome::{Outcome, OutcomeKind};
