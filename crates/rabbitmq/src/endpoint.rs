@@ -65,7 +65,7 @@ pub enum UrlError {
         problem: &'static str,
     },
     /// An unknown query parameter.
-    #[error("read the broker's URL: parameter {0:?} is not known; known are {known}", known = PARAMETERS.join(", "))]
+    #[error("read the broker's URL: parameter {0:?} is not known; expected one of {known}", known = PARAMETERS.join(", "))]
     Parameter(String),
     /// A query parameter has an invalid value.
     #[error("read the broker's URL: parameter {name} is {value:?}, expected {expected}")]
@@ -106,7 +106,7 @@ impl Endpoint {
             return Err(part("address", "does not begin with //"));
         }
         if url.fragment().is_some() {
-            return Err(part("text", "holds a #, which has to be written %23"));
+            return Err(part("text", "contains a #, which must be written as %23"));
         }
         if url.query_pairs().any(|(name, _)| !PARAMETERS.contains(&&*name))
             && url.query().is_some_and(|query| query.contains('@'))
@@ -118,7 +118,7 @@ impl Endpoint {
             // An unescaped `/` in the password would make part of it the host name, which is logged.
             return Err(part(
                 "text",
-                "has an @ behind the first /: in a password write / as %2F and @ as %40",
+                "has an @ after the first /; in a password, write / as %2F and @ as %40",
             ));
         }
         let host = url.host_str().filter(|host| !host.is_empty()).unwrap_or("localhost");
