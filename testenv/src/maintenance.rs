@@ -126,6 +126,7 @@ pub async fn run(env: &TestEnv, seed: u64, rounds: usize) -> Result<usize> {
     let events = scenario.check().await?;
     ensure!(scenario.gaps().await?.is_empty(), "close every gap by recovering");
     scenario.stop_relay().await?;
+    scenario.consumer.stop().await?;
     Ok(events)
 }
 
