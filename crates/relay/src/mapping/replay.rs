@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::message::{AggregateKey, HeaderTable, Message, REPLAY};
+use crate::message::{AggregateKey, HeaderTable, REPLAY};
 use crate::outbox::{RelationName, Replay};
 use crate::pgoutput::{Position, Value};
 
@@ -16,63 +16,70 @@ impl Mapping {
         let layout = self.layout(RelationName::new(schema, name), columns);
         let values: Vec<_> =
             replay.columns.iter().map(|(.., text)| Value::from_text(text.as_deref())).collect();
-        let mapped = self.map(&layout, &values, position).map_err(|mut refused| {
-            // The header lets the `replay` command find its event in the quarantine.
-            refused.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
-            refused
-        });
-        let Mapped { message, aggregate, dropped_headers, further } = mapped?;
-        let (exchange, sent_as, further) = match &replay.exchange {
-            None => {
-                let mark_replayed = |result: RouteResult| {
-                    result.and_then(|message| self.mark_replayed(&message, None, &aggregate))
-                };
-                (None, aggregate.clone(), further.into_iter().map(mark_replayed).collect())
-            }
-            Some(exchange) => {
-                // A separate aggregate keeps these replays in order without blocking the live events.
-                let (kind, id) = aggregate.parts();
-                (Some(&**exchange), AggregateKey::new(&format!("{exchange}:{kind}"), id), Vec::new())
-            }
+        let exchange = replay.exchange.as_deref();
+        // A separate aggregate keeps replays to another exchange in order without blocking the live events.
+        let ordered_by = |aggregate: AggregateKey| match (exchange, aggregate.parts()) {
+            (Some(exchange), (kind, id)) => AggregateKey::new(&format!("{exchange}:{kind}"), id),
+            (None, _) => aggregate,
         };
-        let message = self.mark_replayed(&message, exchange, &aggregate)?;
-        Ok(Mapped { message, aggregate: sent_as, dropped_headers, further })
+        let extra_routes = |results: Vec<RouteResult>| match exchange {
+            Some(_) => Vec::new(),
+            None => results.into_iter().map(|result| self.mark_replayed(result, None)).collect(),
+        };
+        match self.map(&layout, &values, position) {
+            Ok(Mapped { message, aggregate, dropped_headers, further }) => {
+                let (aggregate, further) = (ordered_by(aggregate), extra_routes(further));
+                match self.mark_replayed(Ok(message), exchange) {
+                    Ok(message) => Ok(Mapped { message, aggregate, dropped_headers, further }),
+                    Err(row) => Err(UnmappableRow { aggregate: Some(aggregate), further, ..row }),
+                }
+            }
+            Err(row) => {
+                let (aggregate, further) = (row.aggregate.map(ordered_by), extra_routes(row.further));
+                Err(self.mark_unmappable(UnmappableRow { aggregate, further, ..row }, exchange))
+            }
+        }
     }
 
     /// Adds the replay header and applies the exchange override, if any.
-    fn mark_replayed(
-        &self,
-        message: &Message,
-        exchange: Option<&str>,
-        aggregate: &AggregateKey,
-    ) -> RouteResult {
-        let mut headers = HeaderTable::default();
-        message.headers().for_each(|(name, value)| headers.push(name, value));
-        headers.push(REPLAY, self.properties.flag());
-        let exchange = exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
-        message.with(exchange, headers.as_bytes()).map_err(|(reason, detail)| {
-            let draft = Box::new(message.into());
-            UnmappableRow { reason, detail, aggregate: Some(aggregate.clone()), draft, further: Vec::new() }
-        })
+    fn mark_replayed(&self, result: RouteResult, exchange: Option<&str>) -> RouteResult {
+        let marked = result.and_then(|message| {
+            let mut headers = HeaderTable::default();
+            message.headers().for_each(|(name, value)| headers.push(name, value));
+            headers.push(REPLAY, self.properties.flag());
+            let exchange = exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
+            message.with(exchange, headers.as_bytes()).map_err(|(reason, detail)| UnmappableRow {
+                draft: Box::new((&message).into()),
+                ..UnmappableRow::new(reason, detail)
+            })
+        });
+        marked.map_err(|row| self.mark_unmappable(row, exchange))
+    }
+
+    /// Does the same for the message that the quarantine stores. The `replay` command finds it by the header.
+    fn mark_unmappable(&self, mut row: UnmappableRow, exchange: Option<&str>) -> UnmappableRow {
+        row.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
+        if let Some(exchange) = exchange {
+            row.draft.exchange = Some(exchange.into());
+        }
+        row
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mapping::Settings;
+    use crate::mapping::{ExtraRoute, Settings};
     use crate::message::{HeaderValue, Reason};
     use crate::pgoutput::Lsn;
 
     const POSITION: Position = Position { commit_lsn: Lsn(9), index: 3 };
 
-    fn replay(columns: &str, exchange: &str) -> Result<Mapped, (Reason, String)> {
+    fn replay(settings: Settings, columns: &str, exchange: &str) -> Result<Mapped, UnmappableRow> {
         let text = format!(
             r#"{{"slot": "p", "table": ["postrider", "outbox"], "columns": [{columns}], "exchange": {exchange}}}"#
         );
-        let replay = serde_json::from_str(&text).unwrap();
-        let mapped = Mapping::new(Settings::default()).replay(&replay, POSITION);
-        mapped.map_err(|refused| (refused.reason, refused.detail))
+        Mapping::new(settings).replay(&serde_json::from_str(&text).unwrap(), POSITION)
     }
 
     const KEY: &str = r#"["id", 2950, "E-1"], ["aggregate_type", 25, "order"], ["aggregate_id", 25, "42"],
@@ -81,7 +88,7 @@ mod tests {
     #[test]
     fn a_replay_keeps_the_event_and_adds_its_header() {
         let columns = format!(r#"{KEY}, ["payload", 17, "\\x00ff"], ["aggregate_seq", 20, "7"]"#);
-        let Mapped { message, aggregate, .. } = replay(&columns, "null").unwrap();
+        let Mapped { message, aggregate, .. } = replay(Settings::default(), &columns, "null").unwrap();
         assert_eq!(aggregate.parts(), ("order", "42"));
         assert_eq!(
             (message.message_id(), &*message.exchange, message.position),
@@ -90,23 +97,40 @@ mod tests {
         assert_eq!((message.body(), message.content_type()), (&[0, 255][..], "application/octet-stream"));
         assert!(message.headers().any(|header| header == ("aggregate_seq", HeaderValue::Long(7))));
         assert!(message.headers().any(|header| header == ("postrider_replay", HeaderValue::Bool(true))));
-        let elsewhere = replay(&columns, "\"audit\"").unwrap();
+        let elsewhere = replay(Settings::default(), &columns, "\"audit\"").unwrap();
         assert_eq!(
             (&*elsewhere.message.exchange, elsewhere.aggregate.parts()),
             ("audit", ("audit:order", "42"))
         );
     }
 
+    fn with_extra_route() -> Settings {
+        let route = ExtraRoute { events: Vec::new(), instead: false, mapping: Settings::default() };
+        Settings { further: vec![route], ..Settings::default() }
+    }
+
+    fn is_marked(row: &UnmappableRow) -> bool {
+        row.draft.headers.iter().any(|(name, _)| &**name == REPLAY)
+    }
+
     #[test]
     fn an_invalid_replay_is_unmappable() {
-        let text = format!(r#"{{"slot": "p", "table": ["a", "b"], "columns": [{KEY}], "exchange": null}}"#);
-        let mapping = Mapping::new(Settings::default());
-        let refused = mapping.replay(&serde_json::from_str(&text).unwrap(), POSITION).unwrap_err();
-        assert!(refused.draft.headers.iter().any(|(name, _)| &**name == REPLAY), "{refused:?}");
-        let refused = replay(KEY, "null").unwrap_err();
-        assert_eq!(refused, (Reason::MissingColumn, "the table has no column payload".to_owned()));
-        let long = format!("{:?}", "x".repeat(256));
-        let (reason, _) = replay(&format!(r#"{KEY}, ["payload", 114, "{{}}"]"#), &long).unwrap_err();
-        assert_eq!(reason, Reason::ShortString);
+        let row = replay(with_extra_route(), KEY, "null").unwrap_err();
+        assert_eq!((row.reason, &*row.detail), (Reason::MissingColumn, "the table has no column payload"));
+        assert!(is_marked(&row) && is_marked(row.further[0].as_ref().unwrap_err()), "{row:?}");
+        assert_eq!(row.aggregate.unwrap().parts(), ("order", "42"));
+    }
+
+    #[test]
+    fn an_invalid_replay_to_another_exchange_stays_apart_from_live_events() {
+        let complete = format!(r#"{KEY}, ["payload", 114, "{{}}"]"#);
+        for (columns, exchange, reason) in
+            [(KEY, "audit", Reason::MissingColumn), (&complete, &"x".repeat(256), Reason::ShortString)]
+        {
+            let row = replay(with_extra_route(), columns, &format!("{exchange:?}")).unwrap_err();
+            assert_eq!((row.reason, row.draft.exchange.as_deref()), (reason, Some(exchange)));
+            assert!(is_marked(&row) && row.further.is_empty(), "{row:?}");
+            assert_eq!(row.aggregate.unwrap().parts(), (&*format!("{exchange}:order"), "42"));
+        }
     }
 }
