@@ -101,7 +101,7 @@ impl Handler<'_> {
             self.cx.telemetry.notify(Notice::Resumed);
             aggregates.resume_paused();
             // The fix may cover other routes too, so probe them before quarantining anything else.
-            routes.probe_now(self.now);
+            routes.on_hold_ended(self.now);
         }
         if event.held {
             self.cx.telemetry.notify(Notice::Released { position: event.position });
@@ -217,8 +217,14 @@ impl Handler<'_> {
         self.count_retry(id, &event, reason);
         event.count_attempt();
         let (message, routes, settings) = (published(&event), &mut self.scheduler.routes, &self.cx.settings);
-        let give_up = event.attempts >= settings.attempts || routes.is_given_up(message, reason);
-        let due = self.now + if give_up { settings.backoff.max } else { self.cx.backoff(event.attempts) };
+        let (give_up, delay) = if routes.is_stale_probe(message) {
+            (false, Duration::ZERO)
+        } else if event.attempts >= settings.attempts || routes.is_given_up(message, reason) {
+            (true, settings.backoff.max)
+        } else {
+            (false, self.cx.backoff(event.attempts))
+        };
+        let due = self.now + delay;
         let update = routes.failed(message, reason, due, give_up);
         self.scheduler.aggregates.resume_all(update.woken);
         if reason == Reason::ChannelClosed {

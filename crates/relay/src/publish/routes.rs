@@ -23,6 +23,8 @@ struct Route {
     given_up: bool,
     /// The probe that is in flight or about to be sent.
     probe: Option<Position>,
+    /// The probe was started before a hold ended, so it may have reached the broker before the fix.
+    probe_is_stale: bool,
     /// When the next probe may be sent.
     due: Duration,
     waiters: VecDeque<AggregateId>,
@@ -162,6 +164,7 @@ impl Routes {
     pub(super) fn start_probe(&mut self, message: &Message) {
         if let Some(route) = self.route_mut(message) {
             route.probe = Some(message.position);
+            route.probe_is_stale = false;
         }
     }
 
@@ -176,6 +179,18 @@ impl Routes {
             route.due = route.due.min(now);
         }
         self.wake_by(now);
+    }
+
+    /// Requires a new probe of each route that is given up before any more of its events are quarantined.
+    pub(super) fn on_hold_ended(&mut self, now: Duration) {
+        for route in self.failing.values_mut().flat_map(BTreeMap::values_mut) {
+            route.probe_is_stale = route.given_up && route.probe.is_some();
+        }
+        self.probe_now(now);
+    }
+
+    pub(super) fn is_stale_probe(&self, message: &Message) -> bool {
+        self.route(message).is_some_and(|route| route.probe_is_stale && route.probe == Some(message.position))
     }
 
     /// Forgets probes and waiters at the end of a replication session. The routes remain marked as failing.
@@ -207,7 +222,14 @@ impl Routes {
             if self.len >= ROUTES_MAX {
                 return None;
             }
-            let route = Route { reason, given_up: false, probe: None, due, waiters: VecDeque::new() };
+            let route = Route {
+                reason,
+                given_up: false,
+                probe: None,
+                probe_is_stale: false,
+                due,
+                waiters: VecDeque::new(),
+            };
             let routes = self.failing.entry(Arc::clone(&message.exchange)).or_default();
             routes.insert(message.routing_key().into(), route);
             self.len += 1;

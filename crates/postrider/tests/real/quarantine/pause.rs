@@ -166,7 +166,7 @@ async fn relay_resumes_after_a_pause_longer_than_the_confirm_timeout() -> Result
     env.queue.bind(&name, "#").await?;
     env.retry("--all --no-wait").await?;
     relay.wait_ready(LIMIT).await.with_context(|| relay.log_text())?;
-    consumer.wait_distinct(2800, LIMIT).await?;
+    consumer.wait_distinct(2800, LIMIT).await.with_context(|| relay.log_text())?;
     env.wait_acknowledged().await?;
     relay.expect_drain().await
 }

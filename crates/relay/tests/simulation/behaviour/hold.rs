@@ -44,6 +44,27 @@ fn every_route_is_probed_when_a_hold_ends() {
 }
 
 #[test]
+fn a_probe_that_was_sent_before_the_hold_ended_quarantines_nothing() {
+    // The binding is restored between two probes, whose results arrive in the opposite order.
+    for (is_fixed, rows) in [(true, 5), (false, 10)] {
+        let mut env = TestEnv::new(|settings| (settings.burst_events, settings.attempts) = (5, 1));
+        for aggregate in 0..12 {
+            env.commit(aggregate * 5, 1);
+            env.commit(aggregate * 5 + 1, 1);
+            env.answer_all(|_| RETURNED);
+        }
+        env.advance(Duration::from_secs(40));
+        let [earlier, later] = &env.windows()[..] else { panic!("one probe for each route") };
+        env.answer(later, |_| Verdict::Confirmed, WindowEnd::Complete);
+        env.answer_all(|_| Verdict::Confirmed);
+        env.answer(earlier, |_| RETURNED, WindowEnd::Complete);
+        env.answer_all(|_| if is_fixed { Verdict::Confirmed } else { RETURNED });
+        assert_eq!(env.table.rows.len(), rows, "a new probe decides");
+        assert_eq!(env.relay.snapshot(env.now()).in_flight_events == 0, is_fixed);
+    }
+}
+
+#[test]
 fn routes_are_probed_throughout_a_hold() {
     let mut env = TestEnv::new(|settings| (settings.burst_events, settings.attempts) = (5, 1));
     for aggregate in 0..60 {
