@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::Signal;
 use testenv::consumer::drain;
-use testenv::{Postgres, Stop, eventually};
+use testenv::{Postgres, PostgresOptions, Source, Stop, eventually};
 use tokio::process::Command;
 
 use super::fixture::{event, load, stock_server};
@@ -92,25 +92,8 @@ mod extended {
 
         let server = stock_server().await?;
         server.create_database(env.name()).await?;
-        let copy = env.scope.on_postgres_port(server.port());
-        for (program, scope, arguments) in [
-            ("pg_dump", &env.scope, &["--no-privileges", "--file"][..]),
-            ("psql", &copy, &["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file"]),
-        ] {
-            let mut command = Command::new(server.bin().join(program));
-            command
-                .arg("--dbname")
-                .arg(scope.admin_url())
-                .args(arguments)
-                .arg(server.socket_folder().join("dump.sql"));
-            let done = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await??;
-            ensure!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
-        }
-        env.scope = copy;
-        env.sql = env.scope.connect().await?;
-        env.grant().await?;
-        env.admin = env.admin.clone().set("postgres.url", env.scope.admin_url());
-        env.program = env.program.clone().set("postgres.url", env.relay_url());
+        restore(&env, &server, &[]).await?;
+        move_to(&mut env, &server).await?;
 
         env.write_some().await?;
         let relay = env.start_relay().await?;
@@ -120,5 +103,103 @@ mod extended {
         expect(&env.program, "doctor", 0).await?;
         assert_eq!(env.gap_causes().await?, "");
         env.verify_polled(relay).await
+    }
+
+    #[tokio::test]
+    async fn a_data_only_restore_keeps_pending_events_and_repeats_none() -> Result<()> {
+        let mut env = TestEnv::polling("data only").await?;
+        let mut relay = env.start_relay().await?;
+        env.write_some().await?;
+        env.wait_acknowledged().await?;
+        relay.expect_drain().await?;
+        env.write_some().await?;
+
+        let server = stock_server().await?;
+        server.create_database(env.name()).await?;
+        restore(&env, &server, &["--schema-only"]).await?;
+        restore(&env, &server, &["--data-only", "--disable-triggers"]).await?;
+        move_to(&mut env, &server).await?;
+        repair_triggers_and_verify(&env).await
+    }
+
+    #[tokio::test]
+    async fn a_move_by_logical_replication_repeats_no_event() -> Result<()> {
+        let publisher =
+            Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::for_source(Source::Wal) })
+                .await?;
+        let mut env = TestEnv::polling_on(&publisher, "subscription").await?;
+        let mut relay = env.start_relay().await?;
+        env.write_some().await?;
+
+        let server = stock_server().await?;
+        server.create_database(env.name()).await?;
+        restore(&env, &server, &["--schema-only"]).await?;
+        env.execute("create publication everything for all tables").await?;
+        let subscriber = server.connect(env.name()).await?;
+        for statement in [
+            "alter table postrider.outbox disable trigger user",
+            "alter table postrider.command disable trigger user",
+            &format!(
+                "create subscription everything connection '{}' publication everything",
+                env.scope.admin_url()
+            ),
+        ] {
+            subscriber.batch_execute(statement).await?;
+        }
+        env.write_some().await?;
+        env.wait_acknowledged().await?;
+        relay.expect_drain().await?;
+        // Releasing the lease is the relay's last write.
+        let caught_up = "select from postrider.poller where holder is null
+                         and not exists (select from pg_subscription_rel where srsubstate <> 'r')";
+        eventually("the subscriber to catch up", LIMIT, async || {
+            Ok(subscriber.query_opt(caught_up, &[]).await?)
+        })
+        .await?;
+        subscriber.batch_execute("drop subscription everything").await?;
+        subscriber.batch_execute("select setval('shop.ledger_n_seq', max(n)) from shop.ledger").await?;
+        move_to(&mut env, &server).await?;
+        repair_triggers_and_verify(&env).await
+    }
+
+    /// Follows the manual's steps for a database that was filled while its triggers were disabled.
+    async fn repair_triggers_and_verify(env: &TestEnv) -> Result<()> {
+        expect(&env.admin, "init", 0).await?;
+        expect(&env.admin, "recover --dismiss --yes", 0).await?;
+        env.write_some().await?;
+        let relay = env.start_relay().await?;
+        assert_eq!(env.gap_causes().await?, "");
+        env.verify_polled(relay).await
+    }
+
+    /// Dumps the test's database with these `pg_dump` options and loads it into `server`.
+    async fn restore(env: &TestEnv, server: &Postgres, options: &[&str]) -> Result<()> {
+        for (program, url, arguments) in [
+            ("pg_dump", env.scope.admin_url(), [&["--no-privileges"], options].concat()),
+            (
+                "psql",
+                server.admin_url(env.name()),
+                vec!["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1"],
+            ),
+        ] {
+            let mut command = Command::new(server.bin().join(program));
+            command
+                .args(arguments)
+                .args(["--dbname", &url, "--file"])
+                .arg(server.socket_folder().join("dump.sql"));
+            let done = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await??;
+            ensure!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
+        }
+        Ok(())
+    }
+
+    /// Points the test and its commands at the copy of its database on `server`.
+    async fn move_to(env: &mut TestEnv, server: &Postgres) -> Result<()> {
+        env.scope = env.scope.on_postgres_port(server.port());
+        env.sql = env.scope.connect().await?;
+        env.grant().await?;
+        env.admin = env.admin.clone().set("postgres.url", env.scope.admin_url());
+        env.program = env.program.clone().set("postgres.url", env.relay_url());
+        Ok(())
     }
 }
