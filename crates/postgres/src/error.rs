@@ -68,6 +68,28 @@ pub struct FatalProblem {
     pub cure: Vec<String>,
 }
 
+impl FatalProblem {
+    /// A problem without a fix.
+    pub(crate) fn new(reason: Reason, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { reason, what: what.into(), why: why.into(), cure: Vec::new() }
+    }
+
+    pub(crate) fn no_table(table: impl fmt::Display, why: impl Into<String>) -> Self {
+        Self::new(Reason::NoTable, format!("the table {table} does not exist"), why)
+    }
+
+    /// Appends one step to the fix.
+    pub(crate) fn fix(self, step: impl Into<String>) -> Self {
+        self.fixes([step])
+    }
+
+    /// Appends any number of steps to the fix.
+    pub(crate) fn fixes(mut self, steps: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.cure.extend(steps.into_iter().map(Into::into));
+        self
+    }
+}
+
 impl fmt::Display for FatalProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.what, self.why)?;

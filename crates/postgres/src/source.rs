@@ -52,7 +52,7 @@ impl Source {
             Self::Wal => format!("the relay {slot} no longer polls"),
             Self::Polling => format!("the relay {slot} polls and uses no replication slot"),
         };
-        FatalProblem { reason: Reason::SlotKind, what, why: OTHER_SOURCE.to_owned(), cure: Vec::new() }.into()
+        FatalProblem::new(Reason::SlotKind, what, OTHER_SOURCE).into()
     }
 }
 

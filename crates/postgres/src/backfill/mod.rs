@@ -72,32 +72,23 @@ impl Inspection {
 
     /// Fails if a backfill is unfinished, because its rows must be sent before the slot is read.
     pub fn check_backfill_done(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        match self.backfill() {
-            Some(BackfillProgress { rows, sent }) if sent < rows => Err(FatalProblem {
-                reason: Reason::ExistingRows,
-                what: format!(
-                    "{} of {rows} rows older than the slot {} are not sent",
-                    rows - sent,
-                    target.slot()
-                ),
-                why: "the backfill was interrupted, and its rows must be sent before any event from the \
-                    slot; resume it, or abandon it with postrider init --existing skip"
-                    .to_owned(),
-                cure: vec!["postrider init --existing publish".to_owned()],
-            }),
-            _ => Ok(()),
-        }
+        let unfinished = self.backfill().filter(|progress| !progress.is_all());
+        let Some(BackfillProgress { rows, sent }) = unfinished else { return Ok(()) };
+        let what =
+            format!("{} of {rows} rows older than the slot {} are not sent", rows - sent, target.slot());
+        let why = "the backfill was interrupted, and its rows must be sent before any event from the \
+                    slot; resume it, or abandon it with postrider init --existing skip";
+        Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish"))
     }
 }
 
 /// The error for a backfill on a slot that exists without a row in `postrider.relay`.
 pub(crate) fn slot_already_exists(target: &RelayTarget) -> FatalProblem {
-    FatalProblem {
-        reason: Reason::SlotUnrecorded,
-        what: format!("the slot {} exists but is not recorded in postrider.relay", target.slot()),
-        why: "rows older than a slot can be identified only while the slot is being created".to_owned(),
-        cure: vec!["postrider slot drop --yes".to_owned(), "postrider init --existing publish".to_owned()],
-    }
+    let what = format!("the slot {} exists but is not recorded in postrider.relay", target.slot());
+    let why = "rows older than a slot can be identified only while the slot is being created";
+    FatalProblem::new(Reason::SlotUnrecorded, what, why)
+        .fix("postrider slot drop --yes")
+        .fix("postrider init --existing publish")
 }
 
 impl Admin {

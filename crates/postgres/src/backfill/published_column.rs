@@ -4,7 +4,6 @@ use postrider_relay::EpochUnit;
 
 use super::outbox_table::{NUMBERS, Outbox};
 use crate::error::{FatalProblem, Reason};
-use crate::preflight::checks::fatal_problem;
 use crate::target::double_quoted;
 
 const BOOLEAN: u32 = 16;
@@ -33,7 +32,7 @@ impl PublishedColumn {
                 let what = format!("the table {} has no suitable column {name:?}", outbox.name);
                 let why = "outbox.published_at must be a timestamp, a boolean, or a number with a unit such as \
                            sent_at::epoch_ms";
-                return Err(fatal_problem(Reason::MissingColumn, what, why, Vec::new()));
+                return Err(FatalProblem::new(Reason::MissingColumn, what, why));
             }
         };
         let column = double_quoted(name);

@@ -118,15 +118,12 @@ pub(crate) const POLLING_HINT: &str =
 
 /// The problem for a connection that goes through a pooler.
 pub(crate) fn pooler(what: &str) -> FatalProblem {
-    FatalProblem {
-        reason: Reason::Pooler,
-        what: format!("{what}: the connection goes through a pooler such as pgbouncer"),
-        why: format!(
-            "reading the WAL needs a replication connection; use the host and port of the server itself in \
+    let what = format!("{what}: the connection goes through a pooler such as pgbouncer");
+    let why = format!(
+        "reading the WAL needs a replication connection; use the host and port of the server itself in \
              postgres.url; {POLLING_HINT}"
-        ),
-        cure: Vec::new(),
-    }
+    );
+    FatalProblem::new(Reason::Pooler, what, why)
 }
 
 /// The problem for a role that may not set a parameter given in the connection string's `options`.
@@ -136,17 +133,12 @@ pub(crate) fn options_refused(what: &str, message: &str, server: &Server) -> Fat
     let setting = words
         .map(|word| word.trim_start_matches("--"))
         .find(|word| word.contains('_') && message.contains(*word));
-    FatalProblem {
-        reason: Reason::Rights,
-        what: format!("{what}: {message} (SQLSTATE 42501)"),
-        why: "the options in postgres.url contain a setting that only superusers may change; remove it, \
-            or grant it (PostgreSQL 15 and later)"
-            .to_owned(),
-        cure: setting
-            .map(|setting| format!("grant set on parameter {setting} to {}", quoted(&server.user)))
-            .into_iter()
-            .collect(),
-    }
+    let what = format!("{what}: {message} (SQLSTATE 42501)");
+    let why = "the options in postgres.url contain a setting that only superusers may change; remove it, \
+            or grant it (PostgreSQL 15 and later)";
+    let fixes =
+        setting.map(|setting| format!("grant set on parameter {setting} to {}", quoted(&server.user)));
+    FatalProblem::new(Reason::Rights, what, why).fixes(fixes)
 }
 
 /// Classifies a failure of tokio-postgres.
@@ -170,8 +162,7 @@ pub(crate) fn refused(what: &str, operation: Operation, code: &str, message: &st
             _ => Error::Outage(description),
         };
     };
-    let (why, cure) = advice(reason, operation, message, server);
-    FatalProblem { reason, what: description, why, cure }.into()
+    explain(reason, description, operation, message, server).into()
 }
 
 /// The explanation for a transaction that the server cannot send.
@@ -179,89 +170,79 @@ pub(crate) const UNSENDABLE: &str = "an outbox row has no UTF-8 form or is too l
     advance the slot past that transaction, then insert the corrected row and the rows that followed it \
     again (the rows before it are done)";
 
-/// Returns the explanation and the fix for a fatal error.
-fn advice(reason: Reason, operation: Operation, message: &str, server: &Server) -> (String, Vec<String>) {
+/// Adds the explanation and the fix to the description `what` of a fatal error.
+fn explain(
+    reason: Reason,
+    what: String,
+    operation: Operation,
+    message: &str,
+    server: &Server,
+) -> FatalProblem {
     let role = quoted(&server.user);
+    let problem = |why: &str| FatalProblem::new(reason, what, why);
     match reason {
-        Reason::Password if !server.has_password() && !server.has_client_certificate() => (
-            "add the password to postgres.url (user:password@host), or use postgres.password_file or ~/.pgpass".to_owned(),
-            Vec::new(),
+        Reason::Password if !server.has_password() && !server.has_client_certificate() => problem(
+            "add the password to postgres.url (user:password@host), or use postgres.password_file or ~/.pgpass",
         ),
-        Reason::Password => (
-            if server.has_client_certificate() {
-                "the password in postgres.url or postgres.password_file is wrong, or the name in the \
+        Reason::Password => problem(if server.has_client_certificate() {
+            "the password in postgres.url or postgres.password_file is wrong, or the name in the \
                  client certificate (sslcert) does not match the role"
-            } else {
-                "the password in postgres.url or postgres.password_file (or else PGPASSWORD or ~/.pgpass) \
+        } else {
+            "the password in postgres.url or postgres.password_file (or else PGPASSWORD or ~/.pgpass) \
                  is wrong or has expired (valid until)"
-            }
-            .to_owned(),
-            vec![format!("alter role {role} password '<the password that is configured>'")],
-        ),
-        Reason::Login if message.contains("pg_hba.conf") => (
-            format!(
-                "pg_hba.conf does not allow this connection; add a line such as \"host {} {} samenet \
+        })
+        .fix(format!("alter role {role} password '<the password that is configured>'")),
+        Reason::Login if message.contains("pg_hba.conf") => problem(&format!(
+            "pg_hba.conf does not allow this connection; add a line such as \"host {} {} samenet \
                  scram-sha-256\" and reload",
-                server.database, server.user
-            ),
-            vec!["select pg_reload_conf()".to_owned()],
-        ),
-        Reason::Login if message.contains("Peer") => (
+            server.database, server.user
+        ))
+        .fix("select pg_reload_conf()"),
+        Reason::Login if message.contains("Peer") => problem(
             "`peer` authentication in pg_hba.conf requires an operating system user with the role's \
-             name; run this as that user, or put a host and a password in postgres.url"
-                .to_owned(),
-            Vec::new(),
+             name; run this as that user, or put a host and a password in postgres.url",
         ),
         // Certificate problems have no fix in SQL.
-        Reason::Login if message.contains("valid client certificate") => (
+        Reason::Login if message.contains("valid client certificate") => problem(
             "pg_hba.conf requires a client certificate; set sslcert and sslkey in postgres.url to one \
-             whose common name is the role's name"
-                .to_owned(),
-            Vec::new(),
+             whose common name is the role's name",
         ),
-        Reason::Login if message.contains("ertificate authentication failed") => (
-            "the common name of the client certificate (sslcert in postgres.url) is not the role's name"
-                .to_owned(),
-            Vec::new(),
+        Reason::Login if message.contains("ertificate authentication failed") => problem(
+            "the common name of the client certificate (sslcert in postgres.url) is not the role's name",
         ),
         // This also covers translated messages: a role that passed password authentication exists.
         Reason::Login
             if message.contains("not permitted to log in")
                 || (server.has_password() && !message.contains("does not exist")) =>
         {
-            ("the role has no LOGIN".to_owned(), vec![format!("alter role {role} login")])
+            problem("the role has no LOGIN").fix(format!("alter role {role} login"))
         }
-        Reason::Login => (
-            "the role does not exist, or may not log in".to_owned(),
-            vec![format!(
-                "create role {role} login replication password '<the password that is configured>'"
-            )],
-        ),
-        Reason::NoDatabase => (
-            "the database in postgres.url does not exist".to_owned(),
-            vec![format!("create database {}", quoted(&server.database)), "postrider init".to_owned()],
-        ),
-        Reason::Unsendable => (
-            UNSENDABLE.to_owned(),
-            // The stream replaces this with the exact position if it knows it.
-            vec!["postrider slot advance --to <the end of that transaction> --yes".to_owned()],
-        ),
-        Reason::NoSchema => (
-            "the schema postrider is incomplete; init creates what is missing".to_owned(),
-            vec!["postrider init".to_owned()],
-        ),
-        Reason::Rights if is_row_security_error(message) && operation == Operation::Relay => (
-            format!(
+        Reason::Login => problem("the role does not exist, or may not log in").fix(format!(
+            "create role {role} login replication password '<the password that is configured>'"
+        )),
+        Reason::NoDatabase => problem("the database in postgres.url does not exist")
+            .fix(format!("create database {}", quoted(&server.database)))
+            .fix("postrider init"),
+        // The stream replaces the placeholder with the exact position if it knows it.
+        Reason::Unsendable => {
+            problem(UNSENDABLE).fix("postrider slot advance --to <the end of that transaction> --yes")
+        }
+        Reason::NoSchema => {
+            problem("the schema postrider is incomplete; init creates what is missing").fix("postrider init")
+        }
+        Reason::Rights if is_row_security_error(message) && operation == Operation::Relay => {
+            problem(&format!(
                 "a policy could hide quarantined events from the role {role}, and later events would \
                  overtake them; alternatively, a superuser can run: alter role {role} bypassrls"
-            ),
-            privileges::without_row_security(),
-        ),
-        Reason::Rights if is_row_security_error(message) => (
-            format!("a policy could silently hide rows from the role {role}"),
-            vec![format!("alter role {role} bypassrls")],
-        ),
-        _ => (describe_missing_privilege(operation, &server.user), suggested_grants(operation, server)),
+            ))
+            .fixes(privileges::without_row_security())
+        }
+        Reason::Rights if is_row_security_error(message) => {
+            problem(&format!("a policy could silently hide rows from the role {role}"))
+                .fix(format!("alter role {role} bypassrls"))
+        }
+        _ => problem(&describe_missing_privilege(operation, &server.user))
+            .fixes(suggested_grants(operation, server)),
     }
 }
 
@@ -301,6 +282,7 @@ fn describe_missing_privilege(operation: Operation, role: &str) -> String {
 
 fn suggested_grants(operation: Operation, server: &Server) -> Vec<String> {
     let role = quoted(&server.user);
+    let inbox = |privileges: &str| format!("grant {privileges} on postrider.inbox to {role}");
     match operation {
         Operation::Connect => {
             vec![format!("grant connect on database {} to {role}", quoted(&server.database))]
@@ -311,28 +293,12 @@ fn suggested_grants(operation: Operation, server: &Server) -> Vec<String> {
         Operation::Backfill => Vec::new(),
         Operation::Operate => vec![format!("grant postrider_operator to {role}")],
         Operation::Create => vec![format!("grant create on database {} to {role}", quoted(&server.database))],
-        Operation::ReadInbox => inbox_grants(&role),
-        Operation::ChangeInbox => {
-            let mut grants = inbox_grants(&role);
-            grants.push(format!("grant update on postrider.inbox to {role}"));
-            grants
-        }
-        Operation::DeleteInbox => {
-            let mut grants = inbox_grants(&role);
-            // Locking a row requires the UPDATE privilege.
-            grants.push(format!("grant update, delete on postrider.inbox to {role}"));
-            grants
-        }
+        Operation::ReadInbox => vec![privileges::usage(&role), inbox("select")],
+        Operation::ChangeInbox => vec![privileges::usage(&role), inbox("select"), inbox("update")],
+        // Locking a row requires the UPDATE privilege.
+        Operation::DeleteInbox => vec![privileges::usage(&role), inbox("select"), inbox("update, delete")],
         Operation::CallInbox => vec![format!("grant postrider_consumer to {role}")],
     }
-}
-
-/// The grants for reading the inbox table, which consumers do not have. `role` is already quoted.
-fn inbox_grants(role: &str) -> Vec<String> {
-    vec![
-        format!("grant usage on schema postrider to {role}"),
-        format!("grant select on postrider.inbox to {role}"),
-    ]
 }
 
 /// Splits an error text that ends in `(SQLSTATE 42704)` into its message and code.

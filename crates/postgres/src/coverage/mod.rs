@@ -153,7 +153,7 @@ impl Coverage {
                 None,
             ),
         };
-        Err(FatalProblem { reason, what, why: why.to_owned(), cure: fix.into_iter().collect() })
+        Err(FatalProblem::new(reason, what, why).fixes(fix))
     }
 
     /// Fails if queries on an outbox table also return rows of inheritance children, which are not events.
@@ -161,18 +161,11 @@ impl Coverage {
         if self.children.is_empty() {
             return Ok(());
         }
-        Err(FatalProblem {
-            reason: Reason::PublicationWithoutTable,
-            what: format!(
-                "tables that inherit from an outbox table are not read: {}",
-                self.children.join(", ")
-            ),
-            why:
-                "their rows are neither sent nor pruned; if they are events, add the tables to outbox.table \
-                  and to the publication, then run postrider recover"
-                    .to_owned(),
-            cure: Vec::new(),
-        })
+        let what =
+            format!("tables that inherit from an outbox table are not read: {}", self.children.join(", "));
+        let why = "their rows are neither sent nor pruned; if they are events, add the tables to outbox.table \
+                  and to the publication, then run postrider recover";
+        Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why))
     }
 
     fn roots(&self) -> impl Iterator<Item = &Relation> {

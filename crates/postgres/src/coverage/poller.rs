@@ -58,12 +58,9 @@ impl PollerFacts {
         if self.captures_requests {
             return Ok(());
         }
-        Err(FatalProblem {
-            reason: Reason::PublicationWithoutTable,
-            what: "the polling trigger on postrider.command is missing or disabled".to_owned(),
-            why: "the relay would not receive requests, so none can be submitted".to_owned(),
-            cure: vec!["postrider init".to_owned()],
-        })
+        let what = "the polling trigger on postrider.command is missing or disabled";
+        let why = "the relay would not receive requests, so none can be submitted";
+        Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why).fix("postrider init"))
     }
 
     /// Fails if an interrupted switch has left a slot behind. That does not prevent the relay from running.
@@ -71,24 +68,17 @@ impl PollerFacts {
         if !self.has_slot {
             return Ok(());
         }
-        Err(FatalProblem {
-            reason: Reason::SlotKind,
-            what: format!("the replication slot {} exists, but the relay polls", target.slot()),
-            why: "unless a switch is in progress, the slot retains WAL until you drop it".to_owned(),
-            cure: vec!["postrider slot drop --yes".to_owned()],
-        })
+        let what = format!("the replication slot {} exists, but the relay polls", target.slot());
+        let why = "unless a switch is in progress, the slot retains WAL until you drop it";
+        Err(FatalProblem::new(Reason::SlotKind, what, why).fix("postrider slot drop --yes"))
     }
 }
 
 /// Converts the result of `postrider.sequence_problem`.
 pub(crate) fn check_sequence(problem: Option<&str>) -> Result<(), FatalProblem> {
     let Some(problem) = problem else { return Ok(()) };
-    Err(FatalProblem {
-        reason: Reason::SlotReplaced,
-        what: format!("the sequence postrider.captured_seq_seq {problem}"),
-        why: "new events can get numbers that the relay has already passed; the fix restores the sequence and gives \
-              those events new numbers"
-            .to_owned(),
-        cure: vec!["postrider init".to_owned()],
-    })
+    let what = format!("the sequence postrider.captured_seq_seq {problem}");
+    let why = "new events can get numbers that the relay has already passed; the fix restores the sequence and gives \
+              those events new numbers";
+    Err(FatalProblem::new(Reason::SlotReplaced, what, why).fix("postrider init"))
 }

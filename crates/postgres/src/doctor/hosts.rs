@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 
-use super::{Finding, FindingCode, warning};
+use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::hosts::{TWO_PRIMARIES, describe_two_primaries};
 use crate::connect::server::Host;
@@ -24,12 +24,8 @@ impl Admin {
         let findings = self.other_hosts().map(|host| async move {
             self.check_host(host, slot).await.unwrap_or_else(|error| {
                 let why = format!("the relay may be unable to continue there after a failover: {error}");
-                Some(warning(
-                    FindingCode::StandbySlot,
-                    format!("the slot on {host} could not be checked"),
-                    &why,
-                    Vec::new(),
-                ))
+                let what = format!("the slot on {host} could not be checked");
+                Some(Finding::warning(FindingCode::StandbySlot, what, why))
             })
         });
         join_all(findings).await.into_iter().flatten().collect()
@@ -41,7 +37,7 @@ impl Admin {
         if let Some(theirs) = &other.0.primary {
             let what = describe_two_primaries(&self.endpoint(), ours, host, theirs);
             return Ok(
-                (theirs != ours).then(|| warning(FindingCode::TwoPrimaries, what, TWO_PRIMARIES, Vec::new()))
+                (theirs != ours).then(|| Finding::warning(FindingCode::TwoPrimaries, what, TWO_PRIMARIES))
             );
         }
         let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot]).await?;
@@ -61,6 +57,6 @@ impl Admin {
             Some((false, false)) => return Ok(None),
         };
         let what = format!("the slot {slot} {state} on the standby {host}");
-        Ok(Some(warning(FindingCode::StandbySlot, what, &why, Vec::new())))
+        Ok(Some(Finding::warning(FindingCode::StandbySlot, what, why)))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use postrider_relay::Template;
 
-use super::{Finding, FindingCode, warning};
+use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -65,5 +65,5 @@ fn finding(tables: &str, route: usize, template: &Template) -> Finding {
     // A table prefix would break consumers that need a UUID.
     let fix = (!template.to_string().contains("|uuid"))
         .then(|| format!("set message.id = \"{{schema}}.{{table}}/{template}\"{scope}"));
-    warning(FindingCode::MessageIdCollision, what, why, fix.into_iter().collect())
+    Finding::warning(FindingCode::MessageIdCollision, what, why).fixes(fix)
 }

@@ -38,6 +38,41 @@ pub struct Finding {
     pub cure: Vec<String>,
 }
 
+impl Finding {
+    fn error(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { cause, severity: Severity::Error, what: what.into(), why: why.into(), cure: Vec::new() }
+    }
+
+    fn warning(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { severity: Severity::Warning, ..Self::error(cause, what, why) }
+    }
+
+    fn note(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { severity: Severity::Note, ..Self::error(cause, what, why) }
+    }
+
+    /// A problem that stops the relay.
+    fn fatal(problem: FatalProblem) -> Self {
+        Self::error(FindingCode::Stop(problem.reason), problem.what, problem.why).fixes(problem.cure)
+    }
+
+    /// A problem that makes some commands fail, but does not stop the relay.
+    fn nonfatal(problem: FatalProblem) -> Self {
+        Self { severity: Severity::Warning, ..Self::fatal(problem) }
+    }
+
+    /// Appends one step to the fix.
+    fn fix(self, step: impl Into<String>) -> Self {
+        self.fixes([step])
+    }
+
+    /// Appends any number of steps to the fix.
+    fn fixes(mut self, steps: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.cure.extend(steps.into_iter().map(Into::into));
+        self
+    }
+}
+
 /// How serious a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
@@ -125,30 +160,26 @@ impl Admin {
                 if let Err(problem) =
                     inspection.check(target).and_then(|()| inspection.check_backfill_done(target))
                 {
-                    findings.push(fatal_finding(problem));
+                    findings.push(Finding::fatal(problem));
                 }
                 if let Err(Error::Stop(problem)) = self.check_not_blocked(target.slot(), &inspection).await {
-                    findings.push(fatal_finding(*problem));
+                    findings.push(Finding::fatal(*problem));
                 }
                 if inspection.check(target).is_ok()
                     && let Err(Error::Stop(problem)) = self.check_relay_reads_requests(target).await
                 {
-                    findings.push(Finding { severity: Severity::Warning, ..fatal_finding(*problem) });
+                    findings.push(Finding::nonfatal(*problem));
                 }
                 let children =
                     inspection.coverage.as_ref().and_then(|coverage| coverage.check_no_children().err());
                 for problem in inspection.check_no_gap(target).err().into_iter().chain(children) {
-                    findings.push(Finding {
-                        cause: FindingCode::Gap,
-                        severity: Severity::Warning,
-                        ..fatal_finding(problem)
-                    });
+                    findings.push(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) });
                 }
                 let columns = inspection
                     .check_generated_columns(target)
                     .and_then(|()| inspection.check_payload_type(target));
                 if let Err(problem) = columns.and_then(|()| inspection.check_id_type(target)) {
-                    findings.push(fatal_finding(problem));
+                    findings.push(Finding::fatal(problem));
                 }
                 if let Some(poller) = inspection.poller() {
                     findings.extend(self.polling_findings(target, poller).await?);
@@ -197,17 +228,17 @@ impl Admin {
                 let what = format!("the server has no room for another walsender: {message}");
                 // 53300 also covers other connection limits. The setting's name appears untranslated in the
                 // message.
-                let steps = usize::from(message.contains("max_wal_senders"));
-                let cure = cloud::set(facts.provider, "max_wal_senders", "20").into_iter().take(steps);
-                warning(FindingCode::NoWalsender, what, why, cure.collect())
+                let fix = facts.set("max_wal_senders", "20").into_iter().next();
+                let fix = fix.filter(|_| message.contains("max_wal_senders"));
+                Finding::warning(FindingCode::NoWalsender, what, why).fixes(fix)
             }
             Some((message, code)) => {
                 match sqlstate::refused(WHAT, Operation::Replicate, code, message, &self.0.server) {
                     Error::Stop(problem) if problem.reason == Reason::Rights => {
                         let cure = vec![cloud::replicate(facts.provider, &quoted(&self.0.server.user))];
-                        Finding { cause: FindingCode::Replication, cure, ..fatal_finding(*problem) }
+                        Finding { cause: FindingCode::Replication, cure, ..Finding::fatal(*problem) }
                     }
-                    Error::Stop(problem) => fatal_finding(*problem),
+                    Error::Stop(problem) => Finding::fatal(*problem),
                     other => no_replication(&other.to_string()),
                 }
             }
@@ -219,23 +250,10 @@ impl Admin {
 
 /// The finding for a server that accepts SQL connections but no replication connection.
 fn no_replication(failed: &str) -> Finding {
-    let why = &format!(
+    let why = format!(
         "streaming needs a replication connection, which a proxy or firewall may be blocking; {}",
         sqlstate::POLLING_HINT
     );
     let what = format!("failed to {failed}");
-    Finding { severity: Severity::Error, ..warning(FindingCode::Replication, what, why, Vec::new()) }
-}
-
-fn fatal_finding(problem: FatalProblem) -> Finding {
-    let FatalProblem { reason, what, why, cure } = problem;
-    Finding { cause: FindingCode::Stop(reason), severity: Severity::Error, what, why, cure }
-}
-
-fn warning(cause: FindingCode, what: String, why: &str, cure: Vec<String>) -> Finding {
-    Finding { cause, severity: Severity::Warning, what, why: why.to_owned(), cure }
-}
-
-fn note(cause: FindingCode, what: String, why: &str, cure: Vec<String>) -> Finding {
-    Finding { severity: Severity::Note, ..warning(cause, what, why, cure) }
+    Finding::error(FindingCode::Replication, what, why)
 }

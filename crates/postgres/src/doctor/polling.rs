@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Finding, FindingCode, Severity, fatal_finding, warning};
+use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::privileges;
 use crate::connect::sqlstate::Operation;
@@ -39,11 +39,11 @@ impl Admin {
                 "role {role} lacks a privilege on postrider.poller, postrider.captured or its sequence"
             );
             let why = "the relay keeps its lease and reads its events there";
-            let finding = warning(FindingCode::MissingRight, what, why, privileges::polling_grants(&role));
-            findings.push(Finding { severity: Severity::Error, ..finding });
+            let grants = privileges::polling_grants(&role);
+            findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(grants));
         }
         if let Err(problem) = poller.check_no_slot(target) {
-            findings.push(Finding { severity: Severity::Warning, ..fatal_finding(problem) });
+            findings.push(Finding::nonfatal(problem));
         }
         if poller.oldest_pending_seconds > BACKLOG_SECONDS {
             let PollerFacts { pending_events, oldest_pending_seconds, .. } = poller;
@@ -51,7 +51,7 @@ impl Admin {
                 format!("{pending_events} events are pending, the oldest for {oldest_pending_seconds:.0} s");
             let why = "postrider.captured grows while the relay is stopped or falling behind";
             let fix = if poller.leased { "postrider status" } else { "postrider run" };
-            findings.push(warning(FindingCode::SlotFilling, what, why, vec![fix.to_owned()]));
+            findings.push(Finding::warning(FindingCode::SlotFilling, what, why).fix(fix));
         }
         let before = self.capture_writers().await?;
         if !before.is_empty() {
@@ -59,7 +59,7 @@ impl Admin {
             for (_, writer) in self.capture_writers().await?.iter().filter(|writer| before.contains(writer)) {
                 let what = format!("{writer} has numbered events but has not committed");
                 let why = "later events wait until it commits or rolls back";
-                findings.push(warning(FindingCode::OpenTransaction, what, why, Vec::new()));
+                findings.push(Finding::warning(FindingCode::OpenTransaction, what, why));
             }
         }
         Ok(findings)
@@ -75,12 +75,8 @@ impl Admin {
             let what = format!("triggers capture events for the polling relay {slot}, which is not running");
             let why = "postrider.captured grows until that relay runs; if it is retired, the fix removes its triggers and \
                        discards its pending events";
-            warning(
-                FindingCode::SlotFilling,
-                what,
-                why,
-                vec![format!("select postrider.stop_polling({}, discard_pending => true)", literal(slot))],
-            )
+            let fix = format!("select postrider.stop_polling({}, discard_pending => true)", literal(slot));
+            Finding::warning(FindingCode::SlotFilling, what, why).fix(fix)
         };
         Ok(rows.iter().map(|row| finding(row.get(0))).collect())
     }

@@ -1,7 +1,7 @@
 //! Findings about the role's privileges in the schema `postrider`.
 
 use super::server_facts::ServerFacts;
-use super::{Finding, FindingCode, Severity, warning};
+use super::{Finding, FindingCode, Severity};
 use crate::connect::privileges::{self, TablePrivilege};
 use crate::error::Reason;
 use crate::target::quoted;
@@ -13,15 +13,10 @@ impl ServerFacts {
     pub(super) fn check_privileges(&self) -> Vec<Finding> {
         let role = quoted(&self.role);
         if self.uses_schema == Some(false) {
-            return vec![Finding {
-                severity: Severity::Error,
-                ..warning(
-                    FindingCode::MissingRight,
-                    format!("role {role} may not use the schema postrider"),
-                    "the relay stores its slot's identity and undeliverable events there",
-                    vec![privileges::usage(&role)],
-                )
-            }];
+            let what = format!("role {role} may not use the schema postrider");
+            let why = "the relay stores its slot's identity and undeliverable events there";
+            let fix = privileges::usage(&role);
+            return vec![Finding::error(FindingCode::MissingRight, what, why).fix(fix)];
         }
         let mut findings = Vec::new();
         if !self.secured.is_empty() {
@@ -29,18 +24,15 @@ impl ServerFacts {
             let why = "the relay refuses to read its own tables while a policy could hide rows; \
                 alternatively, a superuser can run `alter role … bypassrls`";
             let cure = |table: &String| format!("alter table postrider.{table} disable row level security");
-            let cure = self.secured.iter().map(cure).collect();
-            findings.push(Finding {
-                severity: Severity::Error,
-                ..warning(FindingCode::MissingRight, what, why, cure)
-            });
+            let cure = self.secured.iter().map(cure);
+            findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(cure));
         }
         if (0..CONNECTIONS).contains(&self.connections) {
             let what = format!("role {role} may have only {} connections at once", self.connections);
             let why = "the relay needs several connections besides the stream, and delivers nothing \
                 while it waits for one";
-            let cure = vec![format!("alter role {role} connection limit -1")];
-            findings.push(warning(FindingCode::Stop(Reason::Login), what, why, cure));
+            let fix = format!("alter role {role} connection limit -1");
+            findings.push(Finding::warning(FindingCode::Stop(Reason::Login), what, why).fix(fix));
         }
         let (needed, optional): (Vec<_>, Vec<_>) =
             self.missing_privileges.iter().partition(|privilege| privilege.is_needed());
@@ -60,10 +52,6 @@ impl ServerFacts {
 
 fn lacking(cause: FindingCode, role: &str, missing: &[&TablePrivilege], why: &str) -> Finding {
     let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
-    warning(
-        cause,
-        format!("role {role} lacks {}", names.join(", ")),
-        why,
-        privileges::grants_of(missing, role),
-    )
+    let what = format!("role {role} lacks {}", names.join(", "));
+    Finding::warning(cause, what, why).fixes(privileges::grants_of(missing, role))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::server_facts::{ServerFacts, Skew};
-use super::{Finding, FindingCode, warning};
+use super::{Finding, FindingCode};
 use crate::preflight::cloud;
 
 /// Smaller clock differences are not worth reporting.
@@ -36,7 +36,8 @@ impl ServerFacts {
             ),
             _ => return None,
         };
-        Some(warning(FindingCode::SenderTimeout, what, why, self.set("wal_sender_timeout", "'60s'")))
+        let fixes = self.set("wal_sender_timeout", "'60s'");
+        Some(Finding::warning(FindingCode::SenderTimeout, what, why).fixes(fixes))
     }
 
     fn durability(&self) -> Option<Finding> {
@@ -44,8 +45,9 @@ impl ServerFacts {
         let off: Vec<&str> = settings.iter().filter(|(_, on)| !on).map(|(name, _)| *name).collect();
         (!off.is_empty()).then(|| {
             let why = "a crash of the host may lose or damage what was committed, and the slot with it";
-            let cure = off.iter().flat_map(|name| self.set(name, "on")).collect();
-            warning(FindingCode::NotDurable, format!("{} is off", off.join(" and ")), why, cure)
+            let cure = off.iter().flat_map(|name| self.set(name, "on"));
+            let what = format!("{} is off", off.join(" and "));
+            Finding::warning(FindingCode::NotDurable, what, why).fixes(cure)
         })
     }
 
@@ -53,7 +55,8 @@ impl ServerFacts {
         let timeout = self.idle_timeout.as_deref().filter(|timeout| *timeout != "0")?;
         let what = format!("idle_replication_slot_timeout is {timeout}");
         let why = "the slot is invalidated if no relay reads it for that long";
-        Some(warning(FindingCode::IdleTimeout, what, why, self.set("idle_replication_slot_timeout", "0")))
+        let fixes = self.set("idle_replication_slot_timeout", "0");
+        Some(Finding::warning(FindingCode::IdleTimeout, what, why).fixes(fixes))
     }
 
     fn clock(&self) -> Option<Finding> {
@@ -65,7 +68,7 @@ impl ServerFacts {
             let what = format!("the server's clock is {} s {how} this machine's", by.as_secs());
             let why = "reported ages and delays are off by that amount; synchronize both clocks with a \
                 time server";
-            warning(FindingCode::Clock, what, why, Vec::new())
+            Finding::warning(FindingCode::Clock, what, why)
         })
     }
 }

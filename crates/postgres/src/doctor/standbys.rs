@@ -1,7 +1,7 @@
 //! Findings about failover: whether the slot survives it, and whether a published commit can be lost.
 
 use super::server_facts::ServerFacts;
-use super::{Finding, FindingCode, Severity, warning};
+use super::{Finding, FindingCode};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::standbys::StandbyFacts;
 use crate::target::{RelayTarget, double_quoted};
@@ -36,19 +36,21 @@ impl ServerFacts {
         } else {
             Vec::new()
         };
-        warning(FindingCode::AheadOfStandbys, "the slot may be ahead of the standbys".to_owned(), why, cure)
+        let what = "the slot may be ahead of the standbys";
+        Finding::warning(FindingCode::AheadOfStandbys, what, why).fixes(cure)
     }
 }
 
 /// These findings have no executable fix, because both settings are the administrator's choice about durability.
 pub(super) fn settings(inspection: &Inspection) -> impl Iterator<Item = Finding> {
     let is_failover_slot = inspection.slot.as_ref().is_some_and(|slot| slot.failover == Some(true));
-    let blocked = inspection.standbys.unavailable().filter(|_| is_failover_slot).map(|what| Finding {
-        severity: Severity::Error,
-        ..warning(FindingCode::BlockedByStandby, what, StandbyFacts::BLOCKED_ADVICE, Vec::new())
-    });
+    let blocked = inspection
+        .standbys
+        .unavailable()
+        .filter(|_| is_failover_slot)
+        .map(|what| Finding::error(FindingCode::BlockedByStandby, what, StandbyFacts::BLOCKED_ADVICE));
     let synchronous = inspection.standbys.relay_is_synchronous().map(|what| {
-        warning(FindingCode::RelayIsSynchronous, what, StandbyFacts::SYNCHRONOUS_ADVICE, Vec::new())
+        Finding::warning(FindingCode::RelayIsSynchronous, what, StandbyFacts::SYNCHRONOUS_ADVICE)
     });
     blocked.into_iter().chain(synchronous)
 }
@@ -64,5 +66,5 @@ fn not_synchronized(target: &RelayTarget, inspection: &Inspection) -> Finding {
         "psql \"dbname='{database}' replication=database\" -c 'ALTER_REPLICATION_SLOT {} (FAILOVER true)'",
         double_quoted(slot)
     );
-    warning(FindingCode::NotOnStandbys, what, why, vec![command])
+    Finding::warning(FindingCode::NotOnStandbys, what, why).fix(command)
 }

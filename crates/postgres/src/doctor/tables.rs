@@ -1,7 +1,7 @@
 //! Findings about the outbox tables: missing columns and replica identities.
 
 use super::server_facts::{MissingColumn, ServerFacts};
-use super::{Finding, FindingCode, Severity, note, warning};
+use super::{Finding, FindingCode};
 use crate::error::Reason;
 use crate::schema;
 use crate::target::{RelayTarget, TableName, quoted};
@@ -25,14 +25,14 @@ impl ServerFacts {
                 let why = "an UPDATE or DELETE of its rows fails; add a primary key, or use the whole row as \
                     the identity (on each partition too), which writes more WAL";
                 // Narrowing the publications would also help, but their subscribers may need those changes.
-                let cure = vec![format!("alter table {table} replica identity full")];
-                return Some(warning(FindingCode::NoReplicaIdentity, what, why, cure));
+                let fix = format!("alter table {table} replica identity full");
+                return Some(Finding::warning(FindingCode::NoReplicaIdentity, what, why).fix(fix));
             }
             (identity.full && identity.publications.is_empty()).then(|| {
                 let what = format!("the table {table} has REPLICA IDENTITY FULL, which no publication needs");
                 let why = "each UPDATE or DELETE writes the whole old row to the WAL, payload included";
-                let cure = vec![format!("alter table {table} replica identity default")];
-                note(FindingCode::FullReplicaIdentity, what, why, cure)
+                let fix = format!("alter table {table} replica identity default");
+                Finding::note(FindingCode::FullReplicaIdentity, what, why).fix(fix)
             })
         })
     }
@@ -41,13 +41,8 @@ impl ServerFacts {
 fn without_column(target: &RelayTarget, missing: &MissingColumn) -> Finding {
     let MissingColumn { schema, table, column } = missing;
     let table = TableName { schema: schema.clone(), table: table.clone() };
-    Finding {
-        severity: Severity::Error,
-        ..warning(
-            FindingCode::Stop(Reason::MissingColumn),
-            format!("the table {table} has no column {column}"),
-            "its rows cannot be mapped to messages and will be quarantined",
-            schema::add_column(target, &table, column).into_iter().collect(),
-        )
-    }
+    let what = format!("the table {table} has no column {column}");
+    let why = "its rows cannot be mapped to messages and will be quarantined";
+    let fixes = schema::add_column(target, &table, column);
+    Finding::error(FindingCode::Stop(Reason::MissingColumn), what, why).fixes(fixes)
 }

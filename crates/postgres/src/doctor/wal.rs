@@ -3,7 +3,7 @@
 use postrider_relay::Lsn;
 
 use super::server_facts::ServerFacts;
-use super::{Finding, FindingCode, Severity, note, warning};
+use super::{Finding, FindingCode};
 use crate::preflight::inspect::Inspection;
 use crate::target::{RelayTarget, literal};
 
@@ -33,12 +33,8 @@ impl ServerFacts {
                 database stops; with a limit the slot is invalidated instead, and the events stay in the \
                 table";
             let what = "max_slot_wal_keep_size is unlimited".to_owned();
-            return Some(note(
-                FindingCode::KeepUnlimited,
-                what,
-                why,
-                self.set("max_slot_wal_keep_size", "'50GB'"),
-            ));
+            let fixes = self.set("max_slot_wal_keep_size", "'50GB'");
+            return Some(Finding::note(FindingCode::KeepUnlimited, what, why).fixes(fixes));
         }
         let safe = inspection.slot.as_ref().and_then(|slot| slot.safe_wal_size).unwrap_or(self.keep_mb * MB);
         let bytes_per_second = self.wal_bytes / self.wal_seconds.max(RATE_OVER_MIN_S);
@@ -62,12 +58,8 @@ impl ServerFacts {
         let gb = (bytes_per_second.saturating_mul(3 * LASTS_MIN_S) >> 30).max(9) + 1;
         let why = "a slot that exceeds the limit is invalidated and loses its unsent events; allow as \
             much as the disk can spare";
-        Some(warning(
-            FindingCode::KeepShort,
-            what,
-            why,
-            self.set("max_slot_wal_keep_size", &format!("'{gb}GB'")),
-        ))
+        let fixes = self.set("max_slot_wal_keep_size", &format!("'{gb}GB'"));
+        Some(Finding::warning(FindingCode::KeepShort, what, why).fixes(fixes))
     }
 
     fn slot_over_limit(&self, target: &RelayTarget, inspection: &Inspection) -> Option<Finding> {
@@ -76,7 +68,7 @@ impl ServerFacts {
             let what = format!("the slot {} retains more WAL than max_slot_wal_keep_size", target.slot());
             let why = "the next checkpoint may invalidate it; start the relay now, or raise the limit";
             let cure = self.set("max_slot_wal_keep_size", "-1");
-            Finding { severity: Severity::Error, ..warning(FindingCode::SlotOverLimit, what, why, cure) }
+            Finding::error(FindingCode::SlotOverLimit, what, why).fixes(cure)
         })
     }
 
@@ -94,21 +86,22 @@ impl ServerFacts {
             let why =
                 "the slot retains all WAL since the transaction began, and no slot can be created until \
                  it ends";
-            let cure = vec![format!("select pg_terminate_backend({})", open.pid)];
-            warning(FindingCode::OpenTransaction, what, why, cure)
+            let fix = format!("select pg_terminate_backend({})", open.pid);
+            Finding::warning(FindingCode::OpenTransaction, what, why).fix(fix)
         });
         let prepared = self.prepared.iter().map(|prepared| {
             let gid = literal(&prepared.gid);
             let what = format!("the transaction {gid} has been prepared for {} s", prepared.seconds);
             let why = "the slot retains all WAL since the transaction began; commit it or roll it back";
-            warning(FindingCode::PreparedTransaction, what, why, vec![format!("rollback prepared {gid}")])
+            let fix = format!("rollback prepared {gid}");
+            Finding::warning(FindingCode::PreparedTransaction, what, why).fix(fix)
         });
         let hidden = (!self.sees_transactions).then(|| {
             let what = "the role cannot see other sessions' transactions".to_owned();
             let why = "a forgotten transaction makes the slot retain WAL; with this privilege doctor \
                 can identify it";
-            let cure = vec![format!("grant pg_read_all_stats to {}", crate::target::quoted(&self.role))];
-            note(FindingCode::HiddenTransactions, what, why, cure)
+            let fix = format!("grant pg_read_all_stats to {}", crate::target::quoted(&self.role));
+            Finding::note(FindingCode::HiddenTransactions, what, why).fix(fix)
         });
         open.chain(prepared).chain(hidden).collect()
     }
@@ -124,7 +117,7 @@ fn slot_filling(target: &RelayTarget, inspection: &Inspection) -> Option<Finding
             target.slot()
         );
         let why = "the relay is stopped or falling behind, or a transaction has been open for a long time";
-        warning(FindingCode::SlotFilling, what, why, vec!["postrider run".to_owned()])
+        Finding::warning(FindingCode::SlotFilling, what, why).fix("postrider run")
     })
 }
 

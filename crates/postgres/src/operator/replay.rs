@@ -15,7 +15,6 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::preflight::checks::fatal_problem;
 use crate::target::{RelayTarget, TableName, literal, quoted};
 
 /// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
@@ -96,11 +95,9 @@ impl Replay {
 
     /// Checks that the table has the columns that this replay needs.
     fn check(&self, outbox: &Outbox) -> Result<(), FatalProblem> {
-        let lacks = |role: Role, why: &str| FatalProblem {
-            reason: Reason::MissingColumn,
-            what: format!("the table {} has no column for outbox.{}", outbox.name, role.as_str()),
-            why: why.to_owned(),
-            cure: Vec::new(),
+        let lacks = |role: Role, why: &str| {
+            let what = format!("the table {} has no column for outbox.{}", outbox.name, role.as_str());
+            FatalProblem::new(Reason::MissingColumn, what, why)
         };
         if outbox.part(Role::Id).is_none() {
             let why = "its message ids are derived from WAL positions, which the table does not store, \
@@ -129,13 +126,7 @@ impl Admin {
             target.tables().iter().find(|name| outboxes.iter().all(|one| one.name != **name))
         {
             let why = "there is nothing to replay; check outbox.table";
-            return Err(fatal_problem(
-                Reason::NoTable,
-                format!("the table {missing} does not exist"),
-                why,
-                Vec::new(),
-            )
-            .into());
+            return Err(FatalProblem::no_table(missing, why).into());
         }
         outboxes.iter().try_for_each(|outbox| replay.check(outbox))?;
         let statement = format!(

@@ -10,10 +10,9 @@ use tokio_postgres::types::{PgLsn, ToSql, Type};
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, Reason};
+use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::filter::{Condition, Filter};
 use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json};
-use crate::preflight::checks::fatal_problem;
 use crate::source::Source;
 use crate::target::{RelayTarget, quoted};
 
@@ -141,14 +140,16 @@ impl Admin {
         let why = "the relay would not receive requests, so none was submitted";
         if let Some(state) = row.get::<_, Option<&str>>(0) {
             let reason = if state == "lost" { Reason::SlotLost } else { Reason::NoSlot };
-            let cure = vec!["postrider recover".to_owned()];
-            return Err(fatal_problem(reason, format!("the slot {slot} is {state}"), why, cure).into());
+            let fix = "postrider recover";
+            return Err(FatalProblem::new(reason, format!("the slot {slot} is {state}"), why)
+                .fix(fix)
+                .into());
         }
         if !row.get::<_, bool>(1) {
             let name = quoted(publication);
             let what = format!("the publication {name} does not cover the table postrider.command");
-            let cure = vec![format!("alter publication {name} add table postrider.command")];
-            return Err(fatal_problem(Reason::PublicationWithoutTable, what, why, cure).into());
+            let fix = format!("alter publication {name} add table postrider.command");
+            return Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why).fix(fix).into());
         }
         Ok(())
     }

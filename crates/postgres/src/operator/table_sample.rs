@@ -6,9 +6,8 @@ use crate::backfill::frames;
 use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, Reason};
+use crate::error::{Error, FatalProblem};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::preflight::checks::fatal_problem;
 use crate::target::TableName;
 
 /// The columns of a table that replication sends, and optionally some of its rows.
@@ -90,7 +89,7 @@ impl Admin {
         let outbox = self.outbox(name, &Columns::default()).await?.ok_or_else(|| {
             let why =
                 "check the name; as in SQL, upper-case letters need double quotes: '\"OutboxMessages\"'";
-            fatal_problem(Reason::NoTable, format!("the table {name} does not exist"), why, Vec::new())
+            FatalProblem::no_table(name, why)
         })?;
         let details =
             self.query("inspect the table", Operation::Operate, DETAILS, &[&outbox.oid.to_string()]).await?;

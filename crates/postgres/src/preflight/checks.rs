@@ -27,12 +27,9 @@ impl Inspection {
         }
         for (table, exists) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
             if !exists {
-                return Err(fatal(
-                    Reason::NoSchema,
-                    &format!("the table postrider.{table} does not exist"),
-                    "the schema postrider is incomplete; init creates what is missing",
-                    &[INIT],
-                ));
+                let what = format!("the table postrider.{table} does not exist");
+                let why = "the schema postrider is incomplete; init creates what is missing";
+                return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
             }
         }
         self.check_tables(target)?;
@@ -51,25 +48,19 @@ impl Inspection {
             return Ok(());
         }
         let role = quoted(&self.role);
-        Err(fatal_problem(
-            Reason::Rights,
-            format!("role {role} lacks a privilege on postrider.quarantine"),
-            "the relay must store an undeliverable event there before it can move past it",
-            privileges::grants(&role),
-        ))
+        let what = format!("role {role} lacks a privilege on postrider.quarantine");
+        let why = "the relay must store an undeliverable event there before it can move past it";
+        Err(FatalProblem::new(Reason::Rights, what, why).fixes(privileges::grants(&role)))
     }
 
     /// Checks at startup that the tables have the mapped columns. If a column disappears later, the affected
     /// events are quarantined instead.
     pub fn check_columns(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         if target.has_further() && self.quarantine.as_ref().is_some_and(|quarantine| !quarantine.further) {
-            return Err(fatal(
-                Reason::NoSchema,
-                "the table postrider.quarantine has no column \"further\"",
-                "an earlier release created the table without this column, which stores the messages of \
-                 a [[route]]; init adds it",
-                &[INIT],
-            ));
+            let what = "the table postrider.quarantine has no column \"further\"";
+            let why = "an earlier release created the table without this column, which stores the messages of \
+                 a [[route]]; init adds it";
+            return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
         }
         self.check_generated_columns(target)?;
         for (name, table) in target.tables().iter().zip(&self.tables).filter(|(_, table)| table.exists) {
@@ -93,15 +84,11 @@ impl Inspection {
                     default in outbox.defaults, or add the column"
                     .to_owned(),
             };
-            return Err(fatal_problem(
-                Reason::MissingColumn,
-                format!("the table {name} has no column {}", names.join(", nor ")),
-                &format!(
-                    "its rows cannot be mapped to events; it has {}: {advice}",
-                    table.columns.join(", ")
-                ),
-                missing.iter().filter_map(|column| schema::add_column(target, name, column)).collect(),
-            ));
+            let what = format!("the table {name} has no column {}", names.join(", nor "));
+            let why =
+                format!("its rows cannot be mapped to events; it has {}: {advice}", table.columns.join(", "));
+            let fixes = missing.iter().filter_map(|column| schema::add_column(target, name, column));
+            return Err(FatalProblem::new(Reason::MissingColumn, what, why).fixes(fixes));
         }
         self.check_payload_type(target)?;
         self.check_id_type(target)
@@ -116,15 +103,12 @@ impl Inspection {
             return Ok(());
         };
         let identifier = quoted(column);
-        Err(fatal_problem(
-            Reason::MissingColumn,
-            format!("the column {column:?} of the table {name} holds OIDs of large objects"),
-            "logical replication does not send their content; change the column to bytea, in the \
-             application too (Hibernate's @Lob creates large objects)",
-            vec![format!(
-                "alter table {name} alter column {identifier} type bytea using lo_get({identifier})"
-            )],
-        ))
+        let what = format!("the column {column:?} of the table {name} holds OIDs of large objects");
+        let why = "logical replication does not send their content; change the column to bytea, in the \
+             application too (Hibernate's @Lob creates large objects)";
+        let fix =
+            format!("alter table {name} alter column {identifier} type bytea using lo_get({identifier})");
+        Err(FatalProblem::new(Reason::MissingColumn, what, why).fix(fix))
     }
 
     /// Rejects numeric ids if consumers need UUIDs. Deriving a UUID is opt-in, because consumers would then
@@ -133,15 +117,12 @@ impl Inspection {
         let Some(Uuids { column, wanted_by }) = target.uuids() else { return Ok(()) };
         let mut tables = target.tables().iter().zip(&self.tables);
         let Some((name, _)) = tables.find(|(_, table)| table.numbers.contains(column)) else { return Ok(()) };
-        Err(fatal_problem(
-            Reason::MissingColumn,
-            format!(
-                "the ids of {wanted_by} are GUIDs, and the column {column:?} of the table {name} holds numbers"
-            ),
-            "either set message.id = \"{id|uuid}\", which derives a stable GUID from each number, or \
-             add a uuid column (`default gen_random_uuid()`) and name it in outbox.id",
-            Vec::new(),
-        ))
+        let what = format!(
+            "the ids of {wanted_by} are GUIDs, and the column {column:?} of the table {name} holds numbers"
+        );
+        let why = "either set message.id = \"{id|uuid}\", which derives a stable GUID from each number, or \
+             add a uuid column (`default gen_random_uuid()`) and name it in outbox.id";
+        Err(FatalProblem::new(Reason::MissingColumn, what, why))
     }
 
     /// Rejects mapped columns that are generated and not published (PostgreSQL manual, "Generated Column
@@ -172,26 +153,20 @@ impl Inspection {
             Some(true) => ("virtual columns are never sent; recreate it as a stored column", None),
         };
         let what = format!("the column {column:?} of the table {table} is generated and is not sent");
-        fatal_problem(Reason::MissingColumn, what, why, cure.into_iter().collect())
+        FatalProblem::new(Reason::MissingColumn, what, why).fixes(cure)
     }
 
     pub(crate) fn check_wal_level(&self) -> Result<(), FatalProblem> {
         if self.wal_level == "logical" {
             return Ok(());
         }
-        let mut cure = vec![cloud::decode(self.provider)];
-        if self.slot.is_none() {
-            cure.push(INIT);
-        }
-        Err(fatal(
-            Reason::WalLevel,
-            &format!("wal_level is {}", self.wal_level),
-            &format!(
-                "a slot needs wal_level = logical; the setting takes effect when the server is restarted, \
+        let what = format!("wal_level is {}", self.wal_level);
+        let why = format!(
+            "a slot needs wal_level = logical; the setting takes effect when the server is restarted, \
              so restart it after the first step; {POLLING_HINT}"
-            ),
-            &cure,
-        ))
+        );
+        let problem = FatalProblem::new(Reason::WalLevel, what, why).fix(cloud::decode(self.provider));
+        Err(problem.fixes(self.slot.is_none().then_some(INIT)))
     }
 
     /// The target with the current names of its tables, if any of them has been renamed.
@@ -207,103 +182,73 @@ impl Inspection {
         let pairs = target.tables().iter().zip(renamed.tables()).filter(|(old, new)| old != new);
         let changes: Vec<String> =
             pairs.map(|(old, new)| format!("the table {old} was renamed to {new}")).collect();
-        Err(fatal_problem(
-            Reason::NoTable,
-            changes.join(", and "),
-            "no event is lost, but the relay cannot connect again until you update outbox.table or undo the rename",
-            vec![set_tables(renamed.tables().iter().map(TableName::to_string))],
-        ))
+        let what = changes.join(", and ");
+        let why = "no event is lost, but the relay cannot connect again until you update outbox.table or undo the rename";
+        let fix = set_tables(renamed.tables().iter().map(TableName::to_string));
+        Err(FatalProblem::new(Reason::NoTable, what, why).fix(fix))
     }
 
     pub(crate) fn check_tables(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         self.check_not_renamed(target)?;
-        let mut tables = target.tables().iter().zip(&self.tables);
-        tables.try_for_each(|(name, table)| self.check_table(target, name, table))
+        for (name, table) in target.tables().iter().zip(&self.tables) {
+            if !table.exists {
+                return Err(self.missing_table(target, name, table));
+            }
+            if !table.logged && !table.partitioned {
+                let what = format!("the table {name} is unlogged or temporary");
+                let why = "its rows are not written to the WAL, so the slot cannot see them; after the fix, \
+                    postrider recover sends the rows inserted in the meantime";
+                let fix = format!("alter table {name} set logged");
+                return Err(FatalProblem::new(Reason::TableNotLogged, what, why).fix(fix));
+            }
+        }
+        Ok(())
     }
 
-    fn check_table(
-        &self,
-        target: &RelayTarget,
-        name: &TableName,
-        table: &TableFacts,
-    ) -> Result<(), FatalProblem> {
+    /// Suggests a fix for the most likely reason why an outbox table does not exist.
+    fn missing_table(&self, target: &RelayTarget, name: &TableName, table: &TableFacts) -> FatalProblem {
         let is_configured =
             |similar: &str| similar.parse().is_ok_and(|similar| target.tables().contains(&similar));
         if let Some(similar) = table.similar.as_ref().filter(|similar| !is_configured(similar)) {
             let corrected =
                 |other: &TableName| if other == name { similar.clone() } else { other.to_string() };
-            return Err(fatal_problem(
-                Reason::NoTable,
-                format!("the table {name} does not exist"),
-                &format!(
-                    "did you mean {similar}? As in SQL, a name is folded to lower case unless it is in \
-                     double quotes, and the default schema is public"
-                ),
-                vec![set_tables(target.tables().iter().map(corrected))],
-            ));
+            let why = format!(
+                "did you mean {similar}? As in SQL, a name is folded to lower case unless it is in \
+                 double quotes, and the default schema is public"
+            );
+            return FatalProblem::no_table(name, why).fix(set_tables(target.tables().iter().map(corrected)));
         }
         let existing = || target.tables().iter().zip(&self.tables).filter(|(_, table)| table.exists);
-        if !table.exists && self.record.is_some() && existing().next().is_some() {
-            return Err(fatal_problem(
-                Reason::NoTable,
-                format!("the table {name} does not exist"),
-                "remove it from outbox.table if it was dropped on purpose; otherwise create it and add it to \
-                 the publication",
-                vec![set_tables(existing().map(|(name, _)| name.to_string()))],
-            ));
+        if self.record.is_some() && existing().next().is_some() {
+            let why = "remove it from outbox.table if it was dropped on purpose; otherwise create it and add it to \
+                the publication";
+            let fix = set_tables(existing().map(|(name, _)| name.to_string()));
+            return FatalProblem::no_table(name, why).fix(fix);
         }
-        if let (false, Some(layout)) = (table.exists, target.layout()) {
-            return Err(fatal_problem(
-                Reason::NoTable,
-                format!("the table {name} does not exist"),
-                &format!(
-                    "{layout} reads a table that the framework creates; run the application or its \
-                     migrations first, or name the table in outbox.table"
-                ),
-                Vec::new(),
-            ));
+        if let Some(layout) = target.layout() {
+            let why = format!(
+                "{layout} reads a table that the framework creates; run the application or its \
+                 migrations first, or name the table in outbox.table"
+            );
+            return FatalProblem::no_table(name, why);
         }
-        if !table.exists {
-            let mut cure = vec![schema::create_outbox(name)];
-            if self.publication.is_some() && !table.covered {
-                cure.push(add_table(target, name));
-            }
-            let why = "a recreated table must be \
-                added to the publication, and only its owner can write to it until roles.sql or your own \
-                grants are applied again";
-            return Err(fatal_problem(
-                Reason::NoTable,
-                format!("the table {name} does not exist"),
-                why,
-                cure,
-            ));
-        }
-        if !table.logged && !table.partitioned {
-            return Err(fatal_problem(
-                Reason::TableNotLogged,
-                format!("the table {name} is unlogged or temporary"),
-                "its rows are not written to the WAL, so the slot cannot see them; after the fix, \
-                 postrider recover sends the rows inserted in the meantime",
-                vec![format!("alter table {name} set logged")],
-            ));
-        }
-        Ok(())
+        let why = "a recreated table must be added to the publication, and only its owner can write to it \
+            until roles.sql or your own grants are applied again";
+        let publish = (self.publication.is_some() && !table.covered).then(|| add_table(target, name));
+        FatalProblem::no_table(name, why).fix(schema::create_outbox(name)).fixes(publish)
     }
 
     fn check_publication(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         let name = quoted(target.publication());
         let Some(publication) = &self.publication else {
             // A slot cannot decode WAL that is older than its publication.
-            let cure: &[&str] = if self.slot.is_some() { &[RECOVER] } else { &[INIT] };
-            return Err(fatal_problem(
-                Reason::NoPublication,
-                format!("the publication {name} does not exist"),
-                &format!(
-                    "it defines which tables the slot reads and must be older than the slot; {}",
-                    self.loss()
-                ),
-                cure.iter().map(|&line| line.to_owned()).collect(),
-            ));
+            let fix = if self.slot.is_some() { RECOVER } else { INIT };
+            let what = format!("the publication {name} does not exist");
+            let why = format!(
+                "it defines which tables the slot reads and must be older than the slot; {}",
+                self.loss()
+            );
+            return Err(FatalProblem::new(Reason::NoPublication, what, why).fix(fix));
         };
         // An upgrade or a restore also assigns a new OID. The identity check reports that case.
         if let Some(record) = &self.record
@@ -311,56 +256,43 @@ impl Inspection {
             && record.publication_oid != publication.oid
             && (record.system_identifier == self.system_identifier || !self.publication_is_older_than(slot))
         {
-            return Err(fatal_problem(
-                Reason::PublicationReplaced,
-                format!("the publication {name} was dropped and created again after the slot was created"),
-                &format!(
-                    "the slot cannot read WAL written while the publication was missing (PostgreSQL 17 \
+            let what =
+                format!("the publication {name} was dropped and created again after the slot was created");
+            let why = format!(
+                "the slot cannot read WAL written while the publication was missing (PostgreSQL 17 \
                      and older fail on it, and 18 skips it); {}",
-                    self.loss()
-                ),
-                vec![RECOVER.to_owned()],
-            ));
+                self.loss()
+            );
+            return Err(FatalProblem::new(Reason::PublicationReplaced, what, why).fix(RECOVER));
         }
         if !publication.insert {
             // Other subscribers may rely on the operations that are already published.
             let operations = [&["insert".to_owned()], &*publication.other_operations].concat().join(", ");
-            return Err(fatal_problem(
-                Reason::PublicationWithoutInsert,
-                format!("the publication {name} does not publish inserts"),
-                NOT_STREAMED,
-                vec![format!("alter publication {name} set (publish = '{operations}')")],
-            ));
+            let what = format!("the publication {name} does not publish inserts");
+            let fix = format!("alter publication {name} set (publish = '{operations}')");
+            return Err(FatalProblem::new(Reason::PublicationWithoutInsert, what, NOT_STREAMED).fix(fix));
         }
         for (table, facts) in target.tables().iter().zip(&self.tables) {
             if !facts.covered {
-                return Err(fatal_problem(
-                    Reason::PublicationWithoutTable,
-                    format!("the publication {name} does not cover the table {table}"),
-                    NOT_STREAMED,
-                    vec![add_table(target, table)],
-                ));
+                let what = format!("the publication {name} does not cover the table {table}");
+                let fix = add_table(target, table);
+                return Err(FatalProblem::new(Reason::PublicationWithoutTable, what, NOT_STREAMED).fix(fix));
             }
             if facts.narrowed {
-                return Err(fatal_problem(
-                    Reason::PublicationNarrowed,
-                    format!("the publication {name} has a row filter or a column list on the table {table}"),
-                    NOT_STREAMED,
-                    // One transaction, because events committed between the two statements would be skipped.
-                    vec![format!(
-                        "do $$ begin alter publication {name} drop table {table}; {}; end $$",
-                        add_table(target, table)
-                    )],
-                ));
+                let what =
+                    format!("the publication {name} has a row filter or a column list on the table {table}");
+                let add = add_table(target, table);
+                // One transaction, because events committed between the two statements would be skipped.
+                let fix = format!("do $$ begin alter publication {name} drop table {table}; {add}; end $$");
+                return Err(FatalProblem::new(Reason::PublicationNarrowed, what, NOT_STREAMED).fix(fix));
             }
             if facts.partitioned && !publication.via_root {
-                return Err(fatal_problem(
-                    Reason::PublicationByPartition,
-                    format!("the publication {name} publishes {table} under the names of its partitions"),
-                    "the relay recognizes only the partitioned table itself; after the fix, \
-                     postrider recover sends the rows inserted in the meantime",
-                    vec![format!("alter publication {name} set (publish_via_partition_root = true)")],
-                ));
+                let what =
+                    format!("the publication {name} publishes {table} under the names of its partitions");
+                let why = "the relay recognizes only the partitioned table itself; after the fix, \
+                     postrider recover sends the rows inserted in the meantime";
+                let fix = format!("alter publication {name} set (publish_via_partition_root = true)");
+                return Err(FatalProblem::new(Reason::PublicationByPartition, what, why).fix(fix));
             }
         }
         Ok(())
@@ -377,43 +309,34 @@ impl Inspection {
             } else {
                 ("only events committed after the slot is created are streamed", SLOT_CREATE)
             };
-            return Err(fatal(Reason::NoSlot, &format!("the slot {name} does not exist"), why, &[cure]));
+            let what = format!("the slot {name} does not exist");
+            return Err(FatalProblem::new(Reason::NoSlot, what, why).fix(cure));
         };
         let invalid = slot.wal_status.as_deref() == Some("lost") || slot.conflicting == Some(true);
         if invalid || slot.invalidation_reason.is_some() {
             let reason = slot.invalidation_reason.as_deref().unwrap_or("max_slot_wal_keep_size");
-            return Err(fatal_problem(
-                Reason::SlotLost,
-                format!("the slot {name} is lost ({reason})"),
-                &format!("the server has removed the WAL that the slot still needed; {}", self.loss()),
-                vec![RECOVER.to_owned()],
-            ));
+            let what = format!("the slot {name} is lost ({reason})");
+            let why = format!("the server has removed the WAL that the slot still needed; {}", self.loss());
+            return Err(FatalProblem::new(Reason::SlotLost, what, why).fix(RECOVER));
         }
-        let wrong = match (slot.plugin.as_deref(), slot.database.as_deref()) {
-            (None, _) | (_, None) => Some("a physical slot".to_owned()),
-            (Some("pgoutput"), _) if slot.temporary => Some("a temporary slot".to_owned()),
-            (Some("pgoutput"), Some(database)) if database == self.database => None,
-            (Some("pgoutput"), Some(database)) => Some(format!("a slot of the database {database}")),
-            (Some(plugin), _) => Some(format!("a slot of the plugin {plugin}")),
+        let kind = match (slot.plugin.as_deref(), slot.database.as_deref()) {
+            (None, _) | (_, None) => "a physical slot".to_owned(),
+            (Some("pgoutput"), _) if slot.temporary => "a temporary slot".to_owned(),
+            (Some("pgoutput"), Some(database)) if database == self.database => return Ok(slot),
+            (Some("pgoutput"), Some(database)) => format!("a slot of the database {database}"),
+            (Some(plugin), _) => format!("a slot of the plugin {plugin}"),
         };
         let free = free_name(&self.database, name);
-        match wrong {
-            None => Ok(slot),
-            Some(kind) => Err(fatal_problem(
-                Reason::SlotKind,
-                format!("the slot {name} is {kind}"),
-                &format!(
-                    "the relay needs a permanent pgoutput slot in the database {}; slot names are \
+        let what = format!("the slot {name} is {kind}");
+        let why = format!(
+            "the relay needs a permanent pgoutput slot in the database {}; slot names are \
                      shared by all databases of a server, and this slot probably belongs to another \
                      consumer, so choose another name",
-                    self.database
-                ),
-                vec![
-                    format!("postrider --set postgres.slot={free} init"),
-                    format!("set postgres.slot = {free:?}"),
-                ],
-            )),
-        }
+            self.database
+        );
+        Err(FatalProblem::new(Reason::SlotKind, what, why)
+            .fix(format!("postrider --set postgres.slot={free} init"))
+            .fix(format!("set postgres.slot = {free:?}")))
     }
 
     /// Describes what `postrider recover` can and cannot restore.
@@ -445,16 +368,8 @@ fn free_name(database: &str, taken: &str) -> String {
     if name == taken { format!("{name}_2") } else { name }
 }
 
-fn add_table(target: &RelayTarget, table: &TableName) -> String {
+pub(crate) fn add_table(target: &RelayTarget, table: &TableName) -> String {
     format!("alter publication {} add table {table}", quoted(target.publication()))
-}
-
-pub(crate) fn fatal(reason: Reason, what: &str, why: &str, cure: &[&str]) -> FatalProblem {
-    fatal_problem(reason, what.to_owned(), why, cure.iter().map(|&line| line.to_owned()).collect())
-}
-
-pub(crate) fn fatal_problem(reason: Reason, what: String, why: &str, cure: Vec<String>) -> FatalProblem {
-    FatalProblem { reason, what, why: why.to_owned(), cure }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::checks::{RECOVER, fatal};
+use super::checks::RECOVER;
 use super::inspect::Inspection;
 use crate::coverage::gap::{Gap, GapCause};
 use crate::error::{FatalProblem, Reason};
@@ -41,13 +41,10 @@ impl Inspection {
         if causes.is_empty() {
             return Ok(());
         }
-        Err(fatal(
-            Reason::ExistingRows,
-            &format!("{} has a gap ({})", self.source_name(target), Vec::from_iter(causes).join("; ")),
-            "some events may not have been sent, and prune keeps their rows; postrider recover sends them from \
-             the table, and postrider recover --dismiss --yes accepts their loss",
-            &[RECOVER],
-        ))
+        let what = format!("{} has a gap ({})", self.source_name(target), Vec::from_iter(causes).join("; "));
+        let why = "some events may not have been sent, and prune keeps their rows; postrider recover sends them from \
+             the table, and postrider recover --dismiss --yes accepts their loss";
+        Err(FatalProblem::new(Reason::ExistingRows, what, why).fix(RECOVER))
     }
 
     /// Describes each coverage problem that a running relay should log.

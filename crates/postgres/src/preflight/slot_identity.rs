@@ -6,7 +6,7 @@
 use postrider_relay::Lsn;
 
 use crate::error::{FatalProblem, Reason};
-use crate::preflight::checks::{INIT, RECOVER, fatal, fatal_problem};
+use crate::preflight::checks::{INIT, RECOVER};
 use crate::preflight::inspect::{Inspection, RelayRow, SlotFacts};
 use crate::target::{RelayTarget, quoted};
 
@@ -23,7 +23,8 @@ impl Inspection {
         let Some(record) = &self.record else {
             return Err(self.unrecorded(target, slot));
         };
-        let elsewhere = |what: String, why: &str| Err(fatal(Reason::SlotElsewhere, &what, why, &[ADOPT]));
+        let elsewhere =
+            |what: String, why: &str| Err(FatalProblem::new(Reason::SlotElsewhere, what, why).fix(ADOPT));
         if self.is_upgraded() {
             return elsewhere(
                 format!("the cluster was upgraded with pg_upgrade since the slot {name} was last used"),
@@ -57,15 +58,12 @@ impl Inspection {
             );
         }
         if let Some(evidence) = self.replaced(record, slot) {
-            return Err(fatal(
-                Reason::SlotReplaced,
-                &format!("the slot {name} is not the one that was recorded"),
-                &format!(
-                    "{evidence}, so it was advanced or recreated outside Postrider, and events committed in between \
+            let what = format!("the slot {name} is not the one that was recorded");
+            let why = format!(
+                "{evidence}, so it was advanced or recreated outside Postrider, and events committed in between \
                      were skipped; {ADOPT_EFFECT}"
-                ),
-                &[ADOPT],
-            ));
+            );
+            return Err(FatalProblem::new(Reason::SlotReplaced, what, why).fix(ADOPT));
         }
         Ok(())
     }
@@ -95,25 +93,20 @@ impl Inspection {
     fn unrecorded(&self, target: &RelayTarget, slot: &SlotFacts) -> FatalProblem {
         let name = target.slot();
         if self.publication_is_older_than(slot) {
-            return fatal(
-                Reason::SlotUnrecorded,
-                &format!("the slot {name} is not recorded in postrider.relay"),
-                "it was created outside Postrider and may have missed events; the fix records it, and \
-                 delivery starts at its current position",
-                &[INIT],
-            );
+            let what = format!("the slot {name} is not recorded in postrider.relay");
+            let why = "it was created outside Postrider and may have missed events; the fix records it, and \
+                 delivery starts at its current position";
+            return FatalProblem::new(Reason::SlotUnrecorded, what, why).fix(INIT);
         }
-        fatal_problem(
-            Reason::PublicationYounger,
-            format!("the publication {} may be younger than the slot {name}", quoted(target.publication())),
-            &format!(
-                "the slot is not recorded in postrider.relay and still needs WAL from before the \
+        let what =
+            format!("the publication {} may be younger than the slot {name}", quoted(target.publication()));
+        let why = format!(
+            "the slot is not recorded in postrider.relay and still needs WAL from before the \
                  publication was last changed; PostgreSQL 17 and older fail on that WAL, and 18 skips \
                  its events; {}",
-                self.loss()
-            ),
-            vec![RECOVER.to_owned()],
-        )
+            self.loss()
+        );
+        FatalProblem::new(Reason::PublicationYounger, what, why).fix(RECOVER)
     }
 
     /// Whether the publication existed for all WAL that the slot will read. That is certain if its catalog

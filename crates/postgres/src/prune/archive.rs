@@ -4,8 +4,7 @@ use postrider_relay::Columns;
 
 use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
-use crate::error::{Error, Reason};
-use crate::preflight::checks::fatal_problem;
+use crate::error::{Error, FatalProblem, Reason};
 use crate::target::{TableName, double_quoted};
 
 impl Admin {
@@ -14,9 +13,9 @@ impl Admin {
         let Some(archive) = self.outbox(name, &Columns::default()).await? else {
             let what = format!("the archive table {name} does not exist");
             let create = format!("create table {name} (like {})", outbox.name);
-            return Err(
-                fatal_problem(Reason::NoTable, what, "prune.archive_table names it", vec![create]).into()
-            );
+            return Err(FatalProblem::new(Reason::NoTable, what, "prune.archive_table names it")
+                .fix(create)
+                .into());
         };
         let columns = outbox.columns.iter().map(|column| &column.name);
         if let Some(missing) =
@@ -24,7 +23,7 @@ impl Admin {
         {
             let what = format!("the archive table {name} has no column {missing:?}");
             let why = format!("its values would be lost; add the column as it is defined in {}", outbox.name);
-            return Err(fatal_problem(Reason::MissingColumn, what, &why, Vec::new()).into());
+            return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
         }
         let columns = columns.map(|name| double_quoted(name)).collect::<Vec<_>>().join(", ");
         Ok(format!("insert into {name} ({columns}) overriding system value select {columns} from gone"))

@@ -6,8 +6,7 @@ use std::time::Duration;
 use postrider_relay::EpochUnit;
 use tokio_postgres::Row;
 
-use crate::error::{Error, Reason};
-use crate::preflight::checks::fatal_problem;
+use crate::error::{Error, FatalProblem, Reason};
 use crate::target::{TableName, quoted};
 
 /// How long rows are kept, and the columns that pruning reads.
@@ -106,18 +105,16 @@ impl Facts {
             Some("date") => format!("o.{column} + 1 <= ({cutoff}) at time zone 'UTC'"),
             _ if self.tracks_commits => format!("pg_xact_commit_timestamp(o.xmin) < {cutoff}"),
             _ => {
-                return Err(fatal_problem(
-                    Reason::MissingColumn,
-                    format!("the age of rows in the table {table} is unknown"),
-                    &format!(
-                        "there is no column {:?} of type timestamptz, timestamp or date, and \
+                let what = format!("the age of rows in the table {table} is unknown");
+                let why = format!(
+                    "there is no column {:?} of type timestamptz, timestamp or date, and \
                          track_commit_timestamp is off; name such a column in outbox.occurred_at, or \
                          turn the setting on and restart the server (rows written before that are kept)",
-                        retention.occurred_at
-                    ),
-                    vec!["alter system set track_commit_timestamp = on".to_owned()],
-                )
-                .into());
+                    retention.occurred_at
+                );
+                return Err(FatalProblem::new(Reason::MissingColumn, what, why)
+                    .fix("alter system set track_commit_timestamp = on")
+                    .into());
             }
         })
     }

@@ -6,7 +6,6 @@ use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::checks::fatal;
 use crate::stream::progress::Progress;
 use crate::target::{TableName, literal};
 
@@ -37,7 +36,7 @@ impl Admin {
         let remaining = self.plan(component).await?;
         if let Some(step) = remaining.iter().find(|step| !step.present && plan.contains(step)) {
             let problem =
-                fatal(Reason::Rights, &format!("create the {}", step.object), "it had no effect", &[]);
+                FatalProblem::new(Reason::Rights, format!("create the {}", step.object), "it had no effect");
             return Err(self.with_owner_hint(problem.into(), step, command).await);
         }
         plan.into_iter().map(Planned::progress).for_each(on_progress);

@@ -9,8 +9,8 @@ use crate::backfill::Backfill;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::coverage::{Mode, table_array};
-use crate::error::{Error, Reason};
-use crate::preflight::checks::{INIT, fatal};
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::checks::INIT;
 use crate::preflight::inspect::Inspection;
 use crate::stream::progress::Progress;
 use crate::target::{RelayTarget, literal};
@@ -118,7 +118,7 @@ impl Admin {
             if attempt == LOCK_ATTEMPTS {
                 let why = "open transactions are using the outbox, and nothing was changed; run the command again when \
                            they have ended";
-                return Err(fatal(Reason::OpenTransactions, &error.to_string(), why, &[]).into());
+                return Err(FatalProblem::new(Reason::OpenTransactions, error.to_string(), why).into());
             }
             attempt += 1;
             tokio::time::sleep(LOCK_PAUSE).await;

@@ -14,7 +14,7 @@ use crate::connect::sqlstate::Operation;
 use crate::coverage::Mode;
 use crate::coverage::gap::{Gap, update_gaps};
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::checks::{RECOVER, fatal};
+use crate::preflight::checks::RECOVER;
 use crate::preflight::inspect::Inspection;
 use crate::source::{POLLS, Source};
 use crate::stream::create_slot::SlotOptions;
@@ -208,7 +208,7 @@ impl Admin {
                 let what =
                     format!("transactions from the time of the gap are still open: {}", writers.join(", "));
                 let why = "their rows cannot be read before they commit; end them, or raise --wait";
-                return Err(fatal(Reason::OpenTransactions, &what, why, &[RECOVER]).into());
+                return Err(FatalProblem::new(Reason::OpenTransactions, what, why).fix(RECOVER).into());
             }
             tokio::time::sleep(WRITERS_POLL).await;
         }

@@ -16,8 +16,8 @@ use super::recover::{Recovery, SlotRepair};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::coverage::{Mode, table_array};
-use crate::error::{Error, Reason};
-use crate::preflight::checks::fatal;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::checks::add_table;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
 use crate::source::Source;
@@ -154,8 +154,7 @@ impl Admin {
         let all = target.with_tables(target.tables_with_command());
         for (table, facts) in all.tables().iter().zip(self.inspect_catalog(&all).await?.tables) {
             if !facts.covered {
-                let add = format!("alter publication {} add table {table}", quoted(target.publication()));
-                self.batch(WHAT, Operation::Create, &add).await?;
+                self.batch(WHAT, Operation::Create, &add_table(target, table)).await?;
             }
         }
         self.query(WHAT, Operation::Relay, relay_row::WRITE, &[slot, target.publication()]).await?;
@@ -204,7 +203,7 @@ impl Admin {
         );
         let why = "the source was not switched, because new events could overtake the pending ones; start the relay, \
                    wait until it has caught up, and try again";
-        Err(fatal(Reason::ExistingRows, &what, why, &["postrider status"]).into())
+        Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider status").into())
     }
 
     /// Whether no relay reads the slot and it has no event below `end`.
@@ -270,7 +269,7 @@ impl Admin {
         let what =
             format!("the relay {} reads the table {table}, which outbox.table does not list", target.slot());
         let why = "the source was not switched; run this command with the relay's configuration";
-        Err(fatal(Reason::NoTable, &what, why, &[]).into())
+        Err(FatalProblem::new(Reason::NoTable, what, why).into())
     }
 
     /// Fails if the active relay would have to stop after the switch.
@@ -288,13 +287,14 @@ impl Admin {
         match rows.first().map(|row| row.get::<_, Option<&str>>(0)) {
             Some(None) => {
                 let fix = "restart the relay with the server itself in postgres.url";
-                Err(fatal(Reason::Pooler, "the running relay connects through a pooler", why, &[fix]).into())
+                let what = "the running relay connects through a pooler";
+                Err(FatalProblem::new(Reason::Pooler, what, why).fix(fix).into())
             }
             // Managed servers grant replication in ways that the catalog does not show.
             Some(Some(role)) if inspection.provider.is_none() => {
                 let what = format!("the running relay's role {role} may not replicate");
-                Err(fatal(Reason::Rights, &what, why, &[&format!("alter role {} replication", quoted(role))])
-                    .into())
+                let fix = format!("alter role {} replication", quoted(role));
+                Err(FatalProblem::new(Reason::Rights, what, why).fix(fix).into())
             }
             _ => Ok(()),
         }
@@ -313,7 +313,10 @@ impl Admin {
         let why = "new events would overtake them, so the source was not switched; retry or discard those events, then \
                    delete their rows";
         let delete = format!("delete {rows} and state in ('delivered', 'discarded')");
-        Err(fatal(Reason::SlotElsewhere, what, why, &["postrider quarantine list", &delete]).into())
+        Err(FatalProblem::new(Reason::SlotElsewhere, what, why)
+            .fix("postrider quarantine list")
+            .fix(&delete)
+            .into())
     }
 
     /// A PostgreSQL 18 publication can send generated columns, but polling does not.
@@ -329,7 +332,7 @@ impl Admin {
             {
                 let what = format!("the column {name:?} of the table {} is generated", outbox.name);
                 let why = "polling does not send generated columns; make it an ordinary column first";
-                return Err(fatal(Reason::MissingColumn, &what, why, &[]).into());
+                return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
             }
         }
         Ok(())

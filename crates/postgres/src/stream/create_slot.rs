@@ -202,15 +202,12 @@ fn timeout_problem(target: &RelayTarget, options: SlotOptions, blockers: &[Block
         .map(|blocker| format!("select pg_terminate_backend({})", blocker.pid))
         .collect();
     cure.push("postrider slot create".to_owned());
-    FatalProblem {
-        reason: Reason::OpenTransactions,
-        what: format!("the slot {} was not created", target.slot()),
-        why: format!(
-            "creating a slot waits for all open transactions, and after {} s these were still open: {}; \
+    let what = format!("the slot {} was not created", target.slot());
+    let why = format!(
+        "creating a slot waits for all open transactions, and after {} s these were still open: {}; \
              the attempt left nothing behind",
-            options.wait.as_secs(),
-            if names.is_empty() { "unknown ones".to_owned() } else { names.join(", ") }
-        ),
-        cure,
-    }
+        options.wait.as_secs(),
+        if names.is_empty() { "unknown ones".to_owned() } else { names.join(", ") }
+    );
+    FatalProblem::new(Reason::OpenTransactions, what, why).fixes(cure)
 }

@@ -399,30 +399,26 @@ async fn classify_error(
     match code {
         // A file is missing, and the message names a WAL segment.
         "58P01" if message.split(|c: char| !c.is_ascii_hexdigit()).any(|word| word.len() == 24) => {
-            FatalProblem {
-                reason: Reason::SlotLost,
-                what: format!("the slot {} is lost: {message}", target.slot()),
-                why: "the server lacks WAL that the slot needs, which happens when a slot is \
+            let what = format!("the slot {} is lost: {message}", target.slot());
+            let why = "the server lacks WAL that the slot needs, which happens when a slot is \
                       copied to a standby that was created later; the fix replaces the slot and \
-                      sends what is still in the outbox"
-                    .to_owned(),
-                cure: vec!["postrider slot drop --yes".to_owned(), "postrider recover".to_owned()],
-            }
-            .into()
+                      sends what is still in the outbox";
+            FatalProblem::new(Reason::SlotLost, what, why)
+                .fix("postrider slot drop --yes")
+                .fix("postrider recover")
+                .into()
         }
         "55006" => Error::Standby { pid: inspection.slot.and_then(|slot| slot.active_pid) },
         // The slot exists, so the undefined object is the publication as of the slot's position.
-        "42704" => FatalProblem {
-            reason: Reason::PublicationYounger,
-            what: format!("the slot {} cannot continue: {message}", target.slot()),
-            why: format!(
+        "42704" => {
+            let what = format!("the slot {} cannot continue: {message}", target.slot());
+            let why = format!(
                 "the publication {} is younger than the WAL that the slot still reads; the relay skips \
                  that WAL and records a gap",
                 quoted(target.publication())
-            ),
-            cure: vec!["postrider recover".to_owned()],
+            );
+            FatalProblem::new(Reason::PublicationYounger, what, why).fix("postrider recover").into()
         }
-        .into(),
         _ => outage(),
     }
 }

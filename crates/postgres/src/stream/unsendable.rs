@@ -88,7 +88,7 @@ impl Admin {
         } else {
             ("it is still delivering earlier events; run doctor again afterwards to see the fix", Vec::new())
         };
-        Err(FatalProblem { reason: Reason::Unsendable, what, why: why.to_owned(), cure }.into())
+        Err(FatalProblem::new(Reason::Unsendable, what, why).fixes(cure).into())
     }
 }
 
