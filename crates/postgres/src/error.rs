@@ -20,6 +20,33 @@ pub enum Error {
 }
 
 impl Error {
+    /// An outage of the operation `what`.
+    pub(crate) fn outage(what: &str, cause: impl fmt::Display) -> Error {
+        Error::Outage(format!("{what}: {cause}"))
+    }
+
+    /// Lets `edit` refine the advice of a privilege error. Other errors are returned unchanged.
+    pub(crate) fn if_denied(mut self, edit: impl FnOnce(&mut FatalProblem)) -> Error {
+        if let Error::Stop(problem) = &mut self
+            && problem.reason == Reason::Rights
+        {
+            edit(problem);
+        }
+        self
+    }
+
+    /// Whether the server rejected a parameter value (SQLSTATE class 22), so that other values may still
+    /// work.
+    pub fn is_about_a_value(&self) -> bool {
+        self.sqlstate().is_some_and(|code| code.starts_with("22"))
+    }
+
+    /// The SQLSTATE of an outage that the server reported.
+    fn sqlstate(&self) -> Option<&str> {
+        let Error::Outage(text) = self else { return None };
+        split_sqlstate(text).map(|(_, code)| code)
+    }
+
     /// Whether the server reported that it is shutting down (SQLSTATE 57P01, 57P02 or 57P03).
     ///
     /// `pg_terminate_backend` on the admin connection looks the same. In that case the relay reconnects at
@@ -33,14 +60,20 @@ impl Error {
 
     /// Whether the cause is a lock timeout, a deadlock or a serialization failure, so that a retry may succeed.
     pub(crate) fn is_conflict(&self) -> bool {
-        let codes = ["(SQLSTATE 55P03)", "(SQLSTATE 40P01)", "(SQLSTATE 40001)"];
-        matches!(self, Error::Outage(text) if codes.iter().any(|code| text.ends_with(code)))
+        matches!(self.sqlstate(), Some("55P03" | "40P01" | "40001"))
     }
 
     /// Whether the server has ended the replication session, although the stream has not noticed yet.
     pub fn is_session_over(&self) -> bool {
         matches!(self, Error::Outage(text) if text.starts_with(SESSION_OVER))
     }
+}
+
+/// Splits an error text that ends in `(SQLSTATE 42704)` into its message and code.
+pub(crate) fn split_sqlstate(text: &str) -> Option<(&str, &str)> {
+    let (message, rest) = text.rsplit_once(" (SQLSTATE ")?;
+    let code = rest.strip_suffix(')')?;
+    (code.len() == 5).then_some((message, code))
 }
 
 /// The message prefix that [`Error::is_session_over`] recognizes.

@@ -83,15 +83,12 @@ impl Admin {
     pub async fn has_polling_triggers(&self, slot: &str) -> Result<bool, Error> {
         let statement = "select from postrider.capture_triggers($1)";
         Ok(self.has_polling_schema().await?
-            && !self.query("look for triggers", Operation::Relay, statement, &[slot]).await?.is_empty())
+            && self.exists("look for triggers", Operation::Relay, statement, &[slot]).await?)
     }
 
     /// Reads only the catalog, so it needs no privilege.
     pub(crate) async fn has_polling_schema(&self) -> Result<bool, Error> {
-        Ok(!self
-            .query("read the relay's source", Operation::Relay, crate::schema::RELATION, &["poller"])
-            .await?
-            .is_empty())
+        self.exists("read the relay's source", Operation::Relay, crate::schema::RELATION, &["poller"]).await
     }
 
     /// Fails unless `expected` is the recorded source and this connection can read it.
@@ -105,12 +102,8 @@ impl Admin {
 
     pub(crate) fn require_direct_connection(&self) -> Result<(), Error> {
         if self.0.server.pooler_detected() {
-            return Err(sqlstate::pooler(&format!(
-                "connect to {} as {}",
-                self.endpoint(),
-                self.0.server.user
-            ))
-            .into());
+            let what = format!("connect to {} as {}", self.endpoint(), self.0.server.user);
+            return Err(sqlstate::pooler(&what).into());
         }
         Ok(())
     }

@@ -3,9 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use postrider_relay::Columns;
-
-use postrider_relay::Template;
+use postrider_relay::{Columns, Template};
 
 /// The slot, the publication and the outbox tables of one relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +146,12 @@ impl RelayTarget {
     /// All tables whose inserts the relay reads.
     pub(crate) fn tables_with_command(&self) -> Vec<TableName> {
         [self.tables(), &[TableName::ours("command")]].concat()
+    }
+
+    /// The schemas and the names of the outbox tables, as two SQL arrays.
+    pub(crate) fn name_arrays(&self) -> (String, String) {
+        let schemas = text_array(self.tables.iter().map(|name| &name.schema));
+        (schemas, text_array(self.tables.iter().map(|name| &name.table)))
     }
 
     pub(crate) fn with_tables(&self, tables: Vec<TableName>) -> RelayTarget {
@@ -317,6 +321,16 @@ pub(crate) fn double_quoted(name: &str) -> String {
 pub(crate) fn literal(text: &str) -> String {
     let escape = if text.contains('\\') { "E" } else { "" };
     format!("{escape}'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+/// Quotes each item, and builds an SQL array of type `text[]`.
+pub(crate) fn text_array(items: impl IntoIterator<Item: ToString>) -> String {
+    format!("array[{}]::text[]", comma_list(items.into_iter().map(|item| literal(&item.to_string()))))
+}
+
+/// Joins the items with commas, without quoting them.
+pub(crate) fn comma_list(items: impl IntoIterator<Item: ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// Key words that must be quoted as identifiers (PostgreSQL manual, "SQL Key Words").

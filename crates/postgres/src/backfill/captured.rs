@@ -1,13 +1,13 @@
 //! The backfill of a polling relay: rows are copied into `postrider.captured` and delivered like any other event.
 
-use super::COPY_TIMEOUT;
+use super::COPY_ROWS;
 use super::outbox_table::{self, Column, Outbox};
 use super::selection::Selection;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::source::Source;
-use crate::target::{RelayTarget, double_quoted, literal};
+use crate::target::{RelayTarget, comma_list, literal};
 
 impl Admin {
     /// Copies the selected rows ahead of the later events that no relay has read yet, and closes the gaps.
@@ -18,10 +18,10 @@ impl Admin {
         target: &RelayTarget,
         selection: &Selection,
     ) -> Result<u64, Error> {
-        let (what, slot) = ("copy the outbox rows", literal(target.slot()));
+        let slot = literal(target.slot());
         // This keeps the relay from reading further until the copies are in place.
         let lock = format!("select from postrider.poller where slot = {slot} for update");
-        self.batch(what, Operation::Backfill, &lock).await?;
+        self.batch(COPY_ROWS, Operation::Backfill, &lock).await?;
         let start = self.end_of(Source::Polling, target.slot()).await?.0;
 
         let copies: Vec<String> =
@@ -33,28 +33,22 @@ impl Admin {
             outbox_table::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
             copies.join(" union all ")
         );
-        self.create_helper_functions(what, &copy).await?;
-        let rows = self
-            .with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.execute_typed(&copy, &[]))
-            .await?;
-
-        let finish = format!("select postrider.place_copies({slot}, {start})");
-        self.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.batch_execute(&finish))
-            .await?;
+        let rows = self.run_copy(&copy).await?;
+        self.update_copies(COPY_ROWS, &format!("select postrider.place_copies({slot}, {start})")).await?;
         Ok(rows)
     }
 }
 
 /// Selects the rows of one table that the query `e` lists, in the form that the trigger stores.
 fn select_copies(slot: &str, outbox: &Outbox) -> String {
-    let list = |item: fn(&Column) -> String| outbox.columns.iter().map(item).collect::<Vec<_>>().join(", ");
+    let list = |item: fn(&Column) -> String| comma_list(outbox.columns.iter().map(item));
     format!(
         "select e.number, (select number from postrider.capture_triggers({slot}) where relation = {}::regclass),
            (select format('%s', row({}))), format('%s', row({}))
          from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
         literal(&outbox.name.to_string()),
         list(|column| format!("{}::text, {}", literal(&column.name), column.type_id)),
-        list(|column| format!("o.{}", double_quoted(&column.name))),
+        list(Column::reference),
         outbox.from(),
         outbox.oid
     )

@@ -25,10 +25,9 @@ use crate::connect::sqlstate::Operation;
 use crate::coverage::gap::update_gaps;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::inspect::Inspection;
-use crate::preflight::relay_row;
 use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, literal};
+use crate::target::{RelayTarget, comma_list, literal};
 
 pub use reader::BackfillReader;
 
@@ -51,6 +50,8 @@ impl BackfillProgress {
     }
 }
 
+/// Names the copy in error messages.
+const COPY_ROWS: &str = "copy the outbox rows";
 /// Long enough to scan a large outbox.
 const COPY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
@@ -77,7 +78,7 @@ impl Inspection {
         let what =
             format!("{} of {rows} rows older than the slot {} are not sent", rows - sent, target.slot());
         let why = "the backfill was interrupted, and its rows must be sent before any event from the \
-                    slot; resume it, or abandon it with postrider init --existing skip";
+            slot; resume it, or abandon it with postrider init --existing skip";
         Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish"))
     }
 }
@@ -128,8 +129,8 @@ impl Admin {
         // EXPLAIN reveals missing privileges before the slot is created.
         let selection = self.select_rows(target, backfill).await?;
         let copy_statement = self.copy_statement(target, &selection);
-        self.create_helper_functions("copy the outbox rows", &copy_statement).await?;
-        self.batch("copy the outbox rows", Operation::Backfill, &format!("explain {copy_statement}")).await?;
+        self.create_helper_functions(COPY_ROWS, &copy_statement).await?;
+        self.batch(COPY_ROWS, Operation::Backfill, &format!("explain {copy_statement}")).await?;
         // If the process dies before the slot is recorded, this marker shows that the backfill is incomplete.
         let marker = format!(
             "delete from postrider.existing where slot = {slot};
@@ -161,9 +162,7 @@ impl Admin {
         record_slot: bool,
     ) -> Result<u64, Error> {
         let connection = self.second_connection().await?;
-        connection
-            .batch("copy the outbox rows", Operation::Backfill, "begin isolation level repeatable read")
-            .await?;
+        connection.batch(COPY_ROWS, Operation::Backfill, "begin isolation level repeatable read").await?;
         // The position is unique, because no commit record starts one byte before the end of the WAL.
         connection.commit_backfill(target, backfill, record_slot, "pg_current_wal_insert_lsn() - 1").await
     }
@@ -186,8 +185,7 @@ impl Admin {
         let mut statements =
             vec![update(&format!("existing_rows = {rows}, existing_sent = 0, existing_lsn = {position}"))];
         if record_slot {
-            let names = [target.slot(), target.publication()];
-            self.query("record the slot", Operation::Backfill, relay_row::WRITE, &names).await?;
+            self.record_slot(Operation::Backfill, target).await?;
             // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
             statements.push(match backfill.delivered.as_ref().and_then(DeliveredBefore::transaction) {
                 Some(xid) => update(&format!("confirmed_xid = {}", literal(xid))),
@@ -208,15 +206,12 @@ impl Admin {
         let slot = literal(target.slot());
         let text = |text: &str| format!("convert_to({}, 'UTF8')", literal(text));
         let describe = |(number, outbox): (usize, &Outbox)| {
-            let names = [&outbox.name.schema, &outbox.name.table].into_iter();
-            let names = names.chain(outbox.columns.iter().map(|column| &column.name)).map(|name| text(name));
-            let types: Vec<String> = outbox.columns.iter().map(|column| column.type_id.to_string()).collect();
             format!(
                 "insert into postrider.existing values
                    ({slot}, -{number}, {}, array[{}]::bigint[]::oid[], array[{}]::bytea[])",
                 outbox.oid,
-                types.join(", "),
-                names.collect::<Vec<_>>().join(", ")
+                outbox.type_ids(),
+                comma_list(outbox.names().map(text))
             )
         };
         let delete = format!("delete from postrider.existing where slot = {slot}");
@@ -224,10 +219,19 @@ impl Admin {
             [delete].into_iter().chain(selection.outboxes.iter().enumerate().map(describe)).collect();
         let statements = statements.join("; ");
         self.batch("describe the outbox", Operation::Backfill, &statements).await?;
-        let statement = self.copy_statement(target, selection);
-        self.create_helper_functions("copy the outbox rows", &statement).await?;
-        let rows = self.0.client.execute_typed(&statement, &[]);
-        self.with_timeout("copy the outbox rows", Operation::Backfill, COPY_TIMEOUT, rows).await
+        self.run_copy(&self.copy_statement(target, selection)).await
+    }
+
+    /// Runs an INSERT that reads the outbox tables, and returns the number of rows.
+    async fn run_copy(&self, statement: &str) -> Result<u64, Error> {
+        self.create_helper_functions(COPY_ROWS, statement).await?;
+        let rows = self.0.client.execute_typed(statement, &[]);
+        self.with_timeout(COPY_ROWS, Operation::Backfill, COPY_TIMEOUT, rows).await
+    }
+
+    /// Runs statements that may touch every copied row.
+    async fn update_copies(&self, what: &str, sql: &str) -> Result<(), Error> {
+        self.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.batch_execute(sql)).await
     }
 
     /// The statement that copies the rows.
@@ -255,27 +259,17 @@ impl Admin {
     pub(crate) async fn has_started_backfill(&self, target: &RelayTarget) -> Result<bool, Error> {
         // The table is usually empty, and reading its size needs no privilege.
         let used = "select where pg_relation_size('postrider.existing') > 0";
-        if self.query("check for a backfill", Operation::Backfill, used, &[]).await?.is_empty() {
+        if !self.exists("check for a backfill", Operation::Backfill, used, &[]).await? {
             return Ok(false);
         }
         let statement = "select from postrider.existing where slot = $1 limit 1";
-        Ok(!self
-            .query("check for a backfill", Operation::Backfill, statement, &[target.slot()])
-            .await?
-            .is_empty())
+        self.exists("check for a backfill", Operation::Backfill, statement, &[target.slot()]).await
     }
 
     /// Deletes the copied rows of an earlier slot of the same name.
     pub(crate) async fn delete_backfill(&self, target: &RelayTarget) -> Result<(), Error> {
         let delete = format!("delete from postrider.existing where slot = {}", literal(target.slot()));
-        let deleted = self.0.client.batch_execute(&delete);
-        self.with_timeout(
-            "delete the backfill of an earlier slot",
-            Operation::Backfill,
-            COPY_TIMEOUT,
-            deleted,
-        )
-        .await
+        self.update_copies("delete the backfill of an earlier slot", &delete).await
     }
 
     /// Completes or abandons the backfill by deleting its copied rows and closing their gaps. Returns the
@@ -295,8 +289,7 @@ impl Admin {
              delete from postrider.existing where slot = {slot};
              commit"
         );
-        let ended = self.0.client.batch_execute(&statements);
-        self.with_timeout("finish the backfill", Operation::Backfill, COPY_TIMEOUT, ended).await?;
+        self.update_copies("finish the backfill", &statements).await?;
         Ok(Some(sent))
     }
 }

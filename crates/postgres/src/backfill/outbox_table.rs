@@ -1,15 +1,15 @@
 //! Builds SQL that reads outbox tables directly, for backfill and replay. Expressions refer to the row as
 //! `o`.
 
-use postrider_relay::{Columns, EpochUnit, Role, Source};
+use postrider_relay::{Columns, EpochUnit, Role};
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
 use crate::connect::sqlstate::Operation;
 use crate::coverage::full_xid;
-use crate::error::{Error, Reason};
-use crate::target::{RelayTarget, TableName, double_quoted, literal, quoted};
+use crate::error::{Error, FatalProblem};
+use crate::target::{RelayTarget, TableName, comma_list, double_quoted, literal, quoted};
 
 /// `int8`, `int2`, `int4`, `float4`, `float8` and `numeric`.
 pub(super) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
@@ -69,6 +69,20 @@ pub(crate) struct Column {
     pub(crate) type_id: u32,
 }
 
+impl Column {
+    /// This column of the row `o`.
+    pub(crate) fn reference(&self) -> String {
+        format!("o.{}", double_quoted(&self.name))
+    }
+
+    /// The value's text form, passed through `convert`, or NULL.
+    fn printed(&self, convert: impl Fn(&str) -> String) -> String {
+        let column = self.reference();
+        let printed = convert(&format!("format('%s', {column})"));
+        format!("case when {column} is distinct from null then {printed} end")
+    }
+}
+
 /// Lists the columns of table $2 in schema $1, except generated columns, which are not streamed.
 const COLUMNS: &str = "
 with recursive base as (
@@ -120,17 +134,15 @@ impl Admin {
         }
         let created = self.0.client.create_temporary_functions(FUNCTIONS);
         let created = self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, created).await;
-        created.map_err(|error| match error {
-            Error::Stop(mut problem) if problem.reason == Reason::Rights => {
-                let Server { database, user, .. } = &self.0.server;
+        let Server { database, user, .. } = &self.0.server;
+        let explain = |problem: &mut FatalProblem| {
+            problem.why =
                 "reading event fields from JSON, or timestamps from text, requires temporary functions"
-                    .clone_into(&mut problem.why);
-                problem.cure =
-                    vec![format!("grant temporary on database {} to {}", quoted(database), quoted(user))];
-                Error::Stop(problem)
-            }
-            other => other,
-        })
+                    .into();
+            problem.cure =
+                vec![format!("grant temporary on database {} to {}", quoted(database), quoted(user))];
+        };
+        created.map_err(|error| error.if_denied(explain))
     }
 }
 
@@ -150,23 +162,40 @@ impl Outbox {
         Outbox { from: format!("only {}", self.name), name: name.clone(), ..self }
     }
 
+    /// The names of the schema, the table and the columns, in the order of a Relation message.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        let columns = self.columns.iter().map(|column| &*column.name);
+        [&*self.name.schema, &self.name.table].into_iter().chain(columns)
+    }
+
+    /// The type OIDs of the columns, as an SQL list.
+    pub(crate) fn type_ids(&self) -> String {
+        comma_list(self.columns.iter().map(|column| column.type_id))
+    }
+
+    pub(crate) fn find_column(&self, name: &str) -> Option<&Column> {
+        self.columns.iter().find(|column| column.name == name)
+    }
+
+    fn mapped_column(&self, role: Role) -> Option<&Column> {
+        self.find_column(&self.sources.get(role).column)
+    }
+
     /// The column mapped to `role`, if the table has it.
     pub(crate) fn column(&self, role: Role) -> Option<String> {
-        let Source { column, .. } = self.sources.get(role);
-        let found = self.columns.iter().find(|candidate| *candidate.name == **column)?;
-        Some(format!("o.{}", double_quoted(&found.name)))
+        self.mapped_column(role).map(Column::reference)
     }
 
     /// The event's timestamp, or `None` if the column is missing or a number without a unit. Needs [`FUNCTIONS`].
     pub(crate) fn time(&self) -> Option<String> {
         const TEXTS: [u32; 3] = [25, 1042, 1043];
         if let (name, Some(unit)) = EpochUnit::split(&self.sources.occurred_at.column) {
-            self.columns.iter().find(|column| column.name == name && NUMBERS.contains(&column.type_id))?;
-            let seconds = format!("o.{}::numeric / {}", double_quoted(name), unit.per_second);
+            let column = self.find_column(name).filter(|column| NUMBERS.contains(&column.type_id))?;
+            let seconds = format!("{}::numeric / {}", column.reference(), unit.per_second);
             // One value out of range must not fail the whole query.
             return Some(format!("(case when abs({seconds}) < 2e11 then to_timestamp({seconds}) end)"));
         }
-        let (time, type_id) = (self.column(Role::OccurredAt)?, self.type_id(Role::OccurredAt)?);
+        let (time, type_id) = (self.column(Role::OccurredAt)?, self.mapped_column(Role::OccurredAt)?.type_id);
         match type_id {
             // Database-agnostic frameworks store timestamps as text.
             _ if TEXTS.contains(&type_id) => Some(format!("pg_temp.postrider_time({time})")),
@@ -177,12 +206,7 @@ impl Outbox {
 
     /// The id column if it is numeric. Such ids are assigned in insertion order.
     fn number(&self) -> Option<String> {
-        self.column(Role::Id).filter(|_| self.type_id(Role::Id).is_some_and(|id| NUMBERS.contains(&id)))
-    }
-
-    fn type_id(&self, role: Role) -> Option<u32> {
-        let Source { column, .. } = self.sources.get(role);
-        self.columns.iter().find(|candidate| *candidate.name == **column).map(|candidate| candidate.type_id)
+        self.mapped_column(Role::Id).filter(|id| NUMBERS.contains(&id.type_id)).map(Column::reference)
     }
 
     /// Like [`Self::column`], but also resolves JSON paths and alternatives. Needs [`FUNCTIONS`].
@@ -191,16 +215,15 @@ impl Outbox {
     }
 
     fn expression(&self, name: &str) -> Option<String> {
-        if self.columns.iter().any(|candidate| candidate.name == name) {
-            return Some(format!("o.{}", double_quoted(name)));
+        if let Some(column) = self.find_column(name) {
+            return Some(column.reference());
         }
         if let Some((first, rest)) = name.split_once('|') {
             let (first, rest) = (self.expression(first)?, self.expression(rest)?);
             return Some(format!("coalesce({first}::text, {rest}::text)"));
         }
         let (column, path) = name.split_once("->")?;
-        let steps = path.split("->").map(|step| literal(step.strip_prefix('>').unwrap_or(step)));
-        let steps = steps.collect::<Vec<_>>().join(", ");
+        let steps = comma_list(path.split("->").map(|step| literal(step.strip_prefix('>').unwrap_or(step))));
         Some(format!("pg_temp.postrider_member({}::text, array[{steps}])", self.expression(column)?))
     }
 
@@ -226,7 +249,7 @@ impl Outbox {
     /// All columns as a text array. It uses each type's output function, as pgoutput does; a cast to text
     /// differs for some types. A composite value with NULL fields does not count as NULL.
     pub(crate) fn cells(&self) -> String {
-        self.array("text", |printed| printed)
+        self.array("text", str::to_owned)
     }
 
     /// [`Self::cells`] as UTF-8 bytes. Text that cannot be converted keeps its original bytes. Needs
@@ -234,31 +257,23 @@ impl Outbox {
     pub(crate) fn bytes(&self, encoding: Encoding) -> String {
         self.array("bytea", |printed| match encoding {
             Encoding::Other => format!("pg_temp.postrider_utf8({printed})"),
-            _ => encoding.bytes(&printed),
+            _ => encoding.bytes(printed),
         })
     }
 
     /// The payload as bytes: `bytea` unchanged, and any other type in its text form.
     pub(crate) fn payload(&self, encoding: Encoding) -> Option<String> {
         const BYTEA: u32 = 17;
-        let Source { column, .. } = self.sources.get(Role::Payload);
-        let column = self.columns.iter().find(|candidate| *candidate.name == **column)?;
-        let name = double_quoted(&column.name);
+        let column = self.mapped_column(Role::Payload)?;
         if column.type_id == BYTEA {
-            return Some(format!("o.{name}"));
+            return Some(column.reference());
         }
-        let printed = encoding.bytes(&format!("format('%s', o.{name})"));
-        Some(format!("case when o.{name} is distinct from null then {printed} end"))
+        Some(column.printed(|text| encoding.bytes(text)))
     }
 
-    fn array(&self, of: &str, cell: impl Fn(String) -> String) -> String {
-        let cell = |column: &Column| {
-            let name = double_quoted(&column.name);
-            let printed = cell(format!("format('%s', o.{name})"));
-            format!("case when o.{name} is distinct from null then {printed} end")
-        };
-        let cells: Vec<String> = self.columns.iter().map(cell).collect();
-        format!("array[{}]::{of}[]", cells.join(", "))
+    fn array(&self, element_type: &str, convert: impl Fn(&str) -> String) -> String {
+        let cells = comma_list(self.columns.iter().map(|column| column.printed(&convert)));
+        format!("array[{cells}]::{element_type}[]")
     }
 }
 

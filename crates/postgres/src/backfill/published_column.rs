@@ -21,7 +21,7 @@ pub(crate) struct PublishedColumn {
 impl PublishedColumn {
     pub(crate) fn find(outbox: &Outbox, setting: &str) -> Result<PublishedColumn, FatalProblem> {
         let (name, unit) = EpochUnit::split(setting);
-        let type_id = outbox.columns.iter().find(|column| column.name == name).map(|column| column.type_id);
+        let type_id = outbox.find_column(name).map(|column| column.type_id);
         let (test, value) = match (type_id, unit) {
             (Some(BOOLEAN), None) => ("is not true", "true".to_owned()),
             (Some(id), None) if TIMES.contains(&id) => ("is null", "now()".to_owned()),
@@ -31,7 +31,7 @@ impl PublishedColumn {
             _ => {
                 let what = format!("the table {} has no suitable column {name:?}", outbox.name);
                 let why = "outbox.published_at must be a timestamp, a boolean, or a number with a unit such as \
-                           sent_at::epoch_ms";
+                    sent_at::epoch_ms";
                 return Err(FatalProblem::new(Reason::MissingColumn, what, why));
             }
         };

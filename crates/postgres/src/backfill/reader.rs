@@ -12,10 +12,10 @@ use postrider_relay::{Frame, Lsn, Watermark};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_postgres::types::{ToSql, Type};
 
 use super::frames;
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::Error;
 use crate::target::{RelayTarget, literal};
@@ -95,13 +95,7 @@ impl BackfillReader {
 
     /// Returns a buffered frame without waiting.
     pub fn try_next(&mut self) -> Option<Frame> {
-        match self.frames.try_recv().ok()? {
-            Ok(frame) => Some(frame),
-            Err(error) => {
-                self.failed = Some(error);
-                None
-            }
-        }
+        self.frames.try_recv().ok()?.map_err(|error| self.failed = Some(error)).ok()
     }
 
     /// Acknowledges the pages up to the watermark.
@@ -169,58 +163,49 @@ struct Reader {
     frames: mpsc::Sender<Result<Frame, Error>>,
 }
 
-/// The [`BackfillReader`] was dropped.
-struct ReceiverClosed;
-
 impl Reader {
     async fn read(self) {
         for page in self.pages.clone() {
-            match self.page(page).await {
-                Ok(Ok(())) => {}
-                Ok(Err(ReceiverClosed)) => return,
-                Err(error) => {
-                    // The receiver may be gone already.
-                    let _ = self.frames.send(Err(error)).await;
-                    return;
-                }
+            if let Err(error) = self.page(page).await {
+                // The receiver may be gone already.
+                let _ = self.frames.send(Err(error)).await;
+                return;
             }
         }
     }
 
     /// Sends one page as a transaction. The first page also carries the Relation messages.
-    async fn page(&self, page: u64) -> Result<Result<(), ReceiverClosed>, Error> {
+    async fn page(&self, page: u64) -> Result<(), Error> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let committed_us = i64::try_from(now.as_micros()).unwrap_or(i64::MAX);
         let (from, to) = ((page - 1) * PAGE_ROWS, page * PAGE_ROWS);
-        let mut result = self.send(Frame::Begin { commit_lsn: self.lsn, committed_us }).await;
-        result = result.and(self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await);
+        self.send(Frame::Begin { commit_lsn: self.lsn, committed_us }).await?;
+        self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await?;
         let descriptions = if page == *self.pages.start() { "or number <= 0" } else { "" };
         let statement = format!(
             "select outbox, types, cells from postrider.existing
              where slot = {} and (number > {from} and number <= {to} {descriptions}) order by number",
             literal(&self.slot)
         );
-        let none: [(&(dyn ToSql + Sync), Type); 0] = [];
+        let none: [Parameter<'_>; 0] = [];
         let failed = |e: tokio_postgres::Error| {
             sqlstate::sql("read the backfill rows", Operation::Relay, &e, &self.admin.0.server)
         };
         let rows = self.admin.0.client.raw.query_typed_raw(&statement, none).await.map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         // No timeout is needed: the periodic slot check detects an unresponsive server and aborts this task.
-        while result.is_ok()
-            && let Some(row) = rows.try_next().await.map_err(failed)?
-        {
+        while let Some(row) = rows.try_next().await.map_err(failed)? {
             let (outbox, types): (u32, Option<Vec<u32>>) = (row.get(0), row.get(1));
             let frame = match types {
                 Some(types) => frames::relation(outbox, &row.get::<_, Vec<&[u8]>>(2), &types),
                 None => frames::insert(outbox, &row.get::<_, Vec<Option<&[u8]>>>(2)),
             };
-            result = self.send(frame).await;
+            self.send(frame).await?;
         }
-        Ok(result.and(self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await))
+        self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await
     }
 
-    async fn send(&self, frame: Frame) -> Result<(), ReceiverClosed> {
-        self.frames.send(Ok(frame)).await.map_err(|_| ReceiverClosed)
+    async fn send(&self, frame: Frame) -> Result<(), Error> {
+        self.frames.send(Ok(frame)).await.map_err(|_| Error::Outage("the backfill was closed".to_owned()))
     }
 }

@@ -80,13 +80,7 @@ impl Admin {
                 unmarked.insert(outbox.oid, PublishedColumn::find(outbox, setting)?.is_unmarked);
             }
         }
-        Ok(Selection {
-            outboxes,
-            has_coverage: inspection.has_coverage,
-            delivered,
-            gaps,
-            checkpoint,
-            unmarked,
-        })
+        let has_coverage = inspection.has_coverage;
+        Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, unmarked })
     }
 }

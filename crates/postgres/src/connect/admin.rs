@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Statement};
 
 use crate::checkpoint::Checkpoints;
-use crate::connect::client::SqlClient;
+use crate::connect::client::{Parameter, SqlClient, text_parameters};
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
 use crate::connect::socket::Endpoint;
@@ -66,9 +66,9 @@ impl Admin {
         statement: &str,
         slot: &str,
     ) -> Result<u64, Error> {
-        let parameters: [(&(dyn ToSql + Sync), Type); 1] = [(&slot, Type::TEXT)];
-        self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.execute_typed(statement, &parameters))
-            .await
+        let parameters: [Parameter<'_>; 1] = [(&slot, Type::TEXT)];
+        let execution = self.0.client.execute_typed(statement, &parameters);
+        self.with_timeout(what, operation, QUERY_TIMEOUT, execution).await
     }
 
     /// Runs a query with text parameters.
@@ -79,8 +79,19 @@ impl Admin {
         statement: &str,
         parameters: &[&str],
     ) -> Result<Vec<Row>, Error> {
-        let parameters: Vec<_> = parameters.iter().copied().map(Some).collect();
-        self.query_nullable(what, operation, statement, &parameters).await
+        self.query_within(what, operation, QUERY_TIMEOUT, statement, &text_parameters(parameters)).await
+    }
+
+    /// Whether a query with text parameters returns a row.
+    pub(crate) async fn exists(
+        &self,
+        what: &str,
+        operation: Operation,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<bool, Error> {
+        let rows = self.query(what, operation, statement, parameters).await?;
+        Ok(!rows.is_empty())
     }
 
     /// Runs a query with nullable text parameters.
@@ -91,9 +102,19 @@ impl Admin {
         statement: &str,
         parameters: &[Option<&str>],
     ) -> Result<Vec<Row>, Error> {
-        let typed: Vec<(&(dyn ToSql + Sync), Type)> =
-            parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
-        self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.query_typed(statement, &typed)).await
+        self.query_within(what, operation, QUERY_TIMEOUT, statement, &text_parameters(parameters)).await
+    }
+
+    /// Runs a query with its own timeout and parameters of any type.
+    pub(crate) async fn query_within(
+        &self,
+        what: &str,
+        operation: Operation,
+        limit: Duration,
+        statement: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, Error> {
+        self.with_timeout(what, operation, limit, self.0.client.query_typed(statement, parameters)).await
     }
 
     /// Begins a READ COMMITTED transaction, also through a pooler.
@@ -112,15 +133,11 @@ impl Admin {
     }
 
     /// Runs statements without parameters or results.
-    pub(crate) async fn batch(
-        &self,
-        what: &str,
-        operation: Operation,
-        statements: &str,
-    ) -> Result<(), Error> {
-        self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.batch_execute(statements)).await
+    pub(crate) async fn batch(&self, what: &str, operation: Operation, sql: &str) -> Result<(), Error> {
+        self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.batch_execute(sql)).await
     }
 
+    /// Awaits a call of the client and classifies its error. `what` names the call in error messages.
     pub(crate) async fn with_timeout<T>(
         &self,
         what: &str,

@@ -103,6 +103,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PreconnectedStream<S> {
     }
 }
 
+/// The codes of authentication requests (PostgreSQL manual, "Message Formats").
+const SASL: u32 = 10;
+const SASL_CONTINUE: u32 = 11;
+const SASL_FINAL: u32 = 12;
+
 /// The inputs of a login with channel binding.
 pub(crate) struct Login {
     pub(crate) password: String,
@@ -124,16 +129,14 @@ pub(crate) async fn log_in(
     server.flush().await?;
 
     let (kind, offer) = read_message(server).await?;
-    let binds = authentication(kind, &offer, 10).is_some_and(|names| {
+    let binds = authentication(kind, &offer, SASL).is_some_and(|names| {
         names.split(|&byte| byte == 0).any(|name| name == SCRAM_SHA_256_PLUS.as_bytes())
     });
     if !binds {
-        let refusal = login.required && kind == b'R';
-        return if refusal {
-            Err(io::Error::other("the server does not offer channel binding"))
-        } else {
-            forward(client, kind, &offer).await
-        };
+        if login.required && kind == b'R' {
+            return Err(io::Error::other("the server does not offer channel binding"));
+        }
+        return forward(client, kind, &offer).await;
     }
     let mut scram =
         ScramSha256::new(login.password.as_bytes(), ChannelBinding::tls_server_end_point(login.hash));
@@ -143,7 +146,9 @@ pub(crate) async fn log_in(
     server.flush().await?;
 
     let (kind, first) = read_message(server).await?;
-    let Some(body) = authentication(kind, &first, 11) else { return forward(client, kind, &first).await };
+    let Some(body) = authentication(kind, &first, SASL_CONTINUE) else {
+        return forward(client, kind, &first).await;
+    };
     scram.update(body)?;
     out.clear();
     frontend::sasl_response(scram.message(), &mut out)?;
@@ -152,7 +157,9 @@ pub(crate) async fn log_in(
 
     let (kind, last) = read_message(server).await?;
     // A wrong password produces an error message here, which the client reports.
-    let Some(body) = authentication(kind, &last, 12) else { return forward(client, kind, &last).await };
+    let Some(body) = authentication(kind, &last, SASL_FINAL) else {
+        return forward(client, kind, &last).await;
+    };
     scram.finish(body)
 }
 

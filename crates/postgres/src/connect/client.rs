@@ -12,7 +12,14 @@ use tokio::sync::Mutex;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
-type Parameters<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
+/// A statement parameter and its type.
+pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+type Parameters<'a> = &'a [Parameter<'a>];
+
+/// Declares each of the values as `text`.
+pub(crate) fn text_parameters(values: &[impl ToSql + Sync]) -> Vec<Parameter<'_>> {
+    values.iter().map(|value| (value as _, Type::TEXT)).collect()
+}
 
 pub(crate) struct SqlClient {
     /// For callers that manage their own transaction, or that require a direct connection.

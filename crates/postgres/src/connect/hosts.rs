@@ -148,10 +148,8 @@ async fn watch_host(server: Server, endpoint: String, ours: Primary, host: Host)
                         return format!("{host} was promoted to timeline {}", theirs.timeline);
                     }
                     Some(theirs) if theirs != ours && warned.as_ref() != Some(&theirs) => {
-                        tracing::warn!(
-                            "{}: {TWO_PRIMARIES}",
-                            describe_two_primaries(&endpoint, &ours, &host, &theirs)
-                        );
+                        let what = describe_two_primaries(&endpoint, &ours, &host, &theirs);
+                        tracing::warn!("{what}: {TWO_PRIMARIES}");
                         warned = Some(theirs);
                     }
                     _ => {}

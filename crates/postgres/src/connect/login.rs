@@ -29,8 +29,7 @@ impl Admin {
         for endpoint in addresses(server, host).await? {
             for (attempt, &encrypted) in encryption_attempts(server, &endpoint).iter().enumerate() {
                 let endpoint = endpoint.clone().with_tls(encrypted);
-                let login = timeout(server.connect_timeout, login(server, endpoint.clone())).await;
-                match login.unwrap_or_else(|_| Err(LoginFailure::outage(&endpoint, "no answer in time"))) {
+                match login(server, endpoint.clone()).await {
                     Ok(admin) => {
                         if attempt > 0 && !encrypted {
                             warn_about_fallback(&endpoint, &last);
@@ -38,11 +37,10 @@ impl Admin {
                         return Ok(admin);
                     }
                     Err(failed) => {
-                        let retry = failed.try_other_encryption;
                         if !failed.no_tls || matches!(last, Error::Outage(_)) {
                             last = failed.error;
                         }
-                        if !retry {
+                        if !failed.try_other_encryption {
                             break;
                         }
                     }
@@ -57,12 +55,7 @@ impl Admin {
 
     /// Opens another connection to the same address, with the same encryption.
     pub(crate) async fn second_connection(&self) -> Result<Admin, Error> {
-        let Session { server, endpoint, .. } = &*self.0;
-        match timeout(server.connect_timeout, login(server, endpoint.clone())).await {
-            Ok(Ok(admin)) => Ok(admin),
-            Ok(Err(failed)) => Err(failed.error),
-            Err(_) => Err(LoginFailure::outage(endpoint, "no answer in time").error),
-        }
+        login(&self.0.server, self.0.endpoint.clone()).await.map_err(|failed| failed.error)
     }
 }
 
@@ -88,14 +81,23 @@ struct LoginFailure {
 }
 
 impl LoginFailure {
-    fn outage(endpoint: &Endpoint, why: &str) -> LoginFailure {
-        let error = Error::Outage(format!("connect to {endpoint}: {why}"));
-        LoginFailure { error, try_other_encryption: false, no_tls: false }
+    fn new(error: impl Into<Error>) -> LoginFailure {
+        LoginFailure { error: error.into(), try_other_encryption: false, no_tls: false }
+    }
+
+    fn outage(endpoint: &Endpoint, why: impl std::fmt::Display) -> LoginFailure {
+        Self::new(Error::Outage(format!("connect to {endpoint}: {why}")))
     }
 }
 
-/// Logs in to one endpoint. If it turns out to be a pooler, logs in again without session settings.
+/// Logs in to one endpoint within the connect timeout.
 async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailure> {
+    let result = timeout(server.connect_timeout, login_detecting_pooler(server, endpoint.clone())).await;
+    result.unwrap_or_else(|_| Err(LoginFailure::outage(&endpoint, "no answer in time")))
+}
+
+/// If the endpoint turns out to be a pooler, this logs in again without session settings.
+async fn login_detecting_pooler(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailure> {
     if !server.pooler_allowed && !server.pooler_detected() {
         match Box::pin(try_login(server, endpoint.clone(), false)).await {
             Err(LoginFailure { error: Error::Stop(problem), .. }) if problem.reason == Reason::Pooler => {
@@ -109,18 +111,13 @@ async fn login(server: &Server, endpoint: Endpoint) -> Result<Admin, LoginFailur
 
 /// Connects, logs in, and checks that the server accepts writes.
 async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<Admin, LoginFailure> {
-    let secrets =
-        server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, &e.to_string()))?;
+    let secrets = server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, e))?;
     let (socket, hash) = match endpoint.open(secrets.tls.as_ref()).await {
         Ok(opened) => opened,
-        Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, &e.to_string())),
+        Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, e)),
         Err(SocketError::Tls(e)) => {
-            let why = format!("encrypt the session: {}", chain(&e));
-            return Err(LoginFailure {
-                try_other_encryption: true,
-                no_tls: true,
-                ..LoginFailure::outage(&endpoint, &why)
-            });
+            let failure = LoginFailure::outage(&endpoint, format!("encrypt the session: {}", chain(&e)));
+            return Err(LoginFailure { try_other_encryption: true, no_tls: true, ..failure });
         }
     };
     let what = format!("connect to {endpoint} as {}", server.user);
@@ -137,17 +134,13 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     } else if let Some(options) = &server.options {
         config.options(options);
     }
-    let found_pooler =
-        || LoginFailure { try_other_encryption: false, no_tls: false, error: sqlstate::pooler(&what).into() };
+    let found_pooler = || LoginFailure::new(sqlstate::pooler(&what));
     let (client, connection) = match config.connect_raw(socket, Preconnected(hash)).await {
         Ok(connected) => connected,
         Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) && !pooled => {
             // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
-            return Err(if login_succeeds(&secrets, &endpoint, &without_options).await {
-                found_pooler()
-            } else {
-                failed(e)
-            });
+            let is_pooler = login_succeeds(&secrets, &endpoint, &without_options).await;
+            return Err(if is_pooler { found_pooler() } else { failed(e) });
         }
         Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
             let mut pinned_only = without_options.clone();
@@ -156,8 +149,7 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
             if !login_succeeds(&secrets, &endpoint, &pinned_only).await {
                 return Err(failed(e));
             }
-            let error = sqlstate::options_refused(&what, &message, server).into();
-            return Err(LoginFailure { try_other_encryption: false, no_tls: false, error });
+            return Err(LoginFailure::new(sqlstate::options_refused(&what, &message, server)));
         }
         Err(e) => return Err(failed(e)),
     };
@@ -195,17 +187,16 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     // Without a slot, the timeline matters only for choosing between hosts.
     let primary =
         if logical || server.hosts.len() > 1 { Primary::read(&client).await.map_err(failed)? } else { None };
-    let (server, inspect, checkpoints) = (server.clone(), Mutex::default(), Checkpoints::default());
     let session = Session {
-        server,
+        server: server.clone(),
         endpoint,
         client,
         logical,
         version,
         encoding,
         primary,
-        inspect,
-        checkpoints,
+        inspect: Mutex::default(),
+        checkpoints: Checkpoints::default(),
         _driver: driver,
     };
     Ok(Admin(Arc::new(session)))

@@ -42,18 +42,16 @@ pub(crate) fn rows() -> String {
 
 /// The statements that disable row-level security on the relay's tables.
 pub(crate) fn without_row_security() -> Vec<String> {
-    TABLES
-        .iter()
-        .map(|(table, ..)| format!("alter table postrider.{table} disable row level security"))
-        .collect()
+    TABLES.map(|(table, ..)| disable_row_security(table)).into()
+}
+
+pub(crate) fn disable_row_security(table: &str) -> String {
+    format!("alter table postrider.{table} disable row level security")
 }
 
 /// The statements that grant all of the relay's privileges. `role` is already quoted.
 pub(crate) fn grants(role: &str) -> Vec<String> {
-    let tables = TABLES.iter().map(|(table, needed, optional)| {
-        (*table, needed.iter().chain(*optional).copied().collect::<Vec<_>>())
-    });
-    let tables = tables.map(|(table, privileges)| grant(&privileges, table, role));
+    let tables = TABLES.map(|(table, needed, optional)| grant(&[needed, optional].concat(), table, role));
     std::iter::once(usage(role)).chain(tables).collect()
 }
 

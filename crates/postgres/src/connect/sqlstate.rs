@@ -3,7 +3,7 @@
 
 use crate::connect::privileges;
 use crate::connect::server::Server;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
 use crate::target::quoted;
 
 /// What the session was doing. It determines which grants are suggested for SQLSTATE 42501.
@@ -121,7 +121,7 @@ pub(crate) fn pooler(what: &str) -> FatalProblem {
     let what = format!("{what}: the connection goes through a pooler such as pgbouncer");
     let why = format!(
         "reading the WAL needs a replication connection; use the host and port of the server itself in \
-             postgres.url; {POLLING_HINT}"
+         postgres.url; {POLLING_HINT}"
     );
     FatalProblem::new(Reason::Pooler, what, why)
 }
@@ -135,7 +135,7 @@ pub(crate) fn options_refused(what: &str, message: &str, server: &Server) -> Fat
         .find(|word| word.contains('_') && message.contains(*word));
     let what = format!("{what}: {message} (SQLSTATE 42501)");
     let why = "the options in postgres.url contain a setting that only superusers may change; remove it, \
-            or grant it (PostgreSQL 15 and later)";
+        or grant it (PostgreSQL 15 and later)";
     let fixes =
         setting.map(|setting| format!("grant set on parameter {setting} to {}", quoted(&server.user)));
     FatalProblem::new(Reason::Rights, what, why).fixes(fixes)
@@ -149,6 +149,15 @@ pub(crate) fn sql(what: &str, operation: Operation, error: &tokio_postgres::Erro
             refused(what, operation, "28P01", "the server asks for a password and none is configured", server)
         }
         None => Error::Outage(format!("{what}: {}", chain(error))),
+    }
+}
+
+/// Classifies a failure of pgwire-replication, which reports the SQLSTATE only as part of its text.
+pub(crate) fn replication(what: &str, error: &impl ToString, server: &Server) -> Error {
+    let text = error.to_string();
+    match split_sqlstate(&text) {
+        Some((message, code)) => refused(what, Operation::Replicate, code, message, server),
+        None => Error::outage(what, text),
     }
 }
 
@@ -186,15 +195,15 @@ fn explain(
         ),
         Reason::Password => problem(if server.has_client_certificate() {
             "the password in postgres.url or postgres.password_file is wrong, or the name in the \
-                 client certificate (sslcert) does not match the role"
+             client certificate (sslcert) does not match the role"
         } else {
             "the password in postgres.url or postgres.password_file (or else PGPASSWORD or ~/.pgpass) \
-                 is wrong or has expired (valid until)"
+             is wrong or has expired (valid until)"
         })
         .fix(format!("alter role {role} password '<the password that is configured>'")),
         Reason::Login if message.contains("pg_hba.conf") => problem(&format!(
             "pg_hba.conf does not allow this connection; add a line such as \"host {} {} samenet \
-                 scram-sha-256\" and reload",
+             scram-sha-256\" and reload",
             server.database, server.user
         ))
         .fix("select pg_reload_conf()"),
@@ -299,13 +308,6 @@ fn suggested_grants(operation: Operation, server: &Server) -> Vec<String> {
         Operation::DeleteInbox => vec![privileges::usage(&role), inbox("select"), inbox("update, delete")],
         Operation::CallInbox => vec![format!("grant postrider_consumer to {role}")],
     }
-}
-
-/// Splits an error text that ends in `(SQLSTATE 42704)` into its message and code.
-pub(crate) fn split_sqlstate(text: &str) -> Option<(&str, &str)> {
-    let (message, rest) = text.rsplit_once(" (SQLSTATE ")?;
-    let code = rest.strip_suffix(')')?;
-    (code.len() == 5).then_some((message, code))
 }
 
 /// Formats an error and its sources on one line.

@@ -48,8 +48,7 @@ impl TlsProxy {
             let accepted = timeout(limit, self.listener.accept()).await;
             drop(self);
             match accepted {
-                Ok(Ok((client, _))) if is_this_process(&client) => {
-                    let mut client = client;
+                Ok(Ok((mut client, _))) if is_this_process(&client) => {
                     if let Some(login) = login {
                         let logged_in = timeout(limit, log_in(&mut client, &mut server, login)).await;
                         if let Err(e) = logged_in.unwrap_or_else(|late| Err(late.into())) {

@@ -15,7 +15,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::source::Source;
-use crate::target::{RelayTarget, TableName, literal};
+use crate::target::{RelayTarget, TableName, comma_list, literal};
 use gap::Gap;
 use poller::PollerFacts;
 
@@ -164,7 +164,7 @@ impl Coverage {
         let what =
             format!("tables that inherit from an outbox table are not read: {}", self.children.join(", "));
         let why = "their rows are neither sent nor pruned; if they are events, add the tables to outbox.table \
-                  and to the publication, then run postrider recover";
+            and to the publication, then run postrider recover";
         Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why))
     }
 
@@ -205,14 +205,12 @@ impl Admin {
 }
 
 fn parse(json: &str) -> Result<Coverage, Error> {
-    serde_json::from_str(json)
-        .map_err(|error| Error::Outage(format!("read the coverage of the outbox: {error}")))
+    serde_json::from_str(json).map_err(|error| Error::outage("read the coverage of the outbox", error))
 }
 
 /// The target's table names as an SQL array.
 pub(crate) fn table_array(target: &RelayTarget) -> String {
-    let names: Vec<String> = target.tables().iter().map(|table| literal(&table.to_string())).collect();
-    format!("array[{}]", names.join(", "))
+    format!("array[{}]", comma_list(target.tables().iter().map(|table| literal(&table.to_string()))))
 }
 
 /// An SQL expression that extends the 32-bit ID of a finished transaction to 64 bits.

@@ -79,6 +79,6 @@ pub(crate) fn check_sequence(problem: Option<&str>) -> Result<(), FatalProblem> 
     let Some(problem) = problem else { return Ok(()) };
     let what = format!("the sequence postrider.captured_seq_seq {problem}");
     let why = "new events can get numbers that the relay has already passed; the fix restores the sequence and gives \
-              those events new numbers";
+        those events new numbers";
     Err(FatalProblem::new(Reason::SlotReplaced, what, why).fix("postrider init"))
 }

@@ -8,7 +8,7 @@ use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::target::{RelayTarget, TableName};
+use crate::target::{RelayTarget, TableName, comma_list};
 
 /// If column $3 of table $1.$2 is numeric, returns the source of its values: the `nextval` default, which several
 /// tables can share, or else the table itself.
@@ -36,7 +36,7 @@ impl Admin {
         }
         let findings = templates.iter().enumerate().filter_map(|(route, template)| {
             let tables = colliding_tables(&sources, template);
-            (!tables.is_empty()).then(|| finding(&Vec::from_iter(tables).join(", "), route, template))
+            (!tables.is_empty()).then(|| finding(&comma_list(tables), route, template))
         });
         Ok(findings.collect())
     }

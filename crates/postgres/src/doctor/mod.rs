@@ -15,9 +15,10 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::{self, Operation, split_sqlstate};
-use crate::error::{Error, FatalProblem, Reason};
+use crate::connect::sqlstate;
+use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
 use crate::preflight::cloud;
+use crate::preflight::inspect::Inspection;
 use crate::source::Source;
 use crate::stream::slot_stream;
 use crate::target::{RelayTarget, quoted};
@@ -157,30 +158,7 @@ impl Admin {
         }
         match self.inspect(target).await {
             Ok(inspection) => {
-                if let Err(problem) =
-                    inspection.check(target).and_then(|()| inspection.check_backfill_done(target))
-                {
-                    findings.push(Finding::fatal(problem));
-                }
-                if let Err(Error::Stop(problem)) = self.check_not_blocked(target.slot(), &inspection).await {
-                    findings.push(Finding::fatal(*problem));
-                }
-                if inspection.check(target).is_ok()
-                    && let Err(Error::Stop(problem)) = self.check_relay_reads_requests(target).await
-                {
-                    findings.push(Finding::nonfatal(*problem));
-                }
-                let children =
-                    inspection.coverage.as_ref().and_then(|coverage| coverage.check_no_children().err());
-                for problem in inspection.check_no_gap(target).err().into_iter().chain(children) {
-                    findings.push(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) });
-                }
-                let columns = inspection
-                    .check_generated_columns(target)
-                    .and_then(|()| inspection.check_payload_type(target));
-                if let Err(problem) = columns.and_then(|()| inspection.check_id_type(target)) {
-                    findings.push(Finding::fatal(problem));
-                }
+                findings.extend(self.preflight_findings(target, &inspection).await);
                 if let Some(poller) = inspection.poller() {
                     findings.extend(self.polling_findings(target, poller).await?);
                 } else {
@@ -189,11 +167,9 @@ impl Admin {
                     findings.extend(standbys::settings(&inspection));
                 }
                 findings.extend(self.unattended_triggers(target).await?);
-                let hosts = self.check_other_hosts(target.slot()).await.into_iter();
-                findings
-                    .extend(hosts.filter(|finding| {
-                        source == Source::Wal || finding.cause != FindingCode::StandbySlot
-                    }));
+                let mut hosts = self.check_other_hosts(target.slot()).await;
+                hosts.retain(|finding| source == Source::Wal || finding.cause != FindingCode::StandbySlot);
+                findings.extend(hosts);
             }
             // The missing privilege is already among the findings.
             Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}
@@ -210,6 +186,27 @@ impl Admin {
 
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         Ok(findings)
+    }
+
+    /// Runs the checks that the relay and the operator commands apply before they start.
+    async fn preflight_findings(&self, target: &RelayTarget, inspection: &Inspection) -> Vec<Finding> {
+        let startup = inspection.check(target).and(inspection.check_backfill_done(target));
+        let mut findings = Vec::from_iter(startup.err().map(Finding::fatal));
+        if let Err(Error::Stop(problem)) = self.check_not_blocked(target.slot(), inspection).await {
+            findings.push(Finding::fatal(*problem));
+        }
+        if inspection.check(target).is_ok()
+            && let Err(Error::Stop(problem)) = self.check_relay_reads_requests(target).await
+        {
+            findings.push(Finding::nonfatal(*problem));
+        }
+        let children = inspection.coverage.as_ref().and_then(|coverage| coverage.check_no_children().err());
+        for problem in inspection.check_no_gap(target).err().into_iter().chain(children) {
+            findings.push(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) });
+        }
+        let columns = inspection.check_generated_columns(target).and(inspection.check_payload_type(target));
+        findings.extend(columns.and(inspection.check_id_type(target)).err().map(Finding::fatal));
+        findings
     }
 
     /// Tries a replication connection. Managed servers grant replication in ways that the catalog does not
@@ -232,17 +229,14 @@ impl Admin {
                 let fix = fix.filter(|_| message.contains("max_wal_senders"));
                 Finding::warning(FindingCode::NoWalsender, what, why).fixes(fix)
             }
-            Some((message, code)) => {
-                match sqlstate::refused(WHAT, Operation::Replicate, code, message, &self.0.server) {
-                    Error::Stop(problem) if problem.reason == Reason::Rights => {
-                        let cure = vec![cloud::replicate(facts.provider, &quoted(&self.0.server.user))];
-                        Finding { cause: FindingCode::Replication, cure, ..Finding::fatal(*problem) }
-                    }
-                    Error::Stop(problem) => Finding::fatal(*problem),
-                    other => no_replication(&other.to_string()),
+            _ => match sqlstate::replication(WHAT, &error, &self.0.server) {
+                Error::Stop(problem) if problem.reason == Reason::Rights => {
+                    let cure = vec![cloud::replicate(facts.provider, &quoted(&self.0.server.user))];
+                    Finding { cause: FindingCode::Replication, cure, ..Finding::fatal(*problem) }
                 }
-            }
-            None => no_replication(&format!("{WHAT}: {error}")),
+                Error::Stop(problem) => Finding::fatal(*problem),
+                other => no_replication(&other.to_string()),
+            },
         };
         Some(finding)
     }

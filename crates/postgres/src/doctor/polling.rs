@@ -33,7 +33,7 @@ impl Admin {
         poller: &PollerFacts,
     ) -> Result<Vec<Finding>, Error> {
         let mut findings = Vec::new();
-        if !self.query(WHAT, Operation::Poll, LACKS_PRIVILEGE, &[]).await?.is_empty() {
+        if self.exists(WHAT, Operation::Poll, LACKS_PRIVILEGE, &[]).await? {
             let role = quoted(&self.0.server.user);
             let what = format!(
                 "role {role} lacks a privilege on postrider.poller, postrider.captured or its sequence"
@@ -74,7 +74,7 @@ impl Admin {
         let finding = |slot: &str| {
             let what = format!("triggers capture events for the polling relay {slot}, which is not running");
             let why = "postrider.captured grows until that relay runs; if it is retired, the fix removes its triggers and \
-                       discards its pending events";
+                discards its pending events";
             let fix = format!("select postrider.stop_polling({}, discard_pending => true)", literal(slot));
             Finding::warning(FindingCode::SlotFilling, what, why).fix(fix)
         };

@@ -4,7 +4,7 @@ use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode, Severity};
 use crate::connect::privileges::{self, TablePrivilege};
 use crate::error::Reason;
-use crate::target::quoted;
+use crate::target::{comma_list, quoted};
 
 /// The most connections that a relay opens: stream, quarantine, canary, and the checks and pruning.
 const CONNECTIONS: i64 = 6;
@@ -23,9 +23,8 @@ impl ServerFacts {
             let what = format!("row-level security applies to role {role} on {}", self.secured.join(", "));
             let why = "the relay refuses to read its own tables while a policy could hide rows; \
                 alternatively, a superuser can run `alter role … bypassrls`";
-            let cure = |table: &String| format!("alter table postrider.{table} disable row level security");
-            let cure = self.secured.iter().map(cure);
-            findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(cure));
+            let fixes = self.secured.iter().map(|table| privileges::disable_row_security(table));
+            findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(fixes));
         }
         if (0..CONNECTIONS).contains(&self.connections) {
             let what = format!("role {role} may have only {} connections at once", self.connections);
@@ -51,7 +50,6 @@ impl ServerFacts {
 }
 
 fn lacking(cause: FindingCode, role: &str, missing: &[&TablePrivilege], why: &str) -> Finding {
-    let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
-    let what = format!("role {role} lacks {}", names.join(", "));
+    let what = format!("role {role} lacks {}", comma_list(missing));
     Finding::warning(cause, what, why).fixes(privileges::grants_of(missing, role))
 }

@@ -9,7 +9,7 @@ use crate::connect::privileges::{self, TablePrivilege};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::cloud::{PROVIDER, Provider};
-use crate::target::{RelayTarget, TableName, literal};
+use crate::target::{RelayTarget, TableName, text_array};
 
 /// The result of the query.
 #[derive(Debug, Deserialize)]
@@ -113,21 +113,17 @@ impl Admin {
         let rows = self.query("examine the server", Operation::Relay, &statement, &[]).await?;
         let after = local_time();
         let text: &str = rows.first().map(|row| row.get(0)).unwrap_or_default();
-        let vitals: ServerFacts = serde_json::from_str(text)
-            .map_err(|e| Error::Outage(format!("examine the server: read its answer: {e}")))?;
-        let server_time = Duration::from_micros(u64::try_from(vitals.clock_us).unwrap_or_default());
-        Ok(ServerFacts { skew: Skew::of(server_time, [before, after]), ..vitals })
+        let facts: ServerFacts = serde_json::from_str(text)
+            .map_err(|e| Error::outage("examine the server: read its answer", e))?;
+        let server_time = Duration::from_micros(u64::try_from(facts.clock_us).unwrap_or_default());
+        Ok(ServerFacts { skew: Skew::of(server_time, [before, after]), ..facts })
     }
 }
 
 fn statement(target: &RelayTarget, columns: &[&str], logical: bool) -> String {
     let wal_end = if logical { "pg_current_wal_lsn()" } else { "redo_lsn" };
-    let array = |items: Vec<String>| format!("array[{}]::text[]", items.join(", "));
-    let names = |name: fn(&TableName) -> &str| {
-        array(target.tables().iter().map(|table| literal(name(table))).collect())
-    };
-    let (schemas, tables) = (names(|table| &table.schema), names(|table| &table.table));
-    let columns = array(columns.iter().map(|column| literal(column)).collect());
+    let (schemas, tables) = target.name_arrays();
+    let columns = text_array(columns);
     let privileges = privileges::rows();
     // `to_regclass` would need USAGE on the outbox's schema, which the relay may lack.
     format!(

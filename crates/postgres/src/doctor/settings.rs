@@ -45,9 +45,9 @@ impl ServerFacts {
         let off: Vec<&str> = settings.iter().filter(|(_, on)| !on).map(|(name, _)| *name).collect();
         (!off.is_empty()).then(|| {
             let why = "a crash of the host may lose or damage what was committed, and the slot with it";
-            let cure = off.iter().flat_map(|name| self.set(name, "on"));
+            let fixes = off.iter().flat_map(|name| self.set(name, "on"));
             let what = format!("{} is off", off.join(" and "));
-            Finding::warning(FindingCode::NotDurable, what, why).fixes(cure)
+            Finding::warning(FindingCode::NotDurable, what, why).fixes(fixes)
         })
     }
 

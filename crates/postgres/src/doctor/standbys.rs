@@ -31,23 +31,21 @@ impl ServerFacts {
             "an event can be published whose commit a failover then loses; PostgreSQL 17 can prevent it \
              (synchronized_standby_slots)"
         };
-        let cure = if version >= 17 && !self.standby_slots.is_empty() {
+        let fixes = if version >= 17 && !self.standby_slots.is_empty() {
             self.set("synchronized_standby_slots", &format!("'{}'", self.standby_slots.join(", ")))
         } else {
             Vec::new()
         };
         let what = "the slot may be ahead of the standbys";
-        Finding::warning(FindingCode::AheadOfStandbys, what, why).fixes(cure)
+        Finding::warning(FindingCode::AheadOfStandbys, what, why).fixes(fixes)
     }
 }
 
 /// These findings have no executable fix, because both settings are the administrator's choice about durability.
 pub(super) fn settings(inspection: &Inspection) -> impl Iterator<Item = Finding> {
     let is_failover_slot = inspection.slot.as_ref().is_some_and(|slot| slot.failover == Some(true));
-    let blocked = inspection
-        .standbys
-        .unavailable()
-        .filter(|_| is_failover_slot)
+    let unavailable = inspection.standbys.unavailable().filter(|_| is_failover_slot);
+    let blocked = unavailable
         .map(|what| Finding::error(FindingCode::BlockedByStandby, what, StandbyFacts::BLOCKED_ADVICE));
     let synchronous = inspection.standbys.relay_is_synchronous().map(|what| {
         Finding::warning(FindingCode::RelayIsSynchronous, what, StandbyFacts::SYNCHRONOUS_ADVICE)

@@ -4,7 +4,7 @@ use super::server_facts::{MissingColumn, ServerFacts};
 use super::{Finding, FindingCode};
 use crate::error::Reason;
 use crate::schema;
-use crate::target::{RelayTarget, TableName, quoted};
+use crate::target::{RelayTarget, TableName, comma_list, quoted};
 
 impl ServerFacts {
     pub(super) fn tables(&self, target: &RelayTarget) -> Vec<Finding> {
@@ -17,11 +17,8 @@ impl ServerFacts {
         self.identities.iter().filter_map(|identity| {
             let table = identity.table();
             if !identity.known && !identity.publications.is_empty() {
-                let names: Vec<String> = identity.publications.iter().map(|name| quoted(name)).collect();
-                let what = format!(
-                    "the table {table} has no replica identity, and {} requires one",
-                    names.join(", ")
-                );
+                let names = comma_list(identity.publications.iter().map(|name| quoted(name)));
+                let what = format!("the table {table} has no replica identity, and {names} requires one");
                 let why = "an UPDATE or DELETE of its rows fails; add a primary key, or use the whole row as \
                     the identity (on each partition too), which writes more WAL";
                 // Narrowing the publications would also help, but their subscribers may need those changes.

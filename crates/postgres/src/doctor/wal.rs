@@ -5,7 +5,7 @@ use postrider_relay::Lsn;
 use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode};
 use crate::preflight::inspect::Inspection;
-use crate::target::{RelayTarget, literal};
+use crate::target::{RelayTarget, comma_list, literal};
 
 /// The slot should survive an overnight outage of the relay.
 const LASTS_MIN_S: i64 = 8 * 3600;
@@ -16,14 +16,9 @@ const MB: i64 = 1 << 20;
 
 impl ServerFacts {
     pub(super) fn wal(&self, target: &RelayTarget, inspection: &Inspection) -> Vec<Finding> {
-        [
-            self.retention_limit(target, inspection),
-            slot_filling(target, inspection),
-            self.slot_over_limit(target, inspection),
-        ]
-        .into_iter()
-        .flatten()
-        .collect()
+        let limit = self.retention_limit(target, inspection);
+        let findings = [limit, slot_filling(target, inspection), self.slot_over_limit(target, inspection)];
+        findings.into_iter().flatten().collect()
     }
 
     /// Compares `max_slot_wal_keep_size` with the server's WAL rate.
@@ -67,8 +62,8 @@ impl ServerFacts {
         (slot.wal_status.as_deref() == Some("unreserved")).then(|| {
             let what = format!("the slot {} retains more WAL than max_slot_wal_keep_size", target.slot());
             let why = "the next checkpoint may invalidate it; start the relay now, or raise the limit";
-            let cure = self.set("max_slot_wal_keep_size", "-1");
-            Finding::error(FindingCode::SlotOverLimit, what, why).fixes(cure)
+            let fixes = self.set("max_slot_wal_keep_size", "-1");
+            Finding::error(FindingCode::SlotOverLimit, what, why).fixes(fixes)
         })
     }
 
@@ -76,13 +71,8 @@ impl ServerFacts {
     pub(super) fn transactions(&self) -> Vec<Finding> {
         let open = self.transactions.iter().map(|open| {
             let who = [open.user.as_deref(), open.application.as_deref(), open.state.as_deref()];
-            let who: Vec<&str> = who.into_iter().flatten().collect();
-            let what = format!(
-                "pid {} ({}) has a transaction open for {} s",
-                open.pid,
-                who.join(", "),
-                open.seconds
-            );
+            let who = comma_list(who.into_iter().flatten());
+let what = format!("pid {} ({who}) has a transaction open for {} s", open.pid, open.seconds);
             let why =
                 "the slot retains all WAL since the transaction began, and no slot can be created until \
                  it ends";

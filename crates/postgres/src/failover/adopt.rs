@@ -48,7 +48,7 @@ impl Inspection {
     /// Assesses the slot of a promoted server by the stored position and by what a running relay knows.
     pub fn continuity(&self, known: Option<&DeliveredPosition>, history: &TimelineHistory) -> Continuity {
         let known = known.and_then(|known| known.after_promotion(&self.system_identifier, history));
-        let position = self.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+        let position = self.slot_position();
         match (position, known.max(self.stored_delivered_lsn())) {
             (Some(position), Some(delivered)) if position <= delivered => Continuity::Proven(delivered),
             _ => Continuity::Gap,
@@ -83,8 +83,9 @@ impl Admin {
                 literal(target.slot()),
                 literal(checkpoint)
             );
-            let skipped = self.0.client.query_typed(&query, &[]);
-            match self.with_timeout("look for skipped rows", Operation::Relay, SCAN_TIMEOUT, skipped).await {
+            let skipped =
+                self.query_within("look for skipped rows", Operation::Relay, SCAN_TIMEOUT, &query, &[]);
+            match skipped.await {
                 Ok(rows) if rows.is_empty() => {}
                 // A role that cannot read the outbox cannot rule out a gap.
                 Ok(_) | Err(Error::Stop(_)) => return Ok(Continuity::Gap),
@@ -103,7 +104,7 @@ impl Admin {
         inspection: &Inspection,
         continuity: Continuity,
     ) -> Result<bool, Error> {
-        let position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+        let position = inspection.slot_position();
         let (Some(record), Some(publication), Some(timeline), Some(position)) =
             (&inspection.record, &inspection.publication, inspection.timeline, position)
         else {

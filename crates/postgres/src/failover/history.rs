@@ -5,7 +5,7 @@ use postrider_relay::Lsn;
 use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::{self, Operation};
+use crate::connect::sqlstate;
 use crate::error::Error;
 use crate::stream::slot_stream;
 use crate::target::RelayTarget;
@@ -62,14 +62,8 @@ impl Admin {
             let file: Option<&[u8]> = rows.first().and_then(|row| row.get(1)?.as_deref());
             Ok(TimelineHistory::parse(current, &String::from_utf8_lossy(file.unwrap_or_default())))
         };
-        let result =
-            timeout(limit, read).await.map_err(|_| Error::Outage(format!("{WHAT}: no answer in time")))?;
-        result.map_err(|error: PgWireError| match sqlstate::split_sqlstate(&error.to_string()) {
-            Some((message, code)) => {
-                sqlstate::refused(WHAT, Operation::Replicate, code, message, &self.0.server)
-            }
-            None => Error::Outage(format!("{WHAT}: {error}")),
-        })
+        let result = timeout(limit, read).await.map_err(|_| Error::outage(WHAT, "no answer in time"))?;
+        result.map_err(|error: PgWireError| sqlstate::replication(WHAT, &error, &self.0.server))
     }
 }
 

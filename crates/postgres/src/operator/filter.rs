@@ -7,6 +7,7 @@ use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
+use crate::connect::client::Parameter;
 use crate::position;
 
 /// Selects quarantine rows. A row must match every criterion that is set, and any one value of a list. The
@@ -111,11 +112,8 @@ impl Condition {
     }
 
     /// The parameters, in the form that `query_typed` takes.
-    pub(crate) fn parameters(&self) -> Vec<(&(dyn ToSql + Sync), Type)> {
-        self.parameters
-            .iter()
-            .map(|(value, type_)| (value.as_ref() as &(dyn ToSql + Sync), type_.clone()))
-            .collect()
+    pub(crate) fn parameters(&self) -> Vec<Parameter<'_>> {
+        self.parameters.iter().map(|(value, type_)| (value.as_ref() as _, type_.clone())).collect()
     }
 }
 

@@ -4,7 +4,7 @@ use serde::Serialize;
 use tokio_postgres::Row;
 
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::{Operation, split_sqlstate};
+use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::schema::RELATION;
 
@@ -94,7 +94,7 @@ const DISCARD: &str = "
 impl Admin {
     /// Whether this database has an inbox.
     pub async fn has_inbox(&self) -> Result<bool, Error> {
-        Ok(!self.query("look for the inbox", Operation::ReadInbox, RELATION, &["inbox"]).await?.is_empty())
+        self.exists("look for the inbox", Operation::ReadInbox, RELATION, &["inbox"]).await
     }
 
     /// Lists up to `limit` matching messages, oldest first.
@@ -145,27 +145,13 @@ impl Admin {
     /// message.
     pub async fn inbox_retry(&self, consumer: &str, source: &str, message_id: &str) -> Result<bool, Error> {
         let parameters = [consumer, source, message_id];
-        let changed = self.query("change the inbox", Operation::ChangeInbox, RETRY, &parameters).await?;
-        Ok(!changed.is_empty())
+        self.exists("change the inbox", Operation::ChangeInbox, RETRY, &parameters).await
     }
 
     /// Deletes a message that is neither completed nor leased. Returns false if there is no such message.
     pub async fn inbox_discard(&self, consumer: &str, source: &str, message_id: &str) -> Result<bool, Error> {
         let parameters = [consumer, source, message_id];
-        let deleted =
-            self.query("discard a row of the inbox", Operation::DeleteInbox, DISCARD, &parameters).await?;
-        Ok(!deleted.is_empty())
-    }
-}
-
-impl Error {
-    /// Whether the server rejected a parameter value (SQLSTATE class 22), so that other values may still
-    /// work.
-    pub fn is_about_a_value(&self) -> bool {
-        match self {
-            Error::Outage(text) => split_sqlstate(text).is_some_and(|(_, code)| code.starts_with("22")),
-            Error::Stop(_) | Error::Standby { .. } => false,
-        }
+        self.exists("discard a row of the inbox", Operation::DeleteInbox, DISCARD, &parameters).await
     }
 }
 

@@ -37,7 +37,7 @@ impl Admin {
                 Ok(rows) if rows.is_empty() => {}
                 Ok(rows) => return Ok(Some(rows[0].get(0))),
                 // An id that is invalid for the column's type matches no row.
-                Err(Error::Outage(why)) if why.contains("(SQLSTATE 22") => {}
+                Err(error) if error.is_about_a_value() => {}
                 Err(error) => return Err(self.with_select_grants(error, &payloads.0)),
             }
         }

@@ -25,7 +25,7 @@ impl Admin {
         };
         let open_ended =
             format!("select from pg_publication where pubname = $1 and (puballtables or {by_schema})");
-        if !self.query(what, Operation::Relay, &open_ended, &[name]).await?.is_empty() {
+        if self.exists(what, Operation::Relay, &open_ended, &[name]).await? {
             return Ok(None);
         }
         let rows = self.query(what, Operation::Relay, OTHER_TABLES, &[name]).await?;

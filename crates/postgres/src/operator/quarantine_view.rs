@@ -224,10 +224,9 @@ impl Admin {
              group by s.state, s.reason",
             condition.text()
         );
-        let parameters = condition.parameters();
-        let found = self.0.client.query_typed(&statement, &parameters);
+        let (what, parameters) = ("count the quarantine", condition.parameters());
         let found =
-            self.with_timeout("count the quarantine", Operation::Operate, QUERY_TIMEOUT, found).await?;
+            self.query_within(what, Operation::Operate, QUERY_TIMEOUT, &statement, &parameters).await?;
         let mut counted = Undelivered { parked: 0, released: 0, reasons: BTreeMap::new(), complete: true };
         for row in found {
             let (state, reason, events): (&str, String, i64) = (row.get(0), row.get(1), row.get(2));
@@ -245,9 +244,7 @@ impl Admin {
         statement: &str,
         condition: &Condition,
     ) -> Result<Vec<Row>, Error> {
-        let parameters = condition.parameters();
-        let found = self.0.client.query_typed(statement, &parameters);
-        self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, found).await
+        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &condition.parameters()).await
     }
 }
 
@@ -280,7 +277,7 @@ pub(crate) fn event_json(text_max: Option<u32>) -> String {
 }
 
 fn unreadable(why: impl Display) -> Error {
-    Error::Outage(format!("read the quarantine: {why}"))
+    Error::outage("read the quarantine", why)
 }
 
 /// Reads the JSON text in this column.

@@ -8,14 +8,15 @@ use std::collections::HashSet;
 
 use postrider_relay::{AggregateKey, Columns, Lsn, Role, RowFilter};
 use tokio_postgres::Row;
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::Type;
 
 use crate::backfill::outbox_table::{self, Outbox};
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::target::{RelayTarget, TableName, literal, quoted};
+use crate::target::{RelayTarget, TableName, comma_list, literal, quoted};
 
 /// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,10 +73,9 @@ impl ReplayPlan {
 impl Replay {
     fn condition(&self, outbox: &Outbox) -> String {
         let mut terms = Vec::new();
-        let texts = |texts: &[String]| texts.iter().map(|text| literal(text)).collect::<Vec<_>>().join(", ");
         if !self.ids.is_empty() {
             let id = outbox.part(Role::Id).unwrap_or_default();
-            terms.push(format!("{id}::text in ({})", texts(&self.ids)));
+            terms.push(format!("{id}::text in ({})", comma_list(self.ids.iter().map(|id| literal(id)))));
         }
         if !self.aggregates.is_empty() {
             let (kind, id) = (outbox.part_value(Role::AggregateType), outbox.part_value(Role::AggregateId));
@@ -134,8 +134,8 @@ impl Admin {
             outbox_table::in_order(&outboxes, |outbox| replay.condition(outbox))
         );
         self.create_helper_functions("look for the events", &statement).await?;
-        let found = self.0.client.query_typed(&statement, &[]);
-        let found = self.with_timeout("look for the events", Operation::Operate, SCAN_TIMEOUT, found).await;
+        let found =
+            self.query_within("look for the events", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
         let found = found.map_err(|error| self.with_select_grants(error, &outboxes))?;
         Ok(ReplayPlan { outboxes, rows: found.iter().map(RowLocation::read).collect() })
     }
@@ -175,30 +175,25 @@ impl Admin {
     ) -> Result<Vec<Row>, Error> {
         let (tables, relations, ctids, xmins): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
             rows.iter().map(|row| (row.table, row.relation, &row.ctid, &row.xmin)).collect();
-        let parameters: [(&(dyn ToSql + Sync), Type); 4] = [
+        let parameters: [Parameter<'_>; 4] = [
             (&tables, Type::OID_ARRAY),
             (&relations, Type::OID_ARRAY),
             (&ctids, Type::TEXT_ARRAY),
             (&xmins, Type::TEXT_ARRAY),
         ];
-        let query = self.0.client.query_typed(statement, &parameters);
-        self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await
+        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
     }
 
     /// Adds the SELECT grants for the outbox tables to a privilege error.
     pub(crate) fn with_select_grants(&self, error: Error, outboxes: &[Outbox]) -> Error {
-        match error {
-            Error::Stop(mut problem)
-                if problem.reason == Reason::Rights && !sqlstate::is_row_security_error(&problem.what) =>
-            {
+        error.if_denied(|problem| {
+            if !sqlstate::is_row_security_error(&problem.what) {
                 let role = quoted(&self.0.server.user);
                 problem.why = format!("role {role} may not read the outbox");
                 let grant = |outbox: &Outbox| format!("grant select on {} to {role}", outbox.name);
                 problem.cure = outboxes.iter().map(grant).collect();
-                Error::Stop(problem)
             }
-            other => other,
-        }
+        })
     }
 
     /// Submits the replay requests, optionally overriding the exchange. `on_progress` receives the number
@@ -214,7 +209,6 @@ impl Admin {
         on_progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(u64, Lsn), Error> {
         let statement = insert(target, &plan.outboxes, exchange);
-        let client = &self.0.client;
         let what = "submit the replay requests";
         let mut submitted = 0;
         for batch in plan.rows.chunks(BATCH) {
@@ -222,10 +216,9 @@ impl Admin {
             let inserted = self.query_locations(what, &statement, batch).await?;
             let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
             let delete = "delete from postrider.command where id = any($1)";
-            let parameters: [(&(dyn ToSql + Sync), Type); 1] = [(&ids, Type::INT8_ARRAY)];
-            let deleted = client.execute_typed(delete, &parameters);
-            self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, deleted).await?;
-            self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, client.end("commit")).await?;
+            self.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)])
+                .await?;
+            self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, self.0.client.end("commit")).await?;
             submitted += ids.len() as u64;
             on_progress(submitted);
         }
@@ -260,8 +253,6 @@ fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>) -> 
     let exchange = exchange.map_or_else(|| "null".to_owned(), literal);
     let table = |outbox: &Outbox| {
         let TableName { schema, table } = &outbox.name;
-        let names: Vec<String> = outbox.columns.iter().map(|column| literal(&column.name)).collect();
-        let types: Vec<String> = outbox.columns.iter().map(|column| column.type_id.to_string()).collect();
         format!(
             "select e.at, jsonb_build_object('slot', {}, 'table', jsonb_build_array({}, {}),
                'exchange', {exchange}::text, 'columns', (
@@ -272,8 +263,8 @@ fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>) -> 
             literal(target.slot()),
             literal(schema),
             literal(table),
-            names.join(", "),
-            types.join(", "),
+            comma_list(outbox.columns.iter().map(|column| literal(&column.name))),
+            outbox.type_ids(),
             outbox.cells(),
             from_locations(outbox)
         )

@@ -6,9 +6,10 @@
 
 use postrider_relay::{Lsn, OperatorAction};
 use serde::Deserialize;
-use tokio_postgres::types::{PgLsn, ToSql, Type};
+use tokio_postgres::types::{PgLsn, Type};
 
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::filter::{Condition, Filter};
@@ -140,10 +141,8 @@ impl Admin {
         let why = "the relay would not receive requests, so none was submitted";
         if let Some(state) = row.get::<_, Option<&str>>(0) {
             let reason = if state == "lost" { Reason::SlotLost } else { Reason::NoSlot };
-            let fix = "postrider recover";
-            return Err(FatalProblem::new(reason, format!("the slot {slot} is {state}"), why)
-                .fix(fix)
-                .into());
+            let what = format!("the slot {slot} is {state}");
+            return Err(FatalProblem::new(reason, what, why).fix("postrider recover").into());
         }
         if !row.get::<_, bool>(1) {
             let name = quoted(publication);
@@ -297,12 +296,11 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
         request: &SubmittedRequest,
         statement: &str,
     ) -> Result<Vec<tokio_postgres::Row>, Error> {
-        let parameters: [(&(dyn ToSql + Sync), Type); 3] = [
+        let parameters: [Parameter<'_>; 3] = [
             (&request.slot, Type::TEXT),
             (&request.commands, Type::INT8_ARRAY),
             (&request.chosen_lsn, Type::PG_LSN),
         ];
-        let found = self.0.client.query_typed(statement, &parameters);
-        self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, found).await
+        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
     }
 }

@@ -112,8 +112,7 @@ impl Admin {
             outbox.from()
         );
         self.create_helper_functions(what, &statement).await?;
-        let query = self.0.client.query_typed(&statement, &[]);
-        let rows = self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await;
+        let rows = self.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
         let rows = rows.map_err(|error| self.with_select_grants(error, std::slice::from_ref(outbox)))?;
         table.rows = rows.iter().rev().map(|row| row.get(0)).collect();
         Ok(())
@@ -128,10 +127,10 @@ impl TableSample {
 
     /// The relation message and one insert per row, as a slot would send them.
     pub fn frames(&self) -> impl Iterator<Item = Frame> {
-        let Outbox { name, oid, columns, .. } = &self.outbox;
-        let names = [&name.schema, &name.table].into_iter().chain(columns.iter().map(|column| &column.name));
+        let Outbox { oid, columns, .. } = &self.outbox;
+        let names: Vec<_> = self.outbox.names().map(str::as_bytes).collect();
         let types: Vec<_> = columns.iter().map(|column| column.type_id).collect();
-        let relation = frames::relation(*oid, &names.map(String::as_bytes).collect::<Vec<_>>(), &types);
+        let relation = frames::relation(*oid, &names, &types);
         let inserts = self
             .rows
             .iter()

@@ -94,8 +94,7 @@ impl Lease {
             SimpleQueryMessage::Row(row) => row.get(0),
             _ => None,
         });
-        serde_json::from_str(json.unwrap_or_default())
-            .map_err(|error| Error::Outage(format!("{what}: {error}")))
+        serde_json::from_str(json.unwrap_or_default()).map_err(|error| Error::outage(what, error))
     }
 }
 

@@ -60,9 +60,9 @@ impl Reader {
             let sql = format!(
                 "select * from postrider.read_captured({arguments}, {last}, {safe}, {PAGE_ROWS}, {PAGE_BYTES})"
             );
-            let query = admin.0.client.query_typed(&sql, &[]);
-            let rows =
-                admin.with_timeout("read the captured events", Operation::Poll, PAGE_TIMEOUT, query).await?;
+            let rows = admin
+                .query_within("read the captured events", Operation::Poll, PAGE_TIMEOUT, &sql, &[])
+                .await?;
             last = rows.last().map_or(safe, |row| row.get(0));
             permit.send(self.encode(&rows)?);
         }
@@ -79,10 +79,8 @@ impl Reader {
             let committed = row.get::<_, SystemTime>(2).duration_since(UNIX_EPOCH).unwrap_or_default();
             columns = row.get::<_, Option<&str>>(3).unwrap_or(columns);
 
-            page.push(Frame::Begin {
-                commit_lsn,
-                committed_us: committed.as_micros().try_into().unwrap_or(i64::MAX),
-            });
+            let committed_us = committed.as_micros().try_into().unwrap_or(i64::MAX);
+            page.push(Frame::Begin { commit_lsn, committed_us });
             if self.layouts.get(&table).is_none_or(|layout| layout.text != columns) {
                 page.push(self.describe(table, columns)?);
             }

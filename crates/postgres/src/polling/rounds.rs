@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lease::Lease;
 use crate::error::Error;
-use crate::target::literal;
+use crate::target::{comma_list, text_array};
 
 /// The first pause before looking at the awaited writers again. Most commits finish within it.
 const RECHECK_MIN: Duration = Duration::from_millis(2);
@@ -74,17 +74,13 @@ impl Horizon {
 
     pub(super) fn blocked_by(&self, limit: Duration) -> Option<String> {
         let (round, _) = self.waiting.as_ref().filter(|(_, since)| since.elapsed() > limit)?;
-        Some(round.writers.values().map(String::as_str).collect::<Vec<_>>().join(", "))
+        Some(comma_list(round.writers.values()))
     }
 
     /// The arguments `safe` and `awaited` of `postrider.poll`.
     fn arguments(&self) -> String {
         let awaited = self.waiting.iter().flat_map(|(round, _)| round.writers.keys());
-        format!(
-            "{}, array[{}]::text[]",
-            self.safe,
-            awaited.map(|id| literal(id)).collect::<Vec<_>>().join(", ")
-        )
+        format!("{}, {}", self.safe, text_array(awaited))
     }
 }
 

@@ -59,7 +59,7 @@ impl Inspection {
         if target.has_further() && self.quarantine.as_ref().is_some_and(|quarantine| !quarantine.further) {
             let what = "the table postrider.quarantine has no column \"further\"";
             let why = "an earlier release created the table without this column, which stores the messages of \
-                 a [[route]]; init adds it";
+                a [[route]]; init adds it";
             return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
         }
         self.check_generated_columns(target)?;
@@ -105,7 +105,7 @@ impl Inspection {
         let identifier = quoted(column);
         let what = format!("the column {column:?} of the table {name} holds OIDs of large objects");
         let why = "logical replication does not send their content; change the column to bytea, in the \
-             application too (Hibernate's @Lob creates large objects)";
+            application too (Hibernate's @Lob creates large objects)";
         let fix =
             format!("alter table {name} alter column {identifier} type bytea using lo_get({identifier})");
         Err(FatalProblem::new(Reason::MissingColumn, what, why).fix(fix))
@@ -121,7 +121,7 @@ impl Inspection {
             "the ids of {wanted_by} are GUIDs, and the column {column:?} of the table {name} holds numbers"
         );
         let why = "either set message.id = \"{id|uuid}\", which derives a stable GUID from each number, or \
-             add a uuid column (`default gen_random_uuid()`) and name it in outbox.id";
+            add a uuid column (`default gen_random_uuid()`) and name it in outbox.id";
         Err(FatalProblem::new(Reason::MissingColumn, what, why))
     }
 
@@ -260,7 +260,7 @@ impl Inspection {
                 format!("the publication {name} was dropped and created again after the slot was created");
             let why = format!(
                 "the slot cannot read WAL written while the publication was missing (PostgreSQL 17 \
-                     and older fail on it, and 18 skips it); {}",
+                 and older fail on it, and 18 skips it); {}",
                 self.loss()
             );
             return Err(FatalProblem::new(Reason::PublicationReplaced, what, why).fix(RECOVER));
@@ -290,7 +290,7 @@ impl Inspection {
                 let what =
                     format!("the publication {name} publishes {table} under the names of its partitions");
                 let why = "the relay recognizes only the partitioned table itself; after the fix, \
-                     postrider recover sends the rows inserted in the meantime";
+                    postrider recover sends the rows inserted in the meantime";
                 let fix = format!("alter publication {name} set (publish_via_partition_root = true)");
                 return Err(FatalProblem::new(Reason::PublicationByPartition, what, why).fix(fix));
             }
@@ -330,8 +330,8 @@ impl Inspection {
         let what = format!("the slot {name} is {kind}");
         let why = format!(
             "the relay needs a permanent pgoutput slot in the database {}; slot names are \
-                     shared by all databases of a server, and this slot probably belongs to another \
-                     consumer, so choose another name",
+             shared by all databases of a server, and this slot probably belongs to another \
+             consumer, so choose another name",
             self.database
         );
         Err(FatalProblem::new(Reason::SlotKind, what, why)
@@ -341,7 +341,7 @@ impl Inspection {
 
     /// Describes what `postrider recover` can and cannot restore.
     pub(crate) fn loss(&self) -> String {
-        match self.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn) {
+        match self.slot_position() {
             None => "the fix loses no further events".to_owned(),
             Some(confirmed) => format!(
                 "postrider recover sends the events committed after {confirmed}, provided that the slot can \

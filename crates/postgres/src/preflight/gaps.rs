@@ -43,7 +43,7 @@ impl Inspection {
         }
         let what = format!("{} has a gap ({})", self.source_name(target), Vec::from_iter(causes).join("; "));
         let why = "some events may not have been sent, and prune keeps their rows; postrider recover sends them from \
-             the table, and postrider recover --dismiss --yes accepts their loss";
+            the table, and postrider recover --dismiss --yes accepts their loss";
         Err(FatalProblem::new(Reason::ExistingRows, what, why).fix(RECOVER))
     }
 

@@ -15,7 +15,7 @@ use crate::coverage::{Coverage, cache};
 use crate::position::{lsn, lsn_or_zero};
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
-use crate::target::{RelayTarget, TableName, literal};
+use crate::target::{RelayTarget, literal};
 
 /// The state of the server, slot, publication and tables at one moment.
 #[derive(Clone, Debug, Deserialize)]
@@ -63,7 +63,6 @@ pub struct Inspection {
     #[serde(default)]
     pub has_coverage: bool,
     /// An opaque value that changes whenever the coverage may have changed.
-    #[serde(default)]
     pub coverage_version: Option<String>,
     /// The coverage of the outbox tables, if that file is installed and the slot is recorded.
     #[serde(skip)]
@@ -77,6 +76,16 @@ impl Inspection {
     /// The state of the polling source, if the relay uses it. [`Self::slot`] and [`Self::publication`] are then `None`.
     pub fn poller(&self) -> Option<&PollerFacts> {
         self.coverage.as_ref()?.poller.as_deref()
+    }
+
+    /// The slot's acknowledged position.
+    pub(crate) fn slot_position(&self) -> Option<Lsn> {
+        self.slot.as_ref()?.confirmed_flush_lsn
+    }
+
+    /// The pid of the process that is using the slot.
+    pub(crate) fn slot_holder(&self) -> Option<i32> {
+        self.slot.as_ref()?.active_pid
     }
 }
 
@@ -102,16 +111,12 @@ pub struct SlotFacts {
     /// Bytes of WAL until the slot may be lost; None where there is no limit.
     pub safe_wal_size: Option<i64>,
     /// PostgreSQL 16: invalidated by a conflict.
-    #[serde(default)]
     pub conflicting: Option<bool>,
     /// PostgreSQL 17: why it is invalidated.
-    #[serde(default)]
     pub invalidation_reason: Option<String>,
     /// PostgreSQL 17: whether the slot is synchronized to standbys.
-    #[serde(default)]
     pub failover: Option<bool>,
     /// PostgreSQL 17: whether the slot was synchronized from a former primary.
-    #[serde(default)]
     pub synced: Option<bool>,
     /// The age of its `catalog_xmin`, in transactions.
     pub catalog_xmin_age: Option<i64>,
@@ -140,7 +145,6 @@ pub struct PublicationFacts {
     /// It publishes the changes of partitions as those of their root.
     pub via_root: bool,
     /// It publishes stored generated columns; None before PostgreSQL 18, which is the first that can.
-    #[serde(default)]
     pub generated: Option<bool>,
 }
 
@@ -171,7 +175,6 @@ pub struct TableFacts {
     #[serde(default)]
     pub large_objects: Vec<String>,
     /// If the table is missing: the quoted name of one that differs only in case or schema.
-    #[serde(default)]
     pub similar: Option<String>,
 }
 
@@ -207,25 +210,19 @@ pub struct RelayRow {
     #[serde(default)]
     pub marks: bool,
     /// The last checkpoint: events of all transactions below this id are delivered.
-    #[serde(default)]
     pub confirmed_xid: Option<String>,
     /// The time of the last checkpoint.
-    #[serde(default)]
     pub confirmed_at: Option<String>,
     /// The number of rows in the backfill, if there is one.
-    #[serde(default)]
     pub existing_rows: Option<i64>,
     /// The number of backfill rows that are sent.
-    #[serde(default)]
     pub existing_sent: Option<i64>,
     /// The commit LSN assigned to the backfill rows.
     #[serde(default, deserialize_with = "lsn")]
     pub existing_lsn: Option<Lsn>,
     /// The first transaction that an earlier slot may not have delivered.
-    #[serde(default)]
     pub gap_from: Option<String>,
     /// The first transaction after the gap.
-    #[serde(default)]
     pub gap_to: Option<String>,
     /// The slot's position at the last checkpoint or session start. `None` if the table lacks the column.
     #[serde(default, deserialize_with = "lsn")]
@@ -253,14 +250,11 @@ pub(crate) fn statement(version: u32, logical: bool, recorded: bool, target: &Re
         ("null", "null", "null")
     };
     let (slot, publication) = (literal(target.slot()), literal(target.publication()));
-    let names = |name: fn(&TableName) -> &str| {
-        target.tables().iter().map(|table| literal(name(table))).collect::<Vec<_>>().join(", ")
-    };
-    let (schemas, tables) = (names(|table| &table.schema), names(|table| &table.table));
+    let (schemas, tables) = target.name_arrays();
     let (by_schema, narrowed) = if version >= 15 {
         (
             "or exists (select from pg_publication_namespace n \
-                        where n.pnpubid = p.oid and n.pnnspid = c.relnamespace)",
+             where n.pnpubid = p.oid and n.pnnspid = c.relnamespace)",
             "m.prqual is not null or m.prattrs is not null",
         )
     } else {
@@ -317,7 +311,7 @@ select jsonb_build_object(
       'unpublished', (select coalesce(jsonb_agg(a.attname), '[]') from pg_attribute a
         where a.attrelid = c.oid and a.attnum > 0 and a.attgenerated <> ''
         and (a.attgenerated <> 's' or to_jsonb(p) ->> 'pubgencols' is distinct from 's'))) order by t.at)
-    from unnest(array[{schemas}]::text[], array[{tables}]::text[]) with ordinality as t(schema, name, at)
+    from unnest({schemas}, {tables}) with ordinality as t(schema, name, at)
     left join pg_namespace ns on ns.nspname = t.schema
     left join pg_class c on c.relnamespace = ns.oid and c.relname = t.name and c.relkind in ('r', 'p')
     left join pg_publication p on p.pubname = {publication}

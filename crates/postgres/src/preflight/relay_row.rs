@@ -5,7 +5,7 @@
 //! transactions has doubled. An idle relay writes nothing, so it never generates WAL that it then has to
 //! acknowledge.
 
-use crate::preflight::inspect::{Inspection, RelayRow};
+use crate::preflight::inspect::Inspection;
 use crate::target::literal;
 
 /// Records a new or adopted slot ($1) and its publication ($2). Does nothing if either is missing.
@@ -36,7 +36,7 @@ on conflict (slot) do update set
 /// Clears the exact position and updates the timeline when a relay starts streaming slot $1. The slot's current
 /// position is kept as `delivered_lsn`, if the table has that column.
 pub(crate) fn opened(inspection: &Inspection) -> String {
-    let position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+    let position = inspection.slot_position();
     let delivered = inspection.record.as_ref().and_then(|record| record.delivered_lsn).and(position);
     let delivered = delivered.map_or_else(String::new, |lsn| format!(", delivered_lsn = '{lsn}'"));
     let timeline = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
@@ -73,8 +73,8 @@ from pg_replication_slots s
 where r.slot = $1::text and s.slot_name = r.slot and s.active_pid is null and r.watermark is not null";
 
 /// Whether to run [`COUNTED`]: the count has doubled, or the statistics were reset.
-pub(crate) fn should_record_count(inspection: &Inspection, record: &RelayRow) -> bool {
-    let Some(slot) = &inspection.slot else { return false };
+pub(crate) fn should_record_count(inspection: &Inspection) -> bool {
+    let (Some(slot), Some(record)) = (&inspection.slot, &inspection.record) else { return false };
     let known = if record.stats_epoch == inspection.stats_epoch { record.decoded_txns } else { 0 };
     slot.decoded_txns.is_some_and(|now| now > known.saturating_mul(2))
 }

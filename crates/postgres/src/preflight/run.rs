@@ -32,20 +32,17 @@ impl Admin {
 
     /// If the relay polls, replaces the facts about the slot and publication with those of the polling source.
     async fn inspect_poller(&self, target: &RelayTarget, inspection: &mut Inspection) -> Result<(), Error> {
-        let Some(coverage) =
-            inspection.coverage.as_mut().filter(|coverage| coverage.source == Source::Polling)
-        else {
+        let polling = inspection.coverage.as_mut().filter(|coverage| coverage.source == Source::Polling);
+        let Some(coverage) = polling else {
             return Ok(());
         };
         let what = "inspect the polling source";
-        let rows = self
-            .query(what, Operation::Poll, "select postrider.polling_status($1)::text", &[target.slot()])
-            .await?;
+        let statement = "select postrider.polling_status($1)::text";
+        let rows = self.query(what, Operation::Poll, statement, &[target.slot()]).await?;
         let json = rows.first().and_then(|row| row.get(0));
-        let json =
-            json.ok_or_else(|| Error::Outage(format!("{what}: the relay has no row in postrider.poller")))?;
+        let json = json.ok_or_else(|| Error::outage(what, "the relay has no row in postrider.poller"))?;
         let mut poller: Box<PollerFacts> =
-            serde_json::from_str(json).map_err(|error| Error::Outage(format!("{what}: {error}")))?;
+            serde_json::from_str(json).map_err(|error| Error::outage(what, error))?;
         poller.has_slot =
             inspection.slot.take().is_some_and(|slot| slot.database.as_ref() == Some(&inspection.database));
         inspection.publication = None;
@@ -105,7 +102,7 @@ impl Admin {
         if inspection.poller().is_some() {
             return Err(Source::Polling.unexpected(target.slot()));
         }
-        let holder = inspection.slot.as_ref().and_then(|slot| slot.active_pid);
+        let holder = inspection.slot_holder();
         // Record first, so that the gap is stored even if its cause stops the relay.
         if walsender.is_some() && holder == walsender {
             self.record_coverage(target, &mut inspection, Mode::Stream).await?;
@@ -129,27 +126,22 @@ impl Admin {
         }
         if let Some(ours) = walsender {
             if holder != Some(ours) {
-                return Err(Error::Outage(format!(
-                    "{SESSION_OVER}: the slot is {}",
-                    holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"))
-                )));
+                let state = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
+                return Err(Error::Outage(format!("{SESSION_OVER}: the slot is {state}")));
             }
-            if inspection
-                .record
-                .as_ref()
-                .is_some_and(|record| relay_row::should_record_count(&inspection, record))
-            {
-                self.execute(
-                    "record the transactions decoded",
-                    Operation::Relay,
-                    relay_row::COUNTED,
-                    target.slot(),
-                )
-                .await?;
+            if relay_row::should_record_count(&inspection) {
+                let what = "record the transactions decoded";
+                self.execute(what, Operation::Relay, relay_row::COUNTED, target.slot()).await?;
             }
             self.record_checkpoint(target, &inspection, false).await?;
         }
         Ok(inspection)
+    }
+
+    /// Records the target's slot in `postrider.relay`. See [`relay_row::WRITE`].
+    pub(crate) async fn record_slot(&self, operation: Operation, target: &RelayTarget) -> Result<(), Error> {
+        let names = [target.slot(), target.publication()];
+        self.query("record the slot", operation, relay_row::WRITE, &names).await.map(drop)
     }
 
     /// Stores the coverage if it has changed, and updates `inspection`.
@@ -176,8 +168,7 @@ impl Admin {
         inspection: &Inspection,
         last: bool,
     ) -> Result<(), Error> {
-        let confirmed = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
-        let confirmed = confirmed.or(inspection.poller().map(|poller| poller.confirmed));
+        let confirmed = inspection.slot_position().or(inspection.poller().map(|poller| poller.confirmed));
         let row = inspection.record.as_ref().filter(|row| row.marks);
         let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
         let due =
@@ -212,7 +203,6 @@ impl Admin {
         query: impl Future<Output = Result<tokio_postgres::Row, tokio_postgres::Error>>,
     ) -> Result<Inspection, Error> {
         let row = self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await?;
-        serde_json::from_str(row.get(0))
-            .map_err(|e| Error::Outage(format!("inspect: read the server's answer: {e}")))
+        serde_json::from_str(row.get(0)).map_err(|e| Error::outage("inspect: read the server's answer", e))
     }
 }

@@ -61,7 +61,7 @@ impl Inspection {
             let what = format!("the slot {name} is not the one that was recorded");
             let why = format!(
                 "{evidence}, so it was advanced or recreated outside Postrider, and events committed in between \
-                     were skipped; {ADOPT_EFFECT}"
+                 were skipped; {ADOPT_EFFECT}"
             );
             return Err(FatalProblem::new(Reason::SlotReplaced, what, why).fix(ADOPT));
         }
@@ -95,15 +95,15 @@ impl Inspection {
         if self.publication_is_older_than(slot) {
             let what = format!("the slot {name} is not recorded in postrider.relay");
             let why = "it was created outside Postrider and may have missed events; the fix records it, and \
-                 delivery starts at its current position";
+                delivery starts at its current position";
             return FatalProblem::new(Reason::SlotUnrecorded, what, why).fix(INIT);
         }
         let what =
             format!("the publication {} may be younger than the slot {name}", quoted(target.publication()));
         let why = format!(
             "the slot is not recorded in postrider.relay and still needs WAL from before the \
-                 publication was last changed; PostgreSQL 17 and older fail on that WAL, and 18 skips \
-                 its events; {}",
+             publication was last changed; PostgreSQL 17 and older fail on that WAL, and 18 skips \
+             its events; {}",
             self.loss()
         );
         FatalProblem::new(Reason::PublicationYounger, what, why).fix(RECOVER)

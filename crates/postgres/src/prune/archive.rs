@@ -5,7 +5,7 @@ use postrider_relay::Columns;
 use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::target::{TableName, double_quoted};
+use crate::target::{TableName, comma_list, double_quoted};
 
 impl Admin {
     /// Returns an INSERT that copies the rows of the query `gone`. Fails if the archive lacks one of the columns.
@@ -13,19 +13,16 @@ impl Admin {
         let Some(archive) = self.outbox(name, &Columns::default()).await? else {
             let what = format!("the archive table {name} does not exist");
             let create = format!("create table {name} (like {})", outbox.name);
-            return Err(FatalProblem::new(Reason::NoTable, what, "prune.archive_table names it")
-                .fix(create)
-                .into());
+            let why = "prune.archive_table names it";
+            return Err(FatalProblem::new(Reason::NoTable, what, why).fix(create).into());
         };
         let columns = outbox.columns.iter().map(|column| &column.name);
-        if let Some(missing) =
-            columns.clone().find(|wanted| archive.columns.iter().all(|column| column.name != **wanted))
-        {
+        if let Some(missing) = columns.clone().find(|wanted| archive.find_column(wanted).is_none()) {
             let what = format!("the archive table {name} has no column {missing:?}");
             let why = format!("its values would be lost; add the column as it is defined in {}", outbox.name);
             return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
         }
-        let columns = columns.map(|name| double_quoted(name)).collect::<Vec<_>>().join(", ");
+        let columns = comma_list(columns.map(|name| double_quoted(name)));
         Ok(format!("insert into {name} ({columns}) overriding system value select {columns} from gone"))
     }
 }

@@ -70,12 +70,10 @@ impl Admin {
         }
         let now = self.query(WHAT, Operation::Relay, NOW, &[]).await?;
         let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
-        let lsn = end.parse().map_err(|error| Error::Outage(format!("{WHAT}: {error}")))?;
+        let lsn = end.parse().map_err(|error| Error::outage(WHAT, error))?;
         self.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while Instant::now() < deadline
-            && !self.query(WHAT, Operation::Relay, BEHIND, &[&end]).await?.is_empty()
-        {
+        while Instant::now() < deadline && self.exists(WHAT, Operation::Relay, BEHIND, &[&end]).await? {
             tokio::time::sleep(CATCH_UP_POLL).await;
         }
         Ok(DeliveredXid { xid, lsn, has_coverage: inspection.has_coverage })

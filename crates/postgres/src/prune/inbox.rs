@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use tokio_postgres::Row;
-
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -49,39 +47,23 @@ impl Admin {
     /// Counts the rows that would be pruned.
     pub async fn inbox_prunable(&self, rows: &Prunable) -> Result<u64, Error> {
         let statement = if rows.failed { COUNT_FAILED } else { COUNT };
-        let counted = self
-            .query_nullable(
-                "count inbox rows",
-                Operation::ReadInbox,
-                statement,
-                &rows.parameters().each_ref().map(Option::as_deref),
-            )
-            .await?;
-        Ok(number(&counted))
+        rows.run(self, "count inbox rows", Operation::ReadInbox, statement).await
     }
 
     /// Deletes one batch and returns its size. Fails if the age is inside a consumer's duplicate window.
     pub async fn inbox_prune(&self, rows: &Prunable) -> Result<u64, Error> {
         let (statement, operation) =
             if rows.failed { (PRUNE_FAILED, Operation::DeleteInbox) } else { (PRUNE, Operation::CallInbox) };
-        let pruned = self
-            .query_nullable(
-                "prune the inbox",
-                operation,
-                statement,
-                &rows.parameters().each_ref().map(Option::as_deref),
-            )
-            .await?;
-        Ok(number(&pruned))
+        rows.run(self, "prune the inbox", operation, statement).await
     }
 }
 
 impl Prunable {
-    fn parameters(&self) -> [Option<String>; 2] {
-        [Some(format!("{} seconds", self.older_than.as_secs())), self.consumer.clone()]
+    /// Runs a statement that takes the age and the consumer, and returns a number of rows.
+    async fn run(&self, admin: &Admin, what: &str, operation: Operation, sql: &str) -> Result<u64, Error> {
+        let age = format!("{} seconds", self.older_than.as_secs());
+        let rows =
+            admin.query_nullable(what, operation, sql, &[Some(&age), self.consumer.as_deref()]).await?;
+        Ok(rows.first().and_then(|row| row.get::<_, &str>(0).parse().ok()).unwrap_or(0))
     }
-}
-
-fn number(rows: &[Row]) -> u64 {
-    rows.first().and_then(|row| row.get::<_, &str>(0).parse().ok()).unwrap_or(0)
 }

@@ -108,13 +108,12 @@ impl Facts {
                 let what = format!("the age of rows in the table {table} is unknown");
                 let why = format!(
                     "there is no column {:?} of type timestamptz, timestamp or date, and \
-                         track_commit_timestamp is off; name such a column in outbox.occurred_at, or \
-                         turn the setting on and restart the server (rows written before that are kept)",
+                     track_commit_timestamp is off; name such a column in outbox.occurred_at, or \
+                     turn the setting on and restart the server (rows written before that are kept)",
                     retention.occurred_at
                 );
-                return Err(FatalProblem::new(Reason::MissingColumn, what, why)
-                    .fix("alter system set track_commit_timestamp = on")
-                    .into());
+                let fix = "alter system set track_commit_timestamp = on";
+                return Err(FatalProblem::new(Reason::MissingColumn, what, why).fix(fix).into());
             }
         })
     }

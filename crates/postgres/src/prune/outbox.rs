@@ -9,11 +9,11 @@ use postrider_relay::EpochUnit;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::Row;
-use tokio_postgres::types::{ToSql, Type};
 
 use super::delivered::DeliveredXid;
 use super::old_rows::{self, Conditions, Facts, Retention};
 use crate::connect::admin::Admin;
+use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, Reason};
 use crate::target::{RelayTarget, TableName, quoted};
@@ -67,13 +67,9 @@ impl Admin {
     ) -> Result<Pruned, Error> {
         let pruned = self.prune_table(target, table, retention, delivered, dry_run, on_progress).await;
         let role = &self.0.server.user;
-        pruned.map_err(|error| match (with_grants(error, table, role), target.archive()) {
-            (Error::Stop(mut problem), Some(archive)) if problem.reason == Reason::Rights => {
-                problem.cure.push(format!("grant insert on {archive} to {}", quoted(role)));
-                Error::Stop(problem)
-            }
-            (error, _) => error,
-        })
+        let insert = target.archive().map(|archive| format!("grant insert on {archive} to {}", quoted(role)));
+        pruned
+            .map_err(|error| with_grants(error, table, role).if_denied(|problem| problem.cure.extend(insert)))
     }
 
     async fn prune_table(
@@ -156,12 +152,12 @@ impl Admin {
     async fn drop_empty_partition(&self, parameters: &[&str]) -> Result<Vec<Row>, Error> {
         let what = "drop an archived partition of the outbox";
         self.begin(what).await?;
-        let typed: Vec<_> = parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
-        let query = self.0.client.query_typed(DROP_PARTITION, &typed);
-        let mut found = match self.with_timeout(what, Operation::Relay, STATEMENT_LIMIT, query).await {
-            Err(error) if error.is_conflict() => Vec::new(),
-            found => found?,
-        };
+        let typed = text_parameters(parameters);
+        let mut found =
+            match self.query_within(what, Operation::Relay, STATEMENT_LIMIT, DROP_PARTITION, &typed).await {
+                Err(error) if error.is_conflict() => Vec::new(),
+                found => found?,
+            };
         found.retain(|row| row.get::<_, Option<i64>>(1) == Some(0));
         self.end(what, if found.is_empty() { "rollback" } else { "commit" }).await?;
         Ok(found)
@@ -174,12 +170,10 @@ impl Admin {
         statement: &str,
         parameters: &[&str],
     ) -> Result<Vec<Row>, Error> {
-        let typed: Vec<(&(dyn ToSql + Sync), Type)> =
-            parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
+        let typed = text_parameters(parameters);
         let mut tries = 1;
         loop {
-            let answer = self.0.client.query_typed(statement, &typed);
-            match self.with_timeout(what, Operation::Relay, STATEMENT_LIMIT, answer).await {
+            match self.query_within(what, Operation::Relay, STATEMENT_LIMIT, statement, &typed).await {
                 Err(error) if tries < TRIES && error.is_conflict() => tries += 1,
                 done => return done,
             }
@@ -201,10 +195,8 @@ fn with_grants(error: Error, table: &TableName, role: &str) -> Error {
             format!("grant select on postrider.quarantine to {role}"),
         ];
         // Match function names, because the rest of the message may be translated.
-        if ["create_outbox_partitions", "drop_outbox_partition"]
-            .iter()
-            .any(|name| problem.what.contains(name))
-        {
+        let functions = ["create_outbox_partitions", "drop_outbox_partition"];
+        if functions.iter().any(|name| problem.what.contains(name)) {
             problem.cure.push(format!(
                 "grant execute on function postrider.create_outbox_partitions, postrider.drop_outbox_partition to {role}"
             ));

@@ -4,6 +4,7 @@
 //! as a probe. The others follow once a row of that route has been delivered after its latest failure.
 
 use postrider_relay::quarantine::JobResult;
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::Transaction;
@@ -69,14 +70,13 @@ const RELEASED: &str = "
 impl Transaction<'_> {
     pub(super) async fn auto_retry(&self) -> Result<JobResult, Error> {
         let (mut keys, mut independent) = (Vec::new(), Vec::new());
-        self.each(CHOOSE, &[], |row| {
-            match row.try_get::<_, Option<Vec<u8>>>(0)? {
+        let decode = |row: &Row| Ok((row.try_get::<_, Option<Vec<u8>>>(0)?, position(row, 1)?));
+        for (key, position) in self.query(CHOOSE, &[], decode).await? {
+            match key {
                 Some(key) => keys.push(key),
-                None => independent.push(position(row, 1)?),
+                None => independent.push(position),
             }
-            Ok(())
-        })
-        .await?;
+        }
         let rows = self.execute(RELEASE_AGGREGATES, &[(&keys, Type::BYTEA_ARRAY)]).await?
             + self.for_each(RELEASE_ROW, &independent, &[]).await?;
         Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &[]).await? })

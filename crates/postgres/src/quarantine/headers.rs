@@ -33,8 +33,21 @@ pub(super) fn write(
     bad: &[(Box<str>, Box<str>)],
     texts: &BTreeMap<&str, &str>,
 ) -> String {
-    serde_json::to_string(&Flat { headers, bad, texts })
-        .expect("texts, booleans, integers and lists are JSON")
+    let bad = bad.iter().map(|(name, printed)| (&**name, Scalar::Bad([printed])));
+    let headers = headers.iter().map(|(name, value)| {
+        let scalar = match value {
+            HeaderValue::Text(text) => Scalar::Text(text),
+            HeaderValue::Bool(value) => Scalar::Bool(*value),
+            HeaderValue::Int(value) => Scalar::Integer((*value).into()),
+            HeaderValue::Long(value) => Scalar::Integer(*value),
+            HeaderValue::Timestamp(timestamp) => Scalar::Time(Time { timestamp: *timestamp }),
+        };
+        (&**name, scalar)
+    });
+    let texts = Some((TEXTS, Scalar::Texts(texts))).filter(|_| !texts.is_empty());
+    let mut json = serde_json::Serializer::new(Vec::new());
+    json.collect_map(headers.chain(bad).chain(texts)).expect("texts, booleans, integers and lists are JSON");
+    String::from_utf8(json.into_inner()).expect("JSON is UTF-8")
 }
 
 /// Parses the column. If a name repeats, the last value wins. Errors never quote a value.
@@ -91,12 +104,6 @@ struct Time {
     timestamp: u64,
 }
 
-struct Flat<'a> {
-    headers: &'a [(Arc<str>, HeaderValue)],
-    bad: &'a [(Box<str>, Box<str>)],
-    texts: &'a BTreeMap<&'a str, &'a str>,
-}
-
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Scalar<'a> {
@@ -106,24 +113,6 @@ enum Scalar<'a> {
     Time(Time),
     Bad([&'a str; 1]),
     Texts(&'a BTreeMap<&'a str, &'a str>),
-}
-
-impl Serialize for Flat<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let bad = self.bad.iter().map(|(name, printed)| (&**name, Scalar::Bad([printed])));
-        let headers = self.headers.iter().map(|(name, value)| {
-            let scalar = match value {
-                HeaderValue::Text(text) => Scalar::Text(text),
-                HeaderValue::Bool(value) => Scalar::Bool(*value),
-                HeaderValue::Int(value) => Scalar::Integer((*value).into()),
-                HeaderValue::Long(value) => Scalar::Integer(*value),
-                HeaderValue::Timestamp(timestamp) => Scalar::Time(Time { timestamp: *timestamp }),
-            };
-            (&**name, scalar)
-        });
-        let texts = Some((TEXTS, Scalar::Texts(self.texts))).filter(|_| !self.texts.is_empty());
-        serializer.collect_map(headers.chain(bad).chain(texts))
-    }
 }
 
 /// The members of a JSON object, in order.

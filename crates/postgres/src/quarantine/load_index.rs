@@ -3,6 +3,7 @@
 
 use postrider_relay::Position;
 use postrider_relay::quarantine::{JobResult, ParkedAggregate, PositionPage};
+use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Transaction, key};
@@ -31,23 +32,14 @@ where slot = $1 and (commit_lsn, index) > ($2, $3)
 order by commit_lsn, index limit $4";
 
 impl Transaction<'_> {
-    /// Runs [`postrider_relay::quarantine::Job::Open`]. Rows are streamed, so that a large result is held in
-    /// memory only once.
+    /// Runs [`postrider_relay::quarantine::Job::Open`].
     pub(super) async fn open(&self, positions: usize) -> Result<JobResult, Error> {
-        let mut parked = Vec::new();
-        self.each(PARKED, &[], |row| {
-            let releasing = row.try_get(3)?;
-            parked.push(ParkedAggregate { key: key(row, 0)?, first: position(row, 1)?, releasing });
-            Ok(())
-        })
-        .await?;
-        let (mut undelivered, mut released) = (0, false);
-        self.each(COUNTS, &[], |row| {
-            undelivered = u64::try_from(row.try_get::<_, i64>(0)?)?;
-            released = row.try_get(1)?;
-            Ok(())
-        })
-        .await?;
+        let aggregate = |row: &Row| {
+            Ok(ParkedAggregate { key: key(row, 0)?, first: position(row, 1)?, releasing: row.try_get(3)? })
+        };
+        let parked = self.query(PARKED, &[], aggregate).await?;
+        let counts = |row: &Row| Ok((u64::try_from(row.try_get::<_, i64>(0)?)?, row.try_get(1)?));
+        let (undelivered, released) = self.query(COUNTS, &[], counts).await?.pop().unwrap_or_default();
         // A transaction is sent again if its commit record is at or after the slot's position. Backfill rows
         // have the position just before the start of the slot.
         let page = self.positions_above(self.confirmed.0.saturating_sub(1), -1, positions).await?;
@@ -59,27 +51,15 @@ impl Transaction<'_> {
         self.positions_above(after.commit_lsn.0, after.index.into(), positions).await
     }
 
-    async fn positions_above(
-        &self,
-        commit_lsn: u64,
-        index: i64,
-        positions: usize,
-    ) -> Result<PositionPage, Error> {
+    /// Up to `count` positions after (`lsn`, `index`).
+    async fn positions_above(&self, lsn: u64, index: i64, count: usize) -> Result<PositionPage, Error> {
         // One extra row shows whether another page follows.
-        let limit = i64::try_from(positions).unwrap_or(i64::MAX).saturating_add(1);
-        let mut page = PositionPage { positions: Vec::new(), complete: true };
-        let above = PgLsn::from(commit_lsn);
+        let limit = i64::try_from(count).unwrap_or(i64::MAX).saturating_add(1);
         let parameters: [super::Parameter<'_>; 3] =
-            [(&above, Type::PG_LSN), (&index, Type::INT8), (&limit, Type::INT8)];
-        self.each(POSITIONS, &parameters, |row| {
-            if page.positions.len() < positions {
-                page.positions.push(position(row, 0)?);
-            } else {
-                page.complete = false;
-            }
-            Ok(())
-        })
-        .await?;
-        Ok(page)
+            [(&PgLsn::from(lsn), Type::PG_LSN), (&index, Type::INT8), (&limit, Type::INT8)];
+        let mut positions = self.query(POSITIONS, &parameters, |row| position(row, 0)).await?;
+        let complete = positions.len() <= count;
+        positions.truncate(count);
+        Ok(PositionPage { positions, complete })
     }
 }

@@ -50,14 +50,10 @@ impl Transaction<'_> {
             (&detail, Type::TEXT),
             (&attempts, Type::INT8),
         ];
-        let mut aggregate = None;
-        self.each(PARK_AGAIN, &parameters, |row| {
-            aggregate = row.try_get::<_, Option<Vec<u8>>>(0)?;
-            Ok(())
-        })
-        .await?;
-        if let Some(key) = aggregate {
-            self.execute(PARK_FOLLOWERS, &[(&key, Type::BYTEA)]).await?;
+        let keys: Vec<Option<Vec<u8>>> =
+            self.query(PARK_AGAIN, &parameters, |row| Ok(row.try_get(0)?)).await?;
+        if let Some(Some(key)) = keys.first() {
+            self.execute(PARK_FOLLOWERS, &[(key, Type::BYTEA)]).await?;
         }
         Ok(())
     }

@@ -24,9 +24,10 @@ use postrider_relay::quarantine::{AggregateHash, Job, JobResult};
 use postrider_relay::{Lsn, Position};
 use tokio::time::timeout;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Row, SimpleQueryMessage};
+use tokio_postgres::{Row, SimpleQueryMessage};
 
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, Session};
+use crate::connect::client::{Parameter, SqlClient};
 use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
 use crate::error::{Error, SESSION_OVER};
@@ -87,74 +88,46 @@ impl Quarantine {
     /// that may touch every row, 5 s for pruning and 30 s otherwise, plus 1 s per MiB stored.
     pub async fn perform(&mut self, job: &Job) -> Result<JobResult, Error> {
         let (what, limit) = name_and_limit(job);
-        let more = transfer_time(job);
-        let limit = limit + more;
         if !self.clean {
-            return Err(Error::Outage(format!("{what}: this connection has failed before")));
+            return Err(Error::outage(what, "this connection has failed before"));
         }
         self.clean = false;
-        let mut result = self.with_timeout(job, what, [limit, IDLE_TIMEOUT + more], false).await;
+        let mut result = self.attempt(job, what, limit, false).await;
         if let Err(error) = &result
-            && text_encoding::is_data_exception(error)
+            && error.is_about_a_value()
         {
             tracing::debug!("the server rejected a value; retrying row by row: {error}");
             self.admin.end(what, "rollback").await?;
-            result = self.with_timeout(job, what, [SCAN_TIMEOUT + more, IDLE_TIMEOUT + more], true).await;
+            result = self.attempt(job, what, SCAN_TIMEOUT, true).await;
         }
         self.clean = result.is_ok();
         result
     }
 
-    async fn with_timeout(
+    /// Runs the job in one transaction, which may take `limit` plus the job's [`transfer_time`].
+    async fn attempt(
         &self,
         job: &Job,
         what: &'static str,
-        limits: [Duration; 2],
+        limit: Duration,
         row_by_row: bool,
     ) -> Result<JobResult, Error> {
-        let [limit, _] = limits;
-        timeout(limit, self.transaction(job, what, limits, row_by_row))
-            .await
-            .unwrap_or_else(|_| Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()))))
-    }
-
-    async fn transaction(
-        &self,
-        job: &Job,
-        what: &'static str,
-        limits: [Duration; 2],
-        row_by_row: bool,
-    ) -> Result<JobResult, Error> {
-        let transaction = Transaction { row_by_row, ..self.begin(what, limits, is_durable(job)).await? };
-        let result = match job {
-            Job::Open { positions } => transaction.open(*positions).await?,
-            Job::Positions { after, positions } => {
-                JobResult::Positions(transaction.positions(*after, *positions).await?)
-            }
-            Job::Store(rows) => JobResult::Stored { new: transaction.store(rows).await? },
-            Job::Release(request) if request.is_automatic() => transaction.auto_retry().await?,
-            Job::Release(request) => transaction.release(request).await?,
-            Job::Discard(request) => transaction.discard(request).await?,
-            Job::Park(request) => transaction.park(request).await?,
-            Job::Page { busy, busy_rows, rows, bytes } => {
-                transaction.page(busy, busy_rows, *rows, *bytes).await?
-            }
-            Job::Delivered(positions) => transaction.mark_delivered(positions).await?,
-            Job::PutBack(row) => {
-                transaction.park_again(row).await?;
-                JobResult::PutBack
-            }
-            Job::Prune { after, keep } => transaction.prune(*after, *keep).await?,
+        let transfer = transfer_time(job);
+        let limit = limit + transfer;
+        let run = async {
+            let transaction = self.begin(what, limit, IDLE_TIMEOUT + transfer, is_durable(job)).await?;
+            Transaction { row_by_row, ..transaction }.run(job).await
         };
-        transaction.commit().await?;
-        Ok(result)
+        let timed_out = |_| Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()));
+        timeout(limit, run).await.map_err(timed_out)?
     }
 
     /// Begins a transaction, takes the lock and checks who holds the slot, in one round trip.
     async fn begin(
         &self,
         what: &'static str,
-        [limit, idle]: [Duration; 2],
+        limit: Duration,
+        idle: Duration,
         durable: bool,
     ) -> Result<Transaction<'_>, Error> {
         let (slot, limit_ms) = (literal(&self.slot), limit.as_millis());
@@ -186,12 +159,9 @@ impl Quarantine {
              select slot from postrider.relay r where slot = {slot} and ({POLLS}) = {polls} for update;
              select {holder_and_position}"
         );
-        let (client, pooled) = (&self.admin.0.client.raw, self.admin.0.client.pooled);
-        let server = &self.admin.0.server;
-        let answer = client
-            .simple_query(&begin)
-            .await
-            .map_err(|e| sqlstate::sql(what, Operation::Relay, &e, server))?;
+        let Session { client, server, .. } = &*self.admin.0;
+        let answer = client.raw.simple_query(&begin).await;
+        let answer = answer.map_err(|e| sqlstate::sql(what, Operation::Relay, &e, server))?;
         let mut recorded = false;
         let mut holder = None;
         let mut confirmed = None;
@@ -209,7 +179,6 @@ impl Quarantine {
             (true, Some(confirmed)) if holder == self.walsender_pid => Ok(Transaction {
                 client,
                 server,
-                pooled,
                 source,
                 slot: &self.slot,
                 what,
@@ -277,10 +246,10 @@ fn is_durable(job: &Job) -> bool {
     !matches!(job, Job::Page { .. })
 }
 
-/// An open transaction that holds the lock.
+/// An open transaction that holds the lock. Its statements get the slot as $1, so their own parameters start
+/// at $2.
 struct Transaction<'a> {
-    client: &'a Client,
-    pooled: bool,
+    client: &'a SqlClient,
     source: Source,
     server: &'a Server,
     slot: &'a str,
@@ -294,30 +263,52 @@ struct Transaction<'a> {
 /// The number of statements pipelined at once.
 const PIPELINED: usize = 256;
 
-/// A parameter with its type, from $2 on; $1 is always the slot.
-type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
-
 impl Transaction<'_> {
+    /// Runs the job and commits.
+    async fn run(self, job: &Job) -> Result<JobResult, Error> {
+        let result = match job {
+            Job::Open { positions } => self.open(*positions).await?,
+            Job::Positions { after, positions } => {
+                JobResult::Positions(self.positions(*after, *positions).await?)
+            }
+            Job::Store(rows) => JobResult::Stored { new: self.store(rows).await? },
+            Job::Release(request) if request.is_automatic() => self.auto_retry().await?,
+            Job::Release(request) => self.release(request).await?,
+            Job::Discard(request) => self.discard(request).await?,
+            Job::Park(request) => self.park(request).await?,
+            Job::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await?,
+            Job::Delivered(positions) => self.mark_delivered(positions).await?,
+            Job::PutBack(row) => {
+                self.park_again(row).await?;
+                JobResult::PutBack
+            }
+            Job::Prune { after, keep } => self.prune(*after, *keep).await?,
+        };
+        self.batch("commit").await?;
+        Ok(result)
+    }
+
     /// Runs a statement and returns the number of affected rows.
     async fn execute(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<u64, Error> {
         let all = self.with_slot(parameters);
-        self.client.execute_typed(statement, &all).await.map_err(|e| self.failed(&e))
+        self.client.raw.execute_typed(statement, &all).await.map_err(|e| self.failed(&e))
     }
 
-    /// Runs a query and streams its rows to `take`.
-    async fn each(
+    /// Runs a query and decodes its rows as they arrive, so that a large result is held in memory only once.
+    async fn query<T>(
         &self,
         statement: &str,
         parameters: &[Parameter<'_>],
-        mut take: impl FnMut(&Row) -> Result<(), RowError>,
-    ) -> Result<(), Error> {
+        decode: impl Fn(&Row) -> Result<T, RowError>,
+    ) -> Result<Vec<T>, Error> {
         let all = self.with_slot(parameters);
-        let rows = self.client.query_typed_raw(statement, all).await.map_err(|e| self.failed(&e))?;
-        let mut rows = pin!(rows);
+        let rows = self.client.raw.query_typed_raw(statement, all).await.map_err(|e| self.failed(&e))?;
+        let invalid = |e: RowError| Error::Outage(format!("{}: decode a row: {}", self.what, chain(&*e)));
+        let (mut rows, mut decoded) = (pin!(rows), Vec::new());
         while let Some(row) = rows.try_next().await.map_err(|e| self.failed(&e))? {
-            take(&row).map_err(|e| Error::Outage(format!("{}: decode a row: {}", self.what, chain(&*e))))?;
+            decoded.push(decode(&row).map_err(invalid)?);
         }
-        Ok(())
+        Ok(decoded)
     }
 
     /// Pipelines one statement per position ($2, $3; `more` starts at $4) and returns the number of affected
@@ -334,10 +325,10 @@ impl Transaction<'_> {
         let types = [Type::TEXT, Type::PG_LSN, Type::INT8].into_iter();
         let types: Vec<Type> = types.chain(more.iter().map(|(_, kind)| kind.clone())).collect();
         // A statement name could clash with one that another client of the pooler has left behind.
-        let prepared = if self.pooled {
+        let prepared = if self.client.pooled {
             None
         } else {
-            Some(self.client.prepare_typed(statement, &types).await.map_err(|e| self.failed(&e))?)
+            Some(self.client.raw.prepare_typed(statement, &types).await.map_err(|e| self.failed(&e))?)
         };
         let mut touched = 0;
         for batch in rows.chunks(PIPELINED) {
@@ -348,10 +339,10 @@ impl Transaction<'_> {
                 let (prepared, types) = (&prepared, &types);
                 async move {
                     if let Some(prepared) = prepared {
-                        return self.client.execute(prepared, &all).await;
+                        return self.client.raw.execute(prepared, &all).await;
                     }
                     let parameters: Vec<_> = all.into_iter().zip(types.iter().cloned()).collect();
-                    self.client.execute_typed(statement, &parameters).await
+                    self.client.raw.execute_typed(statement, &parameters).await
                 }
             });
             let counts = try_join_all(runs).await.map_err(|e| self.failed(&e))?;
@@ -362,21 +353,11 @@ impl Transaction<'_> {
 
     /// Runs a query that returns aggregate hashes.
     async fn keys(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<AggregateHash>, Error> {
-        let mut keys = Vec::new();
-        let take = |row: &Row| {
-            keys.push(key(row, 0)?);
-            Ok(())
-        };
-        self.each(statement, parameters, take).await?;
-        Ok(keys)
-    }
-
-    async fn commit(self) -> Result<(), Error> {
-        self.batch("commit").await
+        self.query(statement, parameters, |row| key(row, 0)).await
     }
 
     async fn batch(&self, statements: &str) -> Result<(), Error> {
-        self.client.batch_execute(statements).await.map_err(|e| self.failed(&e))
+        self.client.raw.batch_execute(statements).await.map_err(|e| self.failed(&e))
     }
 
     fn with_slot<'p>(&'p self, parameters: &[Parameter<'p>]) -> Vec<Parameter<'p>> {

@@ -50,11 +50,7 @@ pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
             Some((_, Ok(text))) => (Some(text.to_owned()), None),
             Some((body, Err(_))) => (None, Some(hex::encode(body))),
         };
-        let headers = RawValue::from_string(headers::write(
-            &stored_message.headers,
-            &stored_message.bad_headers,
-            &BTreeMap::new(),
-        ));
+        let headers = headers::write(&stored_message.headers, &stored_message.bad_headers, &BTreeMap::new());
         JsonMessage {
             exchange: text(stored_message.exchange.as_deref()),
             routing_key: text(stored_message.routing_key.as_deref()),
@@ -63,7 +59,7 @@ pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
             correlation_id: text(stored_message.correlation_id.as_deref()),
             content_type: text(stored_message.content_type.as_deref()),
             timestamp_s: stored_message.timestamp_s,
-            headers: headers.expect("an object is JSON"),
+            headers: RawValue::from_string(headers).expect("an object is JSON"),
             body,
             body_hex,
         }
@@ -78,15 +74,11 @@ pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
     let messages: Vec<JsonMessage> =
         serde_json::from_str(json).map_err(|_| wrong("is not a valid list of messages"))?;
     let stored_message = |message: JsonMessage| {
-        let body = match (message.body, message.body_hex) {
-            (Some(text), _) => Some(Bytes::from(text)),
-            (None, Some(digits)) => Some(
-                hex::decode(digits)
-                    .map(Bytes::from)
-                    .map_err(|_| wrong("has a body that is not hexadecimal"))?,
-            ),
-            (None, None) => None,
-        };
+        let body =
+            message.body.map(|text| Ok(text.into_bytes())).or_else(|| message.body_hex.map(hex::decode));
+        let body = body.transpose().map_err(|_| wrong("has a body that is not hexadecimal"))?;
+        let (headers, _) = headers::read(message.headers.get())
+            .map_err(|fault| wrong(&format!("has a message: {fault}")))?;
         Ok(StoredMessage {
             exchange: message.exchange.map(Into::into),
             routing_key: message.routing_key.map(Into::into),
@@ -95,10 +87,8 @@ pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
             correlation_id: message.correlation_id.map(Into::into),
             content_type: message.content_type.map(Into::into),
             timestamp_s: message.timestamp_s,
-            headers: headers::read(message.headers.get())
-                .map_err(|fault| wrong(&format!("has a message: {fault}")))?
-                .0,
-            body,
+            headers,
+            body: body.map(Bytes::from),
             ..StoredMessage::default()
         })
     };

@@ -55,13 +55,7 @@ impl Transaction<'_> {
         let (commit_lsns, indexes) = position::of_all(&chosen);
         let parameters: [Parameter<'_>; 2] =
             [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        let mut rows = Vec::with_capacity(chosen.len());
-        self.each(ROWS, &parameters, |row| {
-            rows.push(released(row)?);
-            Ok(())
-        })
-        .await?;
-        Ok(JobResult::Page { rows, more })
+        Ok(JobResult::Page { rows: self.query(ROWS, &parameters, released).await?, more })
     }
 
     /// Returns the positions for the batch, and whether more rows remain.
@@ -79,22 +73,17 @@ impl Transaction<'_> {
         let limit = rows.saturating_add(busy_rows.len()).saturating_add(1);
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let parameters: [Parameter<'_>; 2] = [(&busy, Type::BYTEA_ARRAY), (&limit, Type::INT8)];
-        let (mut chosen, mut chosen_bytes, mut more) = (Vec::new(), 0, false);
-        self.each(SIZES, &parameters, |row| {
-            let at = position(row, 0)?;
-            if busy_rows.contains(&at) {
-                return Ok(());
+        let decode = |row: &Row| Ok((position(row, 0)?, usize::try_from(row.try_get::<_, i64>(2)?)?));
+        let candidates = self.query(SIZES, &parameters, decode).await?;
+        let (mut chosen, mut chosen_bytes) = (Vec::new(), 0);
+        for (position, size) in candidates.into_iter().filter(|(position, _)| !busy_rows.contains(position)) {
+            if chosen.len() == rows || (!chosen.is_empty() && chosen_bytes + size > bytes) {
+                return Ok((chosen, true));
             }
-            let size = usize::try_from(row.try_get::<_, i64>(2)?)?;
-            more |= chosen.len() == rows || (!chosen.is_empty() && chosen_bytes + size > bytes);
-            if !more {
-                chosen.push(at);
-                chosen_bytes += size;
-            }
-            Ok(())
-        })
-        .await?;
-        Ok((chosen, more))
+            chosen.push(position);
+            chosen_bytes += size;
+        }
+        Ok((chosen, false))
     }
 }
 
@@ -109,7 +98,7 @@ fn released(row: &Row) -> Result<RowToRetry, RowError> {
         Some(bytes) => Some(AggregateHash(bytes.try_into()?)),
         None => None,
     };
-    let (draft, fault) = match draft(row)? {
+    let (draft, fault) = match stored_message(row)? {
         Ok(draft) => (draft, None),
         Err(fault) => (StoredMessage::default(), Some(fault)),
     };
@@ -124,7 +113,7 @@ fn released(row: &Row) -> Result<RowToRetry, RowError> {
 }
 
 /// Decodes the message. The inner error describes an operator's invalid edit.
-fn draft(row: &Row) -> Result<Result<StoredMessage, String>, RowError> {
+fn stored_message(row: &Row) -> Result<Result<StoredMessage, String>, RowError> {
     let Ok(timestamp_s) = row.try_get::<_, Option<i64>>(11)?.map(u64::try_from).transpose() else {
         return Ok(Err("timestamp_s is negative".to_owned()));
     };

@@ -51,12 +51,9 @@ delete from postrider.command where ctid = any (array(
 impl Transaction<'_> {
     /// Deletes one batch of rows and requests older than `keep`. Skips a table without the DELETE privilege.
     pub(super) async fn prune(&self, after: Option<Position>, keep: Duration) -> Result<JobResult, Error> {
-        let (mut may_delete_rows, mut may_delete_requests) = (false, false);
-        self.each(PRIVILEGES, &[], |row| {
-            (may_delete_rows, may_delete_requests) = (row.try_get(0)?, row.try_get(1)?);
-            Ok(())
-        })
-        .await?;
+        let mut privileges =
+            self.query(PRIVILEGES, &[], |row| Ok((row.try_get(0)?, row.try_get(1)?))).await?;
+        let (may_delete_rows, may_delete_requests): (bool, bool) = privileges.pop().unwrap_or_default();
         let keep_s = keep.as_secs_f64();
         let mut requests = 0;
         if may_delete_requests {
@@ -65,10 +62,7 @@ impl Transaction<'_> {
                 [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8), (&polls, Type::BOOL)];
             requests = self.execute(DELETE_REQUESTS, &parameters).await?;
         }
-        let (mut rows, mut next) = (0, None);
-        if may_delete_rows {
-            (rows, next) = self.prune_rows(after, keep_s).await?;
-        }
+        let (rows, next) = if may_delete_rows { self.prune_rows(after, keep_s).await? } else { (0, None) };
         Ok(JobResult::Pruned { rows, requests, next })
     }
 
@@ -81,19 +75,14 @@ impl Transaction<'_> {
         // Index -1 sorts before every real position.
         let (below, below_index) = after.map_or((0.into(), -1), position::of);
         let from: [Parameter<'_>; 2] = [(&below, Type::PG_LSN), (&below_index, Type::INT8)];
-        let (mut scanned, mut last) = (0, None);
         let polled = (self.source == Source::Polling).then(|| PgLsn::from(self.confirmed.0));
-        self.each(SCAN, &[&from[..], &[(&ROWS, Type::INT8), (&polled, Type::PG_LSN)]].concat(), |row| {
-            scanned += 1;
-            last = Some(position::position(row, 0)?);
-            Ok(())
-        })
-        .await?;
-        let Some(last) = last else { return Ok((0, None)) };
+        let parameters = [&from[..], &[(&ROWS, Type::INT8), (&polled, Type::PG_LSN)]].concat();
+        let scanned = self.query(SCAN, &parameters, |row| position::position(row, 0)).await?;
+        let Some(&last) = scanned.last() else { return Ok((0, None)) };
         let (to, to_index) = position::of(last);
         let range: [Parameter<'_>; 3] =
             [(&to, Type::PG_LSN), (&to_index, Type::INT8), (&keep_s, Type::FLOAT8)];
         let rows = self.execute(DELETE, &[&from[..], &range].concat()).await?;
-        Ok((rows, (scanned == ROWS).then_some(last)))
+        Ok((rows, (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last)))
     }
 }

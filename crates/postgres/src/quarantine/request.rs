@@ -42,7 +42,7 @@ where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is no
   and command_lsn = $2 and command_index = $3";
 
 /// Of the aggregates $2 and those of the rows at $3 and $4, selects the ones with no row in the given states.
-const WITHOUT: &str = "
+const WITHOUT_ROWS_IN: &str = "
 select k.aggregate_key
 from (
   select unnest($2) as aggregate_key
@@ -73,10 +73,8 @@ impl Transaction<'_> {
     pub(super) async fn park(&self, request: &Request) -> Result<JobResult, Error> {
         let named_aggregates = self.named_aggregates(request, BEING_SENT).await?;
         let rows = self.change_state(BEING_SENT, "parked", request, &named_aggregates).await?;
-        Ok(JobResult::Parked {
-            rows,
-            aggregates: self.without(BEING_SENT, &named_aggregates, &request.positions).await?,
-        })
+        let aggregates = self.without_rows_in(BEING_SENT, &named_aggregates, &request.positions).await?;
+        Ok(JobResult::Parked { rows, aggregates })
     }
 
     /// The aggregates that a request names, directly or through a row in one of these states.
@@ -88,7 +86,7 @@ impl Transaction<'_> {
             let (commit_lsns, indexes) = position::of_all(&request.positions);
             let named: [Parameter<'_>; 2] =
                 [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-            let statement = filled(AGGREGATES_OF_ROWS, states, "");
+            let statement = fill_template(AGGREGATES_OF_ROWS, states, "");
             named_aggregates.extend(self.keys(&statement, &[this, named].concat()).await?);
         }
         Ok(named_aggregates)
@@ -97,10 +95,8 @@ impl Transaction<'_> {
     /// Discards parked and released rows. Naming a row discards only that row.
     pub(super) async fn discard(&self, request: &Request) -> Result<JobResult, Error> {
         let rows = self.change_state(UNDELIVERED, "discarded", request, &request.aggregates).await?;
-        Ok(JobResult::Discarded {
-            rows,
-            free: self.unblocked_aggregates(&request.aggregates, &request.positions).await?,
-        })
+        let free = self.unblocked_aggregates(&request.aggregates, &request.positions).await?;
+        Ok(JobResult::Discarded { rows, free })
     }
 
     /// Changes the state of the aggregates' rows and of individually named rows. Returns their number.
@@ -118,10 +114,10 @@ impl Transaction<'_> {
         let mut rows = 0;
         if !keys.is_empty() {
             let all: Parameter<'_> = (&keys, Type::BYTEA_ARRAY);
-            let statement = filled(MOVE_AGGREGATES, from, to);
+            let statement = fill_template(MOVE_AGGREGATES, from, to);
             rows += self.execute(&statement, &[&this[..], &[all]].concat()).await?;
         }
-        rows += self.for_each(&filled(MOVE_ROW, from, to), &request.positions, &this).await?;
+        rows += self.for_each(&fill_template(MOVE_ROW, from, to), &request.positions, &this).await?;
         Ok(rows)
     }
 
@@ -131,11 +127,11 @@ impl Transaction<'_> {
         aggregates: &[AggregateHash],
         rows: &[Position],
     ) -> Result<Vec<AggregateHash>, Error> {
-        self.without(UNDELIVERED, aggregates, rows).await
+        self.without_rows_in(UNDELIVERED, aggregates, rows).await
     }
 
-    /// See [`WITHOUT`].
-    async fn without(
+    /// See [`WITHOUT_ROWS_IN`].
+    async fn without_rows_in(
         &self,
         states: &str,
         aggregates: &[AggregateHash],
@@ -145,7 +141,7 @@ impl Transaction<'_> {
         let (commit_lsns, indexes) = position::of_all(rows);
         let parameters: [Parameter<'_>; 3] =
             [(&keys, Type::BYTEA_ARRAY), (&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        self.keys(&WITHOUT.replace("{states}", states), &parameters).await
+        self.keys(&WITHOUT_ROWS_IN.replace("{states}", states), &parameters).await
     }
 }
 
@@ -154,7 +150,7 @@ const BEING_SENT: &str = "'released'";
 const UNDELIVERED: &str = "'parked', 'released'";
 
 /// Fills a statement template with the new state and the condition for rows that the request may change.
-fn filled(statement: &str, from: &str, to: &str) -> String {
+fn fill_template(statement: &str, from: &str, to: &str) -> String {
     let movable = |request| {
         format!(
             "state in ({from}) and (commit_lsn, index) < ({request}) \

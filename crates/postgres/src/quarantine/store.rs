@@ -8,7 +8,7 @@ use postrider_relay::Position;
 use postrider_relay::quarantine::{AggregateHash, NewRow};
 use tokio_postgres::types::Type;
 
-use super::text_encoding::{TextEncoding, is_data_exception};
+use super::text_encoding::TextEncoding;
 use super::{PIPELINED, Transaction, headers, more_messages};
 use crate::error::Error;
 use crate::position;
@@ -72,7 +72,7 @@ impl Transaction<'_> {
     /// Inserts one row with the first fallback encoding that the database accepts.
     async fn store_one(&self, row: &NewRow) -> Result<u64, Error> {
         match self.insert(std::slice::from_ref(row), TextEncoding::Escaped).await {
-            Err(error) if is_data_exception(&error) => {
+            Err(error) if error.is_about_a_value() => {
                 self.batch("rollback to savepoint row").await?;
                 self.insert(std::slice::from_ref(row), TextEncoding::Ascii).await
             }
@@ -94,8 +94,6 @@ impl Transaction<'_> {
         }
         let (commit_lsn, index) = position::of_all(&column(rows, |row| row.position));
         let state = column(rows, |row| if row.released { "released" } else { "parked" });
-        let scope = column(rows, |row| row.scope.as_str());
-        let reason = column(rows, |row| row.reason.as_str());
         let kept_row = |row: &'_ NewRow| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
         let detail = column(rows, |row| {
             let size_note = if kept_row(row) { "" } else { "; the outbox row is too large to store" };
@@ -108,24 +106,8 @@ impl Transaction<'_> {
             let detail_encoding = if encoding == TextEncoding::Utf8 { encoding } else { TextEncoding::Ascii };
             detail_encoding.text(&without_nul(&(row.detail.clone() + size_note + encoding_note))).into_owned()
         });
-        let attempts = column(rows, |row| i32::try_from(row.attempts).unwrap_or(i32::MAX));
-        let aggregate_keys = column(rows, |row| row.aggregate.as_ref().map(AggregateHash::of));
-        let aggregate_key: Vec<_> = aggregate_keys
-            .iter()
-            .map(|key| key.as_ref().map(|AggregateHash(bytes)| bytes.as_slice()))
-            .collect();
-        let aggregate_type =
-            column(rows, |row| row.aggregate.as_ref().map(|key| encoding.text(key.parts().0)));
-        let aggregate_id = column(rows, |row| row.aggregate.as_ref().map(|key| encoding.text(key.parts().1)));
-        let exchange = column(rows, |row| row.draft.exchange.as_deref().map(|text| encoding.text(text)));
-        let routing_key =
-            column(rows, |row| row.draft.routing_key.as_deref().map(|text| encoding.text(text)));
-        let message_id = column(rows, |row| row.draft.message_id.as_deref().map(|text| encoding.text(text)));
-        let event_type = column(rows, |row| row.draft.event_type.as_deref().map(|text| encoding.text(text)));
-        let correlation_id =
-            column(rows, |row| row.draft.correlation_id.as_deref().map(|text| encoding.text(text)));
-        let content_type =
-            column(rows, |row| row.draft.content_type.as_deref().map(|text| encoding.text(text)));
+        let aggregate_key = column(rows, |row| Some(AggregateHash::of(row.aggregate.as_ref()?).0.to_vec()));
+        let texts = |field: fn(&NewRow) -> Option<&str>| column(rows, |row| Some(encoding.text(field(row)?)));
         // PostgreSQL timestamps never come close to this limit.
         let timestamp_s =
             column(rows, |row| row.draft.timestamp_s.map(|s| i64::try_from(s).unwrap_or(i64::MAX)));
@@ -135,32 +117,29 @@ impl Transaction<'_> {
         let outbox_row = column(rows, |row| {
             row.draft.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
         });
-        let committed_at = column(rows, |row| time(row.committed_us));
-        let body = column(rows, |row| row.draft.body.as_deref());
-        let outbox_id = column(rows, |row| row.draft.outbox_id().map(|id| encoding.text(id)));
         let parameters: [super::Parameter<'_>; 22] = [
             (&commit_lsn, Type::PG_LSN_ARRAY),
             (&index, Type::INT8_ARRAY),
             (&state, Type::TEXT_ARRAY),
-            (&scope, Type::TEXT_ARRAY),
-            (&reason, Type::TEXT_ARRAY),
+            (&column(rows, |row| row.scope.as_str()), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.reason.as_str()), Type::TEXT_ARRAY),
             (&detail, Type::TEXT_ARRAY),
-            (&attempts, Type::INT4_ARRAY),
+            (&column(rows, |row| i32::try_from(row.attempts).unwrap_or(i32::MAX)), Type::INT4_ARRAY),
             (&aggregate_key, Type::BYTEA_ARRAY),
-            (&aggregate_type, Type::TEXT_ARRAY),
-            (&aggregate_id, Type::TEXT_ARRAY),
-            (&exchange, Type::TEXT_ARRAY),
-            (&routing_key, Type::TEXT_ARRAY),
-            (&message_id, Type::TEXT_ARRAY),
-            (&event_type, Type::TEXT_ARRAY),
-            (&correlation_id, Type::TEXT_ARRAY),
-            (&content_type, Type::TEXT_ARRAY),
+            (&texts(|row| Some(row.aggregate.as_ref()?.parts().0)), Type::TEXT_ARRAY),
+            (&texts(|row| Some(row.aggregate.as_ref()?.parts().1)), Type::TEXT_ARRAY),
+            (&texts(|row| row.draft.exchange.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.draft.routing_key.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.draft.message_id.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.draft.event_type.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.draft.correlation_id.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.draft.content_type.as_deref()), Type::TEXT_ARRAY),
             (&timestamp_s, Type::INT8_ARRAY),
             (&headers, Type::TEXT_ARRAY),
             (&outbox_row, Type::TEXT_ARRAY),
-            (&committed_at, Type::TIMESTAMPTZ_ARRAY),
-            (&outbox_id, Type::TEXT_ARRAY),
-            (&body, Type::BYTEA_ARRAY),
+            (&column(rows, |row| time(row.committed_us)), Type::TIMESTAMPTZ_ARRAY),
+            (&texts(|row| row.draft.outbox_id()), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.draft.body.as_deref()), Type::BYTEA_ARRAY),
         ];
         let has_outbox_id = self.execute(HAS_OUTBOX_ID, &[]).await? > 0;
         let new = self.execute(&insert_statement(has_outbox_id), &parameters).await?;
@@ -168,10 +147,9 @@ impl Transaction<'_> {
             |row: &NewRow| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
         let further: Vec<_> = rows.iter().filter_map(further).collect();
         for batch in further.chunks(PIPELINED) {
-            try_join_all(
-                batch.iter().map(|(position, further)| self.store_extra_messages(*position, further)),
-            )
-            .await?;
+            let updates =
+                batch.iter().map(|(position, further)| self.store_extra_messages(*position, further));
+            try_join_all(updates).await?;
         }
         Ok(new)
     }

@@ -9,9 +9,6 @@ use std::fmt::Write as _;
 
 use postrider_relay::quarantine::NewRow;
 
-use crate::connect::sqlstate;
-use crate::error::Error;
-
 /// The encodings, in the order in which they are tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TextEncoding {
@@ -65,12 +62,6 @@ impl TextEncoding {
         let texts = texts.into_iter().filter_map(|(column, text)| Some((column, text?)));
         texts.filter(|(_, text)| matches!(self.text(text), Cow::Owned(_))).collect()
     }
-}
-
-/// Whether the server rejected a value (SQLSTATE class 22, "Data Exception").
-pub(super) fn is_data_exception(error: &Error) -> bool {
-    let text = error.to_string();
-    sqlstate::split_sqlstate(&text).is_some_and(|(_, code)| code.starts_with("22"))
 }
 
 #[cfg(test)]

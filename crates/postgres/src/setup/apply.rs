@@ -7,7 +7,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::stream::progress::Progress;
-use crate::target::{TableName, literal};
+use crate::target::{TableName, comma_list, literal};
 
 /// Long enough to index a large table. Lock waits end much earlier, at `lock_timeout`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -90,11 +90,10 @@ impl Admin {
             Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
             Needs::Tables(tables) => {
                 let may = "select where has_database_privilege(current_database(), 'create')";
-                if self.query("look up privileges", Operation::Create, may, &[]).await?.is_empty() {
+                if !self.exists("look up privileges", Operation::Create, may, &[]).await? {
                     return Ok(problem);
                 }
-                let names: Vec<String> = tables.iter().map(TableName::to_string).collect();
-                (format!("the tables {}", names.join(", ")), owners_of(tables))
+                (format!("the tables {}", comma_list(tables)), owners_of(tables))
             }
         };
         let owners = self.query("look up owners", Operation::Create, &owners, &[]).await?;
@@ -125,11 +124,10 @@ const OWNERS_OF_SCHEMA: &str = "
 /// A query that lists the owners of these tables.
 fn owners_of(tables: &[TableName]) -> String {
     let name = |name: &TableName| format!("({}, {})", literal(&name.schema), literal(&name.table));
-    let names: Vec<String> = tables.iter().map(name).collect();
     format!(
         "select distinct pg_get_userbyid(c.relowner)::text
          from pg_class c join pg_namespace n on n.oid = c.relnamespace
          where (n.nspname, c.relname) in ({}) order by 1",
-        names.join(", ")
+        comma_list(tables.iter().map(name))
     )
 }

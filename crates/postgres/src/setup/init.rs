@@ -12,7 +12,7 @@ use crate::preflight::relay_row;
 use crate::source::Source;
 use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, TableName, literal, quoted};
+use crate::target::{RelayTarget, comma_list, literal, quoted};
 
 impl Admin {
     /// Lists the steps of `init` without running them.
@@ -116,12 +116,8 @@ impl Admin {
         target: &RelayTarget,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        self.install(
-            Component::Roles(target, self.source(target.slot()).await?),
-            "postrider init --roles",
-            on_progress,
-        )
-        .await
+        let roles = Component::Roles(target, self.source(target.slot()).await?);
+        self.install(roles, "postrider init --roles", on_progress).await
     }
 
     /// Lists the steps of [`Self::init_inbox`] without running them.
@@ -147,52 +143,49 @@ impl Admin {
         // A promoted slot is left to the relay, which may be able to prove that it has no gap.
         let promoted = inspection.awaits_adoption(target);
         let result = if promoted { Ok(()) } else { inspection.check(target) };
-        let (made, recorded) = match result.as_ref().map_err(|problem| problem.reason) {
+        let (must_create, must_record) = match result.as_ref().map_err(|problem| problem.reason) {
             Ok(()) => (false, false),
             Err(Reason::SlotUnrecorded) => (false, true),
             Err(Reason::NoSlot) => (true, true),
             Err(_) => return result.map_err(Error::from),
         };
-        let backfill_started = recorded && self.has_started_backfill(target).await?;
-        if recorded && !made && (backfill_started || backfill.is_some()) {
+        let backfill_started = must_record && self.has_started_backfill(target).await?;
+        if must_record && !must_create && (backfill_started || backfill.is_some()) {
             return Err(backfill::slot_already_exists(target).into());
         }
-        if let Some(backfill) = backfill.filter(|_| recorded) {
+        if let Some(backfill) = backfill.filter(|_| must_record) {
             self.create_slot_with_backfill(target, options, backfill, on_progress).await?;
-        } else if made {
+        } else if must_create {
             if backfill_started {
                 self.delete_backfill(target).await?;
             }
             self.create_slot(target, options, on_progress).await?;
         }
-        on_progress(Progress::Object { object: format!("slot {}", target.slot()), created: made });
-        if recorded && backfill.is_none() {
-            let names = [target.slot(), target.publication()];
-            self.query("record the slot", Operation::Relay, relay_row::WRITE, &names).await?;
+        on_progress(Progress::Object { object: format!("slot {}", target.slot()), created: must_create });
+        if must_record && backfill.is_none() {
+            self.record_slot(Operation::Relay, target).await?;
         }
-        on_progress(Progress::Object { object: record_of(target), created: recorded });
+        on_progress(Progress::Object { object: record_of(target), created: must_record });
         if promoted { Ok(()) } else { self.check(target, None).await.map(drop) }
     }
 
     async fn publication(&self, target: &RelayTarget) -> Result<Planned, Error> {
         let publication = target.publication();
         let tables = target.tables_with_command();
-        let covered: Vec<String> = tables.iter().map(TableName::to_string).collect();
+        let find = "select from pg_publication where pubname = $1";
         Ok(Planned {
             object: format!("publication {}", quoted(publication)),
-            present: self.exists("select from pg_publication where pubname = $1", publication).await?,
+            present: self
+                .exists("check for existing objects", Operation::Relay, find, &[publication])
+                .await?,
             sql: format!(
                 "create publication {} for table {}\n  with (publish = 'insert', \
                  publish_via_partition_root = true)",
                 quoted(publication),
-                covered.join(", "),
+                comma_list(&tables),
             ),
             needs: Needs::Tables(tables),
         })
-    }
-
-    async fn exists(&self, statement: &str, name: &str) -> Result<bool, Error> {
-        Ok(!self.query("check for existing objects", Operation::Relay, statement, &[name]).await?.is_empty())
     }
 }
 

@@ -100,11 +100,9 @@ impl Catalog {
             wanted.extend(objects(POLLING_SQL));
             wanted.extend(objects(&ROLES_SQL.replace("login replication", "login")));
         } else {
-            wanted.extend(
-                objects(ROLES_SQL)
-                    .into_iter()
-                    .filter(|object| !matches!(&*object.name, "poller" | "captured" | "captured_seq_seq")),
-            );
+            let polling_tables = ["poller", "captured", "captured_seq_seq"];
+            let roles = objects(ROLES_SQL).into_iter();
+            wanted.extend(roles.filter(|object| !polling_tables.contains(&&*object.name)));
         }
         if !target.tables().contains(&TableName::default_outbox()) {
             wanted.retain(|object| !matches!(&*object.name, "outbox" | "emit"));

@@ -117,7 +117,7 @@ impl Admin {
             }
             if attempt == LOCK_ATTEMPTS {
                 let why = "open transactions are using the outbox, and nothing was changed; run the command again when \
-                           they have ended";
+                    they have ended";
                 return Err(FatalProblem::new(Reason::OpenTransactions, error.to_string(), why).into());
             }
             attempt += 1;

@@ -73,11 +73,8 @@ impl Inspection {
             if problem.reason != Reason::PublicationWithoutTable {
                 return Err(problem);
             }
-            return Ok(Some(Recovery {
-                problem,
-                slot: SlotRepair::None,
-                backfill: Backfill { columns, delivered: self.gap() },
-            }));
+            let backfill = Backfill { columns, delivered: self.gap() };
+            return Ok(Some(Recovery { problem, slot: SlotRepair::None, backfill }));
         }
         let slot = match problem.reason {
             Reason::NoSlot | Reason::SlotLost => SlotRepair::Replace,
@@ -117,7 +114,7 @@ impl Admin {
             self.create_objects(target, on_progress).await?;
         }
         let inspection = self.inspect(target).await?;
-        if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
+        if let Some(pid) = inspection.slot_holder() {
             return Err(Error::Standby { pid: Some(pid) });
         }
         // Record the gap first, so that it survives a crash and covers tables that have left the outbox.
@@ -164,11 +161,8 @@ impl Admin {
         let statements = if inspection.has_coverage {
             // A gap that has grown in the meantime has another end, and is kept.
             let dismissed = literal(&serde_json::to_string(&gaps).expect("a gap is plain data"));
-            update_gaps(
-                target.slot(),
-                "g",
-                &format!("not {dismissed}::jsonb @> jsonb_build_array(g - 'copied')"),
-            )
+            let keep = format!("not {dismissed}::jsonb @> jsonb_build_array(g - 'copied')");
+            update_gaps(target.slot(), "g", &keep)
         } else {
             format!(
                 "update postrider.relay set gap_from = null, gap_to = null where slot = {}",
@@ -190,7 +184,7 @@ impl Admin {
             backfill as (delete from postrider.existing where slot in (table forgotten))
             select from forgotten"
         );
-        Ok(!self.query("forget the slot", Operation::Relay, statement, &[slot]).await?.is_empty())
+        self.exists("forget the slot", Operation::Relay, statement, &[slot]).await
     }
 
     /// Waits for transactions that may have inserted during a gap, because their rows are not visible yet.

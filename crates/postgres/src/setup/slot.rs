@@ -70,7 +70,7 @@ impl Admin {
             listed => listed,
         };
         serde_json::from_str(rows?.as_str())
-            .map_err(|e| Error::Outage(format!("list the slots: read the server's answer: {e}")))
+            .map_err(|e| Error::outage("list the slots: read the server's answer", e))
     }
 
     async fn slots(&self, recorded: &str) -> Result<String, Error> {
@@ -124,10 +124,9 @@ impl Admin {
         let statement =
             format!("select end_lsn::text from pg_replication_slot_advance({}, {position})", literal(slot));
         let advanced = self.0.client.query_typed_one(&statement, &[]);
-        let row = match self
-            .with_timeout("advance the slot", Operation::Replicate, ADVANCE_LIMIT, advanced)
-            .await
-        {
+        let advanced =
+            self.with_timeout("advance the slot", Operation::Replicate, ADVANCE_LIMIT, advanced).await;
+        let row = match advanced {
             Ok(row) => row,
             Err(e) => return Err(self.with_holder_pid(e, slot).await),
         };
@@ -136,7 +135,7 @@ impl Admin {
             Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {}
             recorded => drop(recorded?),
         }
-        new_position.parse().map_err(|e| Error::Outage(format!("advance the slot: {e}")))
+        new_position.parse().map_err(|e| Error::outage("advance the slot", e))
     }
 
     /// Adds the pid that holds the slot to an [`Error::Standby`].

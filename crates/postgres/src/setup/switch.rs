@@ -12,18 +12,16 @@ use tokio::time::sleep;
 use super::plan::Component;
 use super::polling::start_polling;
 use super::recover::{Recovery, SlotRepair};
-
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::coverage::{Mode, table_array};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::add_table;
 use crate::preflight::inspect::Inspection;
-use crate::preflight::relay_row;
 use crate::source::Source;
 use crate::stream::create_slot::SlotOptions;
 use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, TableName, double_quoted, literal, quoted};
+use crate::target::{RelayTarget, comma_list, double_quoted, literal, quoted};
 
 const WHAT: &str = "switch the source";
 /// How long writers are paused while the relay catches up.
@@ -79,13 +77,8 @@ impl Admin {
                 None => self.inspect(target).await?.check_no_gap(target)?,
             }
             self.unpublish(target).await?;
-            self.execute(
-                WHAT,
-                Operation::Relay,
-                "delete from postrider.relay where slot = $1",
-                target.slot(),
-            )
-            .await?;
+            let forget = "delete from postrider.relay where slot = $1";
+            self.execute(WHAT, Operation::Relay, forget, target.slot()).await?;
             self.run_step(&start_polling(target, end)).await?;
             if let Some(selection) = selection {
                 self.capture_rows(target, &selection).await?;
@@ -140,9 +133,8 @@ impl Admin {
         let slot = target.slot();
         self.lock_tables(target, "access exclusive").await?;
         self.require_source_unchanged(target, Source::Polling).await?;
-        observer
-            .wait_until_delivered(target, Source::Polling, self.end_of(Source::Polling, slot).await?)
-            .await?;
+        let end = self.end_of(Source::Polling, slot).await?;
+        observer.wait_until_delivered(target, Source::Polling, end).await?;
         self.lock_relay_row(target).await?;
 
         self.inspect(target).await?.check_no_gap(target)?;
@@ -157,19 +149,14 @@ impl Admin {
                 self.batch(WHAT, Operation::Create, &add_table(target, table)).await?;
             }
         }
-        self.query(WHAT, Operation::Relay, relay_row::WRITE, &[slot, target.publication()]).await?;
+        self.record_slot(Operation::Relay, target).await?;
         self.coverage(target, Mode::Record).await?;
         Ok(self.inspect(target).await?.check(target)?)
     }
 
     async fn lock_tables(&self, target: &RelayTarget, mode: &str) -> Result<(), Error> {
-        let tables: Vec<String> = target.tables_with_command().iter().map(TableName::to_string).collect();
-        self.batch(
-            "lock the outbox",
-            Operation::Create,
-            &format!("lock table {} in {mode} mode", tables.join(", ")),
-        )
-        .await
+        let lock = format!("lock table {} in {mode} mode", comma_list(target.tables_with_command()));
+        self.batch("lock the outbox", Operation::Create, &lock).await
     }
 
     /// Fails if a concurrent command has already switched the relay.
@@ -202,21 +189,21 @@ impl Admin {
             CATCH_UP_TIMEOUT.as_secs()
         );
         let why = "the source was not switched, because new events could overtake the pending ones; start the relay, \
-                   wait until it has caught up, and try again";
+            wait until it has caught up, and try again";
         Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider status").into())
     }
 
     /// Whether no relay reads the slot and it has no event below `end`.
     async fn is_idle_slot_empty(&self, target: &RelayTarget, end: Lsn) -> Result<bool, Error> {
         let idle = "select from pg_replication_slots where slot_name = $1 and not active and pg_current_wal_flush_lsn() >= $2::pg_lsn";
-        if self.query(WHAT, Operation::Relay, idle, &[target.slot(), &end.to_string()]).await?.is_empty() {
+        if !self.exists(WHAT, Operation::Relay, idle, &[target.slot(), &end.to_string()]).await? {
             return Ok(false);
         }
         let publication = double_quoted(target.publication());
-        match self.query(WHAT, Operation::Replicate, NOTHING_TO_DECODE, &[target.slot(), &publication]).await
+        match self.exists(WHAT, Operation::Replicate, NOTHING_TO_DECODE, &[target.slot(), &publication]).await
         {
             Err(Error::Standby { .. }) => Ok(false),
-            rows => Ok(!rows?.is_empty()),
+            result => result,
         }
     }
 
@@ -306,12 +293,12 @@ impl Admin {
             "from postrider.quarantine where slot = {} and greatest(commit_lsn, command_lsn) >= pg_current_wal_lsn()",
             literal(target.slot())
         );
-        if self.query(WHAT, Operation::Relay, &format!("select {rows} limit 1"), &[]).await?.is_empty() {
+        if !self.exists(WHAT, Operation::Relay, &format!("select {rows} limit 1"), &[]).await? {
             return Ok(());
         }
         let what = "the quarantine has positions beyond the end of this server's WAL";
         let why = "new events would overtake them, so the source was not switched; retry or discard those events, then \
-                   delete their rows";
+            delete their rows";
         let delete = format!("delete {rows} and state in ('delivered', 'discarded')");
         Err(FatalProblem::new(Reason::SlotElsewhere, what, why)
             .fix("postrider quarantine list")
@@ -327,9 +314,7 @@ impl Admin {
     ) -> Result<(), Error> {
         for (outbox, table) in self.outboxes(target, target.mapping()).await?.iter().zip(&inspection.tables) {
             let mut required = target.columns().iter().filter(|name| table.columns.contains(name));
-            if let Some(name) =
-                required.find(|name| outbox.columns.iter().all(|column| column.name != **name))
-            {
+            if let Some(name) = required.find(|name| outbox.find_column(name).is_none()) {
                 let what = format!("the column {name:?} of the table {} is generated", outbox.name);
                 let why = "polling does not send generated columns; make it an ordinary column first";
                 return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());

@@ -7,11 +7,13 @@ use pgwire_replication::PgWireError;
 use tokio::time::{sleep, timeout};
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
-use crate::connect::sqlstate::{self, Operation, split_sqlstate};
+use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::stream::progress::{Blocker, Progress};
 use crate::stream::slot_stream::{self, Opened};
-use crate::target::{RelayTarget, double_quoted, literal};
+use crate::target::{RelayTarget, comma_list, double_quoted, literal};
+
+const WHAT: &str = "create the slot";
 
 /// How to create a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,19 +35,14 @@ impl Admin {
     ) -> Result<(), Error> {
         let creator = self.second_connection().await?;
         let pid = creator.backend_pid().await?;
-        creator.batch("create the slot", Operation::Replicate, "set lock_timeout = 0").await?;
+        creator.batch(WHAT, Operation::Replicate, "set lock_timeout = 0").await?;
         // Makes the server abandon the attempt if this process dies. Some platforms do not support the
         // setting.
-        let optional =
-            creator.batch("", Operation::Replicate, "set client_connection_check_interval = '1s'").await;
-        drop(optional);
+        let _ = creator.batch("", Operation::Replicate, "set client_connection_check_interval = '1s'").await;
         let statement = self.create_slot_sql(target, options);
-        let creation = creator.with_timeout(
-            "create the slot",
-            Operation::Replicate,
-            options.wait + QUERY_TIMEOUT,
-            creator.0.client.batch_execute(&statement),
-        );
+        let creation = creator.0.client.batch_execute(&statement);
+        let creation =
+            creator.with_timeout(WHAT, Operation::Replicate, options.wait + QUERY_TIMEOUT, creation);
         self.wait_for_creation(target, options, on_progress, pid, creation).await
     }
 
@@ -57,10 +54,11 @@ impl Admin {
         options: SlotOptions,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(Opened, String), Error> {
+        let failed = |error: PgWireError| sqlstate::replication(WHAT, &error, &self.0.server);
         let limit = self.0.server.connect_timeout;
         let opened = timeout(limit, slot_stream::connect(self, target, Duration::from_secs(10))).await;
-        let opened = opened.map_err(|_| Error::Outage("create the slot: no answer in time".to_owned()))?;
-        let (mut client, proxy, pid) = opened.map_err(|e| self.creation_error(&e))?;
+        let opened = opened.map_err(|_| Error::outage(WHAT, "no answer in time"))?;
+        let (mut client, proxy, pid) = opened.map_err(failed)?;
         // PostgreSQL manual, "Streaming Replication Protocol".
         let how = match self.version() {
             ..15 => "EXPORT_SNAPSHOT",
@@ -70,26 +68,16 @@ impl Admin {
         let slot = double_quoted(target.slot());
         let statement = format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput {how}");
         let creation = async {
-            let rows = client.simple_query(&statement).await.map_err(|e| self.creation_error(&e))?;
+            let rows = client.simple_query(&statement).await.map_err(failed)?;
             // The columns are slot name, position, snapshot name and plugin.
             let snapshot = rows.first().and_then(|row| row.get(2)?.as_deref());
             let snapshot = snapshot.and_then(|text: &[u8]| std::str::from_utf8(text).ok());
-            snapshot.map(str::to_owned).ok_or_else(|| {
-                Error::Outage("create the slot: the server did not export a snapshot".to_owned())
-            })
+            snapshot
+                .map(str::to_owned)
+                .ok_or_else(|| Error::outage(WHAT, "the server did not export a snapshot"))
         };
         let snapshot = self.wait_for_creation(target, options, on_progress, pid, creation).await?;
         Ok(((client, proxy, pid), snapshot))
-    }
-
-    fn creation_error(&self, error: &PgWireError) -> Error {
-        let text = error.to_string();
-        match split_sqlstate(&text) {
-            Some((message, code)) => {
-                sqlstate::refused("create the slot", Operation::Replicate, code, message, &self.0.server)
-            }
-            None => Error::Outage(format!("create the slot: {text}")),
-        }
     }
 
     /// Waits for backend `pid` to create the slot, reports what blocks it, and cancels it after
@@ -122,13 +110,8 @@ impl Admin {
             }
             on_progress(Progress::Waiting { waited, blockers: blockers.clone() });
         }
-        self.query(
-            "cancel the creation",
-            Operation::Replicate,
-            "select pg_cancel_backend($1::text::integer)",
-            &[&pid.to_string()],
-        )
-        .await?;
+        let cancel = "select pg_cancel_backend($1::text::integer)";
+        self.query("cancel the creation", Operation::Replicate, cancel, &[&pid.to_string()]).await?;
         match timeout(QUERY_TIMEOUT, creation).await {
             // The slot was created just before the cancel request arrived.
             Ok(Ok(created)) => return Ok(created),
@@ -152,10 +135,7 @@ impl Admin {
     /// cancellation.
     async fn wait_for_cleanup(&self, target: &RelayTarget, creator: i32) -> Result<(), Error> {
         let gone = async {
-            while let Some(slot) = self.inspect(target).await?.slot {
-                if slot.active_pid != Some(creator) {
-                    break;
-                }
+            while self.inspect(target).await?.slot_holder() == Some(creator) {
                 sleep(Duration::from_millis(20)).await;
             }
             Ok(())
@@ -174,15 +154,13 @@ impl Admin {
         let rows = self
             .query("look for open transactions", Operation::Replicate, statement, &[&pid.to_string()])
             .await?;
-        Ok(rows
-            .iter()
-            .map(|row| Blocker {
-                pid: row.get(0),
-                user: row.get(1),
-                application: row.get(2),
-                open_for: row.get::<_, Option<f64>>(3).map(|s| Duration::from_secs_f64(s.max(0.0))),
-            })
-            .collect())
+        let blocker = |row: &tokio_postgres::Row| Blocker {
+            pid: row.get(0),
+            user: row.get(1),
+            application: row.get(2),
+            open_for: row.get::<_, Option<f64>>(3).map(|s| Duration::from_secs_f64(s.max(0.0))),
+        };
+        Ok(rows.iter().map(blocker).collect())
     }
 
     async fn backend_pid(&self) -> Result<i32, Error> {
@@ -195,19 +173,14 @@ impl Admin {
 }
 
 fn timeout_problem(target: &RelayTarget, options: SlotOptions, blockers: &[Blocker]) -> FatalProblem {
-    let names: Vec<String> = blockers.iter().map(Blocker::to_string).collect();
-    let mut cure: Vec<String> = blockers
-        .iter()
-        .filter(|blocker| blocker.pid != 0)
-        .map(|blocker| format!("select pg_terminate_backend({})", blocker.pid))
-        .collect();
-    cure.push("postrider slot create".to_owned());
+    let pids = blockers.iter().map(|blocker| blocker.pid).filter(|&pid| pid != 0);
+    let terminate = pids.map(|pid| format!("select pg_terminate_backend({pid})"));
     let what = format!("the slot {} was not created", target.slot());
     let why = format!(
         "creating a slot waits for all open transactions, and after {} s these were still open: {}; \
-             the attempt left nothing behind",
+         the attempt left nothing behind",
         options.wait.as_secs(),
-        if names.is_empty() { "unknown ones".to_owned() } else { names.join(", ") }
+        if blockers.is_empty() { "unknown ones".to_owned() } else { comma_list(blockers) }
     );
-    FatalProblem::new(Reason::OpenTransactions, what, why).fixes(cure)
+    FatalProblem::new(Reason::OpenTransactions, what, why).fixes(terminate).fix("postrider slot create")
 }

@@ -24,7 +24,7 @@ impl Admin {
         let inspection = self.inspect(target).await?;
         inspection.check(target)?;
         let end = inspection.wal_lsn;
-        let Lsn(mut low) = inspection.slot.and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(end);
+        let Lsn(mut low) = inspection.slot_position().unwrap_or(end);
         let Lsn(mut high) = end;
         while low < high {
             let middle = low.midpoint(high);

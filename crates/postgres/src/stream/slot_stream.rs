@@ -20,10 +20,10 @@ use crate::connect::channel_binding::Login;
 use crate::connect::encoding::Encoding;
 use crate::connect::session_settings;
 use crate::connect::socket::Endpoint;
-use crate::connect::sqlstate::{self, Operation, split_sqlstate};
+use crate::connect::sqlstate::{self, Operation};
 use crate::connect::tls_proxy::{PORT, TlsProxy};
 use crate::coverage::{Coverage, Mode};
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
 use crate::stream::unsendable;
@@ -42,7 +42,7 @@ pub struct SlotStream {
     open: Option<OpenTransaction>,
     /// The error that ended the session, which [`Self::next`] classifies.
     ended: Option<PgWireError>,
-    silence: StreamWatchdog,
+    watchdog: StreamWatchdog,
     /// The coverage at the start of the session.
     coverage: Option<Coverage>,
     /// The commit position of the last transaction that has begun to arrive.
@@ -75,9 +75,8 @@ impl SlotStream {
             Ok(Err(e)) => return Err(classify_error(admin, target, &e, None).await),
             Err(_) => return Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
         };
-        admin
-            .execute("record the start", Operation::Relay, &relay_row::opened(&inspection), target.slot())
-            .await?;
+        let statement = relay_row::opened(&inspection);
+        admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         admin.record_coverage(target, &mut inspection, Mode::Stream).await?;
         Ok(SlotStream {
             client,
@@ -88,7 +87,7 @@ impl SlotStream {
             open: None,
             ended: None,
             last_commit: None,
-            silence: StreamWatchdog::new(server_limit),
+            watchdog: StreamWatchdog::new(server_limit),
             coverage: inspection.coverage,
         })
     }
@@ -113,7 +112,7 @@ impl SlotStream {
 
     /// Waits for the next frame, without a timeout, because an idle server sends nothing. Cancel safe.
     pub async fn next(&mut self) -> Result<Frame, Error> {
-        let mut listening = self.silence.listen();
+        let mut listening = self.watchdog.listen();
         loop {
             if let Some(ended) = &self.ended {
                 return Err(classify_error(&self.admin, &self.target, ended, self.open).await);
@@ -140,7 +139,7 @@ impl SlotStream {
             // A total timeout would not work: on a slow network, the buffered frames can take arbitrarily long.
             if verify_at.take_if(|at| *at <= Instant::now()).is_some() {
                 let inspection = timeout(QUERY_TIMEOUT, self.admin.inspect(&self.target)).await.ok()?.ok()?;
-                if inspection.slot.and_then(|slot| slot.active_pid) == Some(self.walsender_pid) {
+                if inspection.slot_holder() == Some(self.walsender_pid) {
                     return None;
                 }
             }
@@ -186,7 +185,7 @@ impl SlotStream {
 
     /// How long the caller has waited for frames without receiving any.
     pub fn silence(&self) -> Duration {
-        self.silence.so_far()
+        self.watchdog.so_far()
     }
 
     /// Returns an error if the walsender has sent data and nothing has arrived for `wal_sender_timeout`. Call
@@ -198,7 +197,7 @@ impl SlotStream {
     pub fn dead_link(&self, inspection: &Inspection) -> Option<Error> {
         let sent = inspection.slot.as_ref().and_then(|slot| slot.sent_lsn)?;
         let arrived = Lsn(self.client.metrics().last_wal_end().as_u64());
-        (sent > arrived && self.silence.is_too_long()).then(|| {
+        (sent > arrived && self.watchdog.is_too_long()).then(|| {
             Error::Outage(format!("the server has sent up to {sent}, but nothing arrived after {arrived}"))
         })
     }
@@ -401,14 +400,14 @@ async fn classify_error(
         "58P01" if message.split(|c: char| !c.is_ascii_hexdigit()).any(|word| word.len() == 24) => {
             let what = format!("the slot {} is lost: {message}", target.slot());
             let why = "the server lacks WAL that the slot needs, which happens when a slot is \
-                      copied to a standby that was created later; the fix replaces the slot and \
-                      sends what is still in the outbox";
+                copied to a standby that was created later; the fix replaces the slot and \
+                sends what is still in the outbox";
             FatalProblem::new(Reason::SlotLost, what, why)
                 .fix("postrider slot drop --yes")
                 .fix("postrider recover")
                 .into()
         }
-        "55006" => Error::Standby { pid: inspection.slot.and_then(|slot| slot.active_pid) },
+        "55006" => Error::Standby { pid: inspection.slot_holder() },
         // The slot exists, so the undefined object is the publication as of the slot's position.
         "42704" => {
             let what = format!("the slot {} cannot continue: {message}", target.slot());

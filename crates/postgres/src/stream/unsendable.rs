@@ -75,7 +75,7 @@ impl Admin {
         let Some(UnsendableLock { pid, is_settled, past }) = self.unsendable_lock(slot).await? else {
             return Ok(());
         };
-        let position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+        let position = inspection.slot_position();
         if past.is_some() && position >= past {
             // The slot has been advanced, and the relay is about to resume.
             return Ok(());
