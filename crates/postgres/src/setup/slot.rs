@@ -77,7 +77,7 @@ impl Admin {
         // A database name may not be valid in the current database's encoding, so it is escaped if the two
         // differ.
         let statement = format!(
-            "select coalesce(jsonb_agg(to_jsonb(s) || jsonb_build_object('name', s.slot_name,
+            r"select coalesce(jsonb_agg(to_jsonb(s) || jsonb_build_object('name', s.slot_name,
                'retained_bytes', case when not pg_is_in_recovery()
                  then pg_wal_lsn_diff(pg_current_wal_lsn(), s.restart_lsn)::bigint end,
                'lag_bytes', case when not pg_is_in_recovery()

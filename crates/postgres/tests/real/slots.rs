@@ -2,8 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{AdvanceTo, Error, Reason};
+use testenv::Sql;
 
-use crate::support::{TestEnv, expect_fatal, receives};
+use crate::support::{TestEnv, expect_fatal, receives, shared, socket_url};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slots_are_listed() -> Result<()> {
@@ -56,4 +57,15 @@ async fn a_slot_in_use_is_not_dropped() -> Result<()> {
     assert_eq!(problem.reason, Reason::NoSlot, "{problem}");
     assert!(problem.why.contains("dropped"), "{problem}");
     env.fix_and_stream(problem).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backslash_in_the_name_of_another_database_does_not_break_the_list() -> Result<()> {
+    let env = TestEnv::ready("backslash").await?;
+    env.execute(r#"create database "a\b" template template0 encoding 'LATIN1' locale 'C'"#).await?;
+    let other = Sql::connect(&socket_url(shared().await?, "postgres", "a%5Cb")).await?;
+    other.batch_execute("select pg_create_logical_replication_slot('backslash_other', 'pgoutput')").await?;
+    let slots = env.admin().await?.slot_list().await?;
+    assert!(slots.iter().any(|slot| slot.name == "backslash_other" && slot.elsewhere));
+    Ok(())
 }
