@@ -9,55 +9,35 @@
 //!
 //! | folder | purpose |
 //! | --- | --- |
+//! | `sql` | names, quoting, positions and the embedded schema, without any I/O |
 //! | `connect` | connection strings, TLS, login and error classification |
-//! | `coverage` | the proof that the stream misses no rows, and gaps |
-//! | `preflight` | checks of the server, publication and slot |
-//! | `stream` | the replication protocol |
-//! | `failover` | continuing with a slot after a promotion or an upgrade |
-//! | `backfill` | sending outbox rows that the source has missed |
-//! | `polling` | [`PollStream`], the source for databases without logical replication |
+//! | `preflight` | checks of the server, publication and slot, and the proof that no rows are missed |
+//! | `source` | reading events from the WAL ([`SlotStream`]), by polling ([`PollStream`]) or in a backfill |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
 //! | `setup` | `init`, slot management and switching the source |
 //! | `operator` | queries behind the operator commands |
 //! | `prune` | deleting old outbox and inbox rows |
 //! | `doctor` | diagnostics with suggested fixes |
 
-mod backfill;
-mod checkpoint;
 mod compat;
 mod connect;
-mod coverage;
 mod doctor;
 mod error;
-mod failover;
 mod operator;
-mod polling;
-mod position;
 mod preflight;
 mod prune;
 mod quarantine;
-mod schema;
 mod setup;
 mod source;
-mod stream;
-mod target;
+mod sql;
 
-pub use backfill::delivered_before::DeliveredBefore;
-pub use backfill::{Backfill, BackfillProgress, BackfillReader};
-pub use checkpoint::Checkpoint;
 pub use compat::*;
 pub use connect::admin::Admin;
 pub use connect::certificates::Certificates;
 pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
-pub use coverage::Coverage;
-pub use coverage::gap::{Gap, GapCause};
-pub use coverage::poller::PollerFacts;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
-pub use failover::adopt::Continuity;
-pub use failover::history::TimelineHistory;
-pub use failover::proof::DeliveredPosition;
 pub use operator::filter::Filter;
 pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
 pub use operator::payload::Payloads;
@@ -65,26 +45,35 @@ pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Tot
 pub use operator::replay::{Replay, ReplayPlan};
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
 pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
-pub use polling::PollStream;
-pub use polling::lease::{Lease, LeaseHolder};
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
+pub use preflight::coverage::Coverage;
+pub use preflight::coverage::gap::{Gap, GapCause};
+pub use preflight::coverage::poller::PollerFacts;
 pub use preflight::inspect::{
     Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,
 };
+pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
 pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;
 pub use quarantine::Quarantine;
-pub use schema::{ROLES_SQL, SCHEMA_SQL, SQL_FILES};
 pub use setup::plan::Planned;
 pub use setup::recover::{Recovery, SlotRepair};
 pub use setup::slot::{AdvanceTo, Slot};
-pub use source::Source;
-pub use stream::create_slot::SlotOptions;
-pub use stream::progress::{Blocker, Progress};
-pub use stream::slot_stream::SlotStream;
-pub use stream::unsendable::UnsendableLock;
-pub use target::{NameError, RelayTarget, TableName, Uuids};
+pub use source::backfill::delivered_before::DeliveredBefore;
+pub use source::backfill::{Backfill, BackfillProgress, BackfillReader};
+pub use source::failover::adopt::Continuity;
+pub use source::failover::history::TimelineHistory;
+pub use source::failover::proof::DeliveredPosition;
+pub use source::polling::PollStream;
+pub use source::polling::lease::{Lease, LeaseHolder};
+pub use source::wal::create_slot::SlotOptions;
+pub use source::wal::progress::{Blocker, Progress};
+pub use source::wal::slot_stream::SlotStream;
+pub use source::wal::unsendable::UnsendableLock;
+pub use sql::checkpoint::Checkpoint;
+pub use sql::schema::{ROLES_SQL, SCHEMA_SQL, SQL_FILES};
+pub use sql::target::{NameError, RelayTarget, TableName, Uuids};

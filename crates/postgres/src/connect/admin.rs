@@ -9,7 +9,6 @@ use tokio::time::timeout;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Statement};
 
-use crate::checkpoint::Checkpoints;
 use crate::connect::client::{Parameter, SqlClient, text_parameters};
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
@@ -17,6 +16,7 @@ use crate::connect::socket::Endpoint;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::timeline::Primary;
 use crate::error::Error;
+use crate::sql::checkpoint::Checkpoints;
 
 /// An SQL connection. Clones share it, and it closes when the last one is dropped.
 ///

@@ -19,8 +19,8 @@ use super::session_settings;
 use super::socket::{Endpoint, NO_TLS, SocketError};
 use super::sqlstate::{self, Operation, chain};
 use super::timeline::Primary;
-use crate::checkpoint::Checkpoints;
 use crate::error::{Error, Reason};
+use crate::sql::checkpoint::Checkpoints;
 
 impl Admin {
     /// Tries each address of one host.

@@ -4,7 +4,7 @@
 use crate::connect::privileges;
 use crate::connect::server::Server;
 use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
-use crate::target::quoted;
+use crate::sql::quote::quoted;
 
 /// What the session was doing. It determines which grants are suggested for SQLSTATE 42501.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

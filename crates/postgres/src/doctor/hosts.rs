@@ -8,7 +8,7 @@ use crate::connect::hosts::{TWO_PRIMARIES, describe_two_primaries};
 use crate::connect::server::Host;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::target::literal;
+use crate::sql::quote::literal;
 
 /// Whether slot $1 is unusable, and whether it blocks synchronization. Columns that older versions lack are read
 /// through JSON.

@@ -8,7 +8,8 @@ use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::target::{RelayTarget, TableName, comma_list};
+use crate::sql::quote::comma_list;
+use crate::sql::target::{RelayTarget, TableName};
 
 /// If column $3 of table $1.$2 is numeric, returns the source of its values: the `nextval` default, which several
 /// tables can share, or else the table itself.

@@ -1,5 +1,6 @@
 //! The PostgreSQL checks of `postrider doctor`: problems that stop the relay, and risks for the future.
 
+mod finding;
 mod hosts;
 mod message_ids;
 mod polling;
@@ -16,131 +17,15 @@ use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate;
-use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
+use crate::error::{Error, Reason, split_sqlstate};
 use crate::preflight::cloud;
 use crate::preflight::inspect::Inspection;
-use crate::source::Source;
-use crate::stream::slot_stream;
-use crate::target::{RelayTarget, quoted};
+use crate::preflight::source_kind::Source;
+use crate::source::wal::slot_stream;
+use crate::sql::quote::quoted;
+use crate::sql::target::RelayTarget;
+pub use finding::{Finding, FindingCode, Severity};
 use server_facts::ServerFacts;
-
-/// One problem or risk, with its fix.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
-    /// The kind of finding.
-    pub cause: FindingCode,
-    /// How serious it is.
-    pub severity: Severity,
-    /// The object and its state.
-    pub what: String,
-    /// The consequence.
-    pub why: String,
-    /// The fix, as SQL statements or `postrider` commands in order. Empty if there is nothing to run.
-    pub cure: Vec<String>,
-}
-
-impl Finding {
-    fn error(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { cause, severity: Severity::Error, what: what.into(), why: why.into(), cure: Vec::new() }
-    }
-
-    fn warning(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { severity: Severity::Warning, ..Self::error(cause, what, why) }
-    }
-
-    fn note(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { severity: Severity::Note, ..Self::error(cause, what, why) }
-    }
-
-    /// A problem that stops the relay.
-    fn fatal(problem: FatalProblem) -> Self {
-        Self::error(FindingCode::Stop(problem.reason), problem.what, problem.why).fixes(problem.cure)
-    }
-
-    /// A problem that makes some commands fail, but does not stop the relay.
-    fn nonfatal(problem: FatalProblem) -> Self {
-        Self { severity: Severity::Warning, ..Self::fatal(problem) }
-    }
-
-    /// Appends one step to the fix.
-    fn fix(self, step: impl Into<String>) -> Self {
-        self.fixes([step])
-    }
-
-    /// Appends any number of steps to the fix.
-    fn fixes(mut self, steps: impl IntoIterator<Item: Into<String>>) -> Self {
-        self.cure.extend(steps.into_iter().map(Into::into));
-        self
-    }
-}
-
-/// How serious a finding is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
-    /// Information only.
-    Note,
-    /// The relay runs, but is at risk.
-    Warning,
-    /// The relay could not run, or not safely.
-    Error,
-}
-
-/// The kind of a finding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum FindingCode {
-    /// A relay would stop for this reason.
-    Stop(Reason),
-    /// Some rows may be missing from the stream.
-    Gap,
-    /// The role may not replicate.
-    Replication,
-    /// The role lacks a privilege that the relay requires.
-    MissingRight,
-    /// The role lacks a privilege that only cleanup and slot management need.
-    UsefulRight,
-    /// Every walsender is in use.
-    NoWalsender,
-    /// UPDATE or DELETE of outbox rows fails because the table has no replica identity.
-    NoReplicaIdentity,
-    /// Each DELETE of an outbox row writes the whole row to the WAL.
-    FullReplicaIdentity,
-    /// `max_slot_wal_keep_size` has no limit.
-    KeepUnlimited,
-    /// `max_slot_wal_keep_size` covers only a short outage.
-    KeepShort,
-    /// `wal_sender_timeout` is off or too short.
-    SenderTimeout,
-    /// `idle_replication_slot_timeout` is set.
-    IdleTimeout,
-    /// `fsync` or `full_page_writes` is off.
-    NotDurable,
-    /// The server's clock differs from the local one.
-    Clock,
-    /// A transaction has been open for a long time.
-    OpenTransaction,
-    /// A prepared transaction has been pending for a long time.
-    PreparedTransaction,
-    /// The role cannot see other sessions' transactions.
-    HiddenTransactions,
-    /// The slot can stream commits that no standby has received.
-    AheadOfStandbys,
-    /// The slot is not synchronized to standbys.
-    NotOnStandbys,
-    /// A slot in `synchronized_standby_slots` has no standby, which blocks the stream.
-    BlockedByStandby,
-    /// `synchronous_standby_names` matches the relay.
-    RelayIsSynchronous,
-    /// Another host of the connection string is a primary too.
-    TwoPrimaries,
-    /// Another host of the connection string has no usable copy of the slot.
-    StandbySlot,
-    /// More than half of the WAL that the slot may keep is used.
-    SlotFilling,
-    /// The slot retains more WAL than `max_slot_wal_keep_size`.
-    SlotOverLimit,
-    /// Events of different outbox tables can get the same message id.
-    MessageIdCollision,
-}
 
 impl Admin {
     /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox

@@ -6,9 +6,10 @@ use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::privileges;
 use crate::connect::sqlstate::Operation;
-use crate::coverage::poller::PollerFacts;
 use crate::error::Error;
-use crate::target::{RelayTarget, literal, quoted};
+use crate::preflight::coverage::poller::PollerFacts;
+use crate::sql::quote::{literal, quoted};
+use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "examine the polling source";
 /// A backlog is reported once its oldest event has waited this long.

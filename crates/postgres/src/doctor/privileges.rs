@@ -4,7 +4,7 @@ use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode, Severity};
 use crate::connect::privileges::{self, TablePrivilege};
 use crate::error::Reason;
-use crate::target::{comma_list, quoted};
+use crate::sql::quote::{comma_list, quoted};
 
 /// The most connections that a relay opens: stream, quarantine, canary, and the checks and pruning.
 const CONNECTIONS: i64 = 6;

@@ -9,7 +9,8 @@ use crate::connect::privileges::{self, TablePrivilege};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::cloud::{PROVIDER, Provider};
-use crate::target::{RelayTarget, TableName, text_array};
+use crate::sql::quote::text_array;
+use crate::sql::target::{RelayTarget, TableName};
 
 /// The result of the query.
 #[derive(Debug, Deserialize)]

@@ -4,7 +4,8 @@ use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::standbys::StandbyFacts;
-use crate::target::{RelayTarget, double_quoted};
+use crate::sql::quote::double_quoted;
+use crate::sql::target::RelayTarget;
 
 impl ServerFacts {
     pub(super) fn standbys(

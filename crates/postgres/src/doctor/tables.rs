@@ -3,8 +3,9 @@
 use super::server_facts::{MissingColumn, ServerFacts};
 use super::{Finding, FindingCode};
 use crate::error::Reason;
-use crate::schema;
-use crate::target::{RelayTarget, TableName, comma_list, quoted};
+use crate::sql::quote::{comma_list, quoted};
+use crate::sql::schema;
+use crate::sql::target::{RelayTarget, TableName};
 
 impl ServerFacts {
     pub(super) fn tables(&self, target: &RelayTarget) -> Vec<Finding> {

@@ -5,7 +5,8 @@ use postrider_relay::Lsn;
 use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode};
 use crate::preflight::inspect::Inspection;
-use crate::target::{RelayTarget, comma_list, literal};
+use crate::sql::quote::{comma_list, literal};
+use crate::sql::target::RelayTarget;
 
 /// The slot should survive an overnight outage of the relay.
 const LASTS_MIN_S: i64 = 8 * 3600;
@@ -90,7 +91,7 @@ let what = format!("pid {} ({who}) has a transaction open for {} s", open.pid, o
             let what = "the role cannot see other sessions' transactions".to_owned();
             let why = "a forgotten transaction makes the slot retain WAL; with this privilege doctor \
                 can identify it";
-            let fix = format!("grant pg_read_all_stats to {}", crate::target::quoted(&self.role));
+            let fix = format!("grant pg_read_all_stats to {}", crate::sql::quote::quoted(&self.role));
             Finding::note(FindingCode::HiddenTransactions, what, why).fix(fix)
         });
         open.chain(prepared).chain(hidden).collect()

@@ -8,7 +8,7 @@ use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::connect::client::Parameter;
-use crate::position;
+use crate::sql::position;
 
 /// Selects quarantine rows. A row must match every criterion that is set, and any one value of a list. The
 /// default filter matches all rows.

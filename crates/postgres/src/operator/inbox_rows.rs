@@ -6,7 +6,7 @@ use tokio_postgres::Row;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::schema::RELATION;
+use crate::sql::schema::RELATION;
 
 /// A message in an inbox; its fields are the keys of `--json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -2,11 +2,12 @@
 
 use postrider_relay::{Columns, Role};
 
-use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::target::{RelayTarget, literal};
+use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
 
 /// The outbox tables in which payloads are looked up.
 #[derive(Clone, Debug)]

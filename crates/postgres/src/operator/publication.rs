@@ -3,7 +3,8 @@
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::target::{RelayTarget, TableName, quoted};
+use crate::sql::quote::quoted;
+use crate::sql::target::{RelayTarget, TableName};
 
 /// Lists the tables that publication $1 names outside the schema `postrider`.
 const OTHER_TABLES: &str = "

@@ -16,7 +16,7 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::filter::{Condition, Filter};
-use crate::position;
+use crate::sql::position;
 
 /// A summary of one quarantine row. Serialized as an element of `quarantine list --json`.
 ///

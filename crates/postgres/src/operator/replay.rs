@@ -10,13 +10,14 @@ use postrider_relay::{AggregateKey, Columns, Lsn, Role, RowFilter};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::backfill::outbox_table::{self, Outbox};
 use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::target::{RelayTarget, TableName, comma_list, literal, quoted};
+use crate::source::backfill::outbox_table::{self, Outbox};
+use crate::sql::quote::{comma_list, literal, quoted};
+use crate::sql::target::{RelayTarget, TableName};
 
 /// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -280,7 +281,7 @@ fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backfill::outbox_table::Column;
+    use crate::source::backfill::outbox_table::Column;
 
     #[test]
     fn filter_values_are_quoted() {

@@ -14,8 +14,9 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::filter::{Condition, Filter};
 use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json};
-use crate::source::Source;
-use crate::target::{RelayTarget, quoted};
+use crate::preflight::source_kind::Source;
+use crate::sql::quote::quoted;
+use crate::sql::target::RelayTarget;
 
 /// A committed request.
 #[derive(Clone, Debug)]

@@ -2,13 +2,13 @@
 
 use postrider_relay::{Columns, Frame};
 
-use crate::backfill::frames;
-use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::target::TableName;
+use crate::source::backfill::frames;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::target::TableName;
 
 /// The columns of a table that replication sends, and optionally some of its rows.
 #[derive(Clone, Debug)]

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::checks::RECOVER;
 use super::inspect::Inspection;
-use crate::coverage::gap::{Gap, GapCause};
 use crate::error::{FatalProblem, Reason};
-use crate::target::RelayTarget;
+use crate::preflight::coverage::gap::{Gap, GapCause};
+use crate::sql::target::RelayTarget;
 
 impl Inspection {
     /// The open gaps of the slot.

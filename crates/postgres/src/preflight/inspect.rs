@@ -9,13 +9,14 @@ use std::time::Duration;
 use postrider_relay::Lsn;
 use serde::{Deserialize, Deserializer};
 
-use crate::checkpoint::Checkpoint;
-use crate::coverage::poller::PollerFacts;
-use crate::coverage::{Coverage, cache};
-use crate::position::{lsn, lsn_or_zero};
 use crate::preflight::cloud::{PROVIDER, Provider};
+use crate::preflight::coverage::poller::PollerFacts;
+use crate::preflight::coverage::{Coverage, cache};
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
-use crate::target::{RelayTarget, literal};
+use crate::sql::checkpoint::Checkpoint;
+use crate::sql::position::{lsn, lsn_or_zero};
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
 
 /// The state of the server, slot, publication and tables at one moment.
 #[derive(Clone, Debug, Deserialize)]

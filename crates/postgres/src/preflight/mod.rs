@@ -2,9 +2,12 @@
 
 pub(crate) mod checks;
 pub(crate) mod cloud;
+mod columns;
+pub(crate) mod coverage;
 mod gaps;
 pub(crate) mod inspect;
 pub(crate) mod relay_row;
 pub(crate) mod run;
 pub(crate) mod slot_identity;
+pub(crate) mod source_kind;
 pub(crate) mod standbys;

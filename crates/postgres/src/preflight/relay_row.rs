@@ -6,7 +6,7 @@
 //! acknowledge.
 
 use crate::preflight::inspect::Inspection;
-use crate::target::literal;
+use crate::sql::quote::literal;
 
 /// Records a new or adopted slot ($1) and its publication ($2). Does nothing if either is missing.
 ///

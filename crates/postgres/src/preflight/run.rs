@@ -2,14 +2,14 @@
 
 use super::inspect::{self, Inspection};
 use super::relay_row;
-use crate::checkpoint;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
-use crate::coverage::Mode;
-use crate::coverage::poller::PollerFacts;
 use crate::error::{Error, Reason, SESSION_OVER};
-use crate::source::Source;
-use crate::target::RelayTarget;
+use crate::preflight::coverage::Mode;
+use crate::preflight::coverage::poller::PollerFacts;
+use crate::preflight::source_kind::Source;
+use crate::sql::checkpoint;
+use crate::sql::target::RelayTarget;
 
 impl Admin {
     /// Reads the state of the server, slot, publication and tables and checks their coverage. Writes nothing.

@@ -8,7 +8,8 @@ use postrider_relay::Lsn;
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::checks::{INIT, RECOVER};
 use crate::preflight::inspect::{Inspection, RelayRow, SlotFacts};
-use crate::target::{RelayTarget, quoted};
+use crate::sql::quote::quoted;
+use crate::sql::target::RelayTarget;
 
 const ADOPT: &str = "postrider slot adopt --yes";
 const ADOPT_EFFECT: &str = "the fix keeps the slot and records a gap, and `postrider recover` then sends what is still in the outbox";

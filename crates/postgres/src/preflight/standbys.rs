@@ -3,7 +3,7 @@
 use postrider_relay::Lsn;
 use serde::Deserialize;
 
-use crate::position::lsn;
+use crate::sql::position::lsn;
 
 /// The SQL expression that produces [`StandbyFacts`].
 pub(super) const STANDBYS: &str = "jsonb_build_object(

@@ -2,10 +2,11 @@
 
 use postrider_relay::Columns;
 
-use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::target::{TableName, comma_list, double_quoted};
+use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::quote::{comma_list, double_quoted};
+use crate::sql::target::TableName;
 
 impl Admin {
     /// Returns an INSERT that copies the rows of the query `gone`. Fails if the archive lacks one of the columns.

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use postrider_relay::{Lsn, Role};
 
-use crate::backfill::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::coverage::{full_xid, table_array};
 use crate::error::Error;
-use crate::source::Source;
-use crate::target::RelayTarget;
+use crate::preflight::coverage::{full_xid, table_array};
+use crate::preflight::source_kind::Source;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::target::RelayTarget;
 
 /// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
 /// ended before that position. `pg_current_wal_lsn()` would be wrong: an asynchronous commit is visible

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use postrider_relay::RowFilter;
 
 use super::outbox::SETTINGS;
-use crate::backfill::outbox_table::Outbox;
-use crate::backfill::published_column::PublishedColumn;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
-use crate::target::{RelayTarget, quoted};
+use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::published_column::PublishedColumn;
+use crate::sql::quote::quoted;
+use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "fill outbox.published_at";
 

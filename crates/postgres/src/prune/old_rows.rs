@@ -7,7 +7,8 @@ use postrider_relay::EpochUnit;
 use tokio_postgres::Row;
 
 use crate::error::{Error, FatalProblem, Reason};
-use crate::target::{TableName, quoted};
+use crate::sql::quote::quoted;
+use crate::sql::target::TableName;
 
 /// How long rows are kept, and the columns that pruning reads.
 #[derive(Clone, Debug, PartialEq, Eq)]

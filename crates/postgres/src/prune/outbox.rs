@@ -16,7 +16,8 @@ use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, Reason};
-use crate::target::{RelayTarget, TableName, quoted};
+use crate::sql::quote::quoted;
+use crate::sql::target::{RelayTarget, TableName};
 
 /// The result of pruning one table, or of a dry run. Serialized as an element of `prune --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -209,7 +210,7 @@ fn with_grants(error: Error, table: &TableName, role: &str) -> Error {
 mod tests {
     use super::*;
     use crate::error::FatalProblem;
-    use crate::schema;
+    use crate::sql::schema;
 
     #[test]
     fn the_partitioned_outbox_has_the_standard_columns() {

@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 
 use super::Transaction;
 use crate::error::Error;
-use crate::position::position;
+use crate::sql::position::position;
 
 /// Selects the first row of each unit to release: the probes, and the units of routes that work again.
 const CHOOSE: &str = "

@@ -8,7 +8,7 @@ use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Transaction, key};
 use crate::error::Error;
-use crate::position::position;
+use crate::sql::position::position;
 
 /// Aggregates with undelivered rows of scope `key`, each with its first position. This takes one index scan
 /// or sort; a join would be slow without statistics.

@@ -7,7 +7,7 @@ use tokio_postgres::types::Type;
 use super::text_encoding::TextEncoding;
 use super::{Parameter, Transaction, store};
 use crate::error::Error;
-use crate::position;
+use crate::sql::position;
 
 /// Marks the row at position ($2, $3) as delivered.
 const DELIVERED: &str = "

@@ -31,10 +31,11 @@ use crate::connect::client::{Parameter, SqlClient};
 use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
 use crate::error::{Error, SESSION_OVER};
-use crate::polling::lease::LeaseHolder;
-use crate::position::{self, RowError};
-use crate::source::{POLLS, Source};
-use crate::target::{RelayTarget, literal};
+use crate::preflight::source_kind::{POLLS, Source};
+use crate::source::polling::lease::LeaseHolder;
+use crate::sql::position::{self, RowError};
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
 
 /// A dedicated connection for the quarantine jobs of one replication session.
 ///

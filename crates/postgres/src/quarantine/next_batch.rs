@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 use super::text_encoding::TextEncoding;
 use super::{Parameter, Transaction, headers, more_messages, store};
 use crate::error::Error;
-use crate::position::{self, RowError, position};
+use crate::sql::position::{self, RowError, position};
 
 /// The positions and sizes of up to $3 released rows, except those of the in-flight aggregates $2. If an
 /// earlier release created the table without `further`, the name resolves to the NULL in `nothing`.

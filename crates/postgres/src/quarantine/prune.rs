@@ -13,8 +13,8 @@ use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Parameter, Transaction};
 use crate::error::Error;
-use crate::position;
-use crate::source::Source;
+use crate::preflight::source_kind::Source;
+use crate::sql::position;
 
 /// The number of rows scanned, and of requests deleted, per transaction.
 const ROWS: i64 = 500;

@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 
 use super::{Parameter, Transaction};
 use crate::error::Error;
-use crate::position;
+use crate::sql::position;
 
 /// The aggregates of the rows of scope `key` at the positions in $4 and $5. ($2, $3) is the request's
 /// position.

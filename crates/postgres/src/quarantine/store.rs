@@ -11,7 +11,7 @@ use tokio_postgres::types::Type;
 use super::text_encoding::TextEncoding;
 use super::{PIPELINED, Transaction, headers, more_messages};
 use crate::error::Error;
-use crate::position;
+use crate::sql::position;
 
 /// The maximum number of rows per statement.
 const ROWS: usize = 1000;

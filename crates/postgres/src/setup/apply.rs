@@ -6,8 +6,9 @@ use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::stream::progress::Progress;
-use crate::target::{TableName, comma_list, literal};
+use crate::source::wal::progress::Progress;
+use crate::sql::quote::{comma_list, literal};
+use crate::sql::target::TableName;
 
 /// Long enough to index a large table. Lock waits end much earlier, at `lock_timeout`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);

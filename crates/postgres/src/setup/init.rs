@@ -3,16 +3,17 @@
 //! The publication is created before the slot, because a slot cannot decode WAL older than its publication.
 
 use super::plan::{Component, Needs, Planned};
-use crate::backfill::{self, Backfill};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
-use crate::source::Source;
-use crate::stream::create_slot::SlotOptions;
-use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, comma_list, literal, quoted};
+use crate::preflight::source_kind::Source;
+use crate::source::backfill::{self, Backfill};
+use crate::source::wal::create_slot::SlotOptions;
+use crate::source::wal::progress::Progress;
+use crate::sql::quote::{comma_list, literal, quoted};
+use crate::sql::target::RelayTarget;
 
 impl Admin {
     /// Lists the steps of `init` without running them.

@@ -9,9 +9,9 @@ use super::script::{CATALOG, Kind, Object, objects};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::schema::{INBOX_SQL, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL};
-use crate::source::Source;
-use crate::target::{RelayTarget, TableName};
+use crate::preflight::source_kind::Source;
+use crate::sql::schema::{INBOX_SQL, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL};
+use crate::sql::target::{RelayTarget, TableName};
 
 /// One step of `init`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,15 +5,16 @@ use std::time::Duration;
 use postrider_relay::Lsn;
 
 use super::plan::{Component, Needs, Planned};
-use crate::backfill::Backfill;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::coverage::{Mode, table_array};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::INIT;
+use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
-use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, literal};
+use crate::source::backfill::Backfill;
+use crate::source::wal::progress::Progress;
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
 
 /// Writers queue behind a lock request. The timeout is also below the default `deadlock_timeout`, so that a deadlock
 /// normally cancels this transaction and not the application's. The other settings release the locks if this

@@ -7,19 +7,20 @@ use std::time::{Duration, Instant};
 
 use postrider_relay::Columns;
 
-use crate::backfill::Backfill;
-use crate::backfill::delivered_before::DeliveredBefore;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::coverage::Mode;
-use crate::coverage::gap::{Gap, update_gaps};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::RECOVER;
+use crate::preflight::coverage::Mode;
+use crate::preflight::coverage::gap::{Gap, update_gaps};
 use crate::preflight::inspect::Inspection;
-use crate::source::{POLLS, Source};
-use crate::stream::create_slot::SlotOptions;
-use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, literal};
+use crate::preflight::source_kind::{POLLS, Source};
+use crate::source::backfill::Backfill;
+use crate::source::backfill::delivered_before::DeliveredBefore;
+use crate::source::wal::create_slot::SlotOptions;
+use crate::source::wal::progress::Progress;
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
 
 /// Lists the open transactions that began before the end of the gaps of slot $1 and write to an outbox table, or
 /// to any table if none is recorded. A prepared transaction has no pid.

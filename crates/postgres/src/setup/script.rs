@@ -3,7 +3,7 @@
 //! This is not a general SQL parser. It knows the idempotent statements that those files use, and a test fails
 //! if one of them contains anything else.
 
-use crate::schema::statements;
+use crate::sql::schema::statements;
 
 /// The kind of an [`Object`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,7 +161,7 @@ fn first_name(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{INBOX_SQL, SQL_FILES};
+    use crate::sql::schema::{INBOX_SQL, SQL_FILES};
 
     #[test]
     fn every_sql_file_is_embedded_and_understood() {

@@ -8,11 +8,12 @@ use serde::Deserialize;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
-use crate::position::lsn;
 use crate::preflight::relay_row;
-use crate::stream::create_slot::SlotOptions;
-use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, literal};
+use crate::source::wal::create_slot::SlotOptions;
+use crate::source::wal::progress::Progress;
+use crate::sql::position::lsn;
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
 
 /// A replication slot of any kind, in any database of the server.
 #[derive(Clone, Debug, Deserialize)]

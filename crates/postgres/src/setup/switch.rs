@@ -14,14 +14,15 @@ use super::polling::start_polling;
 use super::recover::{Recovery, SlotRepair};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::coverage::{Mode, table_array};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::add_table;
+use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
-use crate::source::Source;
-use crate::stream::create_slot::SlotOptions;
-use crate::stream::progress::Progress;
-use crate::target::{RelayTarget, comma_list, double_quoted, literal, quoted};
+use crate::preflight::source_kind::Source;
+use crate::source::wal::create_slot::SlotOptions;
+use crate::source::wal::progress::Progress;
+use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
+use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "switch the source";
 /// How long writers are paused while the relay catches up.

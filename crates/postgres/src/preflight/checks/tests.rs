@@ -6,7 +6,7 @@ use crate::error::Reason;
 use crate::preflight::inspect::{
     Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,
 };
-use crate::target::{RelayTarget, TableName, Uuids};
+use crate::sql::target::{RelayTarget, TableName, Uuids};
 
 fn target() -> RelayTarget {
     RelayTarget::new("postrider", "postrider", vec![TableName::default_outbox()]).expect("good names")

@@ -1,0 +1,59 @@
+//! Skips the coverage check while the rows that it depends on are unchanged.
+//!
+//! A busy relay checks many times per second, and a standby relay opens a new connection for every check. The
+//! full check is several times as expensive as reading the versions of its inputs.
+
+use std::sync::PoisonError;
+
+use super::{Coverage, Mode, parse};
+use crate::connect::admin::Admin;
+use crate::error::Error;
+use crate::sql::target::RelayTarget;
+
+/// An SQL expression that changes whenever the slot's record, the publication or a recorded table does. Both names
+/// are SQL literals. It is null if an outbox table is itself a partition, because its ancestors are not included.
+pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &str) -> String {
+    let schemas = if server_version >= 15 {
+        "array(select n.oid from pg_publication_namespace n where n.pnpubid = p.oid)"
+    } else {
+        "null"
+    };
+    format!(
+        "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(), r.xmin, p.oid, p.xmin,
+              {schemas}, t.versions) end
+          from postrider.relay r left join pg_publication p on p.pubname = {publication}, lateral (
+            select bool_or(c.relispartition and e.value ->> 'root' = e.key) as nested,
+              string_agg(concat_ws(':', e.key, c.xmin,
+                (select n.xmin from pg_namespace n where n.oid = c.relnamespace),
+                (select m.xmin from pg_publication_rel m where m.prrelid = c.oid and m.prpubid = p.oid),
+                array(select g.xmin from pg_trigger g where g.tgrelid = c.oid),
+                array(select i.xmin from pg_inherits i where i.inhparent = c.oid)), ' ') as versions
+            from jsonb_each(to_jsonb(r) #> '{{coverage,relations}}') e,
+              lateral (select oid, xmin, relnamespace, relispartition from pg_class where oid = e.key::oid limit 1) c) t
+          where r.slot = {slot})"
+    )
+}
+
+impl Admin {
+    /// Checks coverage without storing anything. `version` is the value of [`version_expression`], read before
+    /// this call. Only a result without findings is reused.
+    pub(crate) async fn cached_coverage(
+        &self,
+        target: &RelayTarget,
+        version: Option<&str>,
+    ) -> Result<Option<Coverage>, Error> {
+        let cache = || self.0.server.last_coverage.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = version.map(|version| format!("{} {:?} {version}", target.slot(), target.tables()));
+        if let Some((cached_key, json)) = &*cache()
+            && key.as_ref() == Some(cached_key)
+        {
+            return parse(json).map(Some);
+        }
+        let Some(json) = self.coverage_json(target, Mode::Read).await? else { return Ok(None) };
+        let coverage = parse(&json)?;
+        if !coverage.changed && coverage.gaps.is_empty() && coverage.children.is_empty() {
+            *cache() = key.map(|key| (key, json));
+        }
+        Ok(Some(coverage))
+    }
+}

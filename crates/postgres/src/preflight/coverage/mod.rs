@@ -1,0 +1,224 @@
+//! Coverage: the proof that every row of an outbox table was also written to the replication stream.
+//!
+//! Any period in which coverage cannot be proven is a recorded [`Gap`]. The rule itself is in
+//! `sql/coverage.sql`, and this module calls it. The relay checks coverage before every acknowledgement, so a
+//! gap is stored before the slot moves past it.
+
+pub(crate) mod cache;
+pub(crate) mod gap;
+pub(crate) mod poller;
+
+use postrider_relay::{FollowedTable, RelationName};
+use serde::Deserialize;
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::source_kind::Source;
+use crate::sql::quote::{comma_list, literal};
+use crate::sql::target::{RelayTarget, TableName};
+use gap::Gap;
+use poller::PollerFacts;
+
+/// The result of comparing the catalog with the record in `postrider.relay`.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Coverage {
+    /// Whether there was a record to compare with.
+    pub(crate) recorded: bool,
+    /// Whether the record is out of date.
+    pub(crate) changed: bool,
+    /// The recorded gaps, and those that this comparison found.
+    pub(crate) gaps: Vec<Gap>,
+    relations: Vec<Relation>,
+    former: Vec<FormerTable>,
+    /// Inheritance children of outbox tables that are not outbox tables themselves.
+    children: Vec<String>,
+    #[serde(default)]
+    pub(crate) source: Source,
+    /// Filled in by [`Admin::inspect`] if the source is polling.
+    #[serde(skip)]
+    pub(crate) poller: Option<Box<PollerFacts>>,
+}
+
+/// An outbox table or one of its partitions.
+#[derive(Clone, Debug, Deserialize)]
+struct Relation {
+    oid: u32,
+    /// It is an outbox table itself, and not one of its partitions.
+    root: bool,
+    /// The configured name of the outbox table.
+    table: String,
+    /// The relation's current name.
+    name: String,
+    problem: Option<Problem>,
+}
+
+/// Why rows inserted into a relation do not reach the relay.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Problem {
+    Unpublished,
+    Ancestor,
+    Uncaptured,
+    Unlogged,
+    Foreign,
+}
+
+/// A table that was an outbox up to a WAL position.
+#[derive(Clone, Debug, Deserialize)]
+struct FormerTable {
+    oid: u32,
+    table: String,
+    until: String,
+}
+
+/// What a coverage check stores.
+#[derive(Clone, Copy)]
+pub(crate) enum Mode {
+    /// Nothing.
+    Read,
+    /// New gaps, and the state of the target's tables.
+    Record,
+    /// The same, and it removes all other tables from the record. Only the slot's holder may do that.
+    Stream,
+}
+
+impl Coverage {
+    /// The tables whose rows are events whatever their name in the stream is.
+    pub(crate) fn followed_tables(&self) -> Vec<FollowedTable> {
+        let current = self.roots().map(|root| (root.oid, &root.table, None));
+        let former = self.former.iter().filter(|former| self.roots().all(|root| root.oid != former.oid));
+        let former = former.map(|former| (former.oid, &former.table, former.until.parse().ok()));
+        let followed = current.chain(former).filter_map(|(oid, table, until)| {
+            let TableName { schema, table } = table.parse().ok()?;
+            Some(FollowedTable { oid, name: RelationName::new(&schema, &table), until })
+        });
+        followed.collect()
+    }
+
+    /// Whether the configured names refer to the same tables in both results.
+    pub(crate) fn has_same_tables(&self, other: &Coverage) -> bool {
+        self.roots().map(|root| (root.oid, &root.table)).eq(other.roots().map(|root| (root.oid, &root.table)))
+    }
+
+    /// The current name of a configured table that has been renamed or moved to another schema.
+    pub(crate) fn renamed(&self, table: &TableName) -> Option<TableName> {
+        let configured = table.to_string();
+        let root = self.roots().find(|root| root.table == configured)?;
+        root.name.parse().ok().filter(|name| name != table)
+    }
+
+    /// Whether the relation is currently an outbox table or a partition of one.
+    pub(crate) fn contains(&self, oid: u32) -> bool {
+        self.relations.iter().any(|relation| relation.oid == oid)
+    }
+
+    /// Fails if the rows of a table or partition are not streamed.
+    pub(crate) fn check(&self) -> Result<(), FatalProblem> {
+        let found = self.relations.iter().find_map(|relation| Some((relation, relation.problem?)));
+        let Some((Relation { table, name, .. }, problem)) = found else { return Ok(()) };
+        let (reason, what, why, fix) = match problem {
+            Problem::Unlogged => (
+                Reason::TableNotLogged,
+                format!("the partition {name} of the table {table} is unlogged"),
+                "its rows are not written to the WAL; they are kept, and postrider recover sends them after \
+                 the fix",
+                Some(format!("alter table {name} set logged")),
+            ),
+            Problem::Foreign => (
+                Reason::TableNotLogged,
+                format!("the partition {name} of the table {table} is a foreign table"),
+                "its rows are not written to this server's WAL; detach it, and insert its rows into an \
+                 ordinary partition",
+                None,
+            ),
+            Problem::Ancestor => (
+                Reason::PublicationByPartition,
+                format!("the table {table} is a partition, and is published under the name of its parent"),
+                "the relay does not recognize its rows; name the parent in outbox.table, or publish only \
+                 this partition",
+                None,
+            ),
+            Problem::Uncaptured => (
+                Reason::PublicationWithoutTable,
+                format!("the polling trigger on {name} is missing, disabled, or not set to ENABLE ALWAYS"),
+                "rows inserted without it are a gap; run the fix as the table's owner to restore the trigger \
+                 and send them, or postrider init to restore only the trigger",
+                Some("postrider recover".to_owned()),
+            ),
+            Problem::Unpublished => (
+                Reason::PublicationWithoutTable,
+                format!("the publication does not cover the table {table}"),
+                "add the table to the publication without a row filter or column list, then run postrider \
+                 recover",
+                None,
+            ),
+        };
+        Err(FatalProblem::new(reason, what, why).fixes(fix))
+    }
+
+    /// Fails if queries on an outbox table also return rows of inheritance children, which are not events.
+    pub(crate) fn check_no_children(&self) -> Result<(), FatalProblem> {
+        if self.children.is_empty() {
+            return Ok(());
+        }
+        let what =
+            format!("tables that inherit from an outbox table are not read: {}", self.children.join(", "));
+        let why = "their rows are neither sent nor pruned; if they are events, add the tables to outbox.table \
+            and to the publication, then run postrider recover";
+        Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why))
+    }
+
+    fn roots(&self) -> impl Iterator<Item = &Relation> {
+        self.relations.iter().filter(|relation| relation.root)
+    }
+}
+
+impl Admin {
+    /// Records everything since the last checkpoint as a gap of all tables, if the slot's row satisfies the SQL
+    /// `condition`.
+    pub(crate) async fn record_slot_gap(&self, slot: &str, condition: &str) -> Result<(), Error> {
+        let statement = format!(
+            "update postrider.relay set gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()
+             where slot = $1 and {condition}"
+        );
+        self.execute("record the gap", Operation::Relay, &statement, slot).await.map(drop)
+    }
+
+    /// Checks coverage. Returns `None` if the slot is not recorded. Requires `sql/coverage.sql`.
+    pub(crate) async fn coverage(&self, target: &RelayTarget, mode: Mode) -> Result<Option<Coverage>, Error> {
+        self.coverage_json(target, mode).await?.as_deref().map(parse).transpose()
+    }
+
+    async fn coverage_json(&self, target: &RelayTarget, mode: Mode) -> Result<Option<String>, Error> {
+        let what = "check the coverage of the outbox";
+        let mode = match mode {
+            Mode::Read => "read",
+            Mode::Record => "record",
+            Mode::Stream => "stream",
+        };
+        let statement = format!("select postrider.check_coverage($1, {}, $2, $3)::text", table_array(target));
+        let rows = self
+            .query(what, Operation::Relay, &statement, &[target.slot(), mode, target.publication()])
+            .await?;
+        Ok(rows.first().and_then(|row| row.get(0)))
+    }
+}
+
+fn parse(json: &str) -> Result<Coverage, Error> {
+    serde_json::from_str(json).map_err(|error| Error::outage("read the coverage of the outbox", error))
+}
+
+/// The target's table names as an SQL array.
+pub(crate) fn table_array(target: &RelayTarget) -> String {
+    format!("array[{}]", comma_list(target.tables().iter().map(|table| literal(&table.to_string()))))
+}
+
+/// An SQL expression that extends the 32-bit ID of a finished transaction to 64 bits.
+///
+/// Unlike `age()`, it is correct for rows up to 2^32 transactions old. For older rows the result can be too
+/// high, so they may be kept or resent but are never lost.
+pub(crate) fn full_xid(xid: &str) -> String {
+    let next = "(select pg_snapshot_xmax(pg_current_snapshot())::text::bigint)";
+    format!("({next} - (({next} - {xid}::text::bigint) & 4294967295))")
+}

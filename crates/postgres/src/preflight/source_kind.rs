@@ -1,0 +1,140 @@
+//! Which source a relay reads, and the positions of that source.
+
+use postrider_relay::Lsn;
+use serde::{Deserialize, Serialize};
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::{self, Operation};
+use crate::error::{Error, FatalProblem, Reason};
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
+
+/// Where a relay gets its events. It is recorded in `postrider.relay`, and only `init` changes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Source {
+    /// A logical replication slot.
+    #[default]
+    Wal,
+    /// The table `postrider.captured`, which triggers fill. Positions are its sequence numbers, written as LSNs.
+    Polling,
+}
+
+/// The explanation that [`FatalProblem::is_other_source`] recognizes.
+const OTHER_SOURCE: &str =
+    "this operation needs the other source; postrider init --source switches between them";
+
+/// An SQL condition on the row `r` of `postrider.relay`. Earlier schemas do not have the column.
+pub(crate) const POLLS: &str = "(to_jsonb(r) ->> 'source' = 'polling') is true";
+
+impl Source {
+    /// An SQL expression for the acknowledged position of `slot`.
+    pub(crate) fn confirmed_sql(self, slot: &str) -> String {
+        let slot = literal(slot);
+        match self {
+            Self::Wal => {
+                format!("(select confirmed_flush_lsn from pg_replication_slots where slot_name = {slot})")
+            }
+            Self::Polling => format!("(postrider.polling_position({slot})).confirmed"),
+        }
+    }
+
+    /// An SQL expression for a position after all committed events of `slot`.
+    pub(crate) fn end_sql(self, slot: &str) -> String {
+        match self {
+            Self::Wal => "pg_current_wal_insert_lsn()".to_owned(),
+            Self::Polling => format!("(postrider.polling_position({})).next", literal(slot)),
+        }
+    }
+
+    /// The error for an operation that expected the other source and found this one.
+    pub(crate) fn unexpected(self, slot: &str) -> Error {
+        let what = match self {
+            Self::Wal => format!("the relay {slot} no longer polls"),
+            Self::Polling => format!("the relay {slot} polls and uses no replication slot"),
+        };
+        FatalProblem::new(Reason::SlotKind, what, OTHER_SOURCE).into()
+    }
+}
+
+impl FatalProblem {
+    /// Whether the only problem is that the database records the other [`Source`].
+    pub fn is_other_source(&self) -> bool {
+        self.why == OTHER_SOURCE
+    }
+}
+
+impl Admin {
+    /// Reads the recorded source. It is the WAL if nothing is recorded.
+    pub async fn source(&self, slot: &str) -> Result<Source, Error> {
+        self.source_for(Operation::Relay, slot).await
+    }
+
+    /// Like [`Self::source`]. `operation` decides which grant a privilege error suggests.
+    pub(crate) async fn source_for(&self, operation: Operation, slot: &str) -> Result<Source, Error> {
+        if !self.has_polling_schema().await? {
+            return Ok(Source::Wal);
+        }
+        let statement = "select from postrider.relay where slot = $1 and source = 'polling'";
+        let rows = self.query("read the relay's source", operation, statement, &[slot]).await?;
+        Ok(if rows.is_empty() { Source::Wal } else { Source::Polling })
+    }
+
+    /// Whether the database has polling triggers for `slot`. A schema-only dump has them without recording a source.
+    pub async fn has_polling_triggers(&self, slot: &str) -> Result<bool, Error> {
+        let statement = "select from postrider.capture_triggers($1)";
+        Ok(self.has_polling_schema().await?
+            && self.exists("look for triggers", Operation::Relay, statement, &[slot]).await?)
+    }
+
+    /// Reads only the catalog, so it needs no privilege.
+    pub(crate) async fn has_polling_schema(&self) -> Result<bool, Error> {
+        self.exists("read the relay's source", Operation::Relay, crate::sql::schema::RELATION, &["poller"])
+            .await
+    }
+
+    /// Fails unless `expected` is the recorded source and this connection can read it.
+    pub async fn require_source(&self, slot: &str, expected: Source) -> Result<(), Error> {
+        match self.source(slot).await? {
+            found if found != expected => Err(found.unexpected(slot)),
+            Source::Wal => self.require_direct_connection(),
+            Source::Polling => Ok(()),
+        }
+    }
+
+    pub(crate) fn require_direct_connection(&self) -> Result<(), Error> {
+        if self.0.server.pooler_detected() {
+            let what = format!("connect to {} as {}", self.endpoint(), self.0.server.user);
+            return Err(sqlstate::pooler(&what).into());
+        }
+        Ok(())
+    }
+
+    /// The acknowledged position, or `None` if the slot does not exist.
+    pub async fn confirmed(&self, target: &RelayTarget) -> Result<Option<Lsn>, Error> {
+        self.position(&self.source(target.slot()).await?.confirmed_sql(target.slot())).await
+    }
+
+    /// A position that the relay reaches once it has delivered or quarantined all events committed so far.
+    pub async fn source_end(&self, slot: &str) -> Result<Lsn, Error> {
+        self.end_of(self.source_for(Operation::Operate, slot).await?, slot).await
+    }
+
+    /// The current WAL insert position.
+    pub async fn wal_end(&self) -> Result<Lsn, Error> {
+        self.end_of(Source::Wal, "").await
+    }
+
+    pub(crate) async fn end_of(&self, source: Source, slot: &str) -> Result<Lsn, Error> {
+        let end = self.position(&source.end_sql(slot)).await?;
+        end.ok_or_else(|| Error::Outage("read the last position: no result".to_owned()))
+    }
+
+    /// Evaluates an SQL expression of type `pg_lsn`.
+    pub(crate) async fn position(&self, expression: &str) -> Result<Option<Lsn>, Error> {
+        let rows = self
+            .query("read a position", Operation::Operate, &format!("select {expression}::text"), &[])
+            .await?;
+        Ok(rows.first().and_then(|row| row.get::<_, Option<&str>>(0)?.parse().ok()))
+    }
+}

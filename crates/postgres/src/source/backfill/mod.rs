@@ -1,0 +1,296 @@
+//! Backfill: sends outbox rows that the slot will never stream, because they are older than the slot or in a
+//! gap. A gap stays open until its backfill has finished.
+//!
+//! The rows are copied into `postrider.existing` in the snapshot that the new slot exports, so each row is
+//! either copied or streamed, never both, and later changes to the outbox do not affect the copy. Nothing
+//! from the slot is published before every copied row is delivered or quarantined.
+//!
+//! A copied row keeps its number, and therefore its `postrider_position`, across restarts. That position
+//! sorts after everything streamed earlier and before everything streamed later.
+
+mod captured;
+pub(crate) mod delivered_before;
+pub(crate) mod frames;
+pub(crate) mod outbox_table;
+pub(crate) mod published_column;
+mod reader;
+mod selection;
+
+use std::time::Duration;
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::coverage::gap::update_gaps;
+use crate::preflight::inspect::Inspection;
+use crate::source::backfill::delivered_before::DeliveredBefore;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::source::wal::create_slot::SlotOptions;
+use crate::source::wal::progress::Progress;
+use crate::sql::quote::{comma_list, literal};
+use crate::sql::target::RelayTarget;
+
+pub use reader::BackfillReader;
+
+pub use selection::Backfill;
+use selection::Selection;
+
+/// The size of a backfill and how much of it is done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackfillProgress {
+    /// The total number of rows.
+    pub rows: u64,
+    /// Rows that the broker confirmed or that are quarantined.
+    pub sent: u64,
+}
+
+impl BackfillProgress {
+    /// Whether every row is sent.
+    pub fn is_all(self) -> bool {
+        self.sent >= self.rows
+    }
+}
+
+/// Names the copy in error messages.
+const COPY_ROWS: &str = "copy the outbox rows";
+/// Long enough to scan a large outbox.
+const COPY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+
+impl Inspection {
+    /// The progress of the slot's backfill, if it has one.
+    pub fn backfill(&self) -> Option<BackfillProgress> {
+        let record = self.record.as_ref()?;
+        let number = |number: i64| u64::try_from(number).unwrap_or_default();
+        Some(BackfillProgress { rows: number(record.existing_rows?), sent: number(record.existing_sent?) })
+    }
+
+    /// The range of transactions that spans all of [`Self::gaps`].
+    pub fn gap(&self) -> Option<DeliveredBefore> {
+        let gaps = self.gaps();
+        let from = gaps.iter().map(|gap| gap.from).min()?;
+        let to = gaps.iter().map(|gap| gap.to.unwrap_or(u64::MAX)).max()?;
+        Some(DeliveredBefore::Gap(from.to_string(), to.to_string()))
+    }
+
+    /// Fails if a backfill is unfinished, because its rows must be sent before the slot is read.
+    pub fn check_backfill_done(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+        let unfinished = self.backfill().filter(|progress| !progress.is_all());
+        let Some(BackfillProgress { rows, sent }) = unfinished else { return Ok(()) };
+        let what =
+            format!("{} of {rows} rows older than the slot {} are not sent", rows - sent, target.slot());
+        let why = "the backfill was interrupted, and its rows must be sent before any event from the \
+            slot; resume it, or abandon it with postrider init --existing skip";
+        Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish"))
+    }
+}
+
+/// The error for a backfill on a slot that exists without a row in `postrider.relay`.
+pub(crate) fn slot_already_exists(target: &RelayTarget) -> FatalProblem {
+    let what = format!("the slot {} exists but is not recorded in postrider.relay", target.slot());
+    let why = "rows older than a slot can be identified only while the slot is being created";
+    FatalProblem::new(Reason::SlotUnrecorded, what, why)
+        .fix("postrider slot drop --yes")
+        .fix("postrider init --existing publish")
+}
+
+impl Admin {
+    /// Counts all outbox rows, and as `sent` those that the backfill would skip.
+    pub async fn count_backfill(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+    ) -> Result<BackfillProgress, Error> {
+        let selection = self.select_rows(target, backfill).await?;
+        let (mut rows, mut all) = (0, 0);
+        for outbox in &selection.outboxes {
+            let statement = format!(
+                "select count(*) filter (where {})::text, count(*)::text from {} o",
+                selection.condition(outbox),
+                outbox.from()
+            );
+            self.create_helper_functions("count the outbox", &statement).await?;
+            let counted = self.0.client.query_typed_one(&statement, &[]);
+            let counted =
+                self.with_timeout("count the outbox", Operation::Backfill, COPY_TIMEOUT, counted).await?;
+            let number = |column| counted.get::<_, &str>(column).parse::<u64>().unwrap_or_default();
+            rows += number(0);
+            all += number(1);
+        }
+        Ok(BackfillProgress { rows: all, sent: all - rows })
+    }
+
+    /// Creates the slot, then copies the older rows and records the slot in one transaction.
+    pub(crate) async fn create_slot_with_backfill(
+        &self,
+        target: &RelayTarget,
+        options: SlotOptions,
+        backfill: &Backfill,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<(), Error> {
+        // EXPLAIN reveals missing privileges before the slot is created.
+        let selection = self.select_rows(target, backfill).await?;
+        let copy_statement = self.copy_statement(target, &selection);
+        self.create_helper_functions(COPY_ROWS, &copy_statement).await?;
+        self.batch(COPY_ROWS, Operation::Backfill, &format!("explain {copy_statement}")).await?;
+        // If the process dies before the slot is recorded, this marker shows that the backfill is incomplete.
+        let marker = format!(
+            "delete from postrider.existing where slot = {slot};
+             insert into postrider.existing (slot, number, outbox, cells) values ({slot}, 0, 0, '{{}}')",
+            slot = literal(target.slot())
+        );
+        self.batch("start the backfill", Operation::Backfill, &marker).await?;
+        let (exporter, snapshot) = self.create_slot_exporting(target, options, on_progress).await?;
+        let connection = self.second_connection().await?;
+        let begin =
+            format!("begin isolation level repeatable read; set transaction snapshot {}", literal(&snapshot));
+        connection.batch("import the slot's snapshot", Operation::Backfill, &begin).await?;
+        drop(exporter);
+        let rows = connection.commit_backfill(target, backfill, true, "slot_lsn - 1").await?;
+        on_progress(Progress::Object { object: format!("list of {rows} existing rows"), created: true });
+        Ok(())
+    }
+
+    /// Copies the rows of a recorded gap for a slot that already exists. Returns their number.
+    pub async fn backfill_gap(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
+        self.backfill_slot(target, backfill, false).await
+    }
+
+    /// Copies rows for a slot that already exists, and also records the slot if `record_slot` is set.
+    pub(crate) async fn backfill_slot(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+        record_slot: bool,
+    ) -> Result<u64, Error> {
+        let connection = self.second_connection().await?;
+        connection.batch(COPY_ROWS, Operation::Backfill, "begin isolation level repeatable read").await?;
+        // The position is unique, because no commit record starts one byte before the end of the WAL.
+        connection.commit_backfill(target, backfill, record_slot, "pg_current_wal_insert_lsn() - 1").await
+    }
+
+    /// Copies the rows, records the backfill at the SQL expression `position`, and commits.
+    ///
+    /// The open transaction is REPEATABLE READ, so it fails if another session records a gap in the meantime.
+    async fn commit_backfill(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+        record_slot: bool,
+        position: &str,
+    ) -> Result<u64, Error> {
+        let selection = self.select_rows(target, backfill).await?;
+        let rows = self.copy_rows(target, &selection).await?;
+        let update = |columns: &str| {
+            format!("update postrider.relay set {columns} where slot = {}", literal(target.slot()))
+        };
+        let mut statements =
+            vec![update(&format!("existing_rows = {rows}, existing_sent = 0, existing_lsn = {position}"))];
+        if record_slot {
+            self.record_slot(Operation::Backfill, target).await?;
+            // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
+            statements.push(match backfill.delivered.as_ref().and_then(DeliveredBefore::transaction) {
+                Some(xid) => update(&format!("confirmed_xid = {}", literal(xid))),
+                None => update("confirmed_xid = null, confirmed_at = null"),
+            });
+        }
+        statements.push(if selection.has_coverage {
+            update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true")
+        } else {
+            update("gap_from = null, gap_to = null")
+        });
+        self.batch("record the backfill", Operation::Backfill, &(statements.join("; ") + "; commit")).await?;
+        Ok(rows)
+    }
+
+    /// Stores each table's column list and copies the rows in order, using the open transaction's snapshot.
+    async fn copy_rows(&self, target: &RelayTarget, selection: &Selection) -> Result<u64, Error> {
+        let slot = literal(target.slot());
+        let text = |text: &str| format!("convert_to({}, 'UTF8')", literal(text));
+        let describe = |(number, outbox): (usize, &Outbox)| {
+            format!(
+                "insert into postrider.existing values
+                   ({slot}, -{number}, {}, array[{}]::bigint[]::oid[], array[{}]::bytea[])",
+                outbox.oid,
+                outbox.type_ids(),
+                comma_list(outbox.names().map(text))
+            )
+        };
+        let delete = format!("delete from postrider.existing where slot = {slot}");
+        let statements: Vec<String> =
+            [delete].into_iter().chain(selection.outboxes.iter().enumerate().map(describe)).collect();
+        let statements = statements.join("; ");
+        self.batch("describe the outbox", Operation::Backfill, &statements).await?;
+        self.run_copy(&self.copy_statement(target, selection)).await
+    }
+
+    /// Runs an INSERT that reads the outbox tables, and returns the number of rows.
+    async fn run_copy(&self, statement: &str) -> Result<u64, Error> {
+        self.create_helper_functions(COPY_ROWS, statement).await?;
+        let rows = self.0.client.execute_typed(statement, &[]);
+        self.with_timeout(COPY_ROWS, Operation::Backfill, COPY_TIMEOUT, rows).await
+    }
+
+    /// Runs statements that may touch every copied row.
+    async fn update_copies(&self, what: &str, sql: &str) -> Result<(), Error> {
+        self.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.batch_execute(sql)).await
+    }
+
+    /// The statement that copies the rows.
+    fn copy_statement(&self, target: &RelayTarget, selection: &Selection) -> String {
+        let slot = literal(target.slot());
+        let copy = |outbox: &Outbox| {
+            format!(
+                "select {slot}, e.number, e.outbox, {}
+                 from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
+                outbox.bytes(self.0.encoding),
+                outbox.from(),
+                outbox.oid
+            )
+        };
+        let copies: Vec<String> = selection.outboxes.iter().map(copy).collect();
+        format!(
+            "with e as materialized ({})
+             insert into postrider.existing (slot, number, outbox, cells) {}",
+            outbox_table::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
+            copies.join(" union all ")
+        )
+    }
+
+    /// Whether `postrider.existing` holds rows for this slot.
+    pub(crate) async fn has_started_backfill(&self, target: &RelayTarget) -> Result<bool, Error> {
+        // The table is usually empty, and reading its size needs no privilege.
+        let used = "select where pg_relation_size('postrider.existing') > 0";
+        if !self.exists("check for a backfill", Operation::Backfill, used, &[]).await? {
+            return Ok(false);
+        }
+        let statement = "select from postrider.existing where slot = $1 limit 1";
+        self.exists("check for a backfill", Operation::Backfill, statement, &[target.slot()]).await
+    }
+
+    /// Deletes the copied rows of an earlier slot of the same name.
+    pub(crate) async fn delete_backfill(&self, target: &RelayTarget) -> Result<(), Error> {
+        let delete = format!("delete from postrider.existing where slot = {}", literal(target.slot()));
+        self.update_copies("delete the backfill of an earlier slot", &delete).await
+    }
+
+    /// Completes or abandons the backfill by deleting its copied rows and closing their gaps. Returns the
+    /// progress it had made.
+    pub async fn finish_backfill(&self, target: &RelayTarget) -> Result<Option<BackfillProgress>, Error> {
+        let inspection = self.inspect(target).await?;
+        let Some(sent) = inspection.backfill() else { return Ok(None) };
+        let slot = literal(target.slot());
+        let close_gaps = inspection
+            .has_coverage
+            .then(|| update_gaps(target.slot(), "g", r#"not g @> '{"copied": true}'"#));
+        let close_gaps = close_gaps.unwrap_or_default();
+        let statements = format!(
+            "begin;
+             {close_gaps};
+             update postrider.relay set existing_rows = existing_sent where slot = {slot};
+             delete from postrider.existing where slot = {slot};
+             commit"
+        );
+        self.update_copies("finish the backfill", &statements).await?;
+        Ok(Some(sent))
+    }
+}

@@ -1,0 +1,316 @@
+//! Builds SQL that reads outbox tables directly, for backfill and replay. Expressions refer to the row as
+//! `o`.
+
+use postrider_relay::{Columns, EpochUnit, Role};
+
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::encoding::Encoding;
+use crate::connect::server::Server;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem};
+use crate::preflight::coverage::full_xid;
+use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
+use crate::sql::target::{RelayTarget, TableName};
+
+/// `int8`, `int2`, `int4`, `float4`, `float8` and `numeric`.
+pub(super) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
+
+/// Temporary functions used by [`Outbox::part`], [`Outbox::time`] and [`Outbox::bytes`].
+///
+/// They catch conversion errors, so that one row with invalid JSON, an invalid time or an unconvertible
+/// character does not fail the whole query (`pg_input_is_valid` needs PostgreSQL 16). JSON escapes that the
+/// database cannot represent are replaced with `?`, which keeps the rest of the document readable.
+const FUNCTIONS: &str = r"
+create or replace function pg_temp.postrider_member(document text, path text[]) returns text
+language plpgsql immutable as $$
+declare
+  gone text;
+begin
+  foreach gone in array array['', '(?:0000|[dD][89a-fA-F][0-9a-fA-F]{2})', '[0-9a-fA-F]{4}'] loop
+    begin
+      return case when gone = '' then document
+        else regexp_replace(document, '(?<!\\)((?:\\\\)*)\\u' || gone, '\1?', 'g') end::json #>> path;
+    exception when others then
+      null;
+    end;
+  end loop;
+  return null;
+end $$;
+create or replace function pg_temp.postrider_time(printed text) returns timestamptz
+language plpgsql stable as $$
+begin
+  return printed::timestamptz;
+exception when others then
+  return null;
+end $$;
+create or replace function pg_temp.postrider_utf8(printed text) returns bytea
+language plpgsql immutable as $$
+begin
+  return convert_to(printed, 'UTF8');
+exception when others then
+  return convert_to(printed, 'SQL_ASCII');
+end $$";
+
+/// An outbox table.
+#[derive(Clone, Debug)]
+pub(crate) struct Outbox {
+    pub(crate) name: TableName,
+    pub(crate) oid: u32,
+    /// The FROM item that reads the table's rows.
+    from: String,
+    /// The columns that a slot streams, in table order.
+    pub(crate) columns: Vec<Column>,
+    sources: Columns,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Column {
+    pub(crate) name: String,
+    /// The type's OID. For a domain, the OID of its base type.
+    pub(crate) type_id: u32,
+}
+
+impl Column {
+    /// This column of the row `o`.
+    pub(crate) fn reference(&self) -> String {
+        format!("o.{}", double_quoted(&self.name))
+    }
+
+    /// The value's text form, passed through `convert`, or NULL.
+    fn printed(&self, convert: impl Fn(&str) -> String) -> String {
+        let column = self.reference();
+        let printed = convert(&format!("format('%s', {column})"));
+        format!("case when {column} is distinct from null then {printed} end")
+    }
+}
+
+/// Lists the columns of table $2 in schema $1, except generated columns, which are not streamed.
+const COLUMNS: &str = "
+with recursive base as (
+  select c.oid as outbox, a.attnum, a.attname, a.atttypid as type
+  from pg_class c
+  join pg_namespace n on n.oid = c.relnamespace
+  join pg_attribute a on a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = ''
+  where n.nspname = $1 and c.relname = $2 and c.relkind in ('r', 'p')
+  union all
+  select b.outbox, b.attnum, b.attname, t.typbasetype
+  from base b join pg_type t on t.oid = b.type and t.typtype = 'd')
+select b.outbox, b.attname::text, b.type, (select c.relkind = 'p' from pg_class c where c.oid = b.outbox)
+from base b join pg_type t on t.oid = b.type and t.typtype <> 'd'
+order by b.attnum";
+
+impl Admin {
+    /// Describes those of the target's tables that exist. `sources` is the column mapping.
+    pub(crate) async fn outboxes(
+        &self,
+        target: &RelayTarget,
+        sources: &Columns,
+    ) -> Result<Vec<Outbox>, Error> {
+        let mut outboxes = Vec::new();
+        for name in target.tables() {
+            outboxes.extend(self.outbox(name, sources).await?);
+        }
+        Ok(outboxes)
+    }
+
+    /// Describes one table, if it exists.
+    pub(crate) async fn outbox(&self, name: &TableName, sources: &Columns) -> Result<Option<Outbox>, Error> {
+        let names = [name.schema.as_str(), name.table.as_str()];
+        let rows = self.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
+        let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
+        Ok(rows.first().map(|first| Outbox {
+            name: name.clone(),
+            oid: first.get(0),
+            from: if first.get(3) { name.to_string() } else { format!("only {name}") },
+            columns: rows.iter().map(column).collect(),
+            sources: sources.clone(),
+        }))
+    }
+
+    /// Creates [`FUNCTIONS`] only if `statement` uses them, because some databases revoke the TEMPORARY
+    /// privilege.
+    pub(crate) async fn create_helper_functions(&self, what: &str, statement: &str) -> Result<(), Error> {
+        if !statement.contains("pg_temp.") {
+            return Ok(());
+        }
+        let created = self.0.client.create_temporary_functions(FUNCTIONS);
+        let created = self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, created).await;
+        let Server { database, user, .. } = &self.0.server;
+        let explain = |problem: &mut FatalProblem| {
+            problem.why =
+                "reading event fields from JSON, or timestamps from text, requires temporary functions"
+                    .into();
+            problem.cure =
+                vec![format!("grant temporary on database {} to {}", quoted(database), quoted(user))];
+        };
+        created.map_err(|error| error.if_denied(explain))
+    }
+}
+
+impl Outbox {
+    #[cfg(test)]
+    pub(crate) fn new(name: TableName, oid: u32, columns: Vec<Column>) -> Outbox {
+        Outbox { from: name.to_string(), name, oid, columns, sources: Columns::default() }
+    }
+
+    /// A FROM item with the rows that the slot sees: including partitions, excluding inheritance children.
+    pub(crate) fn from(&self) -> &str {
+        &self.from
+    }
+
+    /// Reads this table without its partitions, and maps its rows as rows of the outbox table `name`.
+    pub(crate) fn sent_as(self, name: &TableName) -> Outbox {
+        Outbox { from: format!("only {}", self.name), name: name.clone(), ..self }
+    }
+
+    /// The names of the schema, the table and the columns, in the order of a Relation message.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        let columns = self.columns.iter().map(|column| &*column.name);
+        [&*self.name.schema, &self.name.table].into_iter().chain(columns)
+    }
+
+    /// The type OIDs of the columns, as an SQL list.
+    pub(crate) fn type_ids(&self) -> String {
+        comma_list(self.columns.iter().map(|column| column.type_id))
+    }
+
+    pub(crate) fn find_column(&self, name: &str) -> Option<&Column> {
+        self.columns.iter().find(|column| column.name == name)
+    }
+
+    fn mapped_column(&self, role: Role) -> Option<&Column> {
+        self.find_column(&self.sources.get(role).column)
+    }
+
+    /// The column mapped to `role`, if the table has it.
+    pub(crate) fn column(&self, role: Role) -> Option<String> {
+        self.mapped_column(role).map(Column::reference)
+    }
+
+    /// The event's timestamp, or `None` if the column is missing or a number without a unit. Needs [`FUNCTIONS`].
+    pub(crate) fn time(&self) -> Option<String> {
+        const TEXTS: [u32; 3] = [25, 1042, 1043];
+        if let (name, Some(unit)) = EpochUnit::split(&self.sources.occurred_at.column) {
+            let column = self.find_column(name).filter(|column| NUMBERS.contains(&column.type_id))?;
+            let seconds = format!("{}::numeric / {}", column.reference(), unit.per_second);
+            // One value out of range must not fail the whole query.
+            return Some(format!("(case when abs({seconds}) < 2e11 then to_timestamp({seconds}) end)"));
+        }
+        let (time, type_id) = (self.column(Role::OccurredAt)?, self.mapped_column(Role::OccurredAt)?.type_id);
+        match type_id {
+            // Database-agnostic frameworks store timestamps as text.
+            _ if TEXTS.contains(&type_id) => Some(format!("pg_temp.postrider_time({time})")),
+            _ if NUMBERS.contains(&type_id) => None,
+            _ => Some(time),
+        }
+    }
+
+    /// The id column if it is numeric. Such ids are assigned in insertion order.
+    fn number(&self) -> Option<String> {
+        self.mapped_column(Role::Id).filter(|id| NUMBERS.contains(&id.type_id)).map(Column::reference)
+    }
+
+    /// Like [`Self::column`], but also resolves JSON paths and alternatives. Needs [`FUNCTIONS`].
+    pub(crate) fn part(&self, role: Role) -> Option<String> {
+        self.expression(&self.sources.get(role).column)
+    }
+
+    fn expression(&self, name: &str) -> Option<String> {
+        if let Some(column) = self.find_column(name) {
+            return Some(column.reference());
+        }
+        if let Some((first, rest)) = name.split_once('|') {
+            let (first, rest) = (self.expression(first)?, self.expression(rest)?);
+            return Some(format!("coalesce({first}::text, {rest}::text)"));
+        }
+        let (column, path) = name.split_once("->")?;
+        let steps = comma_list(path.split("->").map(|step| literal(step.strip_prefix('>').unwrap_or(step))));
+        Some(format!("pg_temp.postrider_member({}::text, array[{steps}])", self.expression(column)?))
+    }
+
+    /// [`Self::column`] with its configured default, or `null` if there is neither.
+    pub(crate) fn value(&self, role: Role) -> String {
+        self.or_default(role, self.column(role))
+    }
+
+    /// [`Self::part`] with its configured default.
+    pub(crate) fn part_value(&self, role: Role) -> String {
+        self.or_default(role, self.part(role))
+    }
+
+    fn or_default(&self, role: Role, column: Option<String>) -> String {
+        let default = self.sources.get(role).default.as_deref().map(literal);
+        match (column, default) {
+            (Some(column), Some(default)) => format!("coalesce({column}::text, {default})"),
+            (Some(column), None) => column,
+            (None, default) => default.unwrap_or_else(|| "null".to_owned()),
+        }
+    }
+
+    /// All columns as a text array. It uses each type's output function, as pgoutput does; a cast to text
+    /// differs for some types. A composite value with NULL fields does not count as NULL.
+    pub(crate) fn cells(&self) -> String {
+        self.array("text", str::to_owned)
+    }
+
+    /// [`Self::cells`] as UTF-8 bytes. Text that cannot be converted keeps its original bytes. Needs
+    /// [`FUNCTIONS`].
+    pub(crate) fn bytes(&self, encoding: Encoding) -> String {
+        self.array("bytea", |printed| match encoding {
+            Encoding::Other => format!("pg_temp.postrider_utf8({printed})"),
+            _ => encoding.bytes(printed),
+        })
+    }
+
+    /// The payload as bytes: `bytea` unchanged, and any other type in its text form.
+    pub(crate) fn payload(&self, encoding: Encoding) -> Option<String> {
+        const BYTEA: u32 = 17;
+        let column = self.mapped_column(Role::Payload)?;
+        if column.type_id == BYTEA {
+            return Some(column.reference());
+        }
+        Some(column.printed(|text| encoding.bytes(text)))
+    }
+
+    fn array(&self, element_type: &str, convert: impl Fn(&str) -> String) -> String {
+        let cells = comma_list(self.columns.iter().map(|column| column.printed(&convert)));
+        format!("array[{cells}]::{element_type}[]")
+    }
+}
+
+/// A query that numbers the matching rows from 1 in sending order. Its columns are `outbox`, `relation` (the
+/// table or partition), `place` (the ctid), `xid` and `number`.
+///
+/// Within an aggregate, rows are ordered by sequence number, numeric id, timestamp, transaction and ctid.
+/// That is the order of reliability: a timestamp can be missing or predate a lock wait, and an UPDATE changes
+/// the last two. Different aggregates are interleaved by timestamp.
+pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
+    let table = |outbox: &Outbox| {
+        format!(
+            "select {}::oid as outbox, o.tableoid as relation, o.ctid as place, o.xmin as xid,
+               ({})::text as type, ({})::text as id, ({})::numeric as seq, ({})::timestamptz as at,
+               ({})::numeric as nr
+             from {} o where {}",
+            outbox.oid,
+            outbox.value(Role::AggregateType),
+            outbox.value(Role::AggregateId),
+            outbox.column(Role::AggregateSeq).as_deref().unwrap_or("null"),
+            outbox.time().as_deref().unwrap_or("null"),
+            outbox.number().as_deref().unwrap_or("null"),
+            outbox.from(),
+            condition(outbox)
+        )
+    };
+    let tables: Vec<String> = outboxes.iter().map(table).collect();
+    format!(
+        "select r.outbox, r.relation, r.place, r.xid,
+           row_number() over (order by r.reached nulls first, r.type, r.id, r.nth) as number
+         from (
+           select r.*, max(r.at) over aggregate as reached, row_number() over aggregate as nth
+           from ({}) r
+           window aggregate as (partition by r.type, r.id
+             order by r.seq nulls first, r.nr, r.at nulls first, {}, r.relation, r.place)) r",
+        tables.join(" union all "),
+        full_xid("r.xid")
+    )
+}

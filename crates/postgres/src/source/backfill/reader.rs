@@ -1,0 +1,212 @@
+//! Reads `postrider.existing` in pages and presents each page as one transaction of the stream.
+//!
+//! The `end_lsn` of these transactions, and therefore the watermark, is a page number instead of a WAL
+//! position.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use futures_util::TryStreamExt;
+use postrider_relay::{Frame, Lsn, Watermark};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::frames;
+use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
+use crate::connect::sqlstate::{self, Operation};
+use crate::error::Error;
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
+
+/// Rows per page. After a crash, the backfill resumes at the first incomplete page.
+const PAGE_ROWS: u64 = 200;
+/// The channel capacity. It is small because a frame can be large.
+const BUFFER_FRAMES: usize = 16;
+/// How often progress is stored.
+const RECORD_EVERY: Duration = Duration::from_millis(200);
+/// How often progress is logged.
+const LOG_EVERY: Duration = Duration::from_secs(5);
+
+/// A stream of frames for the rows of a backfill.
+pub struct BackfillReader {
+    frames: mpsc::Receiver<Result<Frame, Error>>,
+    /// An error that [`Self::try_next`] received, kept for [`Self::next`].
+    failed: Option<Error>,
+    /// The tasks that read rows and store progress. Dropping the set aborts them.
+    _tasks: JoinSet<()>,
+    progress: Progress,
+    logged_at: Instant,
+}
+
+/// Backfill progress, shared with the task that stores it.
+#[derive(Clone)]
+struct Progress {
+    admin: Admin,
+    slot: String,
+    rows: u64,
+    /// The number of completed pages.
+    pages: Arc<AtomicU64>,
+}
+
+impl BackfillReader {
+    /// Resumes from the stored progress. The caller must hold the slot.
+    pub async fn open(admin: &Admin, target: &RelayTarget) -> Result<BackfillReader, Error> {
+        let inspection = admin.inspect(target).await?;
+        let (rows, sent) = inspection.backfill().map_or((0, 0), |existing| (existing.rows, existing.sent));
+        let pages = if sent >= rows { rows.div_ceil(PAGE_ROWS) } else { sent / PAGE_ROWS };
+        let progress = Progress {
+            admin: admin.clone(),
+            slot: target.slot().to_owned(),
+            rows,
+            pages: Arc::new(AtomicU64::new(pages)),
+        };
+        let (frames, received) = mpsc::channel(BUFFER_FRAMES);
+        let reader = Reader {
+            admin: admin.second_connection().await?,
+            slot: target.slot().to_owned(),
+            lsn: inspection.record.and_then(|record| record.existing_lsn).unwrap_or_default(),
+            pages: pages + 1..=progress.last_page(),
+            frames,
+        };
+        let mut tasks = JoinSet::new();
+        tasks.spawn(reader.read());
+        tasks.spawn(progress.clone().record());
+        Ok(BackfillReader {
+            frames: received,
+            failed: None,
+            _tasks: tasks,
+            progress,
+            logged_at: Instant::now(),
+        })
+    }
+
+    /// Returns the next frame, or waits forever after the last one. Cancel safe.
+    pub async fn next(&mut self) -> Result<Frame, Error> {
+        if let Some(error) = self.failed.take() {
+            return Err(error);
+        }
+        match self.frames.recv().await {
+            Some(frame) => frame,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Returns a buffered frame without waiting.
+    pub fn try_next(&mut self) -> Option<Frame> {
+        self.frames.try_recv().ok()?.map_err(|error| self.failed = Some(error)).ok()
+    }
+
+    /// Acknowledges the pages up to the watermark.
+    pub fn report(&mut self, watermark: Watermark) {
+        let Lsn(pages) = watermark.lsn();
+        self.progress.pages.fetch_max(pages, Ordering::Relaxed);
+        if self.logged_at.elapsed() >= LOG_EVERY || self.is_sent() {
+            self.logged_at = Instant::now();
+            tracing::info!("existing rows: {} of {} sent", self.progress.sent(), self.progress.rows);
+        }
+    }
+
+    /// Whether every row is delivered or quarantined.
+    pub fn is_sent(&self) -> bool {
+        self.progress.pages.load(Ordering::Relaxed) >= self.progress.last_page()
+    }
+
+    /// Stores the final progress.
+    pub async fn close(self, limit: Duration) {
+        match timeout(limit, self.progress.write()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(e)) => tracing::warn!("failed to {e}; the last rows will be sent again"),
+            Err(_) => {
+                tracing::warn!("storing the backfill progress timed out; the last rows will be sent again");
+            }
+        }
+    }
+}
+
+impl Progress {
+    fn last_page(&self) -> u64 {
+        self.rows.div_ceil(PAGE_ROWS)
+    }
+
+    fn sent(&self) -> u64 {
+        (self.pages.load(Ordering::Relaxed) * PAGE_ROWS).min(self.rows)
+    }
+
+    async fn write(&self) -> Result<(), Error> {
+        let (sent, slot) = (self.sent(), literal(&self.slot));
+        let statement = format!("update postrider.relay set existing_sent = {sent} where slot = {slot}");
+        self.admin.batch("store the backfill progress", Operation::Relay, &statement).await
+    }
+
+    /// Stores progress periodically until the task is aborted.
+    async fn record(self) {
+        let mut recorded = self.sent();
+        loop {
+            sleep(RECORD_EVERY).await;
+            let sent = self.sent();
+            if sent > recorded && self.write().await.is_ok() {
+                recorded = sent;
+            }
+        }
+    }
+}
+
+/// The task that fetches pages.
+struct Reader {
+    admin: Admin,
+    slot: String,
+    /// The commit LSN that all backfill rows share.
+    lsn: Lsn,
+    pages: std::ops::RangeInclusive<u64>,
+    frames: mpsc::Sender<Result<Frame, Error>>,
+}
+
+impl Reader {
+    async fn read(self) {
+        for page in self.pages.clone() {
+            if let Err(error) = self.page(page).await {
+                // The receiver may be gone already.
+                let _ = self.frames.send(Err(error)).await;
+                return;
+            }
+        }
+    }
+
+    /// Sends one page as a transaction. The first page also carries the Relation messages.
+    async fn page(&self, page: u64) -> Result<(), Error> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let committed_us = i64::try_from(now.as_micros()).unwrap_or(i64::MAX);
+        let (from, to) = ((page - 1) * PAGE_ROWS, page * PAGE_ROWS);
+        self.send(Frame::Begin { commit_lsn: self.lsn, committed_us }).await?;
+        self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await?;
+        let descriptions = if page == *self.pages.start() { "or number <= 0" } else { "" };
+        let statement = format!(
+            "select outbox, types, cells from postrider.existing
+             where slot = {} and (number > {from} and number <= {to} {descriptions}) order by number",
+            literal(&self.slot)
+        );
+        let none: [Parameter<'_>; 0] = [];
+        let failed = |e: tokio_postgres::Error| {
+            sqlstate::sql("read the backfill rows", Operation::Relay, &e, &self.admin.0.server)
+        };
+        let rows = self.admin.0.client.raw.query_typed_raw(&statement, none).await.map_err(failed)?;
+        let mut rows = std::pin::pin!(rows);
+        // No timeout is needed: the periodic slot check detects an unresponsive server and aborts this task.
+        while let Some(row) = rows.try_next().await.map_err(failed)? {
+            let (outbox, types): (u32, Option<Vec<u32>>) = (row.get(0), row.get(1));
+            let frame = match types {
+                Some(types) => frames::relation(outbox, &row.get::<_, Vec<&[u8]>>(2), &types),
+                None => frames::insert(outbox, &row.get::<_, Vec<Option<&[u8]>>>(2)),
+            };
+            self.send(frame).await?;
+        }
+        self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await
+    }
+
+    async fn send(&self, frame: Frame) -> Result<(), Error> {
+        self.frames.send(Ok(frame)).await.map_err(|_| Error::Outage("the backfill was closed".to_owned()))
+    }
+}

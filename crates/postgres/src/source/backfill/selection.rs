@@ -1,0 +1,86 @@
+//! Decides which tables a backfill reads and which of their rows it copies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider_relay::Columns;
+
+use super::delivered_before::DeliveredBefore;
+use super::outbox_table::Outbox;
+use super::published_column::PublishedColumn;
+use crate::connect::admin::Admin;
+use crate::error::Error;
+use crate::preflight::coverage::gap::Gap;
+use crate::sql::target::RelayTarget;
+
+/// Selects the rows to backfill. The rows of the slot's open gaps are always included.
+#[derive(Clone, Debug)]
+pub struct Backfill {
+    /// The outbox column mapping, which determines the order of the rows.
+    pub columns: Columns,
+    /// Skips rows that are known to be delivered. `None` selects every row.
+    pub delivered: Option<DeliveredBefore>,
+}
+
+/// A [`Backfill`] resolved against the database.
+pub(crate) struct Selection {
+    pub(super) outboxes: Vec<Outbox>,
+    /// Whether the schema has `sql/coverage.sql`.
+    pub(super) has_coverage: bool,
+    /// `None` selects only the gaps.
+    delivered: Option<DeliveredBefore>,
+    gaps: Vec<Gap>,
+    checkpoint: u64,
+    /// With `outbox.published_at`, the condition for unmarked rows, by table OID.
+    unmarked: BTreeMap<u32, String>,
+}
+
+impl Selection {
+    /// An SQL condition that holds if the row `o` is selected.
+    pub(super) fn condition(&self, outbox: &Outbox) -> String {
+        let time = outbox.time();
+        let gaps = self.gaps.iter().map(|gap| gap.condition(time.as_deref(), self.checkpoint));
+        let terms = self.delivered.iter().map(|delivered| delivered.is_missing(outbox)).chain(gaps);
+        let selected = terms.reduce(|all, term| all + " or " + &term).unwrap_or_else(|| "false".to_owned());
+        match self.unmarked.get(&outbox.oid) {
+            Some(unmarked) => format!("({selected}) and {unmarked}"),
+            None => selected,
+        }
+    }
+}
+
+impl Admin {
+    pub(crate) async fn select_rows(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+    ) -> Result<Selection, Error> {
+        let inspection = self.inspect(target).await?;
+        let mut outboxes = self.outboxes(target, &backfill.columns).await?;
+        let mut delivered = Some(backfill.delivered.clone().unwrap_or(DeliveredBefore::None));
+        let mut gaps = Vec::new();
+        if let Some(coverage) = &inspection.coverage {
+            gaps.clone_from(&coverage.gaps);
+            // The individual gaps are more precise than the range that spans them.
+            delivered.take_if(|delivered| matches!(delivered, DeliveredBefore::Gap(..)));
+            // Rows of a gap may be in a table that has since been replaced or detached.
+            let outside = gaps.iter().filter(|gap| gap.relation.is_some_and(|oid| !coverage.contains(oid)));
+            let mut seen = BTreeSet::new();
+            for gap in outside.filter(|gap| seen.insert(gap.relation)).collect::<Vec<_>>() {
+                let Some(Ok(name)) = gap.name.as_deref().map(str::parse) else { continue };
+                let configured = target.tables().iter().find(|table| Some(table.to_string()) == gap.table);
+                let configured = configured.unwrap_or(&target.tables()[0]);
+                let found = self.outbox(&name, &backfill.columns).await?;
+                outboxes.extend(found.map(|outbox| outbox.sent_as(configured)));
+            }
+        }
+        let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
+        let mut unmarked = BTreeMap::new();
+        if let Some(setting) = target.published_at() {
+            for outbox in &outboxes {
+                unmarked.insert(outbox.oid, PublishedColumn::find(outbox, setting)?.is_unmarked);
+            }
+        }
+        let has_coverage = inspection.has_coverage;
+        Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, unmarked })
+    }
+}

@@ -1,0 +1,121 @@
+//! Reads captured rows in pages and encodes them as the frames that a replication slot would send.
+
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use postrider_relay::{FollowedTable, Frame, Lsn};
+use tokio::sync::{mpsc, watch};
+use tokio_postgres::Row;
+
+use super::lease::Lease;
+use super::record;
+use super::rounds::Horizon;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::source::backfill::frames;
+
+/// The limits of a page. At most two pages are in memory: one being consumed and one read ahead.
+const PAGE_ROWS: u32 = 1000;
+const PAGE_BYTES: u32 = 2 << 20;
+/// Long enough for one row of the maximum size. The rounds notice an unresponsive server much earlier.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The table number of `postrider.command`.
+const COMMAND_TABLE: u32 = 0;
+
+pub(super) struct Reader {
+    lease: Lease,
+    tables: Vec<FollowedTable>,
+    /// The highest number to read.
+    limit: i64,
+    /// The columns of the last Relation message of each table.
+    layouts: HashMap<u32, Layout>,
+}
+
+struct Layout {
+    /// The value of `captured.columns`.
+    text: String,
+    /// The indexes of generated columns, which a slot would not send.
+    omitted: Vec<usize>,
+}
+
+impl Reader {
+    pub(super) fn new(lease: Lease, tables: Vec<FollowedTable>, end: Option<Lsn>) -> Self {
+        let limit = end.map_or(i64::MAX, |Lsn(end)| end.cast_signed() - 1);
+        Self { lease, tables, limit, layouts: HashMap::new() }
+    }
+
+    /// Reads until an error occurs or the task is aborted.
+    pub(super) async fn run(
+        mut self,
+        mut horizon: watch::Receiver<Horizon>,
+        pages: mpsc::Sender<Vec<Frame>>,
+    ) -> Result<(), Error> {
+        let (mut last, limit) = (self.lease.confirmed - 1, self.limit);
+        while let Ok(permit) = pages.reserve().await {
+            let safe = |horizon: &Horizon| horizon.safe.min(limit);
+            let Ok(safe) = horizon.wait_for(|now| safe(now) > last).await.map(|now| safe(&now)) else {
+                break;
+            };
+            let Lease { admin, arguments, .. } = &self.lease;
+            let sql = format!(
+                "select * from postrider.read_captured({arguments}, {last}, {safe}, {PAGE_ROWS}, {PAGE_BYTES})"
+            );
+            let rows = admin
+                .query_within("read the captured events", Operation::Poll, PAGE_TIMEOUT, &sql, &[])
+                .await?;
+            last = rows.last().map_or(safe, |row| row.get(0));
+            permit.send(self.encode(&rows)?);
+        }
+        // The rounds have ended, and their result says why.
+        std::future::pending().await
+    }
+
+    fn encode(&mut self, rows: &[Row]) -> Result<Vec<Frame>, Error> {
+        let mut page = Vec::with_capacity(3 * rows.len() + 1);
+        let (mut columns, mut buffer) = ("", Vec::new());
+        for row in rows {
+            let commit_lsn = Lsn(row.get::<_, i64>(0).cast_unsigned());
+            let table = row.get::<_, i32>(1).cast_unsigned();
+            let committed = row.get::<_, SystemTime>(2).duration_since(UNIX_EPOCH).unwrap_or_default();
+            columns = row.get::<_, Option<&str>>(3).unwrap_or(columns);
+
+            let committed_us = committed.as_micros().try_into().unwrap_or(i64::MAX);
+            page.push(Frame::Begin { commit_lsn, committed_us });
+            if self.layouts.get(&table).is_none_or(|layout| layout.text != columns) {
+                page.push(self.describe(table, columns)?);
+            }
+            let mut cells = record::fields(row.get(4), &mut buffer);
+            let (omitted, mut indexes) = (&self.layouts[&table].omitted, 0..);
+            cells.retain(|_| indexes.next().is_some_and(|index| !omitted.contains(&index)));
+            page.push(frames::insert(table, &cells));
+            page.push(Frame::Commit { commit_lsn, end_lsn: Lsn(commit_lsn.0 + 1) });
+        }
+        Ok(page)
+    }
+
+    /// Records a table's new columns and returns their Relation message.
+    fn describe(&mut self, table: u32, columns: &str) -> Result<Frame, Error> {
+        let mut buffer = Vec::new();
+        let mut names: Vec<&[u8]> = match self.tables.iter().find(|followed| followed.oid == table) {
+            Some(followed) => vec![followed.name.schema.as_bytes(), followed.name.name.as_bytes()],
+            None if table == COMMAND_TABLE => vec![b"postrider", b"command"],
+            None => {
+                return Err(Error::Outage(
+                    "a table has a new trigger, which requires a new session".to_owned(),
+                ));
+            }
+        };
+        let (mut types, mut omitted) = (Vec::new(), Vec::new());
+        for (index, column) in record::fields(columns.as_bytes(), &mut buffer).chunks_exact(2).enumerate() {
+            match column[1].and_then(|oid| str::from_utf8(oid).ok()?.parse().ok()) {
+                None | Some(0) => omitted.push(index),
+                Some(type_id) => {
+                    names.push(column[0].unwrap_or_default());
+                    types.push(type_id);
+                }
+            }
+        }
+        self.layouts.insert(table, Layout { text: columns.to_owned(), omitted });
+        Ok(frames::relation(table, &names, &types))
+    }
+}

@@ -1,0 +1,437 @@
+//! A replication session that yields [`Frame`]s and acknowledges [`Watermark`]s, built on pgwire-replication.
+//!
+//! Streaming always starts at the slot's own position.
+
+mod consume;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use pgwire_replication::{PgWireError, ReplicationClient, ReplicationConfig};
+use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_postgres::config::ChannelBinding;
+
+use super::frame::{OpenTransaction, frame};
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::channel_binding::Login;
+use crate::connect::encoding::Encoding;
+use crate::connect::session_settings;
+use crate::connect::socket::Endpoint;
+use crate::connect::sqlstate::{self, Operation};
+use crate::connect::tls_proxy::{PORT, TlsProxy};
+use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
+use crate::preflight::coverage::{Coverage, Mode};
+use crate::preflight::inspect::Inspection;
+use crate::preflight::relay_row;
+use crate::source::wal::unsendable;
+use crate::source::wal::watchdog::StreamWatchdog;
+use crate::sql::quote::{double_quoted, quoted};
+use crate::sql::target::RelayTarget;
+
+/// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
+pub struct SlotStream {
+    client: ReplicationClient,
+    /// The TLS proxy task. Empty for an unencrypted session.
+    proxy: JoinSet<()>,
+    admin: Admin,
+    target: RelayTarget,
+    walsender_pid: i32,
+    /// The transaction being received.
+    open: Option<OpenTransaction>,
+    /// The error that ended the session, which [`Self::next`] classifies.
+    ended: Option<PgWireError>,
+    watchdog: StreamWatchdog,
+    /// The coverage at the start of the session.
+    coverage: Option<Coverage>,
+    /// The commit position of the last transaction that has begun to arrive.
+    last_commit: Option<Lsn>,
+}
+
+/// The longest delay between [`SlotStream::report`] and the status update that carries it.
+const REPORT_WITHIN: Duration = Duration::from_millis(10);
+
+/// The capacity of pgwire-replication's channel. It is small because an event can be large.
+const BUFFER_EVENTS: usize = 64;
+
+impl SlotStream {
+    /// Starts streaming from the server that `admin` is connected to. Call [`Admin::check`] first.
+    ///
+    /// `report_every` is the interval of idle status updates. It is capped at a quarter of
+    /// `wal_sender_timeout`.
+    pub async fn connect(
+        admin: &Admin,
+        target: &RelayTarget,
+        report_every: Duration,
+    ) -> Result<SlotStream, Error> {
+        let mut inspection = admin.inspect(target).await?;
+        let server_limit = inspection.wal_sender_timeout;
+        let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
+        let limit = admin.0.server.connect_timeout;
+        let opened = timeout(limit, open(admin, target, report_every)).await;
+        let (client, proxy, walsender_pid) = match opened {
+            Ok(Ok(opened)) => opened,
+            Ok(Err(e)) => return Err(classify_error(admin, target, &e, None).await),
+            Err(_) => return Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
+        };
+        let statement = relay_row::opened(&inspection);
+        admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
+        admin.record_coverage(target, &mut inspection, Mode::Stream).await?;
+        Ok(SlotStream {
+            client,
+            proxy,
+            admin: admin.clone(),
+            target: target.clone(),
+            walsender_pid,
+            open: None,
+            ended: None,
+            last_commit: None,
+            watchdog: StreamWatchdog::new(server_limit),
+            coverage: inspection.coverage,
+        })
+    }
+
+    /// The tables that this session must follow by OID.
+    pub fn followed_tables(&self) -> Vec<FollowedTable> {
+        self.coverage.as_ref().map(Coverage::followed_tables).unwrap_or_default()
+    }
+
+    /// Returns an error if [`Self::followed_tables`] is out of date. The session must then end without
+    /// acknowledging, so that the next one reads the same WAL with the right tables.
+    pub fn tables_changed(&self, inspection: &Inspection) -> Option<Error> {
+        let current = inspection.coverage.as_ref()?;
+        let same = self.coverage.as_ref().is_some_and(|initial| initial.has_same_tables(current));
+        (!same).then(|| Error::Outage("the recorded outbox tables have changed".to_owned()))
+    }
+
+    /// The pid of this session's walsender, which is the slot's `active_pid`.
+    pub fn walsender_pid(&self) -> i32 {
+        self.walsender_pid
+    }
+
+    /// Waits for the next frame, without a timeout, because an idle server sends nothing. Cancel safe.
+    pub async fn next(&mut self) -> Result<Frame, Error> {
+        let mut listening = self.watchdog.listen();
+        loop {
+            if let Some(ended) = &self.ended {
+                return Err(classify_error(&self.admin, &self.target, ended, self.open).await);
+            }
+            match self.client.recv().await {
+                Ok(Some(event)) => {
+                    listening.on_message();
+                    if let Some(frame) = frame(event, &mut self.open, &mut self.last_commit) {
+                        return Ok(frame);
+                    }
+                }
+                Ok(None) => self.ended = Some(PgWireError::Task("the session has ended".to_owned())),
+                Err(e) => self.ended = Some(e),
+            }
+        }
+    }
+
+    /// Reads the remaining frames of a session that is ending, and its error. Returns `None` if nothing
+    /// arrives for `limit`, or if the walsender turns out to be still running, as on a former primary.
+    pub async fn drain_until_error(&mut self, limit: Duration) -> Option<(Vec<Frame>, Error)> {
+        let mut frames = Vec::new();
+        let mut verify_at = Some(Instant::now() + limit);
+        loop {
+            // A total timeout would not work: on a slow network, the buffered frames can take arbitrarily long.
+            if verify_at.take_if(|at| *at <= Instant::now()).is_some() {
+                let inspection = timeout(QUERY_TIMEOUT, self.admin.inspect(&self.target)).await.ok()?.ok()?;
+                if inspection.slot_holder() == Some(self.walsender_pid) {
+                    return None;
+                }
+            }
+            match timeout(limit, self.next()).await.ok()? {
+                Ok(frame) => frames.push(frame),
+                Err(error) => return Some((frames, error)),
+            }
+        }
+    }
+
+    /// Returns a buffered frame without waiting. If the session has ended, this returns `None` and
+    /// [`Self::next`] returns the error. It does not update the watchdog, which saves reading the clock for
+    /// every frame.
+    pub fn try_next(&mut self) -> Option<Frame> {
+        while self.ended.is_none() {
+            match self.client.recv().now_or_never()? {
+                Ok(Some(event)) => {
+                    if let Some(frame) = frame(event, &mut self.open, &mut self.last_commit) {
+                        return Some(frame);
+                    }
+                }
+                Ok(None) => self.ended = Some(PgWireError::Task("the session has ended".to_owned())),
+                Err(e) => self.ended = Some(e),
+            }
+        }
+        None
+    }
+
+    /// Acknowledges everything below the watermark within a few milliseconds. The position never moves back.
+    pub fn report(&self, watermark: Watermark) {
+        self.client.update_applied_lsn(pgwire_replication::Lsn::from_u64(watermark.lsn().0));
+    }
+
+    /// The acknowledgement that was last written to the server; 0/0 before the first.
+    pub fn last_acknowledged(&self) -> Lsn {
+        Lsn(self.client.metrics().last_applied_lsn().as_u64())
+    }
+
+    /// The slot position that would skip the transaction being received.
+    pub fn position_after_transaction(&self) -> Option<Lsn> {
+        self.open.map(OpenTransaction::position_after_transaction)
+    }
+
+    /// How long the caller has waited for frames without receiving any.
+    pub fn silence(&self) -> Duration {
+        self.watchdog.so_far()
+    }
+
+    /// Returns an error if the walsender has sent data and nothing has arrived for `wal_sender_timeout`. Call
+    /// it after each [`Admin::check`].
+    ///
+    /// Silence alone proves nothing, because a server that receives regular status updates sends no
+    /// keepalives. The check needs `pg_read_all_stats`. Without it, [`Admin::check`] notices once the server
+    /// ends the session.
+    pub fn dead_link(&self, inspection: &Inspection) -> Option<Error> {
+        let sent = inspection.slot.as_ref().and_then(|slot| slot.sent_lsn)?;
+        let arrived = Lsn(self.client.metrics().last_wal_end().as_u64());
+        (sent > arrived && self.watchdog.is_too_long()).then(|| {
+            Error::Outage(format!("the server has sent up to {sent}, but nothing arrived after {arrived}"))
+        })
+    }
+
+    /// Acknowledges `last`, ends the session, waits until the slot is free, and records its position.
+    ///
+    /// Returns that position, or `None` if it could not be read in time. The acknowledgement may still have
+    /// arrived.
+    pub async fn close(mut self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
+        if let Some(watermark) = last {
+            self.report(watermark);
+        }
+        let deadline = Instant::now() + limit;
+        let mut last = last.map(Watermark::lsn);
+        // Only version 17 and later can migrate a slot, and only one without pending events. Consuming the WAL
+        // takes milliseconds unless the stream is stalled.
+        if self.admin.version() >= 17
+            && self.last_commit.is_none_or(|commit| Some(commit) < last)
+            && let Ok(Some(end)) = timeout(limit / 4, self.consume_remaining_wal()).await
+        {
+            self.client.update_applied_lsn(pgwire_replication::Lsn::from_u64(end.0));
+            last = Some(end);
+        }
+        timeout_at(deadline, self.shut_down(last)).await.ok().flatten()
+    }
+
+    async fn shut_down(&mut self, last: Option<Lsn>) -> Option<Lsn> {
+        while last.is_some_and(|lsn| self.last_acknowledged() < lsn) && self.client.is_running() {
+            while self.try_next().is_some() {}
+            sleep(Duration::from_millis(10)).await;
+        }
+        self.client.stop();
+        // The client cannot stop while its channel is full.
+        while self.client.is_running() {
+            while self.try_next().is_some() {}
+            sleep(Duration::from_millis(5)).await;
+        }
+        while self.proxy.join_next().await.is_some() {}
+        loop {
+            match self.record_drain().await {
+                Ok(Some(position)) => return Some(position),
+                Ok(None) => sleep(Duration::from_millis(20)).await,
+                Err(e) => {
+                    tracing::warn!("failed to record the slot's position: {e}");
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Records and returns the slot's final position, or `None` while this session still holds the slot.
+    async fn record_drain(&self) -> Result<Option<Lsn>, Error> {
+        let inspection = self.admin.inspect(&self.target).await?;
+        let Some(facts) = &inspection.slot else { return Ok(None) };
+        match facts.active_pid {
+            Some(pid) if pid == self.walsender_pid => return Ok(None),
+            // Another relay has taken over, so there is nothing to record.
+            Some(_) => return Ok(facts.confirmed_flush_lsn),
+            None => {}
+        }
+        if inspection.record.as_ref().is_some_and(|record| record.watermark == facts.confirmed_flush_lsn) {
+            // The position is recorded already, and another write would leave WAL unconsumed.
+            return Ok(facts.confirmed_flush_lsn);
+        }
+        self.admin.record_checkpoint(&self.target, &inspection, true).await?;
+        self.admin
+            .batch("record the drain", Operation::Relay, &relay_row::drained(self.target.slot()))
+            .await?;
+        Ok(facts.confirmed_flush_lsn)
+    }
+}
+
+impl Drop for SlotStream {
+    fn drop(&mut self) {
+        // Otherwise the client's task would run until the server accepts its next write.
+        self.client.abort();
+    }
+}
+
+/// A replication client, its TLS proxy task, and the pid of its walsender.
+pub(crate) type Opened = (ReplicationClient, JoinSet<()>, i32);
+
+/// Connects and starts streaming.
+async fn open(admin: &Admin, target: &RelayTarget, report_every: Duration) -> Result<Opened, PgWireError> {
+    let (mut client, proxy, pid) = connect(admin, target, report_every).await?;
+    client.start().await?;
+    client.wait_started().await?;
+    Ok((client, proxy, pid))
+}
+
+/// Opens a replication connection without starting to stream.
+pub(crate) async fn connect(
+    admin: &Admin,
+    target: &RelayTarget,
+    report_every: Duration,
+) -> Result<Opened, PgWireError> {
+    let server = &admin.0.server;
+    let secrets = server.secrets(&admin.0.endpoint).await.map_err(|e| PgWireError::Tls(e.to_string()))?;
+    let password = secrets.password.unwrap_or_default();
+    let (host, port, proxy) = match &admin.0.endpoint {
+        endpoint if endpoint.encrypted() => {
+            let opened = endpoint.open(secrets.tls.as_ref()).await;
+            let (socket, hash) = opened.map_err(|e| PgWireError::Tls(format!("{e:?}")))?;
+            let hash = hash.filter(|_| server.channel_binding != ChannelBinding::Disable);
+            let required = server.channel_binding == ChannelBinding::Require;
+            let login = hash.map(|hash| Login { password: password.clone(), hash, required });
+            let proxy = TlsProxy::open()?;
+            let folder = proxy.folder().display().to_string();
+            (folder, PORT, proxy.spawn(socket, login, server.connect_timeout))
+        }
+        Endpoint::Unix { folder, port } => (folder.display().to_string(), *port, JoinSet::new()),
+        Endpoint::Tcp { address, .. } => (address.ip().to_string(), address.port(), JoinSet::new()),
+    };
+    let publication = double_quoted(target.publication());
+    let mut config = ReplicationConfig::new(
+        host,
+        server.user.clone(),
+        normalized(password),
+        server.database.clone(),
+        target.slot(),
+        publication.as_str(),
+    )
+    .with_port(port)
+    .with_status_interval(report_every.min(REPORT_WITHIN))
+    .with_wakeup_interval(report_every)
+    .with_buffer_size(BUFFER_EVENTS)
+    .with_application_name(server.application_name.clone())
+    .with_options(server.options_with(&session_settings::for_replication(admin.0.version)));
+    config.start_lsn = pgwire_replication::Lsn::ZERO;
+    let mut client = ReplicationClient::connect_gated(config).await?;
+    let rows = client.simple_query("select pg_catalog.pg_backend_pid()").await?;
+    let pid = rows
+        .first()
+        .and_then(|row| row.first()?.as_deref())
+        .and_then(|text: &[u8]| std::str::from_utf8(text).ok()?.parse().ok());
+    let pid = pid.ok_or_else(|| PgWireError::Protocol("pg_backend_pid() gave no number".to_owned()))?;
+    if admin.0.encoding == Encoding::SqlAscii {
+        // With UTF8, one invalid byte would block the stream forever. This way the event is quarantined
+        // instead.
+        client.simple_query("set client_encoding = 'SQL_ASCII'").await?;
+    }
+    Ok((client, proxy, pid))
+}
+
+/// Normalizes the password for SCRAM (RFC 5802, section 2.2), which pgwire-replication omits.
+fn normalized(password: String) -> String {
+    match stringprep::saslprep(&password) {
+        Ok(Cow::Owned(normalized)) => normalized,
+        // Like libpq, use a password that cannot be normalized unchanged.
+        Ok(Cow::Borrowed(_)) | Err(_) => password,
+    }
+}
+
+/// Classifies the end of a session by its SQLSTATE or, if that is ambiguous, by inspecting the server. `open`
+/// is the transaction that was being received.
+async fn classify_error(
+    admin: &Admin,
+    target: &RelayTarget,
+    ended: &PgWireError,
+    open: Option<OpenTransaction>,
+) -> Error {
+    let text = ended.to_string();
+    let outage = || Error::Outage(format!("stream the slot {}: {text}", target.slot()));
+    let (message, code) = match ended {
+        PgWireError::Server(response) => match split_sqlstate(response) {
+            Some(parts) => parts,
+            None => return outage(),
+        },
+        // No error message arrived, so only an inspection can find the cause.
+        PgWireError::Task(_) | PgWireError::Internal(_) => (text.as_str(), ""),
+        _ => return outage(),
+    };
+    // This untranslated message means that a row exceeds 1 GiB as text.
+    let code = if message.starts_with("invalid memory alloc request size") { "54000" } else { code };
+    if sqlstate::is_fatal(Operation::Replicate, code) {
+        let error =
+            sqlstate::refused("stream the slot", Operation::Replicate, code, message, &admin.0.server);
+        return match (error, open) {
+            (Error::Stop(mut problem), Some(open)) if problem.reason == Reason::Unsendable => {
+                // Rows written in a subtransaction have a higher xmin.
+                problem.why = format!(
+                    "{}; in the outbox its rows have xmin = {}, or slightly higher",
+                    problem.why, open.xid
+                );
+                problem.cure = vec![unsendable::advance_command(open.position_after_transaction())];
+                Error::Stop(problem)
+            }
+            (error, _) => error,
+        };
+    }
+    let inspection = match timeout(QUERY_TIMEOUT, admin.inspect(target)).await {
+        Ok(Ok(inspection)) if !inspection.in_recovery && inspection.poller().is_none() => inspection,
+        _ => return outage(),
+    };
+    if let Err(problem) = inspection.check(target) {
+        return problem.into();
+    }
+    match code {
+        // A file is missing, and the message names a WAL segment.
+        "58P01" if message.split(|c: char| !c.is_ascii_hexdigit()).any(|word| word.len() == 24) => {
+            let what = format!("the slot {} is lost: {message}", target.slot());
+            let why = "the server lacks WAL that the slot needs, which happens when a slot is \
+                copied to a standby that was created later; the fix replaces the slot and \
+                sends what is still in the outbox";
+            FatalProblem::new(Reason::SlotLost, what, why)
+                .fix("postrider slot drop --yes")
+                .fix("postrider recover")
+                .into()
+        }
+        "55006" => Error::Standby { pid: inspection.slot_holder() },
+        // The slot exists, so the undefined object is the publication as of the slot's position.
+        "42704" => {
+            let what = format!("the slot {} cannot continue: {message}", target.slot());
+            let why = format!(
+                "the publication {} is younger than the WAL that the slot still reads; the relay skips \
+                 that WAL and records a gap",
+                quoted(target.publication())
+            );
+            FatalProblem::new(Reason::PublicationYounger, what, why).fix("postrider recover").into()
+        }
+        _ => outage(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_normalized_for_scram() {
+        for (written, sent) in [("pa\u{308}ss", "p\u{e4}ss"), ("a\u{a0}b", "a b"), ("pa55 w0rd", "pa55 w0rd")]
+        {
+            assert_eq!(normalized(written.to_owned()), sent);
+        }
+    }
+}

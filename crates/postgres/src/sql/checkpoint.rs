@@ -1,0 +1,101 @@
+//! Periodically records a transaction id below which every event is delivered. `recover` starts from it after
+//! the slot is lost.
+//!
+//! A checkpoint is stored only when the slot has passed a WAL position that was read after the checkpoint's
+//! snapshot. Every transaction below the snapshot's `xmin` had ended by then, including its subtransactions.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use postrider_relay::Lsn;
+use serde::Deserialize;
+
+use crate::sql::position::lsn_or_zero;
+
+/// The minimum time between two stored checkpoints.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Identifies the transactions that had ended at one moment.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// Every transaction below this id had ended.
+    pub xid: String,
+    /// The time of the snapshot.
+    pub at: String,
+    /// A WAL position after the commits of all those transactions.
+    #[serde(deserialize_with = "lsn_or_zero")]
+    pub wal_lsn: Lsn,
+}
+
+/// The candidate checkpoint that the slot has yet to pass, and the time of the last write.
+#[derive(Debug, Default)]
+pub(crate) struct Checkpoints(Mutex<(Option<Checkpoint>, Option<Instant>)>);
+
+impl Checkpoints {
+    /// Returns the candidate if the slot (at `confirmed`) has passed it, it is newer than `stored_xid`, and
+    /// [`INTERVAL`] has elapsed or this is the `last` check. `current` becomes the next candidate.
+    pub(crate) fn due(
+        &self,
+        confirmed: Lsn,
+        stored_xid: Option<&str>,
+        current: Option<&Checkpoint>,
+        last: bool,
+    ) -> Option<Checkpoint> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (candidate, written_at) = &mut *state;
+        let passed = candidate.take_if(|checkpoint| checkpoint.wal_lsn <= confirmed);
+        if candidate.is_none() {
+            *candidate = current.cloned();
+        }
+        let checkpoint = passed?;
+        let is_due = last || written_at.is_none_or(|at| at.elapsed() >= INTERVAL);
+        let number = |xid: &str| xid.parse::<u64>().unwrap_or(0);
+        // Storing a checkpoint uses one transaction id, which must not trigger the next write.
+        let is_newer = stored_xid.is_none_or(|stored| number(&checkpoint.xid) > number(stored) + 1);
+        if !(is_due && is_newer) {
+            return None;
+        }
+        *written_at = Some(Instant::now());
+        Some(checkpoint)
+    }
+}
+
+/// Stores a checkpoint ($1 slot, $2 xid, $3 time), unless a quarantine job has locked the row. `delivered` is the
+/// slot's position, if the table has a column for it.
+pub(crate) fn write(delivered: Option<Lsn>) -> String {
+    let delivered = delivered.map_or_else(String::new, |lsn| format!(", delivered_lsn = '{lsn}'"));
+    format!(
+        "update postrider.relay set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{delivered}
+         where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn checkpoint(xid: u64, wal: u64) -> Checkpoint {
+        Checkpoint { xid: xid.to_string(), at: "now".to_owned(), wal_lsn: Lsn(wal) }
+    }
+
+    #[test]
+    fn a_checkpoint_is_stored_after_the_slot_passes_it() {
+        let checkpoints = Checkpoints::default();
+        let check = |confirmed, wal, xid, last| {
+            checkpoints.due(Lsn(confirmed), Some("700"), Some(&checkpoint(xid, wal)), last).map(|due| due.xid)
+        };
+        assert_eq!(check(0x100, 0x200, 800, false), None);
+        assert_eq!(check(0x1FF, 0x300, 801, false), None, "the slot has not passed it");
+        assert_eq!(check(0x200, 0x300, 802, false).as_deref(), Some("800"));
+        assert_eq!(check(0x300, 0x400, 803, false), None, "the interval has not elapsed");
+        assert_eq!(check(0x400, 0x500, 804, true).as_deref(), Some("803"));
+    }
+
+    #[test]
+    fn storing_a_checkpoint_does_not_trigger_another() {
+        let checkpoints = Checkpoints::default();
+        for _ in 0..2 {
+            assert_eq!(checkpoints.due(Lsn(0x100), Some("700"), Some(&checkpoint(701, 0x10)), true), None);
+        }
+    }
+}

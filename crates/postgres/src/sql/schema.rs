@@ -1,0 +1,116 @@
+//! The files of `sql/`, embedded in the binary, and the outbox DDL that suggested fixes are derived from.
+
+use crate::sql::quote::quoted;
+use crate::sql::target::{RelayTarget, TableName};
+
+/// The relay's schema, tables and functions.
+pub const SCHEMA_SQL: &str = include_str!("../../../../sql/schema.sql");
+
+/// The roles and their grants.
+pub const ROLES_SQL: &str = include_str!("../../../../sql/roles.sql");
+
+const COVERAGE_SQL: &str = include_str!("../../../../sql/coverage.sql");
+pub(crate) const POLLING_SQL: &str = include_str!("../../../../sql/polling.sql");
+pub(crate) const INBOX_SQL: &str = include_str!("../../../../sql/inbox.sql");
+pub(crate) const PARTITIONED_SQL: &str = include_str!("../../../../sql/outbox_partitioned.sql");
+
+/// The scripts that `postrider init` always installs, in order.
+pub(crate) const RELAY_SCRIPTS: &[&str] = &[SCHEMA_SQL, COVERAGE_SQL];
+
+/// Every file of `sql/`: its name without the extension, and its content. All of them are idempotent.
+pub const SQL_FILES: &[(&str, &str)] = &[
+    ("schema", SCHEMA_SQL),
+    ("coverage", COVERAGE_SQL),
+    ("roles", ROLES_SQL),
+    ("inbox", INBOX_SQL),
+    ("outbox_partitioned", PARTITIONED_SQL),
+    ("polling", POLLING_SQL),
+];
+
+/// Returns a row if the schema has a relation named `$1`. Unlike `to_regclass`, it needs no privilege.
+pub(crate) const RELATION: &str = "select from pg_class c join pg_namespace n on n.oid = c.relnamespace
+    where n.nspname = 'postrider' and c.relname = $1";
+
+const CREATE_TABLE: &str = "create table if not exists ";
+
+/// The statement that creates a table of the schema `postrider`.
+pub(crate) fn create_table(table: &str) -> &'static str {
+    let prefix = format!("{CREATE_TABLE}postrider.{table} (");
+    statements(SCHEMA_SQL)
+        .into_iter()
+        .find(|sql| sql.starts_with(&prefix))
+        .expect("schema.sql defines the table")
+}
+
+/// A one-line statement that creates the standard outbox table under another name.
+pub(crate) fn create_outbox(table: &TableName) -> String {
+    let lines = create_table("outbox").lines().map(|line| line.split("--").next().unwrap_or_default());
+    let words: Vec<&str> = lines.flat_map(str::split_whitespace).collect();
+    let columns = words.join(" ").replacen(&format!("{CREATE_TABLE}postrider.outbox"), "", 1);
+    format!("create table {table}{columns}")
+}
+
+/// The statement that adds a missing outbox column, if adding it is a useful fix.
+pub(crate) fn add_column(target: &RelayTarget, table: &TableName, column: &str) -> Option<String> {
+    let kind = outbox_column(column).unwrap_or_else(|| "text".to_owned());
+    target.may_add(column).then(|| format!("alter table {table} add column {} {kind}", quoted(column)))
+}
+
+/// The definition of a standard outbox column, relaxed so that it can be added to a table with rows.
+fn outbox_column(name: &str) -> Option<String> {
+    let lines = create_table("outbox").lines().map(|line| line.split("--").next().unwrap_or_default().trim());
+    let mut kinds = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    let kind = kinds.next()?.trim().trim_end_matches(',').replace("primary key", "not null");
+    Some(if kind.contains(" default ") { kind } else { kind.replace(" not null", "") })
+}
+
+/// Splits a script into statements, without leading comments and final semicolons. A statement ends at a line
+/// that ends with a semicolon outside `$$` quotes.
+pub(crate) fn statements(script: &str) -> Vec<&str> {
+    let mut statements = Vec::new();
+    let (mut start, mut offset, mut in_body) = (None, 0, false);
+    for line in script.split_inclusive('\n') {
+        let code = line.split("--").next().unwrap_or_default().trim_end();
+        if !code.is_empty() {
+            let first = *start.get_or_insert(offset);
+            in_body ^= code.matches("$$").count() % 2 == 1;
+            if !in_body && code.ends_with(';') {
+                statements.push(&script[first..offset + code.len() - 1]);
+                start = None;
+            }
+        }
+        offset += line.len();
+    }
+    statements
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standard_columns_can_be_added_to_a_table_with_rows() {
+        for (name, kind) in [
+            ("id", Some("uuid not null default gen_random_uuid()")),
+            ("event_type", Some("text")),
+            ("event_version", Some("integer not null default 1")),
+            ("payload", Some("json")),
+            ("content_type", Some("text")),
+            ("event", None),
+        ] {
+            assert_eq!(outbox_column(name).as_deref(), kind, "{name}");
+        }
+    }
+
+    #[test]
+    fn semicolons_in_comments_and_bodies_do_not_end_a_statement() {
+        assert_eq!(statements("-- a;\nb; -- c\n\ndo $$\nd;\n\n$$;\n"), ["b", "do $$\nd;\n\n$$"]);
+    }
+
+    #[test]
+    fn an_outbox_of_another_name_is_one_line() {
+        let statement = create_outbox(&"shop.\"Events\"".parse().expect("a table name"));
+        assert!(statement.starts_with("create table shop.\"Events\" ( id uuid primary key"), "{statement}");
+        assert!(statement.ends_with("content_type text )") && !statement.contains('\n'), "{statement}");
+    }
+}

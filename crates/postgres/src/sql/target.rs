@@ -1,0 +1,344 @@
+//! The validated names of a relay's slot, publication and tables.
+
+use std::fmt;
+use std::str::FromStr;
+
+use postrider_relay::{Columns, Template};
+
+use crate::sql::quote::{quoted, text_array};
+
+/// The slot, the publication and the outbox tables of one relay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RelayTarget {
+    slot: String,
+    publication: String,
+    tables: Vec<TableName>,
+    columns: Vec<String>,
+    /// Whether extra routes are configured, whose messages the quarantine must be able to store.
+    extra_routes: bool,
+    uuids: Option<Uuids>,
+    layout: Option<String>,
+    filters: Vec<String>,
+    payload: String,
+    mapping: Box<Columns>,
+    id_column: String,
+    published_at: Option<Box<str>>,
+    archive: Option<Box<TableName>>,
+    message_ids: Vec<Template>,
+}
+
+/// The requirement that message ids are UUIDs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Uuids {
+    /// The id column.
+    pub column: String,
+    /// The setting that requires it, such as `message.preset = masstransit`.
+    pub wanted_by: String,
+}
+
+/// A configured name that PostgreSQL would reject.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// Not a slot name.
+    #[error("use {0:?} as a slot name: expected 1 to 63 lower-case letters, digits and underscores")]
+    Slot(String),
+    /// Not a publication name.
+    #[error("use {0:?} as a publication name: expected 1 to 63 bytes without NUL")]
+    Publication(String),
+    /// Not a table name.
+    #[error("use {0:?} as a table name: expected schema.table, with double quotes where SQL needs them")]
+    Table(String),
+    /// A relay without a table.
+    #[error("use an empty list of outbox tables: expected at least one")]
+    NoTable,
+}
+
+impl RelayTarget {
+    /// Validates the slot and publication names, and requires at least one table.
+    pub fn new(slot: &str, publication: &str, tables: Vec<TableName>) -> Result<RelayTarget, NameError> {
+        let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
+        if !is_valid_name(slot) || !slot.bytes().all(plain) {
+            return Err(NameError::Slot(slot.to_owned()));
+        }
+        if !is_valid_name(publication) {
+            return Err(NameError::Publication(publication.to_owned()));
+        }
+        if tables.is_empty() {
+            return Err(NameError::NoTable);
+        }
+        Ok(RelayTarget {
+            slot: slot.to_owned(),
+            publication: publication.to_owned(),
+            tables,
+            columns: Vec::new(),
+            extra_routes: false,
+            uuids: None,
+            layout: None,
+            filters: Vec::new(),
+            payload: String::new(),
+            mapping: Box::default(),
+            id_column: String::new(),
+            published_at: None,
+            archive: None,
+            message_ids: Vec::new(),
+        })
+    }
+
+    /// The slot's name.
+    pub fn slot(&self) -> &str {
+        &self.slot
+    }
+
+    /// The publication's name, unquoted.
+    pub fn publication(&self) -> &str {
+        &self.publication
+    }
+
+    /// The outbox tables. There is at least one.
+    pub fn tables(&self) -> &[TableName] {
+        &self.tables
+    }
+
+    /// The columns that every table must have at startup, as set by [`Self::with_columns`].
+    pub fn columns(&self) -> &[String] {
+        &self.columns
+    }
+
+    /// Requires these columns in every table.
+    #[must_use]
+    pub fn with_columns<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
+        RelayTarget { columns: columns.into_iter().map(str::to_owned).collect(), ..self }
+    }
+
+    /// Declares that an event can produce several messages.
+    #[must_use]
+    pub fn with_further(self) -> RelayTarget {
+        RelayTarget { extra_routes: true, ..self }
+    }
+
+    /// Declares that consumers need UUIDs as message ids.
+    #[must_use]
+    pub fn with_uuids(self, uuids: Option<Uuids>) -> RelayTarget {
+        RelayTarget { uuids, ..self }
+    }
+
+    /// Declares that a framework owns the tables. `layout` is the setting that says so, such as
+    /// `outbox.preset = cap`.
+    #[must_use]
+    pub fn with_layout(self, layout: Option<String>) -> RelayTarget {
+        RelayTarget { layout, ..self }
+    }
+
+    /// Names the columns that row filters read.
+    #[must_use]
+    pub fn with_filters<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
+        RelayTarget { filters: columns.into_iter().map(str::to_owned).collect(), ..self }
+    }
+
+    /// Sets the column mapping, by which `prune` finds the rows of quarantined events.
+    #[must_use]
+    pub fn with_mapping(self, mapping: Columns) -> RelayTarget {
+        RelayTarget { mapping: Box::new(mapping), ..self }
+    }
+
+    pub(crate) fn mapping(&self) -> &Columns {
+        &self.mapping
+    }
+
+    /// All tables whose inserts the relay reads.
+    pub(crate) fn tables_with_command(&self) -> Vec<TableName> {
+        [self.tables(), &[TableName::ours("command")]].concat()
+    }
+
+    /// The schemas and the names of the outbox tables, as two SQL arrays.
+    pub(crate) fn name_arrays(&self) -> (String, String) {
+        let schemas = text_array(self.tables.iter().map(|name| &name.schema));
+        (schemas, text_array(self.tables.iter().map(|name| &name.table)))
+    }
+
+    pub(crate) fn with_tables(&self, tables: Vec<TableName>) -> RelayTarget {
+        RelayTarget { tables, ..self.clone() }
+    }
+
+    /// Names the column that marks published rows. A backfill skips those rows.
+    #[must_use]
+    pub fn with_published_at(self, setting: Option<&str>) -> RelayTarget {
+        RelayTarget { published_at: setting.map(Box::from), ..self }
+    }
+
+    pub(crate) fn published_at(&self) -> Option<&str> {
+        self.published_at.as_deref()
+    }
+
+    /// Names a table to which pruning moves rows instead of deleting them.
+    #[must_use]
+    pub fn with_archive(self, archive: Option<TableName>) -> RelayTarget {
+        RelayTarget { archive: archive.map(Box::new), ..self }
+    }
+
+    pub(crate) fn archive(&self) -> Option<&TableName> {
+        self.archive.as_deref()
+    }
+
+    /// Names the payload column.
+    #[must_use]
+    pub fn with_payload(self, column: &str) -> RelayTarget {
+        RelayTarget { payload: column.to_owned(), ..self }
+    }
+
+    /// Sets the id column and the `message.id` templates: that of the default message, then one per extra route.
+    #[must_use]
+    pub fn with_message_ids(self, column: &str, templates: Vec<Template>) -> RelayTarget {
+        RelayTarget { id_column: column.to_owned(), message_ids: templates, ..self }
+    }
+
+    pub(crate) fn message_ids(&self) -> (&str, &[Template]) {
+        (&self.id_column, &self.message_ids)
+    }
+
+    pub(crate) fn payload(&self) -> &String {
+        &self.payload
+    }
+
+    /// The preset setting that defines the tables' columns, if any.
+    pub(crate) fn layout(&self) -> Option<&str> {
+        self.layout.as_deref()
+    }
+
+    /// Whether adding a missing column is a useful fix. It is not if a framework owns the table or a filter
+    /// reads the column, because it would only hold NULL.
+    pub(crate) fn may_add(&self, column: &str) -> bool {
+        let reads_column = |filter: &String| {
+            // A filter may read a JSON path inside the column.
+            filter.strip_prefix(column).is_some_and(|rest| rest.is_empty() || rest.starts_with("->"))
+        };
+        self.layout.is_none() && !self.filters.iter().any(reads_column)
+    }
+
+    pub(crate) fn uuids(&self) -> Option<&Uuids> {
+        self.uuids.as_ref()
+    }
+
+    pub(crate) fn has_further(&self) -> bool {
+        self.extra_routes
+    }
+
+    /// The same publication and tables with another slot.
+    pub fn with_slot(&self, slot: &str) -> Result<RelayTarget, NameError> {
+        let named = RelayTarget::new(slot, &self.publication, self.tables.clone())?;
+        Ok(RelayTarget { slot: named.slot, ..self.clone() })
+    }
+}
+
+/// A table by schema and name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct TableName {
+    /// The unquoted schema name.
+    pub schema: String,
+    /// The unquoted table name.
+    pub table: String,
+}
+
+impl TableName {
+    /// The table where the application writes its events, unless configured otherwise.
+    pub fn default_outbox() -> TableName {
+        TableName::ours("outbox")
+    }
+
+    pub(crate) fn ours(table: &str) -> TableName {
+        TableName { schema: "postrider".to_owned(), table: table.to_owned() }
+    }
+}
+
+/// Parses a name as SQL does: unquoted identifiers are folded to lower case, and the default schema is
+/// `public`.
+impl FromStr for TableName {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        let refused = || NameError::Table(text.to_owned());
+        let (first, rest) = identifier(text.trim()).ok_or_else(refused)?;
+        if rest.is_empty() {
+            return Ok(TableName { schema: "public".to_owned(), table: first });
+        }
+        let rest = rest.strip_prefix('.').ok_or_else(refused)?;
+        match identifier(rest) {
+            Some((table, "")) => Ok(TableName { schema: first, table }),
+            _ => Err(refused()),
+        }
+    }
+}
+
+/// Formats the name for SQL, quoting only where needed.
+impl fmt::Display for TableName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", quoted(&self.schema), quoted(&self.table))
+    }
+}
+
+/// Parses one leading identifier and returns it with the remaining text.
+fn identifier(text: &str) -> Option<(String, &str)> {
+    let Some(mut inner) = text.strip_prefix('"') else {
+        let end = text.find(['.', '"', ' ']).unwrap_or(text.len());
+        let name = text[..end].to_lowercase();
+        return is_valid_name(&name).then(|| (name, &text[end..]));
+    };
+    let mut name = String::new();
+    loop {
+        let (part, rest) = inner.split_once('"')?;
+        name.push_str(part);
+        match rest.strip_prefix('"') {
+            Some(again) => {
+                name.push('"');
+                inner = again;
+            }
+            None => return is_valid_name(&name).then_some((name, rest)),
+        }
+    }
+}
+
+/// Whether `name` has 1 to 63 bytes (`NAMEDATALEN` - 1) and no NUL.
+fn is_valid_name(name: &str) -> bool {
+    (1..=63).contains(&name.len()) && !name.contains('\0')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql::quote::literal;
+
+    #[test]
+    fn table_names_round_trip() {
+        for (text, expected) in [
+            ("postrider.outbox", "postrider.outbox"),
+            ("Outbox", "public.outbox"),
+            ("\"Shop\".\"a\"\"b.c\"", "\"Shop\".\"a\"\"b.c\""),
+            ("shop.order", "shop.\"order\""),
+            (" shop.\"1st\" ", "shop.\"1st\""),
+        ] {
+            let name: TableName = text.parse().expect(text);
+            assert_eq!(name.to_string(), expected);
+            assert_eq!(name.to_string().parse(), Ok(name));
+        }
+        for text in ["", ".", "a.", ".b", "a.b.c", "\"a", "\"\"", "a b", &"x".repeat(64)] {
+            assert!(text.parse::<TableName>().is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn invalid_names_are_rejected() {
+        let tables = || vec![TableName::default_outbox()];
+        for slot in ["", "Postrider", "post-rider", "a b", &"x".repeat(64)] {
+            assert_eq!(RelayTarget::new(slot, "p", tables()), Err(NameError::Slot(slot.to_owned())));
+        }
+        assert!(RelayTarget::new("s_1", "Any Name", tables()).is_ok());
+        assert!(RelayTarget::new("s", "", tables()).is_err());
+        assert_eq!(RelayTarget::new("s", "p", vec![]), Err(NameError::NoTable));
+    }
+
+    #[test]
+    fn literals_escape_quotes_and_backslashes() {
+        assert_eq!(literal("a'b"), "'a''b'");
+        assert_eq!(literal("a\\b"), "E'a\\\\b'");
+    }
+}
