@@ -28,6 +28,14 @@ const OTHER_SOURCE: &str =
 pub(crate) const POLLS: &str = "(to_jsonb(r) ->> 'source' = 'polling') is true";
 
 impl Source {
+    /// What messages call the reader of this source.
+    pub(crate) fn reader_name(self) -> &'static str {
+        match self {
+            Self::Wal => "slot",
+            Self::Polling => "polling relay",
+        }
+    }
+
     /// An SQL expression for the acknowledged position of `slot`.
     pub(crate) fn confirmed_sql(self, slot: &str) -> String {
         let slot = literal(slot);

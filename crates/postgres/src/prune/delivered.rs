@@ -123,11 +123,15 @@ impl Admin {
                 full_xid("s.catalog_xmin")
             )
         };
-        let (mut limits, mut held_by) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
+        let (mut limits, mut holds) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
         for row in self.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await? {
             let limit = limits.entry(row.get(1)).or_insert(xid);
             *limit = row.get::<_, i64>(2).min(*limit);
-            held_by.extend(row.get::<_, Option<&str>>(3).map(|held| explain(row.get(0), held)));
+            holds.extend(row.get::<_, Option<String>>(3).map(|held| (row.get::<_, String>(0), held)));
+        }
+        let mut held_by = BTreeSet::new();
+        for (slot, held) in holds {
+            held_by.insert(explain(self.source(&slot).await?, &slot, &held));
         }
         let cases: Vec<String> =
             limits.iter().map(|(oid, limit)| format!("when {oid} then nullif({limit}, 0)")).collect();
@@ -175,9 +179,9 @@ impl Admin {
 }
 
 /// Explains the `held` column of `postrider.delivered_below`.
-fn explain(slot: &str, held: &str) -> String {
+fn explain(source: Source, slot: &str, held: &str) -> String {
     match held {
-        "gap" => format!("the slot {slot} has a gap: run postrider recover for it"),
+        "gap" => format!("the {} {slot} has a gap: run postrider recover for it", source.reader_name()),
         "backfill" => format!("the slot {slot} has an unfinished backfill: run postrider recover for it"),
         _ => format!(
             "the slot {slot} is lost or its relay is down: start or recover that relay, or retire it with \
