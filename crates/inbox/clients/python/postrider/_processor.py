@@ -75,8 +75,11 @@ class Processor:
             if not _sql.should_process(verdict):
                 return cast(Outcome, verdict)
             try:
-                if inspect.isawaitable(handler(message, connection)):
+                result = handler(message, connection)
+                if inspect.isawaitable(result):
                     raise TypeError("the handler is asynchronous and did not run: use postrider.aio")
+                if inspect.isgenerator(result) or inspect.isasyncgen(result):
+                    raise TypeError("the handler returned a generator, which did not run: remove the yield")
                 connection.execute(_sql.COMMIT)
                 return "process"
             except Exception as error:

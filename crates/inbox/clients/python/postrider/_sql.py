@@ -54,10 +54,11 @@ def emit(
     if "headers" in named:
         named["headers"] = json.dumps(named["headers"])
     arguments = "".join(f", {name} => %s" for name in named)
+    key = None if aggregate_id is None else str(aggregate_id)
     body = None if payload is None else json.dumps(payload)
     return (
         f"select postrider.emit(%s, %s, %s, %s{arguments})",
-        [aggregate_type, str(aggregate_id), event_type, body, *named.values()],
+        [aggregate_type, key, event_type, body, *named.values()],
     )
 
 

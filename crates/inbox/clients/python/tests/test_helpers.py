@@ -46,6 +46,11 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         await self.sql("rollback")
         self.assertEqual(await self.sql(query, event), [])
 
+    async def test_emit_refuses_a_missing_aggregate_id(self):
+        await self.sql("begin")
+        with self.assertRaises(psycopg.errors.NotNullViolation):
+            await result(self.api.emit(self.db, "order", None, "placed", {}))
+
     async def test_claim(self):
         with self.assertRaisesRegex(RuntimeError, "must commit with"):
             await result(self.api.claim(self.db, "c", self.message))
@@ -91,6 +96,19 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         processor = self.api.Processor("c", URL, postrider.Limits(attempts=1))
         with self.assertRaises(postrider.RejectedError):
             await result(processor.process(self.message, handler))
+        await result(processor.close())
+
+    async def test_a_generator_is_not_taken_for_a_success(self):
+        def generator(*_):
+            yield
+
+        async def async_generator(*_):
+            yield
+
+        processor = self.api.Processor("c", URL, postrider.Limits(attempts=1))
+        for handler in (generator, async_generator):
+            with self.assertRaisesRegex(postrider.RejectedError, "generator"):
+                await result(processor.process(self.message, handler))
         await result(processor.close())
 
 
