@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{DeclareArgs, Queue};
 use crate::config::{Config, ConfigError, build};
-use crate::output::{print, print_json};
+use crate::output::{print, print_json, print_stderr};
 
 pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Result<ExitCode> {
     let mut settings = build::publisher(config)?;
@@ -21,6 +21,12 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
     if settings.exchange.is_empty() {
         let message = "bind the queue: rabbitmq.exchange is empty or a template; give --exchange";
         return Err(ConfigError(message.to_owned()).into());
+    }
+    for pattern in args.bind.iter().filter(|pattern| has_literal_wildcard(pattern)) {
+        print_stderr(&format!(
+            "postrider: the pattern {pattern:?} may match no event, because * and # are wildcards only as whole \
+             words, as in 'order.*'; repeat --bind for several patterns"
+        ));
     }
     let topology = Topology {
         queue: args.name.clone(),
@@ -40,6 +46,11 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
         print(&format!("{object}: {state}\n"))?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether `*` or `#` is part of a longer word, where a topic exchange treats it as an ordinary character.
+fn has_literal_wildcard(pattern: &str) -> bool {
+    pattern.split('.').any(|word| word.len() > 1 && word.contains(['*', '#']))
 }
 
 fn partitions(config: &Config, args: &DeclareArgs) -> Result<Option<Partitions>, ConfigError> {
@@ -71,5 +82,16 @@ fn to_json(object: &TopologyObject, state: &str) -> Value {
         TopologyObject::Binding { source, destination, key, .. } => {
             json!({ "kind": "binding", "source": source, "name": destination, "key": key, "state": state })
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_words_are_wildcards() {
+        assert_eq!(["order*", "a.*,b.*", "order.**", "#.a#"].map(has_literal_wildcard), [true; 4]);
+        assert_eq!(["order.*", "#", "*.placed.#", ""].map(has_literal_wildcard), [false; 4]);
     }
 }
