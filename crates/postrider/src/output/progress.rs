@@ -61,6 +61,10 @@ impl Progress {
 
     fn line(&self, done: u64) -> String {
         let total = HumanCount(self.bar.length().unwrap_or_default());
+        if done == 0 {
+            // Without a rate, the estimate would be "0 seconds left".
+            return format!("0 of {total} {}", self.what);
+        }
         let (rate, left) = (self.bar.per_sec(), HumanDuration(self.bar.eta()));
         format!("{} of {total} {}, {rate:.0}/s, {left} left", HumanCount(done), self.what)
     }
@@ -103,6 +107,7 @@ mod tests {
     #[test]
     fn progress_line_shows_count_and_total() {
         let progress = Progress::begin("rows sent", 12_000);
+        assert_eq!(progress.line(0), "0 of 12,000 rows sent");
         assert!(progress.line(1500).starts_with("1,500 of 12,000 rows sent, "), "{}", progress.line(1500));
     }
 }

@@ -60,7 +60,11 @@ fn polling_lines(polling: &super::PollingStatus, name: &str) -> [(&'static str, 
     let lease = if polling.active { "a relay has the lease" } else { "inactive" };
     let pending = match polling.pending_events {
         0 => "0 events".to_owned(),
-        events => format!("{events} events, the oldest for {:.1} s", polling.oldest_pending_seconds),
+        events => format!(
+            "{}, the oldest for {:.1} s",
+            table::count(events, "event"),
+            polling.oldest_pending_seconds
+        ),
     };
     [
         ("source", format!("polling as {name} ({lease})")),
