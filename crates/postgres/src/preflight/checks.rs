@@ -14,6 +14,7 @@ use crate::sql::schema;
 use crate::sql::target::{RelayTarget, TableName};
 
 pub(crate) const INIT: &str = "postrider init";
+pub(crate) const INIT_WAL: &str = "postrider init --source wal";
 pub(crate) const SLOT_CREATE: &str = "postrider slot create";
 pub(crate) const RECOVER: &str = "postrider recover";
 
@@ -64,7 +65,8 @@ impl Inspection {
              so restart it after the first step; {POLLING_HINT}"
         );
         let problem = FatalProblem::new(Reason::WalLevel, what, why).fix(cloud::decode(self.provider));
-        Err(problem.fixes(self.slot.is_none().then_some(INIT)))
+        let init = if self.poller().is_some() { INIT_WAL } else { INIT };
+        Err(problem.fixes(self.slot.is_none().then_some(init)))
     }
 
     /// The target with the current names of its tables, if any of them has been renamed.
@@ -94,8 +96,8 @@ impl Inspection {
             }
             if !table.logged && !table.partitioned {
                 let what = format!("the table {name} is unlogged or temporary");
-                let why = "its rows are not written to the WAL, so the slot cannot see them; after the fix, \
-                    postrider recover sends the rows inserted in the meantime";
+                let why = "its rows are not written to the WAL, so a crash erases them and a slot cannot see them; \
+                    after the fix, postrider recover sends the rows inserted in the meantime";
                 let fix = format!("alter table {name} set logged");
                 return Err(FatalProblem::new(Reason::TableNotLogged, what, why).fix(fix));
             }
@@ -119,7 +121,7 @@ impl Inspection {
         let existing = || target.tables().iter().zip(&self.tables).filter(|(_, table)| table.exists);
         if self.record.is_some() && existing().next().is_some() {
             let why = "remove it from outbox.table if it was dropped on purpose; otherwise create it and add it to \
-                the publication";
+                the publication, or with polling, run postrider init";
             let fix = set_tables(existing().map(|(name, _)| name.to_string()));
             return FatalProblem::no_table(name, why).fix(fix);
         }
@@ -130,8 +132,8 @@ impl Inspection {
             );
             return FatalProblem::no_table(name, why);
         }
-        let why = "a recreated table must be added to the publication, and only its owner can write to it \
-            until roles.sql or your own grants are applied again";
+        let why = "a recreated table must be added to the publication (with polling, run postrider init), and \
+            only its owner can write to it until roles.sql or your own grants are applied again";
         let publish = (self.publication.is_some() && !table.covered).then(|| add_table(target, name));
         FatalProblem::no_table(name, why).fix(schema::create_outbox(name)).fixes(publish)
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::Operation;
+use crate::connect::sqlstate::{Operation, is_row_security_error};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, literal};
@@ -67,7 +67,10 @@ impl Admin {
     /// the failed transaction.
     pub(super) async fn with_owner_hint(&self, error: Error, planned: &Planned, command: &str) -> Error {
         match error {
-            Error::Stop(problem) if problem.reason == Reason::Rights => {
+            // Row-level security has its own fix, and can apply to the owner too.
+            Error::Stop(problem)
+                if problem.reason == Reason::Rights && !is_row_security_error(&problem.what) =>
+            {
                 self.suggest_owner(*problem, planned, command).await.map_or_else(|error| error, Error::from)
             }
             other => other,

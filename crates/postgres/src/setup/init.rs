@@ -6,6 +6,7 @@ use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
+use crate::preflight::checks::INIT;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
@@ -76,25 +77,27 @@ impl Admin {
         target: &RelayTarget,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        self.install_schema(Component::Relay(target), target, on_progress).await?;
+        self.install_schema(Component::Relay(target), target, INIT, on_progress).await?;
         let publication = self.publication(target).await?;
         self.apply(std::slice::from_ref(&publication), "postrider init").await?;
         on_progress(publication.progress());
         Ok(())
     }
 
-    /// Installs or upgrades the schema, and checks that the outbox tables exist.
+    /// Installs or upgrades the schema, and checks that the outbox tables exist. `command` is what the user runs
+    /// to try again.
     pub(super) async fn install_schema(
         &self,
         component: Component<'_>,
         target: &RelayTarget,
+        command: &str,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<Inspection, Error> {
         // Do not create an empty outbox in place of a renamed one. The steps below report any other error.
         if let Ok(inspection) = self.inspect(target).await {
             inspection.check_not_renamed(target)?;
         }
-        self.install(component, "postrider init", on_progress).await?;
+        self.install(component, command, on_progress).await?;
         // Custom outbox tables are never created here.
         let inspection = self.inspect(target).await?;
         inspection.check_tables(target)?;

@@ -8,7 +8,6 @@ use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::checks::INIT;
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
 use crate::source::backfill::Backfill;
@@ -42,7 +41,9 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        let inspection = self.install_schema(Component::Polling(target), target, on_progress).await?;
+        let inspection = self
+            .install_schema(Component::Polling(target), target, init_command(backfill), on_progress)
+            .await?;
         if inspection.record.is_some() && inspection.poller().is_none() {
             Box::pin(self.switch_to_polling(target, &inspection, on_progress)).await?;
         } else {
@@ -90,7 +91,7 @@ impl Admin {
             Ok(())
         };
         match (self.pausing_writers(work).await, step) {
-            (Err(error), Some(step)) => Err(self.with_owner_hint(error, step, INIT).await),
+            (Err(error), Some(step)) => Err(self.with_owner_hint(error, step, init_command(backfill)).await),
             (result, _) => result,
         }
     }
@@ -138,6 +139,14 @@ pub(super) fn start_polling(target: &RelayTarget, above: Lsn) -> Planned {
             table_array(target)
         ),
         needs: Needs::Tables(target.tables_with_command()),
+    }
+}
+
+/// The command to suggest after a failure. A plain `postrider init` would set up the WAL source and skip existing rows.
+fn init_command(backfill: Option<&Backfill>) -> &'static str {
+    match backfill {
+        Some(_) => "postrider init --source polling --existing publish",
+        None => "postrider init --source polling",
     }
 }
 

@@ -15,7 +15,7 @@ use super::recover::{Recovery, SlotRepair};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::checks::add_table;
+use crate::preflight::checks::{INIT_WAL, add_table};
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
@@ -103,7 +103,8 @@ impl Admin {
         let observer = self.second_connection().await?;
         observer.lock_recovery(target.slot()).await?;
         self.require_source(target.slot(), Source::Polling).await?;
-        let inspection = self.install_schema(Component::Polling(target), target, &mut |_| {}).await?;
+        let inspection =
+            self.install_schema(Component::Polling(target), target, INIT_WAL, &mut |_| {}).await?;
         inspection.check_wal_level()?;
         self.check_all_tables_are_configured(target).await?;
         self.check_running_relay_can_stream(target, &inspection).await?;

@@ -7,7 +7,7 @@ mod adopt;
 use std::process::ExitCode;
 
 use anyhow::{anyhow, bail};
-use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, SlotOptions, UnsendableLock};
+use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, SlotOptions, Source, UnsendableLock};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
@@ -262,7 +262,7 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
             "prune could then delete rows that the slot {name} has not delivered; add --yes to confirm"
         )));
     }
-    if admin.source(name).await? == postrider_postgres::Source::Polling {
+    if admin.source(name).await? == Source::Polling {
         bail!("forget the relay {name}: it polls; remove it with: select postrider.stop_polling('{name}')");
     }
     if !admin.slot_forget(name).await? {
@@ -276,5 +276,11 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
 
 async fn find(admin: &Admin, name: &str, action: &str) -> anyhow::Result<Slot> {
     let slot = admin.slot_list().await?.into_iter().find(|slot| slot.name == name);
+    if slot.is_none() && matches!(admin.source(name).await, Ok(Source::Polling)) {
+        bail!(
+            "{action} the slot {name}: this relay polls and has no slot; if you want to remove the relay and its \
+             triggers, run: select postrider.stop_polling('{name}')"
+        );
+    }
     slot.ok_or_else(|| anyhow!("{action} the slot {name}: it does not exist"))
 }

@@ -165,7 +165,7 @@ impl Coverage {
         let what =
             format!("tables that inherit from an outbox table are not read: {}", self.children.join(", "));
         let why = "their rows are neither sent nor pruned; if they are events, add the tables to outbox.table \
-            and to the publication, then run postrider recover";
+            and to the publication (with polling, run postrider init), then run postrider recover";
         Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why))
     }
 

@@ -39,7 +39,7 @@ async fn a_stock_server_suggests_polling_and_needs_only_the_documented_roles() -
     assert_eq!(env.next_message().await?.routing_key, "order.placed");
     expect(&env.program, "doctor", 0).await?;
     let (_, error) = expect(&env.admin, "init --source wal", 1).await?;
-    assert!(error.contains("wal_level"), "{error}");
+    assert!(error.contains("wal_level") && error.contains("cure: postrider init --source wal"), "{error}");
     relay.expect_drain().await
 }
 
@@ -53,6 +53,38 @@ async fn features_that_need_the_wal_are_refused() -> Result<()> {
             "{output}"
         );
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn errors_suggest_fixes_that_apply_to_polling() -> Result<()> {
+    let server = stock_server().await?;
+    let mut env =
+        TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "fixes").await?).await?;
+    env.execute(&format!(
+        "create role app login password 'relay-secret'; alter database {} owner to app;
+         create table public.events (id uuid, aggregate_type text, aggregate_id text, event_type text, payload json)",
+        env.name()
+    ))
+    .await?;
+    env.set("outbox.table", "public.events");
+    let app = env.admin.clone().set("postgres.url", env.scope.postgres_url("app", "relay-secret"));
+    let backfill = "init --source polling --existing publish";
+    for args in ["init --source polling", backfill] {
+        let (_, error) = expect(&app, args, 1).await?;
+        assert!(error.contains(&format!("cure: postrider {args}\n")), "{error}");
+    }
+
+    env.execute(
+        "alter table public.events owner to app, enable row level security, force row level security",
+    )
+    .await?;
+    let (_, error) = expect(&app, backfill, 1).await?;
+    assert!(error.contains("alter role app bypassrls"), "{error}");
+
+    expect(&app, "init --source polling", 0).await?;
+    let (_, error) = expect(&app, "slot drop --yes", 1).await?;
+    assert!(error.contains("postrider.stop_polling"), "{error}");
     Ok(())
 }
 
