@@ -65,8 +65,8 @@ impl Admin {
         }
         // A trigger stays with its table, so a rename does not stop delivery.
         let renamed = inspection.renamed_target(target).filter(|_| has_lease);
-        let result = match (&inspection.coverage, renamed) {
-            (Some(coverage), Some(_)) => coverage.check(),
+        let result = match (&inspection.coverage, inspection.poller(), renamed) {
+            (Some(coverage), Some(poller), Some(_)) => coverage.check().and(poller.check_sequence()),
             _ => inspection.check(target),
         };
         if let Err(problem) = result.and(inspection.check_privileges()) {

@@ -80,3 +80,14 @@ async fn a_reset_or_cached_sequence_stops_the_relay_until_it_is_fixed() -> Resul
     env.write_some().await?;
     env.verify_polled(env.start_relay().await?).await
 }
+
+#[tokio::test]
+async fn the_sequence_is_checked_while_the_outbox_is_renamed() -> Result<()> {
+    let env = TestEnv::polling("renamed sequence").await?;
+    let sequence = env.text(SEQUENCE).await?;
+    let mut relay = env.start_relay().await?;
+    env.execute(&format!("alter table {OUTBOX} rename to renamed; alter sequence {sequence} cache 10"))
+        .await?;
+    wait_fatal_error(&mut relay, &["captured_seq_seq was altered"]).await?;
+    Ok(())
+}
