@@ -12,22 +12,25 @@ const CONNECTIONS: i64 = 6;
 impl ServerFacts {
     pub(super) fn check_privileges(&self) -> Vec<Finding> {
         let role = quoted(&self.role);
-        if self.uses_schema == Some(false) {
+        if self.has_schema_usage == Some(false) {
             let what = format!("role {role} may not use the schema postrider");
             let why = "the relay stores its slot's identity and undeliverable events there";
             let fix = privileges::usage(&role);
             return vec![Finding::error(FindingCode::MissingRight, what, why).fix(fix)];
         }
         let mut findings = Vec::new();
-        if !self.secured.is_empty() {
-            let what = format!("row-level security applies to role {role} on {}", self.secured.join(", "));
+        if !self.row_security_tables.is_empty() {
+            let what = format!(
+                "row-level security applies to role {role} on {}",
+                self.row_security_tables.join(", ")
+            );
             let why = "the relay refuses to read its own tables while a policy could hide rows; \
                 alternatively, a superuser can run `alter role … bypassrls`";
-            let fixes = self.secured.iter().map(|table| privileges::disable_row_security(table));
+            let fixes = self.row_security_tables.iter().map(|table| privileges::disable_row_security(table));
             findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(fixes));
         }
-        if (0..CONNECTIONS).contains(&self.connections) {
-            let what = format!("role {role} may have only {} connections at once", self.connections);
+        if (0..CONNECTIONS).contains(&self.connection_limit) {
+            let what = format!("role {role} may have only {} connections at once", self.connection_limit);
             let why = "the relay needs several connections besides the stream, and delivers nothing \
                 while it waits for one";
             let fix = format!("alter role {role} connection limit -1");

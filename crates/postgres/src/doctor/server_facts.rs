@@ -18,29 +18,29 @@ pub(super) struct ServerFacts {
     pub(super) role: String,
     pub(super) provider: Option<Provider>,
     /// None if there is no schema `postrider`.
-    pub(super) uses_schema: Option<bool>,
+    pub(super) has_schema_usage: Option<bool>,
     pub(super) missing_privileges: Vec<TablePrivilege>,
     /// Tables in the schema `postrider` on which row-level security applies to the role.
-    pub(super) secured: Vec<String>,
+    pub(super) row_security_tables: Vec<String>,
     /// The role's connection limit. Negative means unlimited.
-    pub(super) connections: i64,
+    pub(super) connection_limit: i64,
     /// The role may see other users' transactions (`pg_read_all_stats`).
     pub(super) sees_transactions: bool,
-    pub(super) keep_mb: i64,
-    pub(super) timeout_ms: i64,
-    pub(super) synchronous: String,
-    pub(super) synchronized: Option<String>,
-    pub(super) idle_timeout: Option<String>,
+    pub(super) max_slot_wal_keep_mb: i64,
+    pub(super) wal_sender_timeout_ms: i64,
+    pub(super) synchronous_standby_names: String,
+    pub(super) synchronized_standby_slots: Option<String>,
+    pub(super) idle_slot_timeout: Option<String>,
     pub(super) standby_slots: Vec<String>,
     pub(super) fsync: bool,
     pub(super) full_page_writes: bool,
     /// WAL written since the server's last checkpoint began.
-    pub(super) wal_bytes: i64,
-    pub(super) wal_seconds: i64,
-    pub(super) transactions: Vec<OpenTransaction>,
-    pub(super) prepared: Vec<Prepared>,
-    pub(super) columns: Vec<MissingColumn>,
-    pub(super) identities: Vec<ReplicaIdentity>,
+    pub(super) wal_bytes_since_checkpoint: i64,
+    pub(super) seconds_since_checkpoint: i64,
+    pub(super) open_transactions: Vec<OpenTransaction>,
+    pub(super) prepared_transactions: Vec<PreparedTransaction>,
+    pub(super) missing_columns: Vec<MissingColumn>,
+    pub(super) replica_identities: Vec<ReplicaIdentity>,
     clock_us: i64,
     /// A lower bound for the difference between the server's clock and the local one.
     #[serde(skip)]
@@ -57,7 +57,7 @@ pub(super) struct OpenTransaction {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Prepared {
+pub(super) struct PreparedTransaction {
     pub(super) gid: String,
     pub(super) seconds: i64,
 }
@@ -77,7 +77,7 @@ pub(super) struct ReplicaIdentity {
     /// REPLICA IDENTITY FULL.
     pub(super) full: bool,
     /// Whether the table has a usable replica identity.
-    pub(super) known: bool,
+    pub(super) usable: bool,
     /// Publications that send updates or deletes of the table.
     pub(super) publications: Vec<String>,
 }
@@ -136,48 +136,48 @@ with outbox as (
 select jsonb_build_object(
   'role', current_user,
   'provider', {PROVIDER},
-  'uses_schema', (select has_schema_privilege(oid, 'usage') from pg_namespace where nspname = 'postrider'),
+  'has_schema_usage', (select has_schema_privilege(oid, 'usage') from pg_namespace where nspname = 'postrider'),
   'missing_privileges', coalesce((
     select jsonb_agg(jsonb_build_object('table', needed.name, 'right', needed.privilege))
     from (values {privileges}) needed(name, privilege)
     join pg_namespace n on n.nspname = 'postrider'
     join pg_class c on c.relnamespace = n.oid and c.relname = needed.name
     where not has_table_privilege(c.oid, needed.privilege)), '[]'),
-  'secured', coalesce((
+  'row_security_tables', coalesce((
     select jsonb_agg(c.relname order by c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
     where n.nspname = 'postrider' and c.relname in ('relay', 'command', 'quarantine', 'existing')
       and c.relrowsecurity and row_security_active(c.oid)), '[]'),
-  'connections', (select rolconnlimit from pg_roles where rolname = current_user),
+  'connection_limit', (select rolconnlimit from pg_roles where rolname = current_user),
   'sees_transactions', pg_has_role('pg_read_all_stats', 'usage'),
-  'keep_mb', (select setting::bigint from pg_settings where name = 'max_slot_wal_keep_size'),
-  'timeout_ms', (select setting::bigint from pg_settings where name = 'wal_sender_timeout'),
-  'synchronous', current_setting('synchronous_standby_names'),
-  'synchronized', current_setting('synchronized_standby_slots', true),
-  'idle_timeout', current_setting('idle_replication_slot_timeout', true),
+  'max_slot_wal_keep_mb', (select setting::bigint from pg_settings where name = 'max_slot_wal_keep_size'),
+  'wal_sender_timeout_ms', (select setting::bigint from pg_settings where name = 'wal_sender_timeout'),
+  'synchronous_standby_names', current_setting('synchronous_standby_names'),
+  'synchronized_standby_slots', current_setting('synchronized_standby_slots', true),
+  'idle_slot_timeout', current_setting('idle_replication_slot_timeout', true),
   'standby_slots', coalesce((
     select jsonb_agg(slot_name order by slot_name) from pg_replication_slots
     where slot_type = 'physical' and not temporary), '[]'),
   'fsync', current_setting('fsync')::boolean,
   'full_page_writes', current_setting('full_page_writes')::boolean,
-  'wal_bytes', (select pg_wal_lsn_diff({wal_end}, redo_lsn)::bigint from pg_control_checkpoint()),
-  'wal_seconds', (select extract(epoch from now() - checkpoint_time)::bigint from pg_control_checkpoint()),
+  'wal_bytes_since_checkpoint', (select pg_wal_lsn_diff({wal_end}, redo_lsn)::bigint from pg_control_checkpoint()),
+  'seconds_since_checkpoint', (select extract(epoch from now() - checkpoint_time)::bigint from pg_control_checkpoint()),
   'clock_us', (extract(epoch from clock_timestamp()) * 1000000)::bigint,
-  'transactions', coalesce((
+  'open_transactions', coalesce((
     select jsonb_agg(jsonb_build_object('pid', pid, 'user', usename, 'application', nullif(application_name, ''),
       'state', state, 'seconds', extract(epoch from now() - xact_start)::bigint) order by xact_start)
     from pg_stat_activity
     where backend_xid is not null and pid <> pg_backend_pid() and xact_start < now() - interval '60 s'), '[]'),
-  'prepared', coalesce((
+  'prepared_transactions', coalesce((
     select jsonb_agg(jsonb_build_object('gid', gid, 'seconds', extract(epoch from now() - prepared)::bigint))
     from pg_prepared_xacts where prepared < now() - interval '60 s'), '[]'),
-  'columns', coalesce((
+  'missing_columns', coalesce((
     select jsonb_agg(jsonb_build_object('schema', o.schema, 'table', o.name, 'column', c.name))
     from outbox o, unnest({columns}) c(name)
     where not exists (
       select from pg_attribute a where a.attrelid = o.oid and a.attname = c.name and not a.attisdropped)), '[]'),
-  'identities', coalesce((
+  'replica_identities', coalesce((
     select jsonb_agg(jsonb_build_object('schema', o.schema, 'table', o.name, 'full', o.relreplident = 'f',
-      'known', o.relreplident = 'f' or exists (
+      'usable', o.relreplident = 'f' or exists (
         select from pg_index i where i.indrelid = o.oid
         and case o.relreplident when 'd' then i.indisprimary when 'i' then i.indisreplident else false end),
       'publications', (

@@ -24,7 +24,7 @@ impl ServerFacts {
     }
 
     fn sender_timeout(&self) -> Option<Finding> {
-        let (what, why) = match self.timeout_ms {
+        let (what, why) = match self.wal_sender_timeout_ms {
             0 => (
                 "wal_sender_timeout is off".to_owned(),
                 "if a relay's host is lost, no standby can take over its slot until the TCP connection \
@@ -52,7 +52,7 @@ impl ServerFacts {
     }
 
     fn idle_timeout(&self) -> Option<Finding> {
-        let timeout = self.idle_timeout.as_deref().filter(|timeout| *timeout != "0")?;
+        let timeout = self.idle_slot_timeout.as_deref().filter(|timeout| *timeout != "0")?;
         let what = format!("idle_replication_slot_timeout is {timeout}");
         let why = "the slot is invalidated if no relay reads it for that long";
         let fixes = self.set("idle_replication_slot_timeout", "0");

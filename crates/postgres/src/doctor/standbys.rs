@@ -14,10 +14,10 @@ impl ServerFacts {
         target: &RelayTarget,
         inspection: &Inspection,
     ) -> Vec<Finding> {
-        if self.standby_slots.is_empty() && self.synchronous.is_empty() {
+        if self.standby_slots.is_empty() && self.synchronous_standby_names.is_empty() {
             return Vec::new();
         }
-        let waits = self.synchronized.as_deref().is_some_and(|slots| !slots.is_empty());
+        let waits = self.synchronized_standby_slots.as_deref().is_some_and(|slots| !slots.is_empty());
         let ahead = (!waits).then(|| self.ahead(version));
         let failover = inspection.slot.as_ref().and_then(|slot| slot.failover);
         let behind = (failover == Some(false)).then(|| not_synchronized(target, inspection));

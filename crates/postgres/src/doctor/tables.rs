@@ -9,15 +9,15 @@ use crate::sql::target::{RelayTarget, TableName};
 
 impl ServerFacts {
     pub(super) fn tables(&self, target: &RelayTarget) -> Vec<Finding> {
-        let missing = self.columns.iter().map(|missing| without_column(target, missing));
+        let missing = self.missing_columns.iter().map(|missing| without_column(target, missing));
         missing.chain(self.identities()).collect()
     }
 
     /// Publishing an UPDATE or DELETE requires a replica identity (PostgreSQL manual, "Publication").
     fn identities(&self) -> impl Iterator<Item = Finding> {
-        self.identities.iter().filter_map(|identity| {
+        self.replica_identities.iter().filter_map(|identity| {
             let table = identity.table();
-            if !identity.known && !identity.publications.is_empty() {
+            if !identity.usable && !identity.publications.is_empty() {
                 let names = comma_list(identity.publications.iter().map(|name| quoted(name)));
                 let what = format!("the table {table} has no replica identity, and {names} requires one");
                 let why = "an UPDATE or DELETE of its rows fails; add a primary key, or use the whole row as \

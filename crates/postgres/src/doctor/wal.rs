@@ -24,7 +24,7 @@ impl ServerFacts {
 
     /// Compares `max_slot_wal_keep_size` with the server's WAL rate.
     fn retention_limit(&self, target: &RelayTarget, inspection: &Inspection) -> Option<Finding> {
-        if self.keep_mb < 0 {
+        if self.max_slot_wal_keep_mb < 0 {
             let why = "while no relay runs, the slot retains WAL until the disk is full and the \
                 database stops; with a limit the slot is invalidated instead, and the events stay in the \
                 table";
@@ -32,10 +32,15 @@ impl ServerFacts {
             let fixes = self.set("max_slot_wal_keep_size", "'50GB'");
             return Some(Finding::note(FindingCode::KeepUnlimited, what, why).fixes(fixes));
         }
-        let safe = inspection.slot.as_ref().and_then(|slot| slot.safe_wal_size).unwrap_or(self.keep_mb * MB);
-        let bytes_per_second = self.wal_bytes / self.wal_seconds.max(RATE_OVER_MIN_S);
+        let safe = inspection
+            .slot
+            .as_ref()
+            .and_then(|slot| slot.safe_wal_size)
+            .unwrap_or(self.max_slot_wal_keep_mb * MB);
+        let bytes_per_second =
+            self.wal_bytes_since_checkpoint / self.seconds_since_checkpoint.max(RATE_OVER_MIN_S);
         let lasts_s = if bytes_per_second > 0 { safe / bytes_per_second } else { i64::MAX };
-        if lasts_s >= LASTS_MIN_S && self.keep_mb >= 1024 {
+        if lasts_s >= LASTS_MIN_S && self.max_slot_wal_keep_mb >= 1024 {
             return None;
         }
         let what = if lasts_s < LASTS_MIN_S {
@@ -44,11 +49,11 @@ impl ServerFacts {
                  MB, and the server writes {} kB of WAL per second",
                 target.slot(),
                 format_duration(lasts_s),
-                self.keep_mb,
+                self.max_slot_wal_keep_mb,
                 bytes_per_second >> 10
             )
         } else {
-            format!("max_slot_wal_keep_size is {} MB", self.keep_mb)
+            format!("max_slot_wal_keep_size is {} MB", self.max_slot_wal_keep_mb)
         };
         // Suggest enough for 24 hours, and at least 10 GB.
         let gb = (bytes_per_second.saturating_mul(3 * LASTS_MIN_S) >> 30).max(9) + 1;
@@ -70,7 +75,7 @@ impl ServerFacts {
 
     /// Reports long-running write transactions, which hold back the slot's `restart_lsn`.
     pub(super) fn transactions(&self) -> Vec<Finding> {
-        let open = self.transactions.iter().map(|open| {
+        let open = self.open_transactions.iter().map(|open| {
             let who = [open.user.as_deref(), open.application.as_deref(), open.state.as_deref()];
             let who = comma_list(who.into_iter().flatten());
 let what = format!("pid {} ({who}) has a transaction open for {} s", open.pid, open.seconds);
@@ -80,7 +85,7 @@ let what = format!("pid {} ({who}) has a transaction open for {} s", open.pid, o
             let fix = format!("select pg_terminate_backend({})", open.pid);
             Finding::warning(FindingCode::OpenTransaction, what, why).fix(fix)
         });
-        let prepared = self.prepared.iter().map(|prepared| {
+        let prepared = self.prepared_transactions.iter().map(|prepared| {
             let gid = literal(&prepared.gid);
             let what = format!("the transaction {gid} has been prepared for {} s", prepared.seconds);
             let why = "the slot retains all WAL since the transaction began; commit it or roll it back";
