@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn broken_rules_are_found() {
-        check("crates/relay/src/lsn.rs", "fn fine() {}", 0);
+        check("crates/relay/src/lib.rs", "fn fine() {}", 0);
         check("README.md", concat!("cd /wo", "rk/main\n", "cd /ro", "ot/main"), 2);
         check("testenv/tests/link.rs", concat!("#[ign", "ore = \"slow\"]"), 1);
         check("testenv/Cargo.toml", "[package]\nname = \"testenv\"\ntokio.workspace = true", 0);
