@@ -19,7 +19,7 @@ async fn graceful_shutdown_causes_no_duplicates() -> Result<()> {
             let log = scenario.relay().log();
             let logged = log
                 .iter()
-                .find(|line| line.contains("Postgres has stored the slot's position"))
+                .find(|line| line.contains("Postgres has stored the"))
                 .context("find the final position in the log")?;
             let position = format!("position={}", slot.confirmed_flush_lsn);
             ensure!(logged.contains(&position), "expected {position} in {logged:?}");
