@@ -15,6 +15,7 @@ mod quarantine;
 mod queue;
 mod recover;
 mod replay;
+mod setup_progress;
 mod slot;
 mod sql;
 mod status;

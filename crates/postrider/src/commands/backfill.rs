@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair};
 
 use super::failure;
-use super::init::print_progress;
+use super::setup_progress::print_progress;
 use crate::cli::SlotCreation;
 use crate::config::Config;
 use crate::http::health::HealthState;

@@ -4,11 +4,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use postrider_postgres::{
-    Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, Progress, RelayTarget, Source,
-};
+use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Source};
 
 use super::backfill;
+use super::setup_progress::print_progress;
 use crate::cli::{self, Init};
 use crate::config::{Config, build};
 use crate::output::{notice, print, print_stderr};
@@ -188,24 +187,4 @@ fn print_plan(plan: &[Planned]) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Prints objects to stdout and waiting notices to stderr.
-pub(super) fn print_progress(progress: &Progress) {
-    match progress {
-        Progress::Object { object, created } => {
-            let state = if *created { "created" } else { "present" };
-            // A failed write must not interrupt the setup.
-            let _ = print(&format!("{object}: {state}\n"));
-        }
-        Progress::Waiting { .. } => print_waiting(progress),
-    }
-}
-
-/// Prints only the waiting notices, which leaves stdout free for JSON.
-pub(super) fn print_waiting(progress: &Progress) {
-    let Progress::Waiting { waited, blockers } = progress else { return };
-    let blocked_by = blockers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let blocked_by = if blocked_by.is_empty() { "open transactions".to_owned() } else { blocked_by };
-    print_stderr(&format!("waiting for {} s so far, blocked by: {blocked_by}", waited.as_secs()));
 }

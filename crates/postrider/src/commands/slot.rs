@@ -11,7 +11,8 @@ use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, SlotOptions, Source, 
 use postrider_relay::Lsn;
 use serde::Serialize;
 
-use super::{EXIT_USAGE, connect, init, unconfirmed};
+use super::setup_progress::{print_progress, print_waiting};
+use super::{EXIT_USAGE, connect, unconfirmed};
 use crate::cli;
 use crate::config::{Config, ConfigError, build};
 use crate::output::table::{self, or_dash, print_table, size_cell};
@@ -141,13 +142,13 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
     let mut created = false;
     let mut print_progress = |progress: Progress| {
         if !json {
-            init::print_progress(&progress);
+            print_progress(&progress);
             return;
         }
         // Progress is reported for both the slot and its row in `postrider.relay`.
         created |=
             matches!(&progress, Progress::Object { object, created: true } if object.starts_with("slot "));
-        init::print_waiting(&progress);
+        print_waiting(&progress);
     };
     admin.slot_create(&target, options, &mut print_progress).await?;
     if json {

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use toml::de::{DeTable, DeValue};
-use toml::{Table, Value};
+use toml::{Spanned, Table, Value};
 
 use super::key::{DefaultValue, Key};
 use super::keys::KEYS;
 use super::origin::{Origin, Values};
-use super::route::{self, RouteSection};
 use super::{Config, ConfigError, preset};
 
 /// Returns the default value of every key that has one.
@@ -85,13 +84,13 @@ pub(super) fn to_config(values: &Values) -> Config {
     config
 }
 
-/// Parses a TOML document into `values`, and returns its `[[route]]` sections. `origin` maps a byte offset to
-/// its source.
-pub(super) fn read_document(
-    text: &str,
+/// Parses a TOML document into `values`, and returns its unparsed `[[route]]` sections. `origin` maps a byte
+/// offset to its source.
+pub(super) fn read_document<'a>(
+    text: &'a str,
     origin: &dyn Fn(usize) -> Origin,
     values: &mut Values,
-) -> Result<Vec<RouteSection>, ConfigError> {
+) -> Result<Vec<Spanned<DeValue<'a>>>, ConfigError> {
     // Use only the error's message. The full report quotes the line, which may contain a password.
     let document = DeTable::parse(text).map_err(|error| {
         let span = error.span().unwrap_or_default();
@@ -108,9 +107,7 @@ pub(super) fn read_document(
     let mut routes = Vec::new();
     for (section, table) in document.get_ref() {
         if let ("route", DeValue::Array(tables)) = (&**section.get_ref(), table.get_ref()) {
-            for table in tables {
-                routes.push(route::read(table.get_ref(), &origin(table.span().start), origin)?);
-            }
+            routes.extend(tables.iter().cloned());
             continue;
         }
         let at = origin(section.span().start);

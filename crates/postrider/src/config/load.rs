@@ -168,7 +168,7 @@ fn read_file(path: &Path, values: &mut Values) -> Result<Vec<route::RouteSection
     let origin = |offset: usize| Origin::File { path: path.to_owned(), line: line(offset) };
     let routes = read_document(&text, &origin, values)?;
     resolve_relative_paths(path, values);
-    Ok(routes)
+    routes.iter().map(|table| route::read(table.get_ref(), &origin(table.span().start), &origin)).collect()
 }
 
 /// Resolves relative `*_file` paths against the directory of the configuration file. This lets systemd pass

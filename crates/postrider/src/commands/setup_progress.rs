@@ -1,0 +1,25 @@
+//! Prints the progress of commands that create database objects.
+
+use postrider_postgres::Progress;
+
+use crate::output::{print, print_stderr};
+
+/// Prints objects to stdout and waiting notices to stderr.
+pub(super) fn print_progress(progress: &Progress) {
+    match progress {
+        Progress::Object { object, created } => {
+            let state = if *created { "created" } else { "present" };
+            // A failed write must not interrupt the setup.
+            let _ = print(&format!("{object}: {state}\n"));
+        }
+        Progress::Waiting { .. } => print_waiting(progress),
+    }
+}
+
+/// Prints only the waiting notices, which leaves stdout free for JSON.
+pub(super) fn print_waiting(progress: &Progress) {
+    let Progress::Waiting { waited, blockers } = progress else { return };
+    let blocked_by = blockers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let blocked_by = if blocked_by.is_empty() { "open transactions".to_owned() } else { blocked_by };
+    print_stderr(&format!("waiting for {} s so far, blocked by: {blocked_by}", waited.as_secs()));
+}
