@@ -90,9 +90,17 @@ const CASES: [Case; 20] = [
     Case::with_printed_fix(
         "PR-078",
         &[r#"rabbitmqadmin declare policy name=limit pattern={n} definition='{"delivery-limit":3}'"#],
-        &["rabbitmqadmin delete policy name=limit", "rabbitmqadmin delete policy name=dead-letters-{n}"],
+        &["rabbitmqadmin delete policy name=limit"],
     ),
-    Case::with_printed_fix("PR-079", &[], &[]),
+    // A classic queue has no delivery limit in any version.
+    Case::with_printed_fix(
+        "PR-079",
+        &[
+            "rabbitmqadmin declare queue name=classic",
+            "rabbitmqadmin declare binding source={n} destination=classic routing_key=none",
+        ],
+        &["rabbitmqadmin delete queue name=classic"],
+    ),
     Case::with_manual_fix(
         "PR-074",
         &[
