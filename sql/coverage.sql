@@ -233,6 +233,32 @@ begin
 end
 $$;
 
+-- Returns the gaps of replaced tables and detached partitions, which may have lost coverage before they left the outbox.
+-- They are observed under their current names. "remaining" describes the relations that are still part of the outbox.
+create or replace function postrider.departed_gaps(slot_name text, publication text, tables text[], recorded jsonb,
+    remaining jsonb, checkpoint_xid bigint)
+returns jsonb language sql set search_path = pg_catalog, pg_temp set jit = off as $$
+    with existing as materialized (
+        select key, value from jsonb_each(recorded)
+        where value ->> 'table' = any (tables) and (value ->> 'root' = key or not remaining ? key)
+            and exists (select from pg_class where oid = key::oid)),
+    trees as materialized (
+        select key, value, postrider.observe_source(slot_name, publication, array[key::oid::regclass::text], null) as tree
+        from existing),
+    compared as materialized (
+        select member.key, root.value -> 'table' as outbox, case
+            when root.value -> 'links' is distinct from root.tree -> root.key -> 'links' then 'publication_changed'
+            when root.tree ? member.key then postrider.gap_cause(member.key::oid, member.value, recorded)
+            -- A detached partition has no links any more, but its storage still shows a rewrite.
+            when own.key is not null then postrider.gap_cause(member.key::oid,
+                member.value || jsonb_build_object('storage', own.tree -> own.key -> 'storage'), recorded) end as cause
+        from trees root cross join jsonb_each(recorded || root.tree) member left join trees own on own.key = member.key
+        where root.value ->> 'root' = root.key and member.value ->> 'root' = root.key and not remaining ? member.key)
+    select coalesce(jsonb_agg(jsonb_build_object('relation', key::bigint, 'table', outbox, 'cause', cause,
+        'from', case when recorded ? key then checkpoint_xid else 0 end)), '[]')
+    from compared where cause is not null
+$$;
+
 -- Returns the recorded gaps of a slot. A gap without "relation" concerns all tables. Replacing a slot only widens
 -- gap_from and gap_to, as in earlier versions, and that is read as such a gap.
 create or replace function postrider.recorded_gaps(slot_name text) returns jsonb
@@ -335,17 +361,10 @@ begin
             'until', wal_end, 'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)), '[]')
         into departed from jsonb_each(recorded)
         where not updated ? key or (value ->> 'root' = key and updated -> key ->> 'root' <> key);
-        -- It may also have been unpublished before it was replaced or detached.
-        with roots as materialized (
-            select key, value -> 'links' is distinct from
-                postrider.observe_source(slot_name, relay.publication, array[key::oid::regclass::text], null)
-                    -> key -> 'links' as changed
-            from jsonb_each(recorded) where departed <> '[]' and value ->> 'root' = key and value ->> 'table' = any (tables)
-                and exists (select from pg_class where oid = key::oid))
-        select new_gaps || coalesce(jsonb_agg(jsonb_build_object('relation', e.key::bigint, 'table', e.value -> 'table',
-            'cause', 'publication_changed', 'from', relay.checkpoint)), '[]')
-        into new_gaps from jsonb_each(recorded) e join roots on roots.key = e.value ->> 'root'
-        where roots.changed and not updated ? e.key;
+        if departed <> '[]' then
+            new_gaps := new_gaps
+                || postrider.departed_gaps(slot_name, relay.publication, tables, recorded, updated, relay.checkpoint);
+        end if;
         if relay.source = 'polling' then
             -- Changing a trigger waits for the table's writers. They may have higher IDs than this transaction.
             select coalesce(jsonb_agg(jsonb_build_object('to', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)
@@ -458,4 +477,4 @@ $$;
 -- Privileges on the schema and on postrider.relay control access, even where EXECUTE is not granted by default.
 grant execute on function postrider.full_xid, postrider.observe_coverage, postrider.table_history, postrider.was_empty,
     postrider.was_empty_as_owner, postrider.gap_cause, postrider.recorded_gaps, postrider.store_gaps,
-    postrider.observe_source, postrider.check_coverage, postrider.delivered_below to public;
+    postrider.observe_source, postrider.departed_gaps, postrider.check_coverage, postrider.delivered_below to public;

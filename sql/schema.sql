@@ -173,4 +173,4 @@ end
 $$;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 4 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 5 $$;

@@ -76,6 +76,10 @@ const POLLING_STEPS: [Step; 4] = [
 ];
 
 impl Step {
+    fn replaces_table(self) -> bool {
+        matches!(self, Self::Sql([first, ..]) if first.contains("rename to old_"))
+    }
+
     fn needs_wal(self) -> bool {
         match self {
             Self::Sql(transactions) => transactions.iter().any(|sql| sql.contains("{p}")),
@@ -90,6 +94,8 @@ struct Scenario<'a> {
     relay: Relay,
     writer: Writer,
     consumer: Consumer,
+    /// The outbox was replaced after the last check.
+    has_new_table: bool,
 }
 
 /// Runs every step `rounds` times in random order, then recovers and expects every event. Returns the number of
@@ -103,6 +109,7 @@ pub async fn run(env: &TestEnv, seed: u64, rounds: usize) -> Result<usize> {
         relay: env.program.run()?,
         writer: env.write(&load),
         consumer,
+        has_new_table: false,
     };
     scenario.relay.wait_ready(LIMIT).await?;
     let mut random = fastrand::Rng::with_seed(seed);
@@ -132,6 +139,11 @@ pub async fn run(env: &TestEnv, seed: u64, rounds: usize) -> Result<usize> {
 
 impl Scenario<'_> {
     async fn apply(&mut self, step: Step, number: usize) -> Result<()> {
+        // A table that becomes the outbox and is replaced again between two checks is a documented limit.
+        if step.replaces_table() && self.has_new_table {
+            self.check().await?;
+        }
+        self.has_new_table |= step.replaces_table();
         let admin = &self.env.admin;
         match step {
             Step::Sql(transactions) | Step::PartitionSql(transactions) => {
@@ -204,6 +216,7 @@ impl Scenario<'_> {
             Ok(missing.is_empty().then_some(()))
         });
         delivered.await.with_context(|| format!("account for {} events", missing.len()))?;
+        self.has_new_table = false;
         Ok(committed.len())
     }
 

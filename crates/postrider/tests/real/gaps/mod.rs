@@ -1,5 +1,6 @@
 //! Maintenance never loses an event silently: whatever the stream may have missed is a recorded gap.
 
+mod departed;
 mod pruning;
 mod repair;
 mod tables;
