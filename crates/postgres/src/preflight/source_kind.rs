@@ -28,7 +28,7 @@ const OTHER_SOURCE: &str =
 pub(crate) const POLLS: &str = "(to_jsonb(r) ->> 'source' = 'polling') is true";
 
 impl Source {
-    /// What messages call the reader of this source.
+    /// Returns the term that messages use for a relay with this source.
     pub(crate) fn reader_name(self) -> &'static str {
         match self {
             Self::Wal => "slot",

@@ -119,7 +119,7 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    /// Reads a content header as far as its header table.
+    /// Decodes a content header frame. The properties after the header table are ignored.
     fn header(&mut self) -> Option<ServerFrame<'a>> {
         self.take(2 + 2 + 8)?; // class, weight and body size
         let flags = self.u16()?;

@@ -56,7 +56,8 @@ impl Mapping {
         marked.map_err(|row| self.mark_unmappable(row, exchange))
     }
 
-    /// Does the same for the message that the quarantine stores. The `replay` command finds it by the header.
+    /// Adds the replay header and the exchange override to the message that the quarantine stores. The
+    /// `replay` command uses the header to find that message.
     fn mark_unmappable(&self, mut row: UnmappableRow, exchange: Option<&str>) -> UnmappableRow {
         row.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
         if let Some(exchange) = exchange {

@@ -69,7 +69,7 @@ pub(crate) enum Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// A value in text format, where `None` is NULL.
+    /// Creates a value in text format. `None` represents SQL NULL.
     pub(crate) fn from_text(text: Option<&'a str>) -> Self {
         text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))
     }

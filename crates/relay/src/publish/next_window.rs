@@ -31,7 +31,7 @@ enum Decision {
     Unmappable,
 }
 
-/// What stays the same during one call of [`Scheduler::next_window`].
+/// The inputs that are constant during one call of [`Scheduler::next_window`].
 #[derive(Clone, Copy)]
 struct Conditions {
     now: Duration,

@@ -181,7 +181,8 @@ impl Routes {
         self.wake_by(now);
     }
 
-    /// Requires a new probe of each route that is given up before any more of its events are quarantined.
+    /// Schedules a new probe of each failing route. A route that was given up must fail that probe before any
+    /// more of its events are quarantined.
     pub(super) fn on_hold_ended(&mut self, now: Duration) {
         for route in self.failing.values_mut().flat_map(BTreeMap::values_mut) {
             route.probe_is_stale = route.given_up && route.probe.is_some();

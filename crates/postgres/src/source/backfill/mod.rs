@@ -51,7 +51,7 @@ impl BackfillProgress {
     }
 }
 
-/// Names the copy in error messages.
+/// The name of the copy operation in error messages.
 const COPY_ROWS: &str = "copy the outbox rows";
 /// Long enough to scan a large outbox.
 const COPY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
@@ -230,7 +230,7 @@ impl Admin {
         self.with_timeout(COPY_ROWS, Operation::Backfill, COPY_TIMEOUT, rows).await
     }
 
-    /// Runs statements that may touch every copied row.
+    /// Executes `sql` with the long copy timeout, because it may modify every row of the backfill.
     async fn update_copies(&self, what: &str, sql: &str) -> Result<(), Error> {
         self.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.batch_execute(sql)).await
     }

@@ -71,7 +71,7 @@ pub(crate) struct Column {
 }
 
 impl Column {
-    /// This column of the row `o`.
+    /// Returns an SQL reference to this column, qualified with the table alias `o`.
     pub(crate) fn reference(&self) -> String {
         format!("o.{}", double_quoted(&self.name))
     }

@@ -28,7 +28,7 @@ pub(super) fn binding(vhost: &str, exchange: &str, queue: &str, routing_key: &st
     })
 }
 
-/// The queue [`DEAD_LETTERS`], bound to the fanout exchange `source`.
+/// Returns the definitions of the fanout exchange `source`, the queue [`DEAD_LETTERS`] and their binding.
 pub(super) fn dead_letter_queue(vhost: &str, source: &str, routing_key: &str) -> Value {
     json!({
         "exchanges": [exchange(vhost, source, "fanout")],

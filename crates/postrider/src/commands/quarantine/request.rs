@@ -88,7 +88,7 @@ impl EventStatus {
     ];
 
     /// Interprets the state of a quarantine row. `ours` means that this request last changed the row, and
-    /// `passed` that the relay has advanced past the request.
+    /// `passed` means that the relay has acknowledged the request's position.
     fn of(verb: OperatorAction, state: &str, ours: bool, passed: bool) -> Self {
         match state {
             "delivered" => EventStatus::Delivered,

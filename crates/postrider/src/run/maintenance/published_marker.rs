@@ -14,7 +14,8 @@ use crate::run::reuse_or_connect;
 /// The minimum pause between two passes.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Marks rows repeatedly if `outbox.published_at` is set. An error that repeats is logged only once.
+/// Periodically sets the `outbox.published_at` column of delivered rows, if that column is configured.
+/// Consecutive identical errors are logged only once.
 pub(super) async fn run(Context { config, target, .. }: &Context, server: &Server) {
     if config.outbox.published_at().is_none() {
         return;

@@ -153,7 +153,8 @@ impl Replication {
         Self { backfilling: true, ..self }
     }
 
-    /// Applies `recover.auto`. Any session may then hold the slot for a backfill; see [`Self::is_backfilling`].
+    /// Enables `recover.auto` if `repair` is set. A session that follows a repair may hold the slot for a
+    /// backfill instead of reading it; see [`Self::is_backfilling`].
     pub(super) fn with_repair(self, repair: Option<Arc<Repair>>) -> Self {
         Self { repair, ..self }
     }

@@ -125,7 +125,8 @@ async fn intermittent_binding_keeps_the_order() -> Result<()> {
 
 #[tokio::test]
 async fn broker_crash_with_a_full_queue_keeps_the_order() -> Result<()> {
-    // The queue stays full during the restart. However long that takes, the relay must not report a stall.
+    // Events stay outstanding while the queue is full. The high threshold lets the relay become ready even
+    // after a slow broker restart.
     let options = small_queue(QueueKind::Quorum).set("http.stalled_after_ms", "600000");
     let verdict = run_with_backlog("small queue, broker killed", options, async |scenario| {
         consume_slowly(scenario, SLOW / 4).await?;
