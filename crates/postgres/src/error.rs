@@ -60,7 +60,12 @@ impl Error {
 
     /// Whether the cause is a lock timeout, a deadlock or a serialization failure, so that a retry may succeed.
     pub(crate) fn is_conflict(&self) -> bool {
-        matches!(self.sqlstate(), Some("55P03" | "40P01" | "40001"))
+        self.sqlstate() == Some("55P03") || self.is_transaction_rollback()
+    }
+
+    /// Whether the server rolled the transaction back in favor of another, after a deadlock or a serialization failure.
+    pub(crate) fn is_transaction_rollback(&self) -> bool {
+        matches!(self.sqlstate(), Some("40P01" | "40001"))
     }
 
     /// Whether the server has ended the replication session, although the stream has not noticed yet.

@@ -46,6 +46,8 @@ pub(crate) struct Session {
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A commit may run deferred triggers and wait for a synchronous standby.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each rollback lets the competing transaction finish, so a few attempts are enough.
+const ROLLBACK_ATTEMPTS: u32 = 5;
 
 impl Admin {
     /// The server it is connected to, for logs.
@@ -125,6 +127,22 @@ impl Admin {
     /// Ends a transaction with `commit` or `rollback`.
     pub(crate) async fn end(&self, what: &str, command: &str) -> Result<(), Error> {
         self.with_timeout(what, Operation::Relay, COMMIT_TIMEOUT, self.0.client.end(command)).await
+    }
+
+    /// Runs `transaction`, and repeats it after a deadlock or a serialization failure. Within an enclosing transaction
+    /// it runs once, because only the whole of that transaction can be repeated.
+    pub(crate) async fn retry_on_rollback<T, F>(&self, transaction: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut attempts_left = if self.0.client.is_in_transaction() { 1 } else { ROLLBACK_ATTEMPTS };
+        loop {
+            attempts_left -= 1;
+            match transaction().await {
+                Err(error) if attempts_left > 0 && error.is_transaction_rollback() => {}
+                result => return result,
+            }
+        }
     }
 
     /// See [`SqlClient::set`].

@@ -85,6 +85,11 @@ impl SqlClient {
         self.raw.batch_execute(command).await
     }
 
+    /// Whether a transaction started by [`Self::begin`] is open.
+    pub(super) fn is_in_transaction(&self) -> bool {
+        self.in_transaction.load(Ordering::Relaxed)
+    }
+
     /// The statements that [`Self::begin`] runs.
     pub(crate) fn begin_sql(&self) -> String {
         if !self.pooled {
@@ -94,7 +99,7 @@ impl SqlClient {
     }
 
     async fn run<T>(&self, sql: &str, statement: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        if !self.pooled || self.in_transaction.load(Ordering::Relaxed) {
+        if !self.pooled || self.is_in_transaction() {
             return statement.await;
         }
         let functions = self.temporary_functions.get().filter(|_| sql.contains("pg_temp."));

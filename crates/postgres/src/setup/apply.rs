@@ -46,6 +46,11 @@ impl Admin {
 
     /// Runs all pending steps, or none.
     pub(super) async fn apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
+        // An upgrade locks several tables, so it can deadlock with a running relay or consumer.
+        self.retry_on_rollback(|| self.try_apply(plan, command)).await
+    }
+
+    async fn try_apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
         self.begin("start the installation").await?;
         for step in plan.iter().filter(|step| !step.present) {
             if let Err(error) = self.run_step(step).await {

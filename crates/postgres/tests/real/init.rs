@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{Progress, Reason, RelayTarget, SlotOptions, TableName};
-use testenv::Sql;
+use testenv::{Sql, eventually};
 
 use crate::support::{INIT, LIMIT, TestEnv, expect_fatal, shared, socket_url};
 
@@ -189,5 +189,50 @@ async fn a_transaction_that_ends_in_time_is_waited_for() -> Result<()> {
     let (made, ended) = tokio::join!(env.owner.init(&env.target, INIT, &mut on_progress), ending);
     ended?;
     made?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_succeeds_while_a_relay_records_the_coverage() -> Result<()> {
+    let env = TestEnv::ready("concurrent_record").await?;
+    // An upgrade leaves the coverage unrecorded, and a running relay records it at its next check.
+    env.execute("update postrider.relay set coverage = null").await?;
+    let relay = Sql::connect(&socket_url(shared().await?, "postgres", "concurrent_record")).await?;
+    relay
+        .batch_execute(
+            "begin; select postrider.check_coverage('concurrent_record', '{postrider.outbox}', 'stream')",
+        )
+        .await?;
+    let commit = async {
+        let waiting = "select from pg_stat_activity where datname = current_database() and wait_event = 'transactionid'";
+        eventually("init to wait for the relay", LIMIT, async || {
+            Ok(env.sql.query(waiting, &[]).await?.pop())
+        })
+        .await?;
+        relay.batch_execute("commit").await.context("commit the relay's record")
+    };
+    tokio::try_join!(made(&env), commit)?;
+    assert!(env.inspect().await?.gaps().is_empty());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_is_repeated_after_a_deadlock_a_limited_number_of_times() -> Result<()> {
+    let env = TestEnv::ready("deadlocked").await?;
+    // A sequence is not rolled back, so it can count the attempts. The first seven fail.
+    env.execute(
+        "alter table postrider.quarantine drop column further;
+         create sequence public.attempts;
+         create function public.deadlock() returns event_trigger language plpgsql as $$
+         begin
+             if nextval('public.attempts') <= 7 then raise deadlock_detected; end if;
+         end $$;
+         create event trigger deadlock on ddl_command_end when tag in ('ALTER TABLE')
+             execute function public.deadlock()",
+    )
+    .await?;
+    let error = made(&env).await.expect_err("all five attempts of the first run fail");
+    assert!(error.to_string().contains("40P01"), "{error}");
+    assert!(made(&env).await?.contains(&("columns of the table postrider.quarantine".to_owned(), true)));
     Ok(())
 }

@@ -198,9 +198,10 @@ impl Admin {
             Mode::Stream => "stream",
         };
         let statement = format!("select postrider.check_coverage($1, {}, $2, $3)::text", table_array(target));
-        let rows = self
-            .query(what, Operation::Relay, &statement, &[target.slot(), mode, target.publication()])
-            .await?;
+        let parameters = [target.slot(), mode, target.publication()];
+        // A relay and a command can record the same change concurrently. The later one fails and must compare again.
+        let rows =
+            self.retry_on_rollback(|| self.query(what, Operation::Relay, &statement, &parameters)).await?;
         Ok(rows.first().and_then(|row| row.get(0)))
     }
 }
