@@ -69,4 +69,8 @@ pub use inbox::{Failed, Inbox, Message, Verdict, commit, content_sha256};
 pub use two_phase::{Begun, Fence, TwoPhase};
 
 /// The idempotent SQL script that creates the inbox. Run it as an administrator.
-pub const INBOX_SQL: &str = include_str!("../../../sql/inbox.sql");
+pub const INBOX_SQL: &str = include_str!("../inbox.sql");
+
+// The file is a link to `sql/inbox.sql`. Where Git does not create links, it contains only that path.
+const _: () =
+    assert!(INBOX_SQL.len() > 100, "inbox.sql must be a symbolic link: clone with core.symlinks=true");
