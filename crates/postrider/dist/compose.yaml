@@ -69,6 +69,7 @@ services:
     environment:
       POSTRIDER_POSTGRES_URL: postgres://postrider_relay:relay@postgres/shop
       POSTRIDER_RABBITMQ_URL: amqp://relay:relay@rabbitmq/shop
+      POSTRIDER_LIMITS_SPILL_BYTES: "1073741824"
       POSTRIDER_RECOVER_AUTO: "true"
       POSTRIDER_QUARANTINE_AUTO_RETRY: "true"
     ports: ["127.0.0.1:9465:9465"]

@@ -377,6 +377,13 @@ const LIMITS: &[Key] = &[
         "The maximum total size of the events in memory. A larger event is processed alone.",
     ),
     key(
+        "spill_bytes",
+        Integer { min: 0, max: 1 << 50 },
+        Is("0"),
+        "The maximum total size of the events of busy aggregates and rejecting routes that wait in \
+         PostgreSQL instead of in memory, so that reading continues. 0 disables this.",
+    ),
+    key(
         "events_per_second",
         Integer { min: 0, max: 10_000_000 },
         Is("0"),

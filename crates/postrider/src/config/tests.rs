@@ -79,7 +79,7 @@ fn the_two_urls_alone_are_enough() {
     assert_eq!(rabbitmq.confirm_timeout, Duration::from_secs(30));
     assert_eq!(rabbitmq.heartbeat, Duration::from_secs(10));
     assert_eq!(rabbitmq.message_bytes_max, 16 << 20);
-    assert_eq!((limits.in_flight_events, limits.in_flight_bytes), (16384, 64 << 20));
+    assert_eq!((limits.in_flight_events, limits.in_flight_bytes, limits.spill_bytes), (16384, 64 << 20, 0));
     assert_eq!((limits.events_per_second, limits.drain_timeout), (0, Duration::from_secs(10)));
     assert_eq!((retry.attempts, retry.first), (12, Duration::from_millis(100)));
     assert_eq!((retry.max, retry.jitter.to_string()), (Duration::from_secs(30), "0.2".to_owned()));

@@ -18,6 +18,9 @@ defaults:
 
   # The sections and keys of postrider.toml. The chart sets http.listen.
   config:
+    limits:
+      # Store up to 1 GiB of events in PostgreSQL when a busy aggregate or a full queue would stop the others.
+      spill_bytes: 1073741824
     log:
       format: json
 
