@@ -1,13 +1,15 @@
 //! Finds or installs the servers and tools that tests need.
 //!
 //! Default servers come from the system's packages, with Docker Compose as a fallback. Specific versions come
-//! from conda-forge.
+//! from conda-forge, and the newest ones from Debian unstable.
 
 mod apt;
 pub(crate) mod binaries;
+mod cache;
 mod conda;
 pub mod languages;
 pub(crate) mod lock;
+mod unstable;
 pub mod versions;
 
 use std::path::PathBuf;

@@ -1,16 +1,12 @@
 //! Installs conda-forge packages with micromamba, each in its own cached environment.
 
-use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
-use nix::unistd::Uid;
+use anyhow::{Result, ensure};
 
-use super::binaries;
-use super::lock::Lock;
+use super::{binaries, cache};
 use crate::process;
 
 /// The test runner sets this variable for tests that must work without micromamba.
@@ -26,32 +22,14 @@ pub fn environment(spec: &str) -> Result<PathBuf> {
         // Unlike `eprintln!`, this is not captured by the test harness.
         writeln!(std::io::stderr(), "warning: {test} needs {spec}; move it to a module named `extended`")?;
     }
-    // The cache is outside the home directory because the servers' users must be able to read it.
-    let uid = Uid::effective();
-    let cache = std::env::temp_dir().join(format!("postrider-conda-{uid}"));
-    fs::create_dir_all(&cache).with_context(|| format!("create {}", cache.display()))?;
-    let owner = cache.symlink_metadata()?.uid();
-    ensure!(owner == uid.as_raw(), "use {}: it is owned by another user", cache.display());
-
-    let prefix = cache.join(spec.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-"));
-    let marker = prefix.join(".installed");
-    if marker.exists() {
-        return Ok(prefix);
-    }
-    let _lock = Lock::take("postrider-conda")?;
-    if !marker.exists() {
+    cache::installation("postrider-conda", spec, |prefix| {
         ensure!(
             binaries::on_path("micromamba"),
             "install {spec}: micromamba is not on PATH. It is a single executable that needs no root access; see \
              https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
         );
-        if prefix.exists() {
-            fs::remove_dir_all(&prefix).context("remove an interrupted installation")?;
-        }
         let mut create = Command::new("micromamba");
         create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
-        process::run(create.arg("--prefix").arg(&prefix).arg(spec))?;
-        fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
-    }
-    Ok(prefix)
+        process::run(create.arg("--prefix").arg(prefix).arg(spec))
+    })
 }

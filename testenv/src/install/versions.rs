@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Error, Result, bail};
 
-use super::{binaries, conda};
+use super::{binaries, conda, unstable};
 
 /// The environment variable that selects the default servers; see [`Versions`] for its values.
 pub const VARIABLE: &str = "TESTENV_SERVERS";
@@ -13,8 +13,12 @@ pub const VARIABLE: &str = "TESTENV_SERVERS";
 pub const CURRENT_POSTGRES: u32 = 18;
 /// The RabbitMQ version that `current` selects.
 pub const CURRENT_RABBITMQ: &str = "4.2";
+/// The PostgreSQL version that `next` selects. conda-forge does not have it yet.
+pub const NEXT_POSTGRES: u32 = 19;
+/// The RabbitMQ version that `next` selects. conda-forge does not have it yet.
+pub const NEXT_RABBITMQ: &str = "4.3";
 
-/// Server versions, parsed from `system`, `current` or a list such as `postgres=17,rabbitmq=4.2`.
+/// Server versions, parsed from `system`, `current`, `next` or a list such as `postgres=17,rabbitmq=4.2`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Versions {
     /// A PostgreSQL major version, or `None` for the newest installed server.
@@ -60,12 +64,16 @@ impl FromStr for Versions {
                     versions.postgres = Some(CURRENT_POSTGRES);
                     versions.rabbitmq = Some(CURRENT_RABBITMQ.to_owned());
                 }
+                None if item == "next" => {
+                    versions.postgres = Some(NEXT_POSTGRES);
+                    versions.rabbitmq = Some(NEXT_RABBITMQ.to_owned());
+                }
                 Some(("postgres", major)) if is_number(major) => versions.postgres = Some(major.parse()?),
                 Some(("rabbitmq", version)) if version.split('.').all(is_number) => {
                     versions.rabbitmq = Some(version.to_owned());
                 }
                 _ => bail!(
-                    "expected `system`, `current` or a list like `postgres=17,rabbitmq=4.2`, found {item:?}"
+                    "expected `system`, `current`, `next` or a list like `postgres=17,rabbitmq=4.2`, found {item:?}"
                 ),
             }
         }
@@ -73,17 +81,23 @@ impl FromStr for Versions {
     }
 }
 
-/// The `bin` directory of a PostgreSQL major version. Blocks to install it from conda-forge if necessary.
+/// The `bin` directory of a PostgreSQL major version. Blocks to install it if necessary.
 pub fn postgres(major: u32) -> Result<PathBuf> {
     let system = PathBuf::from(format!("/usr/lib/postgresql/{major}/bin"));
     if system.join("postgres").is_file() {
         return Ok(system);
     }
+    if major == NEXT_POSTGRES {
+        return unstable::postgres(major);
+    }
     Ok(conda::environment(&format!("postgresql={major}"))?.join("bin"))
 }
 
-/// The script directory of a RabbitMQ version. Blocks to install it from conda-forge if necessary.
+/// The script directory of a RabbitMQ version. Blocks to install it if necessary.
 pub fn rabbitmq(version: &str) -> Result<PathBuf> {
+    if version == NEXT_RABBITMQ {
+        return unstable::rabbitmq(version);
+    }
     Ok(conda::environment(&format!("rabbitmq-server={version}"))?.join("lib/rabbitmq/sbin"))
 }
 
@@ -96,6 +110,7 @@ mod tests {
         let parse = |text: &str| text.parse::<Versions>().unwrap();
         assert_eq!(parse("system"), parse(""));
         assert_eq!(parse("current"), parse("postgres=18,rabbitmq=4.2"));
+        assert_eq!(parse("next"), parse("postgres=19,rabbitmq=4.3"));
         assert_eq!(parse("postgres=14"), Versions { postgres: Some(14), rabbitmq: None });
     }
 
