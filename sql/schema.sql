@@ -3,6 +3,10 @@
 
 create schema if not exists postrider;
 
+-- Numbers outbox rows as they are inserted. Every role may use it, so that INSERT on the outbox is all that a writer needs.
+create sequence if not exists postrider.outbox_order_seq;
+grant usage on postrider.outbox_order_seq to public;
+
 -- Where applications write their events, in the transaction that makes them true. A row is an
 -- event once its transaction commits; it may be deleted at once.
 create table if not exists postrider.outbox (
@@ -20,7 +24,8 @@ create table if not exists postrider.outbox (
     traceparent    text,                 -- W3C trace context, copied untouched
     routing_key    text,                 -- these three override the configured route for one event
     exchange       text,
-    content_type   text
+    content_type   text,
+    insert_order   bigint default nextval('postrider.outbox_order_seq')  -- orders the rows for recover and replay
 );
 
 -- What operators ask of the relay. It reads the requests from its own slot, between the events, so
@@ -57,7 +62,8 @@ create table if not exists postrider.relay (
     gap_details       jsonb,                -- the table, cause and range of each gap
     gap_from          xid8,                 -- the transactions that span all open gaps: their rows may not
     gap_to            xid8,                 -- have been delivered (`postrider recover`)
-    source            text not null default 'wal'  -- or 'polling', which uses no slot or publication (polling.sql)
+    source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
+    acknowledged_lsn  pg_lsn                -- a running relay stores each position here before the slot may reach it
 );
 
 -- Of a table that an earlier version made.
@@ -72,7 +78,8 @@ alter table postrider.relay
     add column if not exists gap_details jsonb,
     add column if not exists gap_from xid8,
     add column if not exists gap_to xid8,
-    add column if not exists source text not null default 'wal';
+    add column if not exists source text not null default 'wal',
+    add column if not exists acknowledged_lsn pg_lsn;
 
 -- Events that could not be delivered, complete, each at its place in the log; and what became of them. A
 -- row is never deleted before the slot has passed it: an event that is read again and found here is paid.
@@ -173,4 +180,4 @@ end
 $$;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 5 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 6 $$;

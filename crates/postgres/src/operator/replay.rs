@@ -15,7 +15,8 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::source::backfill::outbox_table::{self, Outbox};
+use crate::source::backfill::order;
+use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::{comma_list, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
@@ -37,6 +38,7 @@ pub struct Replay {
 pub struct ReplayPlan {
     outboxes: Vec<Outbox>,
     rows: Vec<RowLocation>,
+    is_order_approximate: bool,
 }
 
 /// Identifies one version of an outbox row.
@@ -63,6 +65,11 @@ impl ReplayPlan {
     /// The number of selected events.
     pub fn len(&self) -> usize {
         self.rows.len()
+    }
+
+    /// Whether the table lacks the evidence to send some aggregate's events in commit order.
+    pub fn is_order_approximate(&self) -> bool {
+        self.is_order_approximate
     }
 
     /// Whether no event was selected.
@@ -131,14 +138,15 @@ impl Admin {
         }
         outboxes.iter().try_for_each(|outbox| replay.check(outbox))?;
         let statement = format!(
-            "select e.outbox, e.relation, e.place::text, e.xid::text from ({}) e order by e.number",
-            outbox_table::in_order(&outboxes, |outbox| replay.condition(outbox))
+            "select e.outbox, e.relation, e.place::text, e.xid::text, e.approximate from ({}) e order by e.number",
+            order::in_order(&outboxes, |outbox| replay.condition(outbox))
         );
         self.create_helper_functions("look for the events", &statement).await?;
         let found =
             self.query_within("look for the events", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
         let found = found.map_err(|error| self.with_select_grants(error, &outboxes))?;
-        Ok(ReplayPlan { outboxes, rows: found.iter().map(RowLocation::read).collect() })
+        let is_order_approximate = found.iter().any(|row| row.get(4));
+        Ok(ReplayPlan { outboxes, rows: found.iter().map(RowLocation::read).collect(), is_order_approximate })
     }
 
     /// Removes the rows that `filter` rejects from the plan, and returns their number.

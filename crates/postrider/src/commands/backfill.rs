@@ -23,6 +23,10 @@ use crate::run::source::polling::Polling;
 use crate::run::source::replication::Replication;
 use crate::signals::Signals;
 
+/// The notice for rows that can be sorted only by their event time.
+pub(super) const APPROXIMATE_ORDER: &str = "the order within an aggregate is approximate: these rows have no \
+    aggregate_seq, serial column or commit timestamp, so they are sorted by event time";
+
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
 pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
     let inspection = admin.inspect(target).await?;

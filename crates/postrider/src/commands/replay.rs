@@ -8,12 +8,13 @@ use postrider_postgres::{Admin, RelayTarget, Source};
 use postrider_relay::{Lsn, RowFilter};
 use serde::Serialize;
 
+use super::backfill::APPROXIMATE_ORDER;
 use super::{connect, failure};
 use crate::cli::Replay;
 use crate::config::{Config, build};
 use crate::output::progress::Progress;
 use crate::output::table::count;
-use crate::output::{print, print_json};
+use crate::output::{notice, print, print_json};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -46,6 +47,9 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         Some(only) if !replay.include_filtered => admin.filter_replay(&mut found, &only).await?,
         _ => 0,
     };
+    if found.is_order_approximate() {
+        notice(APPROXIMATE_ORDER);
+    }
     let json = replay.output.json;
     if filtered > 0 && !json {
         print(&format!(

@@ -1,7 +1,8 @@
 //! The backfill of a polling relay: rows are copied into `postrider.captured` and delivered like any other event.
 
 use super::COPY_ROWS;
-use super::outbox_table::{self, Column, Outbox};
+use super::order;
+use super::outbox_table::{Column, Outbox};
 use super::selection::Selection;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
@@ -31,7 +32,7 @@ impl Admin {
             "with e as materialized ({})
              insert into postrider.captured (slot, outbox, columns, cells)
              select {slot}, c.outbox, c.columns, c.cells from ({}) c (number, outbox, columns, cells) order by c.number",
-            outbox_table::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
+            order::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
             copies.join(" union all ")
         );
         let rows = self.run_copy(&copy).await?;

@@ -11,6 +11,7 @@
 mod captured;
 pub(crate) mod delivered_before;
 pub(crate) mod frames;
+pub(crate) mod order;
 pub(crate) mod outbox_table;
 pub(crate) mod published_column;
 mod reader;
@@ -251,7 +252,7 @@ impl Admin {
         format!(
             "with e as materialized ({})
              insert into postrider.existing (slot, number, outbox, cells) {}",
-            outbox_table::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
+            order::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
             copies.join(" union all ")
         )
     }

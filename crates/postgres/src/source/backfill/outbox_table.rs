@@ -3,12 +3,12 @@
 
 use postrider_relay::{Columns, EpochUnit, Role};
 
+use super::order::Evidence;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
-use crate::preflight::coverage::full_xid;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
@@ -61,6 +61,7 @@ pub(crate) struct Outbox {
     /// The columns that a slot streams, in table order.
     pub(crate) columns: Vec<Column>,
     sources: Columns,
+    pub(super) order: Evidence,
 }
 
 #[derive(Clone, Debug)]
@@ -118,12 +119,14 @@ impl Admin {
         let names = [name.schema.as_str(), name.table.as_str()];
         let rows = self.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
         let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
-        Ok(rows.first().map(|first| Outbox {
+        let Some(first) = rows.first() else { return Ok(None) };
+        Ok(Some(Outbox {
             name: name.clone(),
             oid: first.get(0),
             from: if first.get(3) { name.to_string() } else { format!("only {name}") },
             columns: rows.iter().map(column).collect(),
             sources: sources.clone(),
+            order: self.order_evidence(first.get(0)).await?,
         }))
     }
 
@@ -150,7 +153,14 @@ impl Admin {
 impl Outbox {
     #[cfg(test)]
     pub(crate) fn new(name: TableName, oid: u32, columns: Vec<Column>) -> Outbox {
-        Outbox { from: name.to_string(), name, oid, columns, sources: Columns::default() }
+        Outbox {
+            from: name.to_string(),
+            name,
+            oid,
+            columns,
+            sources: Columns::default(),
+            order: Evidence::default(),
+        }
     }
 
     /// A FROM item with the rows that the slot sees: including partitions, excluding inheritance children.
@@ -205,8 +215,8 @@ impl Outbox {
         }
     }
 
-    /// The id column if it is numeric. Such ids are assigned in insertion order.
-    fn number(&self) -> Option<String> {
+    /// The id column if it is numeric.
+    pub(super) fn numeric_id(&self) -> Option<String> {
         self.mapped_column(Role::Id).filter(|id| NUMBERS.contains(&id.type_id)).map(Column::reference)
     }
 
@@ -276,41 +286,4 @@ impl Outbox {
         let cells = comma_list(self.columns.iter().map(|column| column.printed(&convert)));
         format!("array[{cells}]::{element_type}[]")
     }
-}
-
-/// A query that numbers the matching rows from 1 in sending order. Its columns are `outbox`, `relation` (the
-/// table or partition), `place` (the ctid), `xid` and `number`.
-///
-/// Within an aggregate, rows are ordered by sequence number, numeric id, timestamp, transaction and ctid.
-/// That is the order of reliability: a timestamp can be missing or predate a lock wait, and an UPDATE changes
-/// the last two. Different aggregates are interleaved by timestamp.
-pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
-    let table = |outbox: &Outbox| {
-        format!(
-            "select {}::oid as outbox, o.tableoid as relation, o.ctid as place, o.xmin as xid,
-               ({})::text as type, ({})::text as id, ({})::numeric as seq, ({})::timestamptz as at,
-               ({})::numeric as nr
-             from {} o where {}",
-            outbox.oid,
-            outbox.value(Role::AggregateType),
-            outbox.value(Role::AggregateId),
-            outbox.column(Role::AggregateSeq).as_deref().unwrap_or("null"),
-            outbox.time().as_deref().unwrap_or("null"),
-            outbox.number().as_deref().unwrap_or("null"),
-            outbox.from(),
-            condition(outbox)
-        )
-    };
-    let tables: Vec<String> = outboxes.iter().map(table).collect();
-    format!(
-        "select r.outbox, r.relation, r.place, r.xid,
-           row_number() over (order by r.reached nulls first, r.type, r.id, r.nth) as number
-         from (
-           select r.*, max(r.at) over aggregate as reached, row_number() over aggregate as nth
-           from ({}) r
-           window aggregate as (partition by r.type, r.id
-             order by r.seq nulls first, r.nr, r.at nulls first, {}, r.relation, r.place)) r",
-        tables.join(" union all "),
-        full_xid("r.xid")
-    )
 }
