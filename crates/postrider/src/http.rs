@@ -23,6 +23,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::config::{Config, ConfigError, Http};
@@ -35,21 +36,48 @@ use crate::http_client;
 use admission::Admission;
 use connections::Timeouts;
 
+/// How long shutdown waits for clients to accept the responses in progress.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Owns the server's task. Dropping it closes all connections at once.
+pub(crate) struct Server {
+    task: JoinSet<()>,
+    stop: watch::Sender<()>,
+    health_state: Arc<HealthState>,
+}
+
+impl Server {
+    fn new(health_state: Arc<HealthState>) -> Self {
+        Self { task: JoinSet::new(), stop: watch::Sender::new(()), health_state }
+    }
+
+    fn serve(&mut self, listener: TcpListener, router: Router, admission: Admission, timeouts: Timeouts) {
+        self.task.spawn(connections::serve(listener, router, admission, timeouts, self.stop.subscribe()));
+    }
+
+    /// Stops accepting requests and completes the responses in progress, including the buffered lines of
+    /// `/events`. Call this after the main loop has ended.
+    pub(crate) async fn finish(mut self) {
+        self.health_state.events.close();
+        self.stop.send_replace(());
+        // A client that does not read must not prevent the exit.
+        let _ = tokio::time::timeout(FINISH_TIMEOUT, self.task.join_next()).await;
+    }
+}
+
 /// Serves on `http.listen`, unless that is empty. A port in use is a configuration error.
-///
-/// Dropping the result stops the server.
 pub(crate) async fn listen(
     config: &Config,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     page: Page,
-) -> Result<JoinSet<()>, ConfigError> {
-    let mut server = JoinSet::new();
+) -> Result<Server, ConfigError> {
+    let mut server = Server::new(Arc::clone(&health_state));
     let admission = Admission::new(config.http.token_file.as_deref())?;
     if let Some(listener) = bind(&config.http.listen, admission.has_token()).await? {
         let (slot, page) = (config.postgres.slot.as_str().into(), Arc::new(page));
         let app = AppState { slot, health_state, metrics, page };
-        server.spawn(connections::serve(listener, router(app), admission, Timeouts::default()));
+        server.serve(listener, router(app), admission, Timeouts::default());
     }
     Ok(server)
 }
@@ -142,7 +170,7 @@ async fn status(State(app): State<AppState>) -> Response {
     json(StatusCode::OK, &Status::new(&app.slot, &app.health_state))
 }
 
-/// Streams the outcome of each event until the client disconnects.
+/// Streams the outcome of each event until the client disconnects or the relay stops.
 async fn event_stream(State(app): State<AppState>, RawQuery(query): RawQuery) -> Response {
     events::events(&app.health_state.events, &query.unwrap_or_default())
 }

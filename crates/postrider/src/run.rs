@@ -50,8 +50,8 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
     );
     let systemd = Notifier::start(&health_state);
     let exit = Box::pin(main_loop.run(signals)).await;
-    systemd.finish().await;
-    drop((http_server, canary));
+    drop(canary);
+    tokio::join!(systemd.finish(), http_server.finish());
     Ok(match exit {
         Exit::Drained { unacknowledged: 0 } => {
             match health_state.source() {

@@ -4,6 +4,7 @@
 //! new connection is always accepted, so that idle clients cannot lock out a health probe.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_io_timeout::TimeoutStream;
@@ -49,8 +51,14 @@ impl Default for Timeouts {
     }
 }
 
-/// Serves `listener` until the future is dropped.
-pub(super) async fn serve(listener: TcpListener, router: Router, admission: Admission, timeouts: Timeouts) {
+/// Serves `listener` until `stop` changes, and then waits for the responses in progress.
+pub(super) async fn serve(
+    listener: TcpListener,
+    router: Router,
+    admission: Admission,
+    timeouts: Timeouts,
+    mut stop: watch::Receiver<()>,
+) {
     let router = TowerToHyperService::new(router);
     let handler =
         Arc::new(Handler { router, admission, timeouts, throttle: Throttle::new(RESPONSE_INTERVAL) });
@@ -59,7 +67,11 @@ pub(super) async fn serve(listener: TcpListener, router: Router, admission: Admi
     let mut open: Vec<Connection> = Vec::new();
     loop {
         throttle.wait().await;
-        let stream = match listener.accept().await {
+        let accepted = tokio::select! {
+            _ = stop.changed() => break,
+            accepted = listener.accept() => accepted,
+        };
+        let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
                 // The client has disconnected or file descriptors ran out. The throttle prevents a busy loop.
@@ -75,23 +87,38 @@ pub(super) async fn serve(listener: TcpListener, router: Router, admission: Admi
             open.swap_remove(longest_idle).task.abort();
         }
         let activity = Arc::new(Mutex::new(Activity::IdleSince(Instant::now())));
-        let task = tasks.spawn(serve_client(stream, Arc::clone(&handler), Arc::clone(&activity)));
+        let task =
+            tasks.spawn(serve_client(stream, Arc::clone(&handler), Arc::clone(&activity), stop.clone()));
         open.push(Connection { task, activity });
     }
+    drop(listener);
+    while tasks.join_next().await.is_some() {}
 }
 
-/// Serves one client until it disconnects or exceeds a limit.
-async fn serve_client(stream: TcpStream, handler: Arc<Handler>, activity: Arc<Mutex<Activity>>) {
+/// Serves one client until it disconnects or exceeds a limit. After `stop`, only the current response is completed.
+async fn serve_client(
+    stream: TcpStream,
+    handler: Arc<Handler>,
+    activity: Arc<Mutex<Activity>>,
+    mut stop: watch::Receiver<()>,
+) {
     let mut stream = TimeoutStream::new(stream);
     let Timeouts { head, response } = handler.timeouts;
     stream.set_write_timeout(Some(response));
     let service = service_fn(move |request| Arc::clone(&handler).respond(request, Arc::clone(&activity)));
-    let served = http1::Builder::new()
+    let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(head)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(Box::pin(stream)), service)
-        .await;
+        .serve_connection(TokioIo::new(Box::pin(stream)), service);
+    let mut connection = pin!(connection);
+    let served = tokio::select! {
+        served = &mut connection => served,
+        _ = stop.changed() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
     if let Err(error) = served {
         tracing::debug!(%error, "an HTTP connection has ended");
     }

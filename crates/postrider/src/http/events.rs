@@ -9,7 +9,7 @@ mod handler;
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -71,6 +71,8 @@ pub(crate) struct Events {
     readers: Mutex<Vec<Arc<Reader>>>,
     /// The length of `readers`, which the main loop can check without locking.
     count: AtomicUsize,
+    /// Set when no more outcomes will follow.
+    closed: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -102,6 +104,14 @@ impl Events {
             if !buffer.lines.is_empty() {
                 reader.has_lines.notify_one();
             }
+        }
+    }
+
+    /// Ends each reader's stream after the lines that are already buffered.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        for reader in self.readers.lock().iter() {
+            reader.has_lines.notify_one();
         }
     }
 
@@ -164,21 +174,25 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Waits for the next chunk, which consists of complete lines.
-    async fn next(&mut self) -> Vec<u8> {
+    /// Waits for the next chunk, which consists of complete lines. Returns `None` at the end of the stream.
+    async fn next(&mut self) -> Option<Vec<u8>> {
         sleep_until(self.next).await;
         // Loop, because a notification may be left over from lines that were already taken.
         let lines = loop {
+            let closed = self.events.closed.load(Ordering::Acquire);
             let lines = self.reader.buffer.lock().take();
             if !lines.is_empty() {
                 break lines;
+            }
+            if closed {
+                return None;
             }
             if timeout(KEEPALIVE_INTERVAL, self.reader.has_lines.notified()).await.is_err() {
                 break b"\n".to_vec();
             }
         };
         self.next = Instant::now() + CHUNK_INTERVAL;
-        lines
+        Some(lines)
     }
 }
 

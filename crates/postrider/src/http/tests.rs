@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use postrider_relay::{Lsn, Outcome, OutcomeKind, Position};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -10,8 +11,8 @@ use crate::config::Sources;
 use crate::http::health::Health;
 use crate::logs::recent::Recent;
 
-/// Starts a server, which stops when the returned set is dropped.
-async fn server(http: &Http, health_state: &Arc<HealthState>, timeouts: Timeouts) -> (String, JoinSet<()>) {
+/// Starts a server, which stops when the returned value is dropped.
+async fn server(http: &Http, health_state: &Arc<HealthState>, timeouts: Timeouts) -> (String, Server) {
     let page = Page::new(&Sources::default().load().expect("the defaults"), Recent::default());
     let app = AppState {
         slot: "mine".into(),
@@ -24,8 +25,8 @@ async fn server(http: &Http, health_state: &Arc<HealthState>, timeouts: Timeouts
     let admission = Admission::new(http.token_file.as_deref()).expect("read the token");
     let listener = bind(&http.listen, admission.has_token()).await.expect("bind").expect("it is on");
     let address = listener.local_addr().expect("bound").to_string();
-    let mut server = JoinSet::new();
-    server.spawn(connections::serve(listener, router(app).merge(large), admission, timeouts));
+    let mut server = Server::new(Arc::clone(health_state));
+    server.serve(listener, router(app).merge(large), admission, timeouts);
     (address, server)
 }
 
@@ -188,4 +189,41 @@ async fn a_configured_token_is_required() {
     let error = fetch(&with_token, &address, "/status").await.expect_err("no file").to_string();
     assert!(error.starts_with("read http.token_file /"), "{error}");
     assert!(Admission::new(Some(&PathBuf::from("/nonexistent"))).is_err());
+}
+
+/// Requests `path` and reads only the status line.
+async fn begin_response(address: &str, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).await.expect("connect");
+    stream
+        .write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())
+        .await
+        .expect("send");
+    let mut status = [0; 15];
+    stream.read_exact(&mut status).await.expect("read the status line");
+    assert_eq!(&status, b"HTTP/1.1 200 OK");
+    stream
+}
+
+#[tokio::test]
+async fn shutdown_sends_buffered_outcomes_despite_a_client_that_does_not_read() {
+    let health_state = Arc::new(HealthState::new());
+    let (address, server) = server(&http(), &health_state, Timeouts::default()).await;
+    let _stalled = begin_response(&address, "/large").await;
+    let mut events = begin_response(&address, "/events").await;
+    let outcome = Outcome {
+        position: Position { commit_lsn: Lsn(16), index: 0 },
+        message_id: Some("the-last-event".into()),
+        aggregate: None,
+        event_type: None,
+        committed_us: 0,
+        fate: OutcomeKind::Delivered,
+    };
+    // The server's tasks cannot run between these two calls.
+    health_state.events.broadcast(0, &[outcome]);
+    server.finish().await;
+
+    let mut received = String::new();
+    events.read_to_string(&mut received).await.expect("read to the end");
+    assert!(received.contains("the-last-event"), "{received}");
+    assert!(received.ends_with("\r\n0\r\n\r\n"), "the stream ends with the final chunk: {received}");
 }

@@ -21,7 +21,7 @@ pub(crate) fn events(events: &Arc<Events>, query: &str) -> Response {
         return (StatusCode::SERVICE_UNAVAILABLE, full).into_response();
     };
     let parts = unfold(subscription, async |mut subscription| {
-        let lines = Bytes::from(subscription.next().await);
+        let lines = Bytes::from(subscription.next().await?);
         Some((Ok::<_, Infallible>(lines), subscription))
     });
     let headers = [

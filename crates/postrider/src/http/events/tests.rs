@@ -31,7 +31,7 @@ async fn a_reader_receives_matching_outcomes_after_subscribing() {
         1_250_000,
         &[outcome("7", OutcomeKind::Delivered), outcome("8", OutcomeKind::Delivered), refused],
     );
-    let received = lines(&subscription.next().await);
+    let received = lines(&subscription.next().await.expect("a chunk"));
     let expected = serde_json::json!({
         "at": "1970-01-01T00:00:01.250000Z", "position": "0/10/3", "message_id": "E-1", "aggregate_type": "order",
         "aggregate_id": "7", "event_type": "placed", "verdict": "delivered", "reason": null, "delay_ms": 250
@@ -50,13 +50,17 @@ async fn a_slow_reader_loses_events_and_is_told_how_many() {
     for _ in 0..10_000 {
         events.broadcast(0, &[outcome(&long, OutcomeKind::Delivered)]);
     }
-    let part = subscription.next().await;
+    let part = subscription.next().await.expect("a chunk");
     assert!(part.len() < BUFFER_BYTES + 8 * TEXT_CHARS_MAX, "{} bytes are kept", part.len());
     let received = lines(&part);
     let (last, kept) = received.split_last().expect("there are lines");
     assert_eq!(last["lost"], 10_000 - kept.len());
     events.broadcast(0, &[outcome("1", OutcomeKind::Delivered)]);
-    assert_eq!(lines(&subscription.next().await)[0]["aggregate_id"], "1", "the stream continues");
+    assert_eq!(
+        lines(&subscription.next().await.expect("a chunk"))[0]["aggregate_id"],
+        "1",
+        "the stream continues"
+    );
 }
 
 #[tokio::test]
