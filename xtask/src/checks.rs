@@ -3,4 +3,5 @@
 pub(crate) mod audit;
 pub(crate) mod fuzz;
 pub(crate) mod mutants;
+pub(crate) mod semver;
 pub(crate) mod tidy;

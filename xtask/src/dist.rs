@@ -24,7 +24,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(root: &Path, arguments: Arguments) -> Result<()> {
-    let target = target_folder(root)?;
+    let target = crate::workspace::target_folder(root)?;
     let tools = Tools::install(&target.join("dist-tools"))?;
     let binary = Binary::build(root, &target, &tools)?;
     let out = arguments.out.unwrap_or_else(|| target.join("dist"));
@@ -47,15 +47,6 @@ pub(crate) fn run(root: &Path, arguments: Arguments) -> Result<()> {
     let bytes = fs::metadata(&binary.stripped).context("measure the binary")?.len();
     ensure!(bytes <= BINARY_BYTES_MAX, "keep the binary below {BINARY_BYTES_MAX} bytes: it has {bytes}");
     Ok(())
-}
-
-/// Cargo's target directory, which may have been overridden.
-fn target_folder(root: &Path) -> Result<PathBuf> {
-    let mut metadata = crate::workspace::cargo();
-    metadata.args(["metadata", "--format-version=1", "--no-deps"]).current_dir(root);
-    let metadata: serde_json::Value =
-        serde_json::from_slice(&output(&mut metadata)?).context("read cargo's metadata")?;
-    Ok(metadata["target_directory"].as_str().context("find cargo's target folder")?.into())
 }
 
 fn copy(from: &Path, to: &Path) -> Result<PathBuf> {

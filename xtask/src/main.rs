@@ -1,6 +1,7 @@
 //! Development commands, run as `cargo xtask NAME`. They run the relay as a program and do not link its crates.
 
 mod bench;
+mod cargo_tool;
 mod checks;
 mod demo;
 mod digits;
@@ -20,7 +21,7 @@ use anyhow::{Context as _, Error, Result};
 use clap::{Parser, Subcommand};
 use testenv::install::versions::{self, Versions};
 
-use checks::{audit, fuzz, mutants, tidy};
+use checks::{audit, fuzz, mutants, semver, tidy};
 use generate::{corpus, dashboard, picture};
 use scenarios::{alerts, chaos, failover, interop, logins};
 
@@ -28,8 +29,8 @@ use scenarios::{alerts, chaos, failover, interop, logins};
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Cli {
-    /// Server versions: `system`, `current` (PostgreSQL 18, RabbitMQ 4.2), or a list like
-    /// `postgres=17,rabbitmq=4.2`. Defaults to `TESTENV_SERVERS`, or else `system`
+    /// Server versions: `system`, `current` (PostgreSQL 18, RabbitMQ 4.2), `next` (PostgreSQL 19, RabbitMQ 4.3),
+    /// or a list like `postgres=17,rabbitmq=4.2`. Defaults to `TESTENV_SERVERS`, or else `system`
     #[arg(long, global = true, value_name = "VERSIONS")]
     servers: Option<String>,
     #[command(subcommand)]
@@ -55,6 +56,8 @@ enum Task {
     Install(Consent),
     /// Check the repository layout, dependency boundaries and import cycles
     Tidy,
+    /// Check that the library crates still offer the API of the latest release
+    Semver,
     /// Run `postrider slot` from this checkout
     #[command(disable_help_flag = true)]
     Slot {
@@ -82,7 +85,7 @@ enum Task {
     Fuzz(fuzz::Arguments),
     /// Test the presets against real consumers and producers of other frameworks
     Interop(interop::Arguments),
-    /// Build the release binary, Debian package and bill of materials
+    /// Build the release binary, its Debian package, the libraries and the Helm chart
     Dist(dist::Arguments),
     /// Check that each Prometheus alert fires and resolves
     Alerts(Consent),
@@ -117,6 +120,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Task::Ci => return test::run(root, test::Arguments::ci()).await,
         Task::Install(Consent { yes }) => _ = install::servers_and_languages(yes)?,
         Task::Tidy => tidy::check(root)?,
+        Task::Semver => semver::check(root)?,
         Task::HttpLoad(arguments) => bench::http_load::run(root, arguments).await?,
         Task::Audit => audit::run(root)?,
         Task::Logins => logins::run(root).await?,

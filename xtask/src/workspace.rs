@@ -22,6 +22,19 @@ pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
     Ok(paths.split('\0').filter(|path| root.join(path).is_file()).map(str::to_owned).collect())
 }
 
+/// The output of `cargo metadata` for the workspace in `root`, without dependencies.
+pub(crate) fn metadata(root: &Path) -> Result<serde_json::Value> {
+    let output = cargo().args(["metadata", "--format-version=1", "--no-deps"]).current_dir(root).output();
+    let output = output.context("start cargo")?;
+    ensure!(output.status.success(), "read the workspace: {}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).context("read Cargo's metadata")
+}
+
+/// Cargo's target directory, which may have been overridden.
+pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
+    Ok(metadata(root)?["target_directory"].as_str().context("find Cargo's target directory")?.into())
+}
+
 /// A command for the Cargo that started xtask, so that the same toolchain is used.
 pub(crate) fn cargo() -> Command {
     command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))

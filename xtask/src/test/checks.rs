@@ -9,7 +9,7 @@ use testenv::{install, process};
 
 use super::libtest;
 use super::report::Report;
-use crate::checks::tidy;
+use crate::checks::{semver, tidy};
 use crate::scenarios::interop;
 use crate::{bench, workspace};
 
@@ -21,19 +21,21 @@ pub(super) enum Check {
     Interop,
     Clippy,
     Rustdoc,
+    Semver,
     Doctests,
     Bench,
 }
 
 impl Check {
     /// All checks in the order in which they run, with the quick ones first.
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Tidy,
         Self::Format,
         Self::Workflows,
         Self::Interop,
         Self::Clippy,
         Self::Rustdoc,
+        Self::Semver,
         Self::Doctests,
         Self::Bench,
     ];
@@ -46,6 +48,7 @@ impl Check {
             Self::Interop => "check/interop",
             Self::Clippy => "check/clippy",
             Self::Rustdoc => "check/rustdoc",
+            Self::Semver => "check/semver",
             Self::Doctests => "check/doctests",
             Self::Bench => "check/bench",
         }
@@ -80,6 +83,7 @@ impl Check {
                     cargo("doc --workspace --all-features --no-deps --document-private-items --keep-going");
                 process::run(doc.env("RUSTDOCFLAGS", "-D warnings"))
             }
+            Self::Semver => semver::check(root),
             Self::Doctests => {
                 libtest::run_cargo_test(cargo("test --workspace --all-features --doc --no-fail-fast"), report)
             }
