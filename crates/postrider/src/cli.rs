@@ -28,7 +28,7 @@ use crate::output::color::Color;
 
 /// Publishes events from a PostgreSQL outbox table to RabbitMQ
 #[derive(Debug, Parser)]
-#[command(version, max_term_width = 100)]
+#[command(version = env!("VERSION_WITH_COMMIT"), max_term_width = 100)]
 pub(crate) struct Cli {
     /// Read the configuration from this file instead of `POSTRIDER_CONFIG`
     #[arg(long, global = true, value_name = "FILE")]
