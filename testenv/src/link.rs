@@ -11,7 +11,7 @@ pub mod refusal;
 use std::net::TcpListener as StdListener;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
 use tokio::net::TcpListener;
@@ -134,6 +134,12 @@ impl Link {
     /// Resumes forwarding after [`Self::stall`], without losing data.
     pub fn resume(&self) {
         self.flow.send_modify(|flow| flow.stalled = false);
+    }
+
+    /// Silently drops all further data of the connections whose client has sent nothing for `idle`, as a gateway does
+    /// that has forgotten them.
+    pub fn forget_idle(&self, idle: Duration) {
+        self.flow.send_modify(|flow| flow.forgotten_before = Instant::now().checked_sub(idle));
     }
 
     /// Throttles each direction of each connection. `None` removes the limit.

@@ -4,7 +4,7 @@
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::{CertificateError, DigitallySignedStruct, Error};
-use rustls_pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
+use rustls_pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm};
 use x509_parser::prelude::{GeneralName, X509Certificate, X509Version};
 
 pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
@@ -19,28 +19,6 @@ pub(crate) fn version_1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certifica
 /// Whether the certificate has no name constraints, which the functions here do not evaluate.
 pub(crate) fn is_unconstrained(der: &CertificateDer<'_>) -> bool {
     parse(der).is_some_and(|certificate| matches!(certificate.name_constraints(), Ok(None)))
-}
-
-/// Checks that `leaf` is currently valid and directly signed by one of `roots`. Longer chains are not built.
-pub(crate) fn verify_issuer(
-    leaf: &X509Certificate<'_>,
-    roots: &[CertificateDer<'_>],
-    now: UnixTime,
-    algorithms: &WebPkiSupportedAlgorithms,
-) -> Result<(), CertificateError> {
-    let now = now.as_secs().cast_signed();
-    if now < leaf.validity().not_before.timestamp() {
-        return Err(CertificateError::NotValidYet);
-    }
-    if now > leaf.validity().not_after.timestamp() {
-        return Err(CertificateError::Expired);
-    }
-    let is_issuer = |root: X509Certificate<'_>| {
-        root.subject().as_raw() == leaf.issuer().as_raw()
-            && is_signed_by(&root, algorithms.all, leaf.tbs_certificate.as_ref(), &leaf.signature_value.data)
-    };
-    let mut roots = roots.iter().filter(|root| is_unconstrained(root)).filter_map(parse);
-    if roots.any(is_issuer) { Ok(()) } else { Err(CertificateError::UnknownIssuer) }
 }
 
 /// Verifies a TLS 1.2 handshake signature. rustls can do this from a bare public key only for TLS 1.3.
@@ -58,7 +36,7 @@ pub(crate) fn verify_tls12_signature(
     }
 }
 
-fn is_signed_by(
+pub(crate) fn is_signed_by(
     signer: &X509Certificate<'_>,
     algorithms: &[&dyn SignatureVerificationAlgorithm],
     message: &[u8],

@@ -4,14 +4,18 @@
 //! and `Debug` output never contain a secret.
 
 mod identity;
+mod keepalive;
 mod legacy;
 pub mod libpq;
 mod password;
+mod path;
 mod tls;
 mod verifier;
 
 use std::path::Path;
 
+#[doc(hidden)]
+pub use keepalive::Keepalive;
 pub use password::Password;
 pub use tls::{Roots, Trust, client_config};
 

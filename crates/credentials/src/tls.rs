@@ -10,6 +10,7 @@ use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use rustls_pki_types::CertificateRevocationListDer;
 
 use crate::identity;
+use crate::path::Store;
 use crate::verifier::Verifier;
 use crate::{Purpose, Unusable};
 
@@ -39,7 +40,7 @@ pub fn client_config(
     trust: Trust<'_>,
     identity: Option<(&Path, &Path)>,
 ) -> Result<Arc<ClientConfig>, Unusable> {
-    let options = Options { versions: rustls::DEFAULT_VERSIONS, revoked: Vec::new(), legacy: false };
+    let options = Options { versions: rustls::DEFAULT_VERSIONS, revoked: Vec::new(), libpq: false };
     build_config(trust, identity, options).map(Arc::new)
 }
 
@@ -47,8 +48,8 @@ pub fn client_config(
 pub(crate) struct Options<'a> {
     pub(crate) versions: &'a [&'static SupportedProtocolVersion],
     pub(crate) revoked: Vec<CertificateRevocationListDer<'static>>,
-    /// Whether roots from a file may vouch for [`crate::legacy`] certificates.
-    pub(crate) legacy: bool,
+    /// Whether to follow libpq, which requires a self-signed root and accepts [`crate::legacy`] certificates.
+    pub(crate) libpq: bool,
 }
 
 pub(crate) fn build_config(
@@ -91,12 +92,12 @@ fn verifier(
     };
     store.add_parsable_certificates(trusted.iter().cloned());
     // The legacy checks do not consult revocation lists.
-    let legacy = options.legacy && options.revoked.is_empty() && roots != Roots::System;
-    let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(&provider))
-        .with_crls(options.revoked)
-        .enforce_revocation_expiration()
+    let legacy = options.libpq && options.revoked.is_empty() && roots != Roots::System;
+    // Reports unusable files now and not during a handshake.
+    WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(&provider))
+        .with_crls(options.revoked.clone())
         .build()
         .map_err(|error| Unusable::new(Purpose::Roots, path, &format!("cannot verify with it: {error}")))?;
-    let trusted = if matches!(roots, Roots::System) { Vec::new() } else { trusted };
-    Ok(Arc::new(Verifier::new(chain, verify_name, legacy, trusted, provider)))
+    let store = Store { trusted, revoked: options.revoked, needs_root: options.libpq };
+    Ok(Arc::new(Verifier::new(store, verify_name, legacy, provider)))
 }

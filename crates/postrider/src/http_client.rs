@@ -29,7 +29,12 @@ pub(crate) struct Response {
 
 /// Requests `path` from `address` (`host:port`) and waits for the response headers.
 pub(crate) async fn get(address: &str, path: &str, headers: &HeaderMap) -> io::Result<Response> {
-    get_over(TcpStream::connect(address).await?, address, path, headers).await
+    get_over(connect(address).await?, address, path, headers).await
+}
+
+async fn connect(address: &str) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    postrider_credentials::Keepalive::default().apply(&stream).map(|()| stream)
 }
 
 /// Like [`get`], but over an established stream, which may be encrypted.

@@ -101,7 +101,7 @@ fn allowed(metadata: &Metadata<'_>) -> bool {
 }
 
 /// Dependencies that are silenced by default because we log their errors where we handle them.
-const QUIET: [&str; 3] = ["lapin", "pgwire_replication", "async_rs"];
+const QUIET: [&str; 2] = ["lapin", "async_rs"];
 
 fn directives(text: &str) -> Result<Targets, String> {
     let mut own = None;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -30,6 +30,8 @@ pub(crate) struct ProxyState {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Flow {
     pub(crate) stalled: bool,
+    /// Connections whose client has sent nothing since this time are forgotten.
+    pub(crate) forgotten_before: Option<Instant>,
     pub(crate) bytes_per_second: Option<u32>,
 }
 
@@ -137,6 +139,7 @@ impl Pump {
     async fn run(&mut self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> Result<(), Broken> {
         let mut chunk = vec![0; CHUNK_SIZE];
         loop {
+            let idle_since = Instant::now();
             let rate = self.flow.borrow().bytes_per_second;
             // Read 100 ms of traffic at a time to keep a throttled stream smooth.
             let most = rate.map_or(CHUNK_SIZE, |rate| {
@@ -154,7 +157,10 @@ impl Pump {
                 }
                 count = from.read(&mut chunk[..most]) => count?,
             };
-            self.flow.wait_for(|flow| !flow.stalled).await.map_err(|_| Broken)?;
+            let flow = *self.flow.wait_for(|flow| !flow.stalled).await.map_err(|_| Broken)?;
+            if self.direction == Direction::ToServer && Some(idle_since) < flow.forgotten_before {
+                return std::future::pending().await;
+            }
             if count == 0 {
                 to.write_all(&self.buffer).await?;
                 to.shutdown().await?;

@@ -44,7 +44,7 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &str); 6] = [
     ("testenv/Cargo.toml", "postrider"),
     ("xtask/Cargo.toml", "postrider"),
     ("crates/relay/Cargo.toml", "tokio"),
-    ("crates/rabbitmq/Cargo.toml", "pgwire"),
+    ("crates/rabbitmq/Cargo.toml", "postgres"),
     ("crates/inbox/Cargo.toml", "postrider-relay"),
 ];
 

@@ -50,12 +50,12 @@ const PARAMETERS: &[(&str, &str, Accepts)] = &[
         OneOf(&["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"]),
     ),
     ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION", OneOf(&["TLSv1.2", "TLSv1.3"])),
-    // Only the consumer applies these. The relay has its own timeouts and always looks for the primary.
     ("keepalives", "", Integer),
     ("keepalives_idle", "", Integer),
     ("keepalives_interval", "", Integer),
     ("keepalives_count", "", Integer),
     ("tcp_user_timeout", "", Integer),
+    // Only the consumer applies this. The relay always looks for the primary.
     ("load_balance_hosts", "PGLOADBALANCEHOSTS", OneOf(&["disable", "random"])),
     // These have no effect. Sessions use UTF-8 and protocol 3.0, without GSSAPI, compression or encrypted keys.
     ("client_encoding", "PGCLIENTENCODING", Any),

@@ -130,7 +130,7 @@ impl TlsSettings {
                 "a client certificate needs a key, and ~/.postgresql/postgresql.key does not exist",
             ));
         }
-        let options = Options { versions: &self.versions, revoked: self.revocation_lists()?, legacy: true };
+        let options = Options { versions: &self.versions, revoked: self.revocation_lists()?, libpq: true };
         let mut config = build_config(trust, certificate.as_deref().zip(key.as_deref()), options)?;
         config.enable_sni = !is("sslsni", "0");
         if is("sslnegotiation", "direct") {

@@ -11,6 +11,7 @@ use tokio_postgres::{Row, Statement};
 
 use crate::connect::client::{Parameter, SqlClient, text_parameters};
 use crate::connect::encoding::Encoding;
+use crate::connect::idle::IdleTimer;
 use crate::connect::server::Server;
 use crate::connect::socket::Endpoint;
 use crate::connect::sqlstate::{self, Operation};
@@ -38,6 +39,7 @@ pub(crate) struct Session {
     /// The text and prepared form of the most recent inspection query.
     pub(crate) inspect: Mutex<Option<(String, Statement)>>,
     pub(crate) checkpoints: Checkpoints,
+    pub(super) idle: IdleTimer,
     /// Drives the connection; aborted with the session.
     pub(super) _driver: JoinSet<()>,
 }
@@ -46,6 +48,8 @@ pub(crate) struct Session {
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A commit may run deferred triggers and wait for a synchronous standby.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// After this long without a call, a connection must answer a ping before it gets a call with a long timeout.
+const PING_AFTER: Duration = Duration::from_secs(1);
 /// Each rollback lets the competing transaction finish, so a few attempts are enough.
 const ROLLBACK_ATTEMPTS: u32 = 5;
 
@@ -157,6 +161,22 @@ impl Admin {
 
     /// Awaits a call of the client and classifies its error. `what` names the call in error messages.
     pub(crate) async fn with_timeout<T>(
+        &self,
+        what: &str,
+        operation: Operation,
+        limit: Duration,
+        answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    ) -> Result<T, Error> {
+        let call = self.0.idle.start_call();
+        // A gateway that has forgotten the connection drops its packets, which looks like a slow statement.
+        if limit > QUERY_TIMEOUT && call.idle_before > PING_AFTER {
+            let ping = Box::pin(self.0.client.raw.batch_execute(""));
+            self.await_answer(what, operation, QUERY_TIMEOUT, ping).await?;
+        }
+        self.await_answer(what, operation, limit, Box::pin(answer)).await
+    }
+
+    async fn await_answer<T>(
         &self,
         what: &str,
         operation: Operation,

@@ -2,18 +2,15 @@
 //! 6).
 //!
 //! Both sides include a hash of the server's certificate in the password proof. tokio-postgres does this if
-//! its stream supplies the hash. pgwire-replication cannot, so [`log_in`] authenticates on its behalf.
+//! its stream supplies the hash.
 
 use std::future::{Ready, ready};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::BytesMut;
-use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256_PLUS, ScramSha256};
-use postgres_protocol::message::frontend;
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{self, TlsConnect, TlsStream};
 
 /// The "tls-server-end-point" hash (RFC 5929, section 4). `None` if the signature algorithm names no hash
@@ -101,92 +98,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PreconnectedStream<S> {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.socket).poll_shutdown(cx)
     }
-}
-
-/// The codes of authentication requests (PostgreSQL manual, "Message Formats").
-const SASL: u32 = 10;
-const SASL_CONTINUE: u32 = 11;
-const SASL_FINAL: u32 = 12;
-
-/// The inputs of a login with channel binding.
-pub(crate) struct Login {
-    pub(crate) password: String,
-    pub(crate) hash: Vec<u8>,
-    /// Whether to reject a server that does not offer channel binding.
-    pub(crate) required: bool,
-}
-
-/// Forwards the client's startup message and performs SCRAM-SHA-256-PLUS for it, so that the client sees a
-/// login without a password. Any other authentication request is passed on to the client.
-pub(crate) async fn log_in(
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    server: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    login: Login,
-) -> io::Result<()> {
-    // The startup message has no type byte.
-    let startup = read_sized(client).await?;
-    server.write_all(&startup).await?;
-    server.flush().await?;
-
-    let (kind, offer) = read_message(server).await?;
-    let binds = authentication(kind, &offer, SASL).is_some_and(|names| {
-        names.split(|&byte| byte == 0).any(|name| name == SCRAM_SHA_256_PLUS.as_bytes())
-    });
-    if !binds {
-        if login.required && kind == b'R' {
-            return Err(io::Error::other("the server does not offer channel binding"));
-        }
-        return forward(client, kind, &offer).await;
-    }
-    let mut scram =
-        ScramSha256::new(login.password.as_bytes(), ChannelBinding::tls_server_end_point(login.hash));
-    let mut out = BytesMut::new();
-    frontend::sasl_initial_response(SCRAM_SHA_256_PLUS, scram.message(), &mut out)?;
-    server.write_all(&out).await?;
-    server.flush().await?;
-
-    let (kind, first) = read_message(server).await?;
-    let Some(body) = authentication(kind, &first, SASL_CONTINUE) else {
-        return forward(client, kind, &first).await;
-    };
-    scram.update(body)?;
-    out.clear();
-    frontend::sasl_response(scram.message(), &mut out)?;
-    server.write_all(&out).await?;
-    server.flush().await?;
-
-    let (kind, last) = read_message(server).await?;
-    // A wrong password produces an error message here, which the client reports.
-    let Some(body) = authentication(kind, &last, SASL_FINAL) else {
-        return forward(client, kind, &last).await;
-    };
-    scram.finish(body)
-}
-
-/// The body of `message` if it is an authentication request with this code.
-fn authentication(kind: u8, message: &[u8], code: u32) -> Option<&[u8]> {
-    message.get(4..)?.strip_prefix(&code.to_be_bytes()).filter(|_| kind == b'R')
-}
-
-async fn forward(client: &mut (impl AsyncWrite + Unpin), kind: u8, message: &[u8]) -> io::Result<()> {
-    client.write_u8(kind).await?;
-    client.write_all(message).await
-}
-
-async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, Vec<u8>)> {
-    Ok((stream.read_u8().await?, read_sized(stream).await?))
-}
-
-/// Reads a length-prefixed message, including the prefix.
-async fn read_sized(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    /// Far more than any authentication message needs.
-    const LENGTH_MAX: u32 = 64 * 1024;
-    let length = stream.read_u32().await?;
-    let rest = length.checked_sub(4).filter(|_| length <= LENGTH_MAX);
-    let rest = rest.ok_or_else(|| io::Error::other("invalid message length during login"))?;
-    let mut message = length.to_be_bytes().to_vec();
-    let read = stream.take(rest.into()).read_to_end(&mut message).await?;
-    if read < rest as usize { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(message) }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use super::admin::{Admin, Session};
 use super::channel_binding::Preconnected;
 use super::client::SqlClient;
 use super::encoding::Encoding;
+use super::idle::IdleTimer;
 use super::server::{Host, Secrets, Server, Writable};
 use super::session_settings;
 use super::socket::{Endpoint, NO_TLS, SocketError};
@@ -112,7 +113,7 @@ async fn login_detecting_pooler(server: &Server, endpoint: Endpoint) -> Result<A
 /// Connects, logs in, and checks that the server accepts writes.
 async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<Admin, LoginFailure> {
     let secrets = server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, e))?;
-    let (socket, hash) = match endpoint.open(secrets.tls.as_ref()).await {
+    let (socket, hash) = match endpoint.open(server, secrets.tls.as_ref()).await {
         Ok(opened) => opened,
         Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, e)),
         Err(SocketError::Tls(e)) => {
@@ -139,14 +140,14 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         Ok(connected) => connected,
         Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) && !pooled => {
             // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
-            let is_pooler = login_succeeds(&secrets, &endpoint, &without_options).await;
+            let is_pooler = login_succeeds(server, &secrets, &endpoint, &without_options).await;
             return Err(if is_pooler { found_pooler() } else { failed(e) });
         }
         Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
             let mut pinned_only = without_options.clone();
             pinned_only.options(session_settings::for_statements(server.writable));
             let message = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
-            if !login_succeeds(&secrets, &endpoint, &pinned_only).await {
+            if !login_succeeds(server, &secrets, &endpoint, &pinned_only).await {
                 return Err(failed(e));
             }
             return Err(LoginFailure::new(sqlstate::options_refused(&what, &message, server)));
@@ -197,6 +198,7 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         primary,
         inspect: Mutex::default(),
         checkpoints: Checkpoints::default(),
+        idle: IdleTimer::new(),
         _driver: driver,
     };
     Ok(Admin(Arc::new(session)))
@@ -225,8 +227,13 @@ const IS_READ_ONLY: &str = "its sessions are read only (default_transaction_read
     postgres.url has target_session_attrs=read-write";
 
 /// Whether a login succeeds.
-async fn login_succeeds(secrets: &Secrets, endpoint: &Endpoint, config: &tokio_postgres::Config) -> bool {
-    let Ok((socket, hash)) = endpoint.open(secrets.tls.as_ref()).await else { return false };
+async fn login_succeeds(
+    server: &Server,
+    secrets: &Secrets,
+    endpoint: &Endpoint,
+    config: &tokio_postgres::Config,
+) -> bool {
+    let Ok((socket, hash)) = endpoint.open(server, secrets.tls.as_ref()).await else { return false };
     config.connect_raw(socket, Preconnected(hash)).await.is_ok()
 }
 

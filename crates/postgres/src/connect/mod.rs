@@ -1,16 +1,19 @@
 //! Connections to PostgreSQL: connection strings, TLS, login, session settings and error classification.
 
 pub(crate) mod admin;
+mod authentication;
 pub(crate) mod certificates;
 pub(crate) mod channel_binding;
 pub(crate) mod client;
 pub(crate) mod encoding;
 pub(crate) mod hosts;
+mod idle;
 mod login;
 pub(crate) mod privileges;
+pub(crate) mod replication;
 pub(crate) mod server;
 pub(crate) mod session_settings;
 pub(crate) mod socket;
 pub(crate) mod sqlstate;
 pub(crate) mod timeline;
-pub(crate) mod tls_proxy;
+pub(crate) mod wire;

@@ -1,12 +1,12 @@
-//! The connection settings that both clients use: tokio-postgres for SQL and pgwire-replication for the stream.
+//! The connection settings of the SQL and replication connections.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use postrider_credentials::Password;
 pub(crate) use postrider_credentials::libpq::Host;
 use postrider_credentials::libpq::{Settings, SslMode, UrlError};
+use postrider_credentials::{Keepalive, Password};
 use rustls::ClientConfig;
 use tokio_postgres::config::ChannelBinding;
 
@@ -25,6 +25,7 @@ pub struct Server {
     pub(crate) connect_timeout: Duration,
     pub(crate) writable: Writable,
     pub(crate) channel_binding: ChannelBinding,
+    pub(crate) keepalive: Keepalive,
     pub(crate) timelines: Timelines,
     /// The key and JSON result of the last coverage check, shared by all connections.
     pub(crate) last_coverage: Arc<Mutex<Option<(String, String)>>>,
@@ -80,6 +81,7 @@ impl Server {
                 Some("require") => ChannelBinding::Require,
                 _ => ChannelBinding::Prefer,
             },
+            keepalive: Keepalive::from_settings(&settings),
             timelines: Timelines::default(),
             last_coverage: Arc::default(),
             pooler_allowed: false,

@@ -8,7 +8,7 @@ use crate::connect::server::Writable;
 /// A setting's name, its pinned value, and the reason.
 type Pin = (&'static str, &'static str, &'static str);
 
-/// Pinned in every session. Both client libraries set `client_encoding` themselves.
+/// Pinned in every session. `client_encoding` is a startup parameter of its own.
 const EVERYWHERE: [Pin; 17] = [
     ("DateStyle", "ISO", "how dates are printed"),
     ("IntervalStyle", "postgres", "how intervals are printed"),

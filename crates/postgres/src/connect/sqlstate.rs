@@ -3,7 +3,8 @@
 
 use crate::connect::privileges;
 use crate::connect::server::Server;
-use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
+use crate::connect::wire::WireError;
+use crate::error::{Error, FatalProblem, Reason};
 use crate::sql::quote::quoted;
 
 /// What the session was doing. It determines which grants are suggested for SQLSTATE 42501.
@@ -141,23 +142,24 @@ pub(crate) fn options_refused(what: &str, message: &str, server: &Server) -> Fat
     FatalProblem::new(Reason::Rights, what, why).fixes(fixes)
 }
 
+pub(super) const NO_PASSWORD: &str = "the server asks for a password and none is configured";
+
 /// Classifies a failure of tokio-postgres.
 pub(crate) fn sql(what: &str, operation: Operation, error: &tokio_postgres::Error, server: &Server) -> Error {
     match error.as_db_error() {
         Some(refusal) => refused(what, operation, refusal.code().code(), refusal.message(), server),
         None if chain(error).contains("password missing") => {
-            refused(what, operation, "28P01", "the server asks for a password and none is configured", server)
+            refused(what, operation, "28P01", NO_PASSWORD, server)
         }
         None => Error::Outage(format!("{what}: {}", chain(error))),
     }
 }
 
-/// Classifies a failure of pgwire-replication, which reports the SQLSTATE only as part of its text.
-pub(crate) fn replication(what: &str, error: &impl ToString, server: &Server) -> Error {
-    let text = error.to_string();
-    match split_sqlstate(&text) {
-        Some((message, code)) => refused(what, Operation::Replicate, code, message, server),
-        None => Error::outage(what, text),
+/// Classifies a failure of a replication connection.
+pub(crate) fn replication(what: &str, error: &WireError, server: &Server) -> Error {
+    match error {
+        WireError::Server { code, message } => refused(what, Operation::Replicate, code, message, server),
+        WireError::Connection(cause) => Error::outage(what, cause),
     }
 }
 

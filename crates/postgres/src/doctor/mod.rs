@@ -11,17 +11,16 @@ mod standbys;
 mod tables;
 mod wal;
 
-use std::time::Duration;
-
 use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
+use crate::connect::replication::ReplicationConnection;
 use crate::connect::sqlstate;
-use crate::error::{Error, Reason, split_sqlstate};
+use crate::connect::wire::WireError;
+use crate::error::{Error, Reason};
 use crate::preflight::cloud;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
-use crate::source::wal::slot_stream;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 pub use finding::{Finding, FindingCode, Severity};
@@ -61,7 +60,7 @@ impl Admin {
             Err(error) => return Err(error),
         }
         if source == Source::Wal {
-            findings.extend(self.replication(target, &facts).await);
+            findings.extend(self.replication(&facts).await);
             findings.extend(facts.slot_settings());
             findings.extend(facts.transactions());
         }
@@ -96,16 +95,16 @@ impl Admin {
 
     /// Tries a replication connection. Managed servers grant replication in ways that the catalog does not
     /// show.
-    async fn replication(&self, target: &RelayTarget, facts: &ServerFacts) -> Option<Finding> {
+    async fn replication(&self, facts: &ServerFacts) -> Option<Finding> {
         const WHAT: &str = "connect for replication";
-        let connecting = slot_stream::connect(self, target, Duration::from_secs(10));
+        let connecting = ReplicationConnection::open(self);
         let error = match timeout(self.0.server.connect_timeout, connecting).await {
             Ok(Ok(_)) => return None,
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer in time".to_owned(),
+            Ok(Err(error)) => error,
+            Err(_) => WireError::connection("no answer in time"),
         };
-        let finding = match split_sqlstate(&error) {
-            Some((message, "53300")) => {
+        let finding = match &error {
+            WireError::Server { code, message } if code == "53300" => {
                 let why = "the relay cannot connect or reconnect; changing the setting requires a restart";
                 let what = format!("the server has no room for another walsender: {message}");
                 // 53300 also covers other connection limits. The setting's name appears untranslated in the

@@ -14,7 +14,6 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use postrider_credentials::{Roots, Trust};
 use rustls::ClientConfig;
 use serde::de::DeserializeOwned;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use url::Url;
 
@@ -142,7 +141,7 @@ impl Management {
             let Some(files) = &self.tls else { return Ok(super::get(&address, path, &headers).await?) };
             let name = self.host.trim_matches(['[', ']']).to_owned().try_into()?;
             let stream = TlsConnector::from(files.client_config()?)
-                .connect(name, TcpStream::connect(&address).await?)
+                .connect(name, super::connect(&address).await?)
                 .await?;
             anyhow::Ok(super::get_over(stream, &address, path, &headers).await?)
         };

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
+use postrider_credentials::Keepalive;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -20,13 +21,19 @@ use crate::outage::{Outage, OutageKind, with_timeout};
 pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Box<dyn Duplex>, Outage> {
     let (stream, config) = connect_tcp(endpoint, |address| async move {
         let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true).map(|()| stream)
+        configure(&stream).map(|()| stream)
     })
     .await?;
     match config {
         None => Ok(Box::new(stream)),
         Some(config) => Ok(Box::new(start_tls(endpoint, config, stream).await?)),
     }
+}
+
+/// Sets the options that every connection to the broker uses.
+pub(crate) fn configure(stream: &TcpStream) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    Keepalive::default().apply(stream)
 }
 
 /// Performs the TLS handshake on a connected socket.

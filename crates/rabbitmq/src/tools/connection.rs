@@ -17,7 +17,7 @@ use lapin::{Channel, Connection, ConnectionProperties};
 use tokio::time::timeout;
 
 use super::lapin_error::{describe, reply_code};
-use crate::amqp::transport::{connect_tcp, read_password};
+use crate::amqp::transport::{configure, connect_tcp, read_password};
 use crate::endpoint::Endpoint;
 use crate::outage::{Outage, OutageKind, with_timeout};
 use crate::settings::Settings;
@@ -50,7 +50,7 @@ impl LapinConnection {
             connect_tcp(endpoint, |address| AsyncTcpStream::connect(&runtime, address)).await?;
         let AsyncTcpStream::Plain(tcp) = &stream else { unreachable!("TLS comes after TCP") };
         let socket = tcp.get_ref().as_fd().try_clone_to_owned().map(|socket| Socket(socket.into()));
-        let options = tcp.get_ref().set_nodelay(true);
+        let options = configure(tcp.get_ref());
         let socket = options.and(socket).map_err(|error| {
             Outage::new(OutageKind::Unreachable, format!("prepare the socket to {peer}: {error}"))
         })?;

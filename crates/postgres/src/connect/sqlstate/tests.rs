@@ -1,4 +1,5 @@
 use super::*;
+use crate::error::split_sqlstate;
 
 #[test]
 fn the_sqlstate_is_the_end_of_the_text() {

@@ -1,13 +1,13 @@
 //! The timeline history, which says where each promotion branched off from the previous timeline.
 
-use pgwire_replication::PgWireError;
 use postrider_relay::Lsn;
 use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
+use crate::connect::replication::ReplicationConnection;
 use crate::connect::sqlstate;
+use crate::connect::wire::WireError;
 use crate::error::Error;
-use crate::source::wal::slot_stream;
 use crate::sql::target::RelayTarget;
 
 /// A timeline and its ancestors.
@@ -42,7 +42,7 @@ impl TimelineHistory {
 
 impl Admin {
     /// Reads the history of the server's timeline. This needs only the privilege to replicate.
-    pub async fn timeline_history(&self, target: &RelayTarget) -> Result<TimelineHistory, Error> {
+    pub async fn timeline_history(&self, _target: &RelayTarget) -> Result<TimelineHistory, Error> {
         const WHAT: &str = "read the timeline history";
         let current = self.0.primary.as_ref().map_or(1, |primary| primary.timeline.cast_unsigned());
         if current == 1 {
@@ -50,11 +50,11 @@ impl Admin {
         }
         let limit = self.0.server.connect_timeout;
         let read = async {
-            let (mut client, _proxy, _) = slot_stream::connect(self, target, limit).await?;
-            let rows = match client.simple_query(&format!("TIMELINE_HISTORY {current}")).await {
+            let mut connection = ReplicationConnection::open(self).await?;
+            let rows = match connection.query(&format!("TIMELINE_HISTORY {current}")).await {
                 // The file can be missing after a restore. An empty history proves nothing, which is safe.
-                Err(PgWireError::Server(refusal)) if !refusal.contains("57P0") => {
-                    tracing::warn!("failed to {WHAT}: {refusal}");
+                Err(WireError::Server { code, message }) if !code.starts_with("57P0") => {
+                    tracing::warn!("failed to {WHAT}: {message} (SQLSTATE {code})");
                     Vec::new()
                 }
                 rows => rows?,
@@ -63,7 +63,7 @@ impl Admin {
             Ok(TimelineHistory::parse(current, &String::from_utf8_lossy(file.unwrap_or_default())))
         };
         let result = timeout(limit, read).await.map_err(|_| Error::outage(WHAT, "no answer in time"))?;
-        result.map_err(|error: PgWireError| sqlstate::replication(WHAT, &error, &self.0.server))
+        result.map_err(|error: WireError| sqlstate::replication(WHAT, &error, &self.0.server))
     }
 }
 

@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use pgwire_replication::PgWireError;
 use tokio::time::{sleep, timeout};
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::replication::ReplicationConnection;
 use crate::connect::sqlstate::{self, Operation};
+use crate::connect::wire::WireError;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::source::wal::progress::{Blocker, Progress};
-use crate::source::wal::slot_stream::{self, Opened};
 use crate::sql::quote::{comma_list, double_quoted, literal};
 use crate::sql::target::RelayTarget;
 
@@ -54,12 +54,13 @@ impl Admin {
         target: &RelayTarget,
         options: SlotOptions,
         on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<(Opened, String), Error> {
-        let failed = |error: PgWireError| sqlstate::replication(WHAT, &error, &self.0.server);
+    ) -> Result<(ReplicationConnection, String), Error> {
+        let failed = |error: WireError| sqlstate::replication(WHAT, &error, &self.0.server);
         let limit = self.0.server.connect_timeout;
-        let opened = timeout(limit, slot_stream::connect(self, target, Duration::from_secs(10))).await;
+        let opened = timeout(limit, ReplicationConnection::open(self)).await;
         let opened = opened.map_err(|_| Error::outage(WHAT, "no answer in time"))?;
-        let (mut client, proxy, pid) = opened.map_err(failed)?;
+        let mut connection = opened.map_err(failed)?;
+        let pid = connection.pid;
         // PostgreSQL manual, "Streaming Replication Protocol".
         let how = match self.version() {
             ..15 => "EXPORT_SNAPSHOT",
@@ -69,7 +70,7 @@ impl Admin {
         let slot = double_quoted(target.slot());
         let statement = format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput {how}");
         let creation = async {
-            let rows = client.simple_query(&statement).await.map_err(failed)?;
+            let rows = connection.query(&statement).await.map_err(failed)?;
             // The columns are slot name, position, snapshot name and plugin.
             let snapshot = rows.first().and_then(|row| row.get(2)?.as_deref());
             let snapshot = snapshot.and_then(|text: &[u8]| std::str::from_utf8(text).ok());
@@ -78,7 +79,7 @@ impl Admin {
                 .ok_or_else(|| Error::outage(WHAT, "the server did not export a snapshot"))
         };
         let snapshot = self.wait_for_creation(target, options, on_progress, pid, creation).await?;
-        Ok(((client, proxy, pid), snapshot))
+        Ok((connection, snapshot))
     }
 
     /// Waits for backend `pid` to create the slot, reports what blocks it, and cancels it after

@@ -1,28 +1,22 @@
-//! A replication session that yields [`Frame`]s and acknowledges [`Watermark`]s, built on pgwire-replication.
+//! A replication session that yields [`Frame`]s and acknowledges [`Watermark`]s.
 //!
 //! Streaming always starts at the slot's own position.
 
 mod consume;
 
-use std::borrow::Cow;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use pgwire_replication::{PgWireError, ReplicationClient, ReplicationConfig};
 use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_postgres::config::ChannelBinding;
 
-use super::frame::{OpenTransaction, frame};
+use super::frame::{OpenTransaction, Received};
+use super::receiver::Receiver;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
-use crate::connect::channel_binding::Login;
-use crate::connect::encoding::Encoding;
-use crate::connect::session_settings;
-use crate::connect::socket::Endpoint;
+use crate::connect::replication::ReplicationConnection;
+use crate::connect::socket::Socket;
 use crate::connect::sqlstate::{self, Operation};
-use crate::connect::tls_proxy::{PORT, TlsProxy};
-use crate::error::{Error, FatalProblem, Reason, split_sqlstate};
+use crate::connect::wire::WireError;
+use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::{Coverage, Mode};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
@@ -33,28 +27,20 @@ use crate::sql::target::RelayTarget;
 
 /// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
 pub struct SlotStream {
-    client: ReplicationClient,
-    /// The TLS proxy task. Empty for an unencrypted session.
-    proxy: JoinSet<()>,
+    receiver: Receiver,
     admin: Admin,
     target: RelayTarget,
     walsender_pid: i32,
     /// The transaction being received.
     open: Option<OpenTransaction>,
     /// The error that ended the session, which [`Self::next`] classifies.
-    ended: Option<PgWireError>,
+    ended: Option<WireError>,
     watchdog: StreamWatchdog,
     /// The coverage at the start of the session.
     coverage: Option<Coverage>,
     /// The commit position of the last transaction that has begun to arrive.
     last_commit: Option<Lsn>,
 }
-
-/// The longest delay between [`SlotStream::report`] and the status update that carries it.
-const REPORT_WITHIN: Duration = Duration::from_millis(10);
-
-/// The capacity of pgwire-replication's channel. It is small because an event can be large.
-const BUFFER_EVENTS: usize = 64;
 
 impl SlotStream {
     /// Starts streaming from the server that `admin` is connected to. Call [`Admin::check`] first.
@@ -70,18 +56,18 @@ impl SlotStream {
         let server_limit = inspection.wal_sender_timeout;
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
         let limit = admin.0.server.connect_timeout;
-        let opened = timeout(limit, open(admin, target, report_every)).await;
-        let (client, proxy, walsender_pid) = match opened {
+        let opened = timeout(limit, open(admin, target)).await;
+        let (socket, walsender_pid) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(e)) => return Err(classify_error(admin, target, &e, None).await),
             Err(_) => return Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
         };
+        let receiver = Receiver::spawn(socket, report_every);
         let statement = relay_row::opened(&inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         admin.record_coverage(target, &mut inspection, Mode::Stream).await?;
         Ok(SlotStream {
-            client,
-            proxy,
+            receiver,
             admin: admin.clone(),
             target: target.clone(),
             walsender_pid,
@@ -113,22 +99,29 @@ impl SlotStream {
 
     /// Waits for the next frame, without a timeout, because an idle server sends nothing. Cancel safe.
     pub async fn next(&mut self) -> Result<Frame, Error> {
-        let mut listening = self.watchdog.listen();
-        loop {
-            if let Some(ended) = &self.ended {
-                return Err(classify_error(&self.admin, &self.target, ended, self.open).await);
-            }
-            match self.client.recv().await {
-                Ok(Some(event)) => {
+        if self.ended.is_none() {
+            let mut listening = self.watchdog.listen();
+            match self.receiver.next().await {
+                Ok(received) => {
                     listening.on_message();
-                    if let Some(frame) = frame(event, &mut self.open, &mut self.last_commit) {
-                        return Ok(frame);
-                    }
+                    drop(listening);
+                    return Ok(self.track(received));
                 }
-                Ok(None) => self.ended = Some(PgWireError::Task("the session has ended".to_owned())),
-                Err(e) => self.ended = Some(e),
+                Err(error) => self.ended = Some(error),
             }
         }
+        let ended = self.ended.as_ref().expect("the session has ended");
+        Err(classify_error(&self.admin, &self.target, ended, self.open).await)
+    }
+
+    /// Notes which transaction is being received.
+    fn track(&mut self, received: Received) -> Frame {
+        if let Some(transaction) = received.begins {
+            (self.open, self.last_commit) = (Some(transaction), Some(transaction.commit_lsn));
+        } else if matches!(received.frame, Frame::Commit { .. }) {
+            self.open = None;
+        }
+        received.frame
     }
 
     /// Reads the remaining frames of a session that is ending, and its error. Returns `None` if nothing
@@ -155,28 +148,23 @@ impl SlotStream {
     /// [`Self::next`] returns the error. It does not update the watchdog, which saves reading the clock for
     /// every frame.
     pub fn try_next(&mut self) -> Option<Frame> {
-        while self.ended.is_none() {
-            match self.client.recv().now_or_never()? {
-                Ok(Some(event)) => {
-                    if let Some(frame) = frame(event, &mut self.open, &mut self.last_commit) {
-                        return Some(frame);
-                    }
-                }
-                Ok(None) => self.ended = Some(PgWireError::Task("the session has ended".to_owned())),
-                Err(e) => self.ended = Some(e),
+        match self.receiver.try_next()? {
+            Ok(received) => Some(self.track(received)),
+            Err(error) => {
+                self.ended = Some(error);
+                None
             }
         }
-        None
     }
 
     /// Acknowledges everything below the watermark within a few milliseconds. The position never moves back.
     pub fn report(&self, watermark: Watermark) {
-        self.client.update_applied_lsn(pgwire_replication::Lsn::from_u64(watermark.lsn().0));
+        self.receiver.acknowledge(watermark.lsn());
     }
 
     /// The acknowledgement that was last written to the server; 0/0 before the first.
     pub fn last_acknowledged(&self) -> Lsn {
-        Lsn(self.client.metrics().last_applied_lsn().as_u64())
+        self.receiver.reported()
     }
 
     /// The slot position that would skip the transaction being received.
@@ -197,7 +185,7 @@ impl SlotStream {
     /// ends the session.
     pub fn dead_link(&self, inspection: &Inspection) -> Option<Error> {
         let sent = inspection.slot.as_ref().and_then(|slot| slot.sent_lsn)?;
-        let arrived = Lsn(self.client.metrics().last_wal_end().as_u64());
+        let arrived = self.receiver.arrived();
         (sent > arrived && self.watchdog.is_too_long()).then(|| {
             Error::Outage(format!("the server has sent up to {sent}, but nothing arrived after {arrived}"))
         })
@@ -212,31 +200,20 @@ impl SlotStream {
             self.report(watermark);
         }
         let deadline = Instant::now() + limit;
-        let mut last = last.map(Watermark::lsn);
+        let last = last.map(Watermark::lsn);
         // Only version 17 and later can migrate a slot, and only one without pending events. Consuming the WAL
         // takes milliseconds unless the stream is stalled.
         if self.admin.version() >= 17
             && self.last_commit.is_none_or(|commit| Some(commit) < last)
             && let Ok(Some(end)) = timeout(limit / 4, self.consume_remaining_wal()).await
         {
-            self.client.update_applied_lsn(pgwire_replication::Lsn::from_u64(end.0));
-            last = Some(end);
+            self.receiver.acknowledge(end);
         }
-        timeout_at(deadline, self.shut_down(last)).await.ok().flatten()
+        timeout_at(deadline, self.shut_down()).await.ok().flatten()
     }
 
-    async fn shut_down(&mut self, last: Option<Lsn>) -> Option<Lsn> {
-        while last.is_some_and(|lsn| self.last_acknowledged() < lsn) && self.client.is_running() {
-            while self.try_next().is_some() {}
-            sleep(Duration::from_millis(10)).await;
-        }
-        self.client.stop();
-        // The client cannot stop while its channel is full.
-        while self.client.is_running() {
-            while self.try_next().is_some() {}
-            sleep(Duration::from_millis(5)).await;
-        }
-        while self.proxy.join_next().await.is_some() {}
+    async fn shut_down(&mut self) -> Option<Lsn> {
+        self.receiver.finish().await;
         loop {
             match self.record_drain().await {
                 Ok(Some(position)) => return Some(position),
@@ -271,85 +248,17 @@ impl SlotStream {
     }
 }
 
-impl Drop for SlotStream {
-    fn drop(&mut self) {
-        // Otherwise the client's task would run until the server accepts its next write.
-        self.client.abort();
-    }
-}
-
-/// A replication client, its TLS proxy task, and the pid of its walsender.
-pub(crate) type Opened = (ReplicationClient, JoinSet<()>, i32);
-
-/// Connects and starts streaming.
-async fn open(admin: &Admin, target: &RelayTarget, report_every: Duration) -> Result<Opened, PgWireError> {
-    let (mut client, proxy, pid) = connect(admin, target, report_every).await?;
-    client.start().await?;
-    client.wait_started().await?;
-    Ok((client, proxy, pid))
-}
-
-/// Opens a replication connection without starting to stream.
-pub(crate) async fn connect(
-    admin: &Admin,
-    target: &RelayTarget,
-    report_every: Duration,
-) -> Result<Opened, PgWireError> {
-    let server = &admin.0.server;
-    let secrets = server.secrets(&admin.0.endpoint).await.map_err(|e| PgWireError::Tls(e.to_string()))?;
-    let password = secrets.password.unwrap_or_default();
-    let (host, port, proxy) = match &admin.0.endpoint {
-        endpoint if endpoint.encrypted() => {
-            let opened = endpoint.open(secrets.tls.as_ref()).await;
-            let (socket, hash) = opened.map_err(|e| PgWireError::Tls(format!("{e:?}")))?;
-            let hash = hash.filter(|_| server.channel_binding != ChannelBinding::Disable);
-            let required = server.channel_binding == ChannelBinding::Require;
-            let login = hash.map(|hash| Login { password: password.clone(), hash, required });
-            let proxy = TlsProxy::open()?;
-            let folder = proxy.folder().display().to_string();
-            (folder, PORT, proxy.spawn(socket, login, server.connect_timeout))
-        }
-        Endpoint::Unix { folder, port } => (folder.display().to_string(), *port, JoinSet::new()),
-        Endpoint::Tcp { address, .. } => (address.ip().to_string(), address.port(), JoinSet::new()),
-    };
-    let publication = double_quoted(target.publication());
-    let mut config = ReplicationConfig::new(
-        host,
-        server.user.clone(),
-        normalized(password),
-        server.database.clone(),
-        target.slot(),
-        publication.as_str(),
-    )
-    .with_port(port)
-    .with_status_interval(report_every.min(REPORT_WITHIN))
-    .with_wakeup_interval(report_every)
-    .with_buffer_size(BUFFER_EVENTS)
-    .with_application_name(server.application_name.clone())
-    .with_options(server.options_with(&session_settings::for_replication(admin.0.version)));
-    config.start_lsn = pgwire_replication::Lsn::ZERO;
-    let mut client = ReplicationClient::connect_gated(config).await?;
-    let rows = client.simple_query("select pg_catalog.pg_backend_pid()").await?;
-    let pid = rows
-        .first()
-        .and_then(|row| row.first()?.as_deref())
-        .and_then(|text: &[u8]| std::str::from_utf8(text).ok()?.parse().ok());
-    let pid = pid.ok_or_else(|| PgWireError::Protocol("pg_backend_pid() gave no number".to_owned()))?;
-    if admin.0.encoding == Encoding::SqlAscii {
-        // With UTF8, one invalid byte would block the stream forever. This way the event is quarantined
-        // instead.
-        client.simple_query("set client_encoding = 'SQL_ASCII'").await?;
-    }
-    Ok((client, proxy, pid))
-}
-
-/// Normalizes the password for SCRAM (RFC 5802, section 2.2), which pgwire-replication omits.
-fn normalized(password: String) -> String {
-    match stringprep::saslprep(&password) {
-        Ok(Cow::Owned(normalized)) => normalized,
-        // Like libpq, use a password that cannot be normalized unchanged.
-        Ok(Cow::Borrowed(_)) | Err(_) => password,
-    }
+/// Connects and starts streaming. Returns the socket and the pid of the walsender.
+async fn open(admin: &Admin, target: &RelayTarget) -> Result<(Socket, i32), WireError> {
+    let connection = ReplicationConnection::open(admin).await?;
+    let pid = connection.pid;
+    // Replication commands have no escape string syntax.
+    let publication = double_quoted(target.publication()).replace('\'', "''");
+    let command = format!(
+        "START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names '{publication}', messages 'true')",
+        double_quoted(target.slot())
+    );
+    Ok((connection.start_streaming(&command).await?, pid))
 }
 
 /// Classifies the end of a session by its SQLSTATE or, if that is ambiguous, by inspecting the server. `open`
@@ -357,22 +266,13 @@ fn normalized(password: String) -> String {
 async fn classify_error(
     admin: &Admin,
     target: &RelayTarget,
-    ended: &PgWireError,
+    ended: &WireError,
     open: Option<OpenTransaction>,
 ) -> Error {
-    let text = ended.to_string();
-    let outage = || Error::Outage(format!("stream the slot {}: {text}", target.slot()));
-    let (message, code) = match ended {
-        PgWireError::Server(response) => match split_sqlstate(response) {
-            Some(parts) => parts,
-            None => return outage(),
-        },
-        // No error message arrived, so only an inspection can find the cause.
-        PgWireError::Task(_) | PgWireError::Internal(_) => (text.as_str(), ""),
-        _ => return outage(),
-    };
+    let outage = || Error::Outage(format!("stream the slot {}: {ended}", target.slot()));
+    let WireError::Server { code, message } = ended else { return outage() };
     // This untranslated message means that a row exceeds 1 GiB as text.
-    let code = if message.starts_with("invalid memory alloc request size") { "54000" } else { code };
+    let code = if message.starts_with("invalid memory alloc request size") { "54000" } else { code.as_str() };
     if sqlstate::is_fatal(Operation::Replicate, code) {
         let error =
             sqlstate::refused("stream the slot", Operation::Replicate, code, message, &admin.0.server);
@@ -420,18 +320,5 @@ async fn classify_error(
             FatalProblem::new(Reason::PublicationYounger, what, why).fix("postrider recover").into()
         }
         _ => outage(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn passwords_are_normalized_for_scram() {
-        for (written, sent) in [("pa\u{308}ss", "p\u{e4}ss"), ("a\u{a0}b", "a b"), ("pa55 w0rd", "pa55 w0rd")]
-        {
-            assert_eq!(normalized(written.to_owned()), sent);
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! Authentication, TLS, session settings and unreachable servers.
 
 mod inbox_pooler;
+mod keepalive;
 mod libpq;
 mod logins;
 mod outages;

@@ -156,7 +156,7 @@ async fn json_log_has_one_object_per_line() -> Result<()> {
 async fn trace_log_contains_no_payloads_or_secrets() -> Result<()> {
     let env = TestEnv::new("trace log").await?;
     let level = "trace,lapin=trace,lapin::returned_messages=trace,amq_protocol=trace,tokio_postgres=trace,\
-                 pgwire_replication=trace,async_rs=trace,hyper=trace,rustls=trace";
+                 async_rs=trace,hyper=trace,rustls=trace";
     let program = env.program.clone().set("log.level", level).set("retry.attempts", "2");
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;

@@ -13,7 +13,7 @@ const MARK: &str = "c4nary";
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// Also enables the most detailed logging of the dependencies.
 const LIBRARIES: &str = "lapin=trace,lapin::returned_messages=trace,amq_protocol=trace,tokio_postgres=trace,\
-                         pgwire_replication=trace,async_rs=trace,hyper=trace,rustls=trace,axum=trace,h2=trace";
+                         async_rs=trace,hyper=trace,rustls=trace,axum=trace,h2=trace";
 /// `/events` is an endless stream and is tested in `tail.rs`.
 const PAGES: [&str; 7] = ["/", "/livez", "/readyz", "/readyz?standby=ok", "/metrics", "/status", "/nowhere"];
 const COMMANDS: [&str; 22] = [

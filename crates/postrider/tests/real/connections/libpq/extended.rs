@@ -1,6 +1,6 @@
 //! Each case must open the same session as `psql`, fail as it does, or be refused by name.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use postrider_credentials::libpq::parameter_names;
 
 use super::fixture::Fixture;
@@ -201,4 +201,45 @@ async fn certificates_are_accepted_and_rejected_as_in_psql() -> Result<()> {
         .env("PGSSLMODE", "verify-full")
         .env("PGSSLROOTCERT", fixture.home.folder().join("root.crt"));
     env.expect_delivery().await
+}
+
+#[tokio::test]
+async fn certificate_chains_are_accepted_and_rejected_as_in_psql() -> Result<()> {
+    let mut fixture = Fixture::start().await?;
+    fixture.create_chains().await?;
+    // What the server presents, and the contents of `sslrootcert` that must be accepted and refused.
+    for (presented, accepted, refused) in [
+        (
+            "leaf+sub",
+            "ca ca+sub ca-key-usage ca-expired+ca ca+sub-expired+sub",
+            "sub leaf ca+sub-expired ca-expired ca-expired+sub ca-not-ca ca-unmarked ca-no-signing ca-for-clients \
+             ca-critical ca-length-0 ca-other-names",
+        ),
+        (
+            "leaf",
+            "ca+sub sub+ca ca+sub-length-0",
+            "ca sub other+sub ca+sub-expired ca+sub-not-ca ca+sub-unmarked ca+sub-key-usage ca+sub-no-signing \
+             ca+sub-for-clients ca+sub-critical ca+sub-other-names ca-length-0+sub ca-other-names+sub",
+        ),
+        ("leaf+sub+ca", "ca", "other sub ca-expired"),
+        ("leaf+sub-expired", "ca+sub", "ca"),
+        ("leaf+sub-no-signing", "ca+sub", "ca"),
+        ("leaf-no-signing+sub", "", "ca"),
+        ("leaf-ca+sub", "", "leaf-ca"),
+        ("leaf-self", "leaf-self", "leaf-twin ca"),
+        ("leaf-self-for-clients", "", "leaf-self-for-clients"),
+        ("leaf-v1+sub", "ca ca+sub", "sub ca+sub-expired ca+sub-not-ca ca-expired+sub"),
+    ] {
+        fixture.use_chain(presented).await?;
+        for (bundles, connects) in [(accepted, true), (refused, false)] {
+            for trusted in bundles.split_whitespace() {
+                fixture.home.write("bundle.crt", &fixture.bundle(trusted)?)?;
+                let url = "sslmode=verify-full sslrootcert=bundle.crt host=db.test";
+                let case = format!("the server presents {presented}, and {trusted} is trusted");
+                let connected = compare(&fixture, url, "PGHOSTADDR=127.0.0.1 PGPASSWORD=relay-secret").await;
+                assert_eq!(connected.context(case.clone())?, connects, "{case}");
+            }
+        }
+    }
+    Ok(())
 }

@@ -37,6 +37,38 @@ mkdir -p trusting/.postgresql; cp root.crt trusting/.postgresql
 cp app.crt trusting/.postgresql/postgresql.crt; cp app.key trusting/.postgresql/postgresql.key
 ";
 
+/// Creates the chain `ca`, `sub`, `leaf` with faulty variants of each certificate, which keep its name and key.
+const CHAINS: &str = r#"
+set -e; umask 077
+for key in ca sub leaf; do openssl ecparam -genkey -name prime256v1 -noout -out $key.key; done
+issue() {
+  name=$1 key=$2 signer=$3 days=$4; shift 4; printf '%s\n' "$@" > extensions
+  [ $key = $signer ] && by="-signkey $key.key" || by="-CA $signer.crt -CAkey $signer.key"
+  openssl req -new -key $key.key -subj /CN=$key | openssl x509 -req $by -days $days -extfile extensions -out $name.crt
+}
+ca=basicConstraints=CA:TRUE; host=subjectAltName=DNS:db.test
+for key in ca sub; do
+  issue $key $key ca 2 $ca
+  issue $key-expired $key ca -1 $ca
+  issue $key-not-ca $key ca 2 basicConstraints=CA:FALSE
+  issue $key-unmarked $key ca 2 subjectKeyIdentifier=hash
+  issue $key-key-usage $key ca 2 keyUsage=keyCertSign
+  issue $key-no-signing $key ca 2 $ca keyUsage=digitalSignature
+  issue $key-for-clients $key ca 2 $ca extendedKeyUsage=clientAuth
+  issue $key-critical $key ca 2 $ca 1.2.3.4=critical,ASN1:NULL
+  issue $key-length-0 $key ca 2 $ca,pathlen:0
+  issue $key-other-names $key ca 2 $ca 'nameConstraints=permitted;DNS:other.test'
+done
+issue leaf leaf sub 2 $host
+issue leaf-ca leaf sub 2 $host $ca
+issue leaf-no-signing leaf sub 2 $host keyUsage=cRLSign
+issue leaf-self leaf leaf 2 $host
+issue leaf-twin leaf leaf 3 $host
+issue leaf-self-for-clients leaf leaf 2 $host $ca extendedKeyUsage=clientAuth
+request='-key leaf.key -subj /CN=db.test'; by='-CA sub.crt -CAkey sub.key -out leaf-v1.crt'
+openssl req -x509v1 $request $by -config /dev/null || openssl req -new $request | openssl x509 -req $by
+"#;
+
 pub(super) struct Fixture {
     /// The default server, which offers TLS.
     pub(super) tls: Postgres,
@@ -90,6 +122,25 @@ impl Fixture {
     pub(super) async fn use_certificate(&mut self, name: &str) -> Result<()> {
         let identity =
             Identity { chain: self.read(&format!("{name}.crt"))?, key: self.read(&format!("{name}.key"))? };
+        self.tls.certificates().expect("the server has TLS").replace(&identity)?;
+        self.tls.restart(Stop::Fast).await
+    }
+
+    /// Creates the files of [`CHAINS`].
+    pub(super) async fn create_chains(&self) -> Result<()> {
+        let setup = Command::new("sh").args(["-c", CHAINS]).current_dir(self.home.folder()).output().await?;
+        ensure!(setup.status.success(), "{}", String::from_utf8_lossy(&setup.stderr));
+        Ok(())
+    }
+
+    /// Concatenates the certificates in a list such as `leaf+sub`.
+    pub(super) fn bundle(&self, names: &str) -> Result<String> {
+        names.split('+').map(|name| self.read(&format!("{name}.crt"))).collect()
+    }
+
+    /// Makes the server present a list of certificates from [`CHAINS`].
+    pub(super) async fn use_chain(&mut self, names: &str) -> Result<()> {
+        let identity = Identity { chain: self.bundle(names)?, key: self.read("leaf.key")? };
         self.tls.certificates().expect("the server has TLS").replace(&identity)?;
         self.tls.restart(Stop::Fast).await
     }

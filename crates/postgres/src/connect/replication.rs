@@ -1,0 +1,114 @@
+//! A replication connection, which tokio-postgres does not support (PostgreSQL manual, "Streaming Replication
+//! Protocol").
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use postgres_protocol::message::frontend;
+
+use super::admin::Admin;
+use super::authentication::{Expected, Login};
+use super::encoding::Encoding;
+use super::session_settings;
+use super::socket::{Socket, SocketError};
+use super::wire::{self, MESSAGE_MAX, WireError};
+
+/// Far more than any authentication message needs.
+const LOGIN_MESSAGE_MAX: usize = 64 * 1024;
+
+/// The values of a result row in text format.
+pub(crate) type TextRow = Vec<Option<Bytes>>;
+
+/// A walsender session that is not streaming. The caller applies timeouts, and drops the connection after one.
+pub(crate) struct ReplicationConnection {
+    socket: Socket,
+    /// The walsender's pid.
+    pub(crate) pid: i32,
+}
+
+impl ReplicationConnection {
+    /// Logs in to the address that `admin` is connected to, with the same encryption.
+    pub(crate) async fn open(admin: &Admin) -> Result<Self, WireError> {
+        let (server, endpoint) = (&admin.0.server, &admin.0.endpoint);
+        let secrets = server.secrets(endpoint).await.map_err(WireError::connection)?;
+        let (mut socket, hash) =
+            endpoint.open(server, secrets.tls.as_ref()).await.map_err(|error| match error {
+                SocketError::Unreachable(error) => WireError::connection(error),
+                SocketError::Tls(error) => WireError::connection(format!("encrypt the session: {error}")),
+            })?;
+        let options = server.options_with(&session_settings::for_replication(admin.0.version));
+        let parameters = [
+            ("user", server.user.as_str()),
+            ("database", &server.database),
+            ("replication", "database"),
+            ("client_encoding", "UTF8"),
+            ("application_name", &server.application_name),
+            ("options", &options),
+        ];
+        wire::send(&mut socket, |out| frontend::startup_message(parameters, out)).await?;
+        let (user, password) = (&server.user, secrets.password.as_deref());
+        authenticate(&mut socket, &Login { user, password, channel_binding: server.channel_binding, hash })
+            .await?;
+
+        let mut connection = Self { socket, pid: 0 };
+        connection.read_result().await?;
+        // The pid in `BackendKeyData` may be that of a proxy.
+        let rows = connection.query("select pg_catalog.pg_backend_pid()").await?;
+        let pid = rows.first().and_then(|row| str::from_utf8(row.first()?.as_deref()?).ok()?.parse().ok());
+        connection.pid = pid.ok_or_else(|| WireError::connection("pg_backend_pid() gave no number"))?;
+        if admin.0.encoding == Encoding::SqlAscii {
+            // With UTF8, one invalid byte would block the stream forever. This way the event is quarantined instead.
+            connection.query("set client_encoding = 'SQL_ASCII'").await?;
+        }
+        Ok(connection)
+    }
+
+    /// Runs an SQL statement or a replication command. The connection cannot be used after an error.
+    pub(crate) async fn query(&mut self, statement: &str) -> Result<Vec<TextRow>, WireError> {
+        wire::send(&mut self.socket, |out| frontend::query(statement, out)).await?;
+        self.read_result().await
+    }
+
+    /// Runs `START_REPLICATION`, and returns the socket once the server has begun to stream.
+    pub(crate) async fn start_streaming(mut self, command: &str) -> Result<Socket, WireError> {
+        wire::send(&mut self.socket, |out| frontend::query(command, out)).await?;
+        // `W` is `CopyBothResponse`.
+        while wire::read(&mut self.socket, MESSAGE_MAX).await?.0 != b'W' {}
+        Ok(self.socket)
+    }
+
+    /// Collects the `DataRow` messages up to `ReadyForQuery`.
+    async fn read_result(&mut self) -> Result<Vec<TextRow>, WireError> {
+        let mut rows = Vec::new();
+        loop {
+            match wire::read(&mut self.socket, MESSAGE_MAX).await? {
+                (b'D', body) => rows.push(parse_row(body)?),
+                (b'Z', _) => return Ok(rows),
+                _ => {}
+            }
+        }
+    }
+}
+
+async fn authenticate(socket: &mut Socket, login: &Login<'_>) -> Result<(), WireError> {
+    let mut next = Some(Expected::Method);
+    while let Some(expected) = next {
+        let (kind, body) = wire::read(socket, LOGIN_MESSAGE_MAX).await?;
+        let mut answer = BytesMut::new();
+        next = login.answer(expected, (kind, &body), &mut answer)?;
+        wire::send(socket, |out| {
+            *out = answer;
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+fn parse_row(mut body: Bytes) -> Result<TextRow, WireError> {
+    let columns = body.try_get_u16()?;
+    let value = |_| match usize::try_from(body.try_get_i32()?) {
+        Ok(length) => Ok(Some(wire::take(&mut body, length)?)),
+        // A length of -1 means NULL.
+        Err(_) => Ok(None),
+    };
+    (0..columns).map(value).collect()
+}

@@ -1,0 +1,161 @@
+//! The task that reads a replication stream and sends its status updates.
+//!
+//! The two directions are independent, so the server keeps receiving status updates while the relay has no room for
+//! further frames. Otherwise it would end the session after `wal_sender_timeout`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use postgres_protocol::message::frontend;
+use postrider_relay::{Frame, Lsn};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use super::frame::{Received, decode, encode_status_update};
+use crate::connect::socket::Socket;
+use crate::connect::wire::{self, MESSAGE_MAX, WireError};
+
+/// The longest delay between an acknowledgement and the status update that carries it.
+const REPORT_WITHIN: Duration = Duration::from_millis(10);
+/// How many frames are read ahead. The number is small because a frame can be large.
+const BUFFER_FRAMES: usize = 64;
+/// Large enough to read a burst of WAL in a few system calls.
+const READ_BYTES: usize = 128 * 1024;
+
+/// A running stream. Dropping it closes the connection.
+pub(super) struct Receiver {
+    /// The last item is the error that ended the session.
+    frames: mpsc::Receiver<Result<Received, WireError>>,
+    acknowledged: watch::Sender<Lsn>,
+    shared: Arc<Shared>,
+    task: JoinSet<()>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// The position in the last status update.
+    reported: AtomicU64,
+    /// The highest position in a message from the server.
+    arrived: AtomicU64,
+    reply_requested: Notify,
+    finish: Notify,
+}
+
+impl Receiver {
+    /// Takes over a socket on which streaming has started. A status update is sent at least every `report_every`.
+    pub(super) fn spawn(socket: Socket, report_every: Duration) -> Self {
+        let (sender, frames) = mpsc::channel(BUFFER_FRAMES);
+        let (acknowledged, position) = watch::channel(Lsn(0));
+        let (shared, mut task) = (Arc::new(Shared::default()), JoinSet::new());
+        let state = Arc::clone(&shared);
+        task.spawn(async move {
+            let (reader, writer) = tokio::io::split(socket);
+            // Reading comes first, because an error message from the server says more than a failed write.
+            let result = tokio::select! {
+                biased;
+                Err(error) = read_frames(reader, &sender, &state) => Err(error),
+                result = report(writer, position, report_every, &state) => result,
+            };
+            if let Err(error) = result {
+                tokio::select! {
+                    _ = sender.send(Err(error)) => {}
+                    () = state.finish.notified() => {}
+                }
+            }
+        });
+        Self { frames, acknowledged, shared, task }
+    }
+
+    /// Waits for the next message. Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Received, WireError> {
+        self.frames.recv().await.unwrap_or_else(|| Err(WireError::connection("the session has ended")))
+    }
+
+    /// Returns a message that is available without waiting.
+    pub(super) fn try_next(&mut self) -> Option<Result<Received, WireError>> {
+        self.frames.try_recv().ok()
+    }
+
+    /// Raises the position for the next status update.
+    pub(super) fn acknowledge(&self, position: Lsn) {
+        self.acknowledged.send_if_modified(|current| {
+            let raised = position > *current;
+            *current = position.max(*current);
+            raised
+        });
+    }
+
+    pub(super) fn reported(&self) -> Lsn {
+        Lsn(self.shared.reported.load(Relaxed))
+    }
+
+    pub(super) fn arrived(&self) -> Lsn {
+        Lsn(self.shared.arrived.load(Relaxed))
+    }
+
+    /// Sends a final status update and closes the connection. The caller applies a timeout.
+    pub(super) async fn finish(&mut self) {
+        self.shared.finish.notify_one();
+        self.task.join_next().await;
+    }
+}
+
+async fn read_frames(
+    reader: impl AsyncRead + Unpin,
+    frames: &mpsc::Sender<Result<Received, WireError>>,
+    shared: &Shared,
+) -> Result<Infallible, WireError> {
+    let mut reader = BufReader::with_capacity(READ_BYTES, reader);
+    loop {
+        // A server that shuts down also sends `CommandComplete` before it closes the connection.
+        let (b'd', body) = wire::read(&mut reader, MESSAGE_MAX).await? else { continue };
+        let received = decode(body)?;
+        shared.arrived.fetch_max(received.wal_end.0, Relaxed);
+        if matches!(received.frame, Frame::Keepalive { reply_requested: true, .. }) {
+            shared.reply_requested.notify_one();
+        }
+        frames.send(Ok(received)).await.map_err(WireError::connection)?;
+    }
+}
+
+/// Sends status updates until the session is finished.
+async fn report(
+    mut writer: impl AsyncWrite + Unpin,
+    mut acknowledged: watch::Receiver<Lsn>,
+    report_every: Duration,
+    shared: &Shared,
+) -> Result<(), WireError> {
+    let mut is_last = false;
+    loop {
+        let position = *acknowledged.borrow_and_update();
+        wire::send(&mut writer, |out| {
+            encode_status_update(position, out);
+            if is_last {
+                frontend::terminate(out);
+            }
+            Ok(())
+        })
+        .await?;
+        shared.reported.store(position.0, Relaxed);
+        if is_last {
+            return Ok(());
+        }
+        let sent_at = Instant::now();
+        let raised = async {
+            // The sender outlives this task.
+            let _ = acknowledged.changed().await;
+            sleep_until(sent_at + REPORT_WITHIN).await;
+        };
+        tokio::select! {
+            () = shared.finish.notified() => is_last = true,
+            () = shared.reply_requested.notified() => {}
+            () = raised => {}
+            () = sleep_until(sent_at + report_every) => {}
+        }
+    }
+}
