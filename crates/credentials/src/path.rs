@@ -57,7 +57,7 @@ impl Store {
             let issuer = last.issuer_among(&trusted, now, algorithms);
             let issuer =
                 issuer.or_else(|| last.issuer_among(&presented, now, algorithms).filter(|_| !is_trusted));
-            match issuer.filter(|_| path.len() < LENGTH_MAX && !last.is_self_signed()) {
+            match issuer.filter(|_| path.len() < LENGTH_MAX && !(self.needs_root && last.is_self_signed())) {
                 Some(issuer) => path.push(issuer.clone()),
                 None if is_trusted && !self.needs_root => break,
                 None if is_trusted => return Err(last.refusal(NO_ROOT)),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use postrider_credentials::libpq::{Settings, TlsSettings};
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -36,6 +36,7 @@ impl Drop for Files {
 /// A self-signed CA certificate, which can also serve as a server certificate.
 fn authority(name: &str) -> (CertificateParams, KeyPair, String) {
     let mut params = CertificateParams::new(vec![name.to_owned()]).expect("a good name");
+    params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().expect("a key");
     let pem = params.self_signed(&key).expect("a certificate").pem();

@@ -29,7 +29,7 @@ pub(crate) struct Session {
     pub(crate) server: Server,
     pub(crate) endpoint: Endpoint,
     pub(crate) client: SqlClient,
-    /// Whether `wal_level` is `logical`. Otherwise some providers disable the WAL functions.
+    /// Whether the server can decode the WAL. Otherwise some providers disable the WAL functions.
     pub(crate) logical: bool,
     /// The major version, such as 15.
     pub(crate) version: u32,

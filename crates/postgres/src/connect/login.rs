@@ -163,7 +163,9 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     let first = format!(
         "select pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
            current_setting('server_version_num')::integer / 10000, current_setting('search_path') = 'pg_catalog',
-           current_setting('server_encoding'), current_setting('wal_level') = 'logical', {}",
+           current_setting('server_encoding'), current_setting('wal_level') = 'logical'
+             or (current_setting('effective_wal_level', true) is not null and current_setting('wal_level') = 'replica'
+                 and to_regproc('aurora_version') is null), {}",
         if pooled { "null" } else { session_settings::AFTER_LOGIN }
     );
     let row = client.query_typed_one(&first, &[]).await.map_err(failed)?;

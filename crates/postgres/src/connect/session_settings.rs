@@ -34,7 +34,9 @@ const EVERYWHERE: [Pin; 17] = [
 ];
 
 /// Pinned in SQL sessions.
-const STATEMENTS: [Pin; 5] = [
+const STATEMENTS: [Pin; 7] = [
+    ("constraint_exclusion", "off", "otherwise planning a query runs functions in check constraints"),
+    ("jit", "off", "compiling a catalog query takes far longer than running it"),
     ("lock_timeout", "4s", "below the client's timeout, so that the server reports the cause"),
     ("transform_null_equals", "off", "otherwise `= null` matches rows"),
     ("row_security", "off", "otherwise a policy could silently hide quarantined events"),

@@ -226,6 +226,7 @@ async fn certificate_chains_are_accepted_and_rejected_as_in_psql() -> Result<()>
         ("leaf+sub-no-signing", "ca+sub", "ca"),
         ("leaf-no-signing+sub", "", "ca"),
         ("leaf-ca+sub", "", "leaf-ca"),
+        ("leaf-named-ca", "", "ca"),
         ("leaf-self", "leaf-self", "leaf-twin ca"),
         ("leaf-self-for-clients", "", "leaf-self-for-clients"),
         ("leaf-v1+sub", "ca ca+sub", "sub ca+sub-expired ca+sub-not-ca ca-expired+sub"),

@@ -65,6 +65,8 @@ issue leaf-no-signing leaf sub 2 $host keyUsage=cRLSign
 issue leaf-self leaf leaf 2 $host
 issue leaf-twin leaf leaf 3 $host
 issue leaf-self-for-clients leaf leaf 2 $host $ca extendedKeyUsage=clientAuth
+printf '%s\n' $host subjectKeyIdentifier=none authorityKeyIdentifier=none > extensions
+openssl req -new -key leaf.key -subj /CN=ca | openssl x509 -req -CA ca.crt -CAkey ca.key -extfile extensions -out leaf-named-ca.crt
 request='-key leaf.key -subj /CN=db.test'; by='-CA sub.crt -CAkey sub.key -out leaf-v1.crt'
 openssl req -x509v1 $request $by -config /dev/null || openssl req -new $request | openssl x509 -req $by
 "#;
