@@ -27,6 +27,7 @@ create table if not exists postrider.outbox (
     routing_key    text,                 -- these three override the configured route for one event
     exchange       text,
     content_type   text,
+    due_at         timestamptz check (due_at is null or aggregate_seq is null),  -- the event is not sent earlier
     insert_order   bigint default nextval('postrider.outbox_order_seq'),  -- orders the rows for recover and replay
     primary key (id, occurred_at)        -- a partitioned table is unique only with what it is partitioned by
 ) partition by range (occurred_at);
@@ -63,7 +64,8 @@ $$;
 
 -- Drops the oldest partition whose last moment is older than that, and says how many events it had; null if there is
 -- none. One a call, because its locks last until the transaction ends. A partition is kept while one of its rows is
--- not delivered by every relay, may be in a gap, or has an undelivered event in quarantine.
+-- not delivered by every relay, may be in a gap, or has a failed or waiting event in postrider.quarantine. A scheduled
+-- event does not keep it, because the relay has stored the whole message.
 --
 -- To drop a partition takes ACCESS EXCLUSIVE on the outbox, for a moment. (To detach it concurrently takes less, and is
 -- refused where there is a default partition.) Inserts queue behind who waits for that lock, so it gives up after 50 ms:
@@ -104,7 +106,7 @@ begin
             select count(*), count(*) filter (where
                 x.next - ((x.next - t.xmin::text::bigint) & 4294967295) >= $1
                 or exists (select from postrider.quarantine q
-                    where q.outbox_id = t.id::text and q.state in ('parked', 'released'))
+                    where q.outbox_id = t.id::text and q.state in ('parked', 'released', 'waiting'))
                 or (t.aggregate_type, t.aggregate_id) in (select q.aggregate_type, q.aggregate_id
                     from postrider.quarantine q where q.outbox_id is null and q.state in ('parked', 'released')))
             from %s t, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next) x$look$, old);

@@ -48,6 +48,11 @@ grant update (exchange, routing_key, message_id, event_type, correlation_id, con
 -- A request that brings events along (`postrider replay`) is deleted as soon as it stands in the log.
 grant insert, delete on postrider.command to postrider_operator;
 
+-- Applications and operators cancel scheduled events. The relay deletes the cancellations that are no longer needed.
+grant insert on postrider.cancellation to postrider_writer, postrider_operator;
+grant execute on function postrider.cancel to postrider_writer, postrider_operator;
+grant delete on postrider.cancellation to postrider_relay;
+
 -- An outbox table of another name has rights of its own to grant.
 do $$
 begin

@@ -25,6 +25,7 @@ create table if not exists postrider.outbox (
     routing_key    text,                 -- these three override the configured route for one event
     exchange       text,
     content_type   text,
+    due_at         timestamptz check (due_at is null or aggregate_seq is null),  -- the event is not sent earlier
     insert_order   bigint default nextval('postrider.outbox_order_seq')  -- orders the rows for recover and replay
 );
 
@@ -63,7 +64,8 @@ create table if not exists postrider.relay (
     gap_from          xid8,                 -- the transactions that span all open gaps: their rows may not
     gap_to            xid8,                 -- have been delivered (`postrider recover`)
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
-    acknowledged_lsn  pg_lsn                -- a running relay stores each position here before the slot may reach it
+    acknowledged_lsn  pg_lsn,               -- a running relay stores each position here before the slot may reach it
+    replays           jsonb                 -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
 );
 
 -- Of a table that an earlier version made.
@@ -79,16 +81,22 @@ alter table postrider.relay
     add column if not exists gap_from xid8,
     add column if not exists gap_to xid8,
     add column if not exists source text not null default 'wal',
-    add column if not exists acknowledged_lsn pg_lsn;
+    add column if not exists acknowledged_lsn pg_lsn,
+    add column if not exists replays jsonb;
 
--- Events that could not be delivered, complete, each at its place in the log; and what became of them. A
--- row is never deleted before the slot has passed it: an event that is read again and found here is paid.
--- Mend a row with UPDATE (a routing key, a header, a body), then `postrider quarantine retry`.
+-- Events that the slot has passed without delivering them, each with its complete message. The states are:
+--
+--   parked, released      The event failed; it is being retried. To repair it, update the message's columns and run
+--                         `postrider quarantine retry`.
+--   waiting               The event has not failed, and was moved here from the relay's buffer (limits.spill_bytes).
+--   scheduled             The event is not due yet. Waiting and scheduled rows are deleted after their delivery.
+--   delivered, discarded, cancelled
+--                         Final. The row is deleted after quarantine.retention_days.
 create table if not exists postrider.quarantine (
     slot           text not null,
     commit_lsn     pg_lsn not null,         -- with index: the event's postrider_position
     index          bigint not null,
-    state          text not null default 'parked',  -- parked, released (is being sent), delivered, discarded
+    state          text not null default 'parked',
     scope          text not null,           -- key: the later events of its aggregate wait behind it; event: none do
     reason         text not null,
     detail         text not null,
@@ -115,13 +123,32 @@ create table if not exists postrider.quarantine (
     command_id     bigint,
     changed_by     text,
     outbox_id      text,                    -- the id of the outbox row, which prune keeps
+    cause          text,                    -- why it failed (route, message, follower) or waits (busy_aggregate,
+                                            -- rejecting_route, replay, due_time); null in rows of earlier releases
+    due_at         timestamptz,
+    replay_id      bigint,                  -- the replay that sent it: an id of postrider.command
     primary key (slot, commit_lsn, index)
 );
 
 -- Of a table that an earlier version made.
 alter table postrider.quarantine
     add column if not exists further json,
-    add column if not exists outbox_id text;
+    add column if not exists outbox_id text,
+    add column if not exists cause text,
+    add column if not exists due_at timestamptz,
+    add column if not exists replay_id bigint;
+
+-- The calls of postrider.cancel. The relay consults this table when a scheduled event is due, so a cancellation does
+-- not depend on the slot. Rows are never updated.
+create table if not exists postrider.cancellation (
+    number    bigint generated always as identity primary key,
+    outbox_id text not null,
+    at        timestamptz not null default clock_timestamp(),
+    reused    boolean not null default false  -- not a cancellation: the id was scheduled again after one
+);
+
+-- The relay must be able to read it under any role. Access still requires USAGE on the schema.
+grant select on postrider.cancellation to public;
 
 -- Copies of rows of the outbox that no slot will stream, in the order in which they are sent before anything else: those
 -- that were there before the slot (`init --existing publish`), or that a lost one had not delivered (`recover`). Empty
@@ -143,10 +170,59 @@ create index if not exists quarantine_undelivered on postrider.quarantine
 create index if not exists quarantine_released on postrider.quarantine
     (slot, commit_lsn, index) where state = 'released';
 
+create index if not exists quarantine_waiting on postrider.quarantine
+    (slot, aggregate_key, commit_lsn, index) where state = 'waiting';
+
+create index if not exists quarantine_scheduled on postrider.quarantine
+    (slot, due_at, commit_lsn, index) where state = 'scheduled';
+
 -- By id, of any length.
 create index if not exists quarantine_message_id on postrider.quarantine using hash (message_id);
 
 create index if not exists quarantine_outbox_id on postrider.quarantine using hash (outbox_id);
+
+create index if not exists cancellation_outbox_id on postrider.cancellation using hash (outbox_id);
+
+-- Adds the parameter due_at to the emit of an earlier release, which CREATE OR REPLACE cannot do. The owner and the
+-- privileges are kept. If a view or a function depends on the old function, it is renamed instead of dropped.
+do $$
+declare
+    parameters text := 'text, text, text, json, uuid, integer, jsonb, timestamptz, bigint, text, text, text, text, text, text';
+    signature text := format('postrider.emit(%s, timestamptz)', parameters);
+    earlier pg_catalog.pg_proc;
+    statement text;
+begin
+    select * into earlier from pg_catalog.pg_proc where oid = to_regprocedure(format('postrider.emit(%s)', parameters));
+    if not found then
+        return;
+    end if;
+    if to_regprocedure(signature) is null then
+        execute format('create function postrider.emit(%s, due_at timestamptz default null) returns uuid language plpgsql as %L',
+            pg_get_function_arguments(earlier.oid), earlier.prosrc);
+        execute format('alter function %s owner to %s', signature, earlier.proowner::regrole);
+        for statement in
+            select format('%s on function %s %s %s %s', acl.verb, signature, acl.preposition,
+                coalesce(nullif(a.grantee, 0)::regrole::text, 'public'),
+                case when acl.step = 2 and a.is_grantable then 'with grant option' end)
+            from pg_catalog.pg_proc p,
+                lateral (values (1, 'revoke all', 'from', p.proacl), (2, 'grant execute', 'to', earlier.proacl))
+                    acl (step, verb, preposition, items),
+                aclexplode(coalesce(acl.items, acldefault('f', p.proowner))) a
+            where p.oid = signature::regprocedure and p.proacl is distinct from earlier.proacl
+            order by acl.step
+        loop
+            execute statement;
+        end loop;
+    end if;
+    begin
+        execute format('drop function postrider.emit(%s)', parameters);
+    exception when dependent_objects_still_exist then
+        execute format('alter function postrider.emit(%s) rename to emit_without_due_at', parameters);
+        -- The body qualifies its parameters with the function's name.
+        execute replace(pg_get_functiondef(earlier.oid), ' emit.', ' emit_without_due_at.');
+    end;
+end
+$$;
 
 -- Writes an event in the caller's transaction, with the caller's rights on the table, and returns its id. The
 -- arguments are the table's columns, with the same types and defaults; name those after the payload.
@@ -165,17 +241,64 @@ create or replace function postrider.emit(
     traceparent    text default null,
     routing_key    text default null,
     exchange       text default null,
-    content_type   text default null
+    content_type   text default null,
+    due_at         timestamptz default null
 ) returns uuid language plpgsql as $$
+declare
+    reused_at timestamptz;
 begin
+    -- This statement does not name due_at, which the outbox of an earlier release lacks.
+    if emit.due_at is null then
+        insert into postrider.outbox (
+            id, aggregate_type, aggregate_id, event_type, event_version, payload, headers, occurred_at,
+            aggregate_seq, correlation_id, causation_id, traceparent, routing_key, exchange, content_type)
+        values (
+            emit.id, emit.aggregate_type, emit.aggregate_id, emit.event_type, emit.event_version, emit.payload,
+            emit.headers, emit.occurred_at, emit.aggregate_seq, emit.correlation_id, emit.causation_id,
+            emit.traceparent, emit.routing_key, emit.exchange, emit.content_type);
+        return emit.id;
+    end if;
+    if emit.aggregate_seq is not null then
+        raise invalid_parameter_value using
+            message = 'an event cannot have both due_at and aggregate_seq',
+            detail = 'A scheduled event is sent outside its aggregate''s order, so an inbox would wait for its number.',
+            hint = 'Omit aggregate_seq, and do not reserve a number for this event.';
+    end if;
+    if not exists (select from pg_catalog.pg_attribute a
+            where a.attrelid = 'postrider.outbox'::regclass and a.attname = 'due_at') then
+        raise undefined_column using message = 'postrider.outbox has no column due_at; to schedule events, run: '
+            'alter table postrider.outbox add column due_at timestamptz';
+    end if;
+    -- An earlier cancellation of this id does not apply to the new event. A backfill takes occurred_at for the commit
+    -- time, so the default occurred_at must not precede this record.
+    if exists (select from postrider.cancellation c where c.outbox_id = emit.id::text) then
+        insert into postrider.cancellation (outbox_id, reused) values (emit.id::text, true) returning at into reused_at;
+        if emit.occurred_at = now() then
+            emit.occurred_at := reused_at;
+        end if;
+    end if;
     insert into postrider.outbox (
         id, aggregate_type, aggregate_id, event_type, event_version, payload, headers, occurred_at,
-        aggregate_seq, correlation_id, causation_id, traceparent, routing_key, exchange, content_type)
+        correlation_id, causation_id, traceparent, routing_key, exchange, content_type, due_at)
     values (
         emit.id, emit.aggregate_type, emit.aggregate_id, emit.event_type, emit.event_version, emit.payload,
-        emit.headers, emit.occurred_at, emit.aggregate_seq, emit.correlation_id, emit.causation_id,
-        emit.traceparent, emit.routing_key, emit.exchange, emit.content_type);
+        emit.headers, emit.occurred_at, emit.correlation_id, emit.causation_id,
+        emit.traceparent, emit.routing_key, emit.exchange, emit.content_type, emit.due_at);
     return emit.id;
+end
+$$;
+
+-- Cancels the scheduled event whose outbox row has this id, if the caller's transaction commits before the event is
+-- due. It has no effect on any other event. A UUID is also recorded in the form in which PostgreSQL prints it.
+create or replace function postrider.cancel(id anycompatible) returns void language plpgsql as $$
+declare
+    given text := id::text;
+    digits text := translate(given, '{-}', '');
+begin
+    insert into postrider.cancellation (outbox_id)
+    select distinct spelling from unnest(array[
+        given, case when digits ~ '^[0-9a-fA-F]{32}$' then digits::uuid::text end]) spelling
+    where spelling is not null;
 end
 $$;
 

@@ -79,7 +79,17 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         let facts = columns.map(|column| format!("exists {table}.{}", first_name(column)));
         objects.push(object(Kind::Columns, table, facts.collect()));
     } else if let Some(name) = name_after("create or replace function ") {
-        objects.push(object(Kind::Function, name, vec![format!("body {name} {}", sql.split("$$").nth(1)?)]));
+        let mut function =
+            object(Kind::Function, name, vec![format!("body {name} {}", sql.split("$$").nth(1)?)]);
+        if let Some(upgrade) = objects.pop_if(|last| last.kind == Kind::Function && last.name == name) {
+            function.sql = format!("{};\n{sql}", upgrade.sql);
+        }
+        objects.push(function);
+    } else if let Some((_, rest)) =
+        sql.strip_prefix("do $$").and_then(|body| body.split_once("drop function "))
+    {
+        // This block changes a function's parameters. It becomes part of the step of the definition that follows it.
+        objects.push(object(Kind::Function, first_name(rest), Vec::new()));
     } else if let Some(rest) = sql.strip_prefix("revoke execute on function ") {
         // The revocation is part of the function's step, so the function never exists without it.
         for name in split_list(rest.strip_suffix("from public")?) {
@@ -88,10 +98,15 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         }
     } else if sql.starts_with("grant ") {
         for grant in grants(sql)? {
-            match find_function(objects, &grant.name) {
-                Some(function) => {
-                    function.sql = format!("{};\n{}", function.sql, grant.sql);
-                    function.facts.extend(grant.facts);
+            // A grant on a function, or a grant to PUBLIC, is part of the step that creates the object.
+            let is_public = grant.kind == Kind::Grant("public".to_owned());
+            match objects
+                .iter_mut()
+                .find(|one| one.name == grant.name && (is_public || one.kind == Kind::Function))
+            {
+                Some(target) => {
+                    target.sql = format!("{};\n{}", target.sql, grant.sql);
+                    target.facts.extend(grant.facts);
                 }
                 None => objects.push(grant),
             }

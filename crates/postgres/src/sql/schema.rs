@@ -42,9 +42,11 @@ pub(crate) fn create_table(table: &str) -> &'static str {
         .expect("schema.sql defines the table")
 }
 
-/// A one-line statement that creates the standard outbox table under another name.
+/// A one-line statement that creates the standard outbox table under another name. It omits `due_at`, which the
+/// relay would ignore there.
 pub(crate) fn create_outbox(table: &TableName) -> String {
     let lines = create_table("outbox").lines().map(|line| line.split("--").next().unwrap_or_default());
+    let lines = lines.filter(|line| !line.trim_start().starts_with("due_at "));
     let words: Vec<&str> = lines.flat_map(str::split_whitespace).collect();
     let columns = words.join(" ").replacen(&format!("{CREATE_TABLE}postrider.outbox"), "", 1);
     format!("create table {table}{columns}")
@@ -60,7 +62,8 @@ pub(crate) fn add_column(target: &RelayTarget, table: &TableName, column: &str) 
 fn outbox_column(name: &str) -> Option<String> {
     let lines = create_table("outbox").lines().map(|line| line.split("--").next().unwrap_or_default().trim());
     let mut kinds = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    let kind = kinds.next()?.trim().trim_end_matches(',').replace("primary key", "not null");
+    let kind = kinds.next()?.split(" check ").next()?.trim().trim_end_matches(',');
+    let kind = kind.replace("primary key", "not null");
     Some(if kind.contains(" default ") { kind } else { kind.replace(" not null", "") })
 }
 
@@ -96,6 +99,7 @@ mod tests {
             ("event_version", Some("integer not null default 1")),
             ("payload", Some("json")),
             ("content_type", Some("text")),
+            ("due_at", Some("timestamptz")),
             ("event", None),
         ] {
             assert_eq!(outbox_column(name).as_deref(), kind, "{name}");
@@ -112,5 +116,6 @@ mod tests {
         let statement = create_outbox(&"shop.\"Events\"".parse().expect("a table name"));
         assert!(statement.starts_with("create table shop.\"Events\" ( id uuid primary key"), "{statement}");
         assert!(statement.ends_with("_seq') )") && !statement.contains('\n'), "{statement}");
+        assert!(!statement.contains("due_at"), "{statement}");
     }
 }
