@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use testenv::{Addresses, Postgres, PostgresOptions, Scope};
 
-use super::scenario::wait_states;
-use super::{RECORDED_NAME, releases};
+use super::scenario::{self, wait_states};
+use super::{RECORDED_NAME, expect_entries, releases, releases_with};
 use crate::support::{TestEnv, expect};
 
 /// Columns, indexes, function definitions and privileges of the schema.
@@ -26,6 +26,11 @@ union select concat_ws(' ', grantee, routine_name)
 async fn definitions(env: &TestEnv) -> Result<BTreeSet<String>> {
     Ok(env.sql.query(DEFINITIONS, &[]).await?.iter().map(|row| row.get(0)).collect())
 }
+
+/// `init` does not alter an existing outbox, so the manual has statements that add its newer columns.
+const ALTER_OUTBOX: &str = "
+alter table postrider.outbox add column if not exists insert_order bigint;
+alter table postrider.outbox alter column insert_order set default nextval('postrider.outbox_order_seq')";
 
 async fn expect_same_definitions(left: &TestEnv, right: &TestEnv) -> Result<()> {
     let differences = &definitions(left).await? ^ &definitions(right).await?;
@@ -49,14 +54,21 @@ async fn fresh_installation() -> Result<(Postgres, TestEnv)> {
     Ok((server, env))
 }
 
-/// Loads a release's dump and configuration. A dump contains no slot, so this creates one after the recorded
-/// positions and points the relay's row at this cluster.
-async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
+/// Loads a release's configuration and one of its dumps.
+async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> {
     let mut env = empty_database(server).await?;
-    let name = env.name().to_owned();
     env.execute("set check_function_bodies = off").await?;
-    env.execute(&std::fs::read_to_string(release.join("database.dump"))?.replace(RECORDED_NAME, &name))
-        .await?;
+    env.execute(&std::fs::read_to_string(release.join(dump))?.replace(RECORDED_NAME, env.name())).await?;
+    env.admin = env.admin.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
+    env.program = env.program.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
+    Ok(env)
+}
+
+/// Loads a release's WAL database. A dump contains no slot, so this creates one after the recorded positions and
+/// points the relay's row at this cluster.
+async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
+    let env = load(server, release, "database.dump").await?;
+    let name = env.name();
     while env
         .text("select (max(command_lsn) >= pg_current_wal_lsn())::text from postrider.quarantine")
         .await?
@@ -73,8 +85,6 @@ async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
          exception when undefined_column then null; end $$",
     )
     .await?;
-    env.admin = env.admin.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
-    env.program = env.program.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
     env.queue.bind(&env.scope.named("unbound"), "#").await?;
     Ok(env)
 }
@@ -126,18 +136,18 @@ async fn upgrade(env: &TestEnv) -> Result<()> {
     Ok(())
 }
 
+async fn has_gaps(env: &TestEnv) -> Result<bool> {
+    let status: serde_json::Value = serde_json::from_str(&expect(&env.program, "status --json", 0).await?.0)?;
+    Ok(!status["gaps"].as_array().context("read the gaps")?.is_empty())
+}
+
 /// The upgrade itself is not a gap, and a later change of the publication is one.
 async fn expect_gap_detection(env: &TestEnv) -> Result<()> {
-    let has_gaps = async || {
-        let status: serde_json::Value =
-            serde_json::from_str(&expect(&env.program, "status --json", 0).await?.0)?;
-        anyhow::Ok(!status["gaps"].as_array().context("read the gaps")?.is_empty())
-    };
-    assert!(!has_gaps().await?);
+    assert!(!has_gaps(env).await?);
     env.execute(&format!("alter publication {} drop table postrider.outbox", env.name())).await?;
     env.write_event().await?;
     env.execute(&format!("alter publication {} add table postrider.outbox", env.name())).await?;
-    assert!(has_gaps().await?);
+    assert!(has_gaps(env).await?);
     Ok(())
 }
 
@@ -156,8 +166,45 @@ async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
             upgrade(&env).await?;
             env.wait_message(&env.write_event().await?).await.with_context(|| relay.log_text())?;
             relay.expect_drain().await?;
+            env.execute(ALTER_OUTBOX).await?;
             expect_same_definitions(&env, &fresh).await?;
             expect_gap_detection(&env).await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()> {
+    let (server, _) = fresh_installation().await?;
+    let fresh = empty_database(&server).await?;
+    expect(&fresh.admin, "init --roles --source polling", 0).await?;
+    let interface = scenario::run_polling(&fresh).await?;
+    for release in releases_with("polling.dump")? {
+        expect_entries(&release.join("polling-interface.txt"), &interface)?;
+        for upgrade_first in [false, true] {
+            println!("{}, upgraded first: {upgrade_first}", release.display());
+            let env = load(&server, &release, "polling.dump").await?;
+            if upgrade_first {
+                expect(&env.admin, "init", 0).await?;
+            }
+            let mut relay = env.start_relay().await?;
+            for pending in [b"2", b"3"] {
+                assert_eq!(*env.next_message().await.with_context(|| relay.log_text())?.body, *pending);
+            }
+            relay.expect_drain().await?;
+            expect(&env.admin, "init", 0).await?;
+            env.execute(ALTER_OUTBOX).await?;
+            expect_same_definitions(&env, &fresh).await?;
+            assert!(has_gaps(&env).await?);
+
+            expect(&env.admin, "recover", 0).await?;
+            let mut relay = env.start_relay().await?;
+            let missed =
+                env.text("select id::text from postrider.outbox where event_type = 'missed'").await?;
+            env.wait_message(&missed).await.with_context(|| relay.log_text())?;
+            relay.expect_drain().await?;
+            assert!(!has_gaps(&env).await?);
         }
     }
     Ok(())

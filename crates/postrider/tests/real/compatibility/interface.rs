@@ -7,7 +7,8 @@ use serde_json::Value;
 use testenv::Sql;
 use testenv::relay::Program;
 
-/// One line per command, flag, configuration key, metric, label, JSON key, column and function argument.
+/// One line per command, flag, configuration key, metric, label, JSON key, column, function argument and chart
+/// value.
 #[derive(Default)]
 pub(super) struct Interface(pub(super) BTreeSet<String>);
 
@@ -104,6 +105,21 @@ impl Interface {
             }
             _ => {}
         }
+    }
+
+    /// Adds the properties in the JSON schema of the chart's values, named by their place in the schema.
+    pub(super) fn add_chart_values(&mut self, schema: &str) -> Result<()> {
+        let schema: Value = serde_json::from_str(schema).context("parse the chart's schema")?;
+        let mut pending = vec![(String::new(), &schema)];
+        while let Some((path, node)) = pending.pop() {
+            for (key, child) in node.as_object().into_iter().flatten() {
+                if let Some(parent) = path.strip_suffix("/properties") {
+                    self.0.insert(format!("chart {parent}/{key}").replace("/properties/", "/"));
+                }
+                pending.push((format!("{path}/{key}"), child));
+            }
+        }
+        Ok(())
     }
 
     /// Runs `command` with `--json`, if this release has it.

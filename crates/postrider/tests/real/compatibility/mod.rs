@@ -1,20 +1,21 @@
 //! Compatibility with earlier releases.
 //!
 //! Each folder in `tests/releases` was recorded from one release's binary: its public interface, its example
-//! configuration, and a dump of the database that [`scenario`] left behind. `docs/upgrading.md` explains how to
-//! record another.
+//! configuration, and a dump of the database that [`scenario`] left behind. Releases that can poll also have
+//! a polling database and the values of their Helm chart. `docs/upgrading.md` explains how to record another.
 
 mod extended;
 mod interface;
 mod record;
 mod scenario;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use testenv::Scope;
 
 use crate::support::TestEnv;
+use interface::Interface;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
 
@@ -27,6 +28,20 @@ fn releases() -> Result<Vec<PathBuf>> {
     Ok(folders)
 }
 
+/// The releases whose recording includes `file`.
+pub(crate) fn releases_with(file: &str) -> Result<Vec<PathBuf>> {
+    let folders: Vec<_> = releases()?.into_iter().filter(|release| release.join(file).exists()).collect();
+    ensure!(!folders.is_empty(), "no recorded release has {file}");
+    Ok(folders)
+}
+
+fn expect_entries(recording: &Path, current: &Interface) -> Result<()> {
+    let recorded = std::fs::read_to_string(recording)?;
+    let missing: Vec<&str> = recorded.lines().filter(|entry| !current.0.contains(*entry)).collect();
+    ensure!(missing.is_empty(), "{} has entries that are gone: {missing:#?}", recording.display());
+    Ok(())
+}
+
 #[tokio::test]
 async fn no_released_interface_entry_has_disappeared() -> Result<()> {
     record::if_requested().await?;
@@ -34,10 +49,9 @@ async fn no_released_interface_entry_has_disappeared() -> Result<()> {
     let mut current = scenario::run(&env).await?;
     scenario::use_partitions(&env, &env.admin.expect(&["sql", "outbox_partitioned"]).await?, &mut current)
         .await?;
+    current.add_chart_values(include_str!("../../../dist/helm/postrider/values.schema.json"))?;
     for release in releases()? {
-        let recorded = std::fs::read_to_string(release.join("interface.txt"))?;
-        let missing: Vec<&str> = recorded.lines().filter(|entry| !current.0.contains(*entry)).collect();
-        ensure!(missing.is_empty(), "{} has entries that are gone: {missing:#?}", release.display());
+        expect_entries(&release.join("interface.txt"), &current)?;
     }
     Ok(())
 }

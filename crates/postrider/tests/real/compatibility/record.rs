@@ -1,5 +1,6 @@
 //! Records a release's fixtures.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
@@ -9,33 +10,63 @@ use testenv::Scope;
 use super::{RECORDED_NAME, scenario};
 use crate::support::TestEnv;
 
+const CHART: &str = "crates/postrider/dist/helm/postrider";
+
 /// Records the Git revision `RECORD_RELEASE` from its binary `RECORD_BINARY`, if those variables are set.
 pub(super) async fn if_requested() -> Result<()> {
     let Ok(revision) = std::env::var("RECORD_RELEASE") else { return Ok(()) };
     let binary = std::env::var("RECORD_BINARY").context("read RECORD_BINARY")?;
-    let mut env = TestEnv::uninitialized(Scope::shared("record").await?).await?;
-    env.base = testenv::TestEnv::without_objects(env.scope.clone(), binary, env.queue.clone());
+    let empty_database = async || {
+        let mut env = TestEnv::uninitialized(Scope::shared("record").await?).await?;
+        env.base = testenv::TestEnv::without_objects(env.scope.clone(), &binary, env.queue.clone());
+        anyhow::Ok(env)
+    };
+    let released = |path: &str| stdout(Command::new("git").arg("show").arg(format!("{revision}:{path}")));
+    // Cargo runs tests in the folder of their package.
+    let folder = Path::new("tests/releases").join(&revision);
+    std::fs::create_dir_all(&folder)?;
+    let write = |name: &str, text: &str| std::fs::write(folder.join(name), text);
+    let lines = |entries: &BTreeSet<String>| entries.iter().cloned().collect::<Vec<_>>().join("\n") + "\n";
+
+    let env = empty_database().await?;
     let mut interface = scenario::run(&env).await?;
-    let sql_file = |name| stdout(Command::new("git").arg("show").arg(format!("{revision}:sql/{name}.sql")));
-    env.execute(&sql_file("roles")?).await?;
+    env.execute(&released("sql/roles.sql")?).await?;
+    write("database.dump", &dump(&env)?)?;
+    if let Ok(partitioned) = released("sql/outbox_partitioned.sql") {
+        scenario::use_partitions(&env, &partitioned, &mut interface).await?;
+    }
+    write("postrider.toml", &without_comments(&env.admin.expect(&["config", "--example"]).await?))?;
+    if let Ok(values) = released(&format!("{CHART}/values.yaml")) {
+        write("values.yaml", &without_comments(&values))?;
+        let manual = released("docs/helm.md").or_else(|_| released("docs/deployment.md"))?;
+        let example = manual.split("```").find_map(|block| block.strip_prefix("yaml\n"));
+        write("fleet.yaml", example.context("find the chart's example")?)?;
+        interface.add_chart_values(&released(&format!("{CHART}/values.schema.json"))?)?;
+    }
+    write("interface.txt", &lines(&interface.0))?;
+
+    if released("sql/polling.sql").is_ok() {
+        let env = empty_database().await?;
+        let polling = scenario::run_polling(&env).await?;
+        write("polling-interface.txt", &lines(&(&polling.0 - &interface.0)))?;
+        env.execute(&released("sql/roles.sql")?).await?;
+        write("polling.dump", &dump(&env)?)?;
+    }
+    Ok(())
+}
+
+/// Dumps only what defines the database: no comments, psql commands or version-specific settings.
+fn dump(env: &TestEnv) -> Result<String> {
     let dump = stdout(Command::new("pg_dump").args(["--no-owner", "--inserts"]).arg(env.scope.admin_url()))?;
-    // Keep only what defines the database: no comments, psql commands or version-specific settings.
     let is_noise = |line: &str| {
         ["--", "\\", "SET ", "SELECT pg_catalog.set_config"].iter().any(|start| line.starts_with(start))
     };
     let lines: Vec<&str> = dump.lines().filter(|line| !line.is_empty() && !is_noise(line)).collect();
-    if let Ok(partitioned) = sql_file("outbox_partitioned") {
-        scenario::use_partitions(&env, &partitioned, &mut interface).await?;
-    }
+    Ok(lines.join("\n").replace(env.name(), RECORDED_NAME) + "\n")
+}
 
-    // Cargo runs tests in the folder of their package.
-    let folder = Path::new("tests/releases").join(&revision);
-    std::fs::create_dir_all(&folder)?;
-    std::fs::write(folder.join("database.dump"), lines.join("\n").replace(env.name(), RECORDED_NAME) + "\n")?;
-    std::fs::write(folder.join("interface.txt"), Vec::from_iter(interface.0).join("\n") + "\n")?;
-    let example = env.admin.expect(&["config", "--example"]).await?;
-    let settings = example.split_inclusive('\n').filter(|line| !line.starts_with(['#', '\n']));
-    Ok(std::fs::write(folder.join("postrider.toml"), settings.collect::<String>())?)
+fn without_comments(text: &str) -> String {
+    text.split_inclusive('\n').filter(|line| !line.trim_start_matches(' ').starts_with(['#', '\n'])).collect()
 }
 
 fn stdout(command: &mut Command) -> Result<String> {

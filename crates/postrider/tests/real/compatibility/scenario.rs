@@ -31,6 +31,41 @@ pub(super) async fn run(env: &TestEnv) -> Result<Interface> {
     Ok(interface)
 }
 
+/// Sets up polling in an empty database, and leaves a delivered event, an event in an open gap and two pending
+/// events, each with that word as its type. Returns the interface that it observed.
+pub(super) async fn run_polling(env: &TestEnv) -> Result<Interface> {
+    let insert = async |event_type: &str, n: u32| {
+        env.text(&format!(
+            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+             values ('order', '42', '{event_type}', '{n}') returning id::text"
+        ))
+        .await
+    };
+    let mut interface = Interface::default();
+    env.admin.expect(&["init", "--source", "polling"]).await?;
+    let mut relay = env.admin.run()?;
+    relay.wait_ready(LIMIT).await?;
+    env.wait_message(&insert("delivered", 0).await?).await?;
+    interface.add_json("/status", &relay.get("/status").await?.body)?;
+    interface.add_metrics(&relay.get("/metrics").await?.body);
+    relay.terminate(LIMIT).await?;
+
+    let trigger = env
+        .text("select quote_ident(tgname) from pg_trigger where tgrelid = 'postrider.outbox'::regclass and tgfoid = 'postrider.capture'::regproc")
+        .await?;
+    env.execute(&format!("alter table postrider.outbox disable trigger {trigger}")).await?;
+    insert("missed", 1).await?;
+    env.execute(&format!("alter table postrider.outbox enable always trigger {trigger}")).await?;
+    // This records the gap, which a dump would otherwise lose.
+    env.admin.expect(&["init"]).await?;
+    insert("pending", 2).await?;
+    insert("pending", 3).await?;
+    let status = env.admin.output(&["status", "--json"]).await?;
+    interface.add_json("status", &status.stdout)?;
+    interface.add_sql(&env.sql).await?;
+    Ok(interface)
+}
+
 /// Each aggregate is named after the quarantine state that it ends in.
 async fn use_relay(env: &TestEnv, interface: &mut Interface) -> Result<()> {
     let exchange = env.scope.named("unbound");

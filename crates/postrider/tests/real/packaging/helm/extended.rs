@@ -8,6 +8,7 @@ use testenv::Scope;
 
 use super::api_server::{ApiServer, Clients};
 use super::pod::{Pod, run_jobs, text};
+use crate::compatibility::releases_with;
 use crate::support::{LIMIT, TestEnv};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/helm/postrider");
@@ -172,6 +173,22 @@ async fn expect_only_unready_pods_are_evicted(clients: &Clients, deployment: &Va
     let refusal = evict("True").await.expect_err("a ready pod is protected").to_string();
     assert!(refusal.contains("disruption budget"), "{refusal}");
     evict("False").await.map(drop)
+}
+
+#[tokio::test]
+async fn the_values_of_earlier_releases_render_the_same_relays() -> Result<()> {
+    let clients = Clients::new()?;
+    for release in releases_with("fleet.yaml")? {
+        let [defaults, fleet] =
+            ["values.yaml", "fleet.yaml"].map(|file| format!("--values={}", release.join(file).display()));
+        let rendered = clients.helm(&["template", "test", CHART, &defaults, &fleet]).await?;
+        for name in ["name: test-orders\n", "name: test-billing\n"] {
+            let is_deployment =
+                |object: &str| object.contains("\nkind: Deployment\n") && object.contains(name);
+            assert!(rendered.split("\n---\n").any(is_deployment), "{name} in {rendered}");
+        }
+    }
+    Ok(())
 }
 
 #[tokio::test]
