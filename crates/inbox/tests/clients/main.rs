@@ -3,6 +3,7 @@
 mod conformance;
 mod env;
 mod frameworks;
+mod git_urls;
 mod loops;
 mod packages;
 mod project;

@@ -114,13 +114,25 @@ impl Project {
         Self::build(language, folder, example).await
     }
 
+    /// An empty project, with the toolchain of `language` if that is not Rust.
+    pub(crate) async fn empty(language: Option<Language>, name: &str) -> Result<Self> {
+        let toolchain =
+            spawn_blocking(move || language.map_or(Ok(None), Language::install_toolchain)).await??;
+        let root = project_root(name);
+        if root.exists() {
+            fs::remove_dir_all(&root)?;
+        }
+        fs::create_dir_all(root.join("project"))?;
+        Ok(Self { root, toolchain, example: Example::default() })
+    }
+
     /// Builds the example, unless an earlier test has built it from the same sources.
     pub(crate) async fn build(language: Language, name: &str, example: Example) -> Result<Self> {
         // One build per language at a time, because projects share the package manager's cache.
         static BUILDING: [Mutex<()>; 5] = [const { Mutex::const_new(()) }; 5];
         let _building = BUILDING[language as usize].lock().await;
         let toolchain = spawn_blocking(move || language.install_toolchain()).await??;
-        let root = std::env::temp_dir().join(format!("postrider-clients-{:x}/{name}", hash(CRATE)));
+        let root = project_root(name);
         let sources = sources(&Path::new("clients").join(language.names().0))?;
         let stamp = root.join(format!("built-{:x}", hash((&sources, &example))));
         let project = Self { root, toolchain, example };
@@ -219,6 +231,10 @@ fn sources(folder: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     }
     files.sort();
     Ok(files)
+}
+
+fn project_root(name: &str) -> PathBuf {
+    std::env::temp_dir().join(format!("postrider-clients-{:x}/{name}", hash(CRATE)))
 }
 
 fn hash(value: impl Hash) -> u64 {
