@@ -7,9 +7,48 @@
 -- attachment of each partition. This file calls them links. PostgreSQL writes a new version of a catalog row for every
 -- change, so a link with an unchanged xmin was in place the whole time, and a change is visible even after it was undone.
 --
--- postrider.relay.coverage holds the links of each table and partition as they were last checked. The columns gap_from
--- and gap_to span all gaps of a slot, and gap_details lists them. The rule is written in SQL because
--- drop_outbox_partition has to apply it without the relay.
+-- The rule is written in SQL because drop_outbox_partition has to apply it without the relay.
+--
+-- A link is a JSON array [kind, OID, xmin]:
+--   "publication"  the row of pg_publication
+--   "member"       a row that puts the outbox table in the publication: pg_publication_rel, pg_publication_namespace,
+--                  the table's dependency on its schema, or its attachment to a published ancestor
+--   "partition"    the attachment of a partition, or with polling also its copy of the trigger
+--   "trigger"      the polling trigger, which takes the place of the publication
+--   "name"         the table's row type, which is renamed with the table; this link is never stored
+--
+-- An observation is an object with one key for the OID of each outbox table and partition. Each value has:
+--   table       the outbox table's configured name
+--   root        the outbox table's OID
+--   links       the links from the publication down to this relation
+--   storage     an OID that changes when ALTER TABLE rewrites the relation; 0 with polling
+--   exclusions  only with a FOR ALL TABLES publication on PostgreSQL 19 or later: the numbers of rows inserted into and
+--               deleted from pg_publication_rel
+--   problem     present while new rows do not reach the relay: "unpublished", "ancestor" (published under the name of a
+--               parent), "unlogged", "foreign" or "uncaptured" (the polling trigger does not fire)
+--
+-- postrider.relay.coverage is the record of the last check:
+--   cluster     the system identifier; OIDs and transaction IDs mean nothing in another cluster
+--   home        the OID of postrider.relay, which reveals a dump and restore within one cluster
+--   relations   the observation
+--   former      relations that have left the outbox, but whose events the slot may still hold. Each is
+--               {oid, table, until, xid}, with the WAL position and the next transaction ID when it was found missing.
+--
+-- postrider.relay.gap_details is an array of gaps, and the columns gap_from and gap_to span all of them. A gap has:
+--   cause       "slot_replaced", "publication_changed", "table_replaced", "table_added", "partition_attached",
+--               "not_logged" or "trigger_changed"
+--   relation    the OID of the table or partition; absent if the gap concerns all of them
+--   table       the outbox table's configured name
+--   from, to    the half-open range of 64-bit transaction IDs; from is 0 if any row may be affected
+--   at          when the gap was stored; like to, it is absent until then
+--   copied      true once a backfill has copied the gap's rows
+--
+-- Constants:
+--   3           the first normal transaction ID; lower ones are older than every transaction
+--   4294967295  2^32 - 1, both as the mask for transaction IDs and as a command number after all others
+--   attnum -1   the system column ctid, whose catalog row is written once, when its table is created
+--   100000      the rows that was_empty examines, which keeps the check within the relay's timeout
+--   64          how far was_empty looks beyond a transaction's ID for one of its subtransactions
 
 -- Extends the 32-bit ID of a finished transaction to 64 bits. The result can be too high for a row that was frozen more
 -- than 2^32 transactions ago, which errs on the side of keeping the row.
@@ -19,14 +58,36 @@ language sql stable set search_path = pg_catalog, pg_temp as $$
     from (select id::text::bigint, pg_snapshot_xmax(pg_current_snapshot())::text::bigint) x (low, next)
 $$;
 
--- Describes each outbox table and partition, keyed by OID. A name that no longer exists is resolved through the
--- recorded OID, so that a renamed table is still found. Reads only catalogs and does not wait for table locks.
+-- Asks the server whether the publication sends changes under this table's name. Returns null before PostgreSQL 19,
+-- which is the first version that answers for a single table, and if the answer has to wait for a lock on the table.
+create or replace function postrider.is_published(publication text, relation oid) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp set lock_timeout = '1ms' as $$
+begin
+    if current_setting('server_version_num')::integer < 190000 then
+        return null;
+    end if;
+    return exists (select from pg_get_publication_tables(array[publication], relation));
+exception when lock_not_available then
+    return null;
+end
+$$;
+
+-- Returns the observation of the outbox tables. A name that no longer exists is resolved through the recorded OID, so
+-- that a renamed table is still found. Reads only catalogs and does not wait for table locks.
 create or replace function postrider.observe_coverage(publication text, tables text[], recorded jsonb) returns jsonb
 language plpgsql stable
 set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan set jit = off as $$
 declare
     schemas jsonb := '{}';
+    excluded oid[] := '{}';
+    exclusions jsonb;
 begin
+    if current_setting('server_version_num')::integer >= 190000 then
+        select array(select r.prrelid from pg_publication_rel r where r.prpubid = p.oid and r.prexcept),
+            jsonb_build_array(pg_stat_get_tuples_inserted('pg_publication_rel'::regclass),
+                pg_stat_get_tuples_deleted('pg_publication_rel'::regclass))
+        into excluded, exclusions from pg_publication p where p.pubname = publication and p.puballtables;
+    end if;
     if current_setting('server_version_num')::integer >= 150000 then
         select jsonb_object_agg(n.pnnspid, jsonb_build_array('member', n.oid, n.xmin)) into schemas
         from pg_publication_namespace n join pg_publication p on p.oid = n.pnpubid where p.pubname = publication;
@@ -67,6 +128,7 @@ begin
                 from pg_depend d where d.classid = 'pg_class'::regclass and d.objid = a.relation
                     and d.refclassid = 'pg_namespace'::regclass and schemas ? d.refobjid::text
                 order by 1 limit 1) m (preference, links, narrowed)
+            where not exists (select from ancestors e where e.root = a.root and e.relation = any (excluded))
             order by a.root, case when pub.pubviaroot then -a.depth else a.depth end),
         tree (root, name, relation, links, problem) as (
             select r.root, r.name, r.root,
@@ -74,7 +136,9 @@ begin
                 case when m.root is null or m.narrowed or not pub.pubinsert then 'unpublished'
                     when pub.pubviaroot and m.depth > 0 then 'ancestor'
                     when not pub.pubviaroot and (select relkind = 'p' from pg_class where oid = r.root)
-                        then 'unpublished' end
+                        then 'unpublished'
+                    when (select relpersistence = 'p' from pg_class where oid = r.root)
+                        and not postrider.is_published(publication, r.root) then 'unpublished' end
             from roots r left join memberships m using (root) left join pub on true
             where not exists (
                 select from ancestors a join roots o on o.root = a.relation where a.root = r.root and a.depth > 0)
@@ -84,7 +148,7 @@ begin
             from tree t join pg_inherits i on i.inhparent = t.relation and not i.inhdetachpending
             where (select relispartition from pg_class where oid = i.inhrelid))
         select coalesce(jsonb_object_agg(t.relation, jsonb_strip_nulls(jsonb_build_object(
-            'table', t.name, 'root', t.root, 'links', t.links,
+            'table', t.name, 'root', t.root, 'links', t.links, 'exclusions', exclusions,
             -- A rewrite by ALTER TABLE replaces the TOAST table, while VACUUM FULL and TRUNCATE keep its OID.
             'storage', coalesce(nullif(c.reltoastrelid, 0), c.relfilenode),
             'problem', coalesce(t.problem, case when c.relkind = 'f' then 'foreign'
@@ -117,16 +181,166 @@ language sql stable set search_path = pg_catalog, pg_temp as $$
     where c.oid = relation
 $$;
 
+-- Returns true if REPACK (CONCURRENTLY) created the table's current storage. It switches to the new indexes one command
+-- before it switches to the new table, whereas ALTER TABLE rebuilds the indexes afterwards. A command number is valid
+-- only while xmax is 0, and a crash or a promotion can reset it to 0.
+create or replace function postrider.was_repacked(relation oid) returns boolean
+language sql stable set search_path = pg_catalog, pg_temp as $$
+    select current_setting('server_version_num')::integer >= 190000 and exists (
+        select from pg_class c
+        left join pg_depend toast on toast.classid = 'pg_class'::regclass and toast.objid = c.reltoastrelid
+            and toast.refobjid = c.oid
+        join pg_index x on x.indrelid = c.oid
+        join pg_class i on i.oid = x.indexrelid
+        where c.oid = relation and i.xmin = coalesce(toast.xmin, c.xmin)
+            and i.xmax = '0' and coalesce(toast.xmax, c.xmax) = '0'
+            and nullif(i.cmin::text::bigint, 0) + 1 = coalesce(toast.cmin, c.cmin)::text::bigint)
+$$;
+
+-- Lists the objects through which a statement on a table would run an untrusted role's code with the current role's
+-- privileges. "command" is select, insert, update or delete. "function" is the function that the role owns, if any.
+--
+-- A role is trusted if it is a member of the current role, or of the role that installed these functions. The binary
+-- also runs this query by itself, where the function is not installed, so it must not refer to the schema postrider.
+create or replace function postrider.untrusted_code(target oid, command text)
+returns table (object text, function text)
+language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
+    with recursive reached (relation, verb) as (
+        select target, command
+        union
+        select next.* from reached r, lateral (
+            -- An UPDATE can move a row to another partition.
+            select i.inhrelid, v from pg_inherits i join pg_class c on c.oid = i.inhrelid and c.relispartition,
+                unnest(case r.verb when 'update' then '{update,delete,insert}' else array[r.verb] end) v
+            where i.inhparent = r.relation
+            union all
+            select k.conrelid, case when k.confdeltype in ('a', 'r') then 'select'
+                when k.confdeltype = 'c' then 'delete' else 'update' end
+            from pg_constraint k where r.verb = 'delete' and k.confrelid = r.relation
+            union all
+            select k.confrelid, 'select' from pg_constraint k
+            where r.verb = 'insert' and k.conrelid = r.relation and k.contype = 'f') next),
+    -- The arrays here and below hide row estimates, for which the server would allocate gigabytes.
+    relations as (
+        select c.oid, c.relowner, c.relkind, r.verb, r.verb in ('insert', 'update') as writes
+        from unnest(array(select relation from reached), array(select verb from reached)) r (relation, verb)
+        join pg_class c on c.oid = r.relation),
+    triggers as (
+        select t.oid, t.tgfoid, t.tgqual, r.relowner from relations r join pg_trigger t on t.tgrelid = r.oid
+        where t.tgenabled <> 'D' and not t.tgisinternal
+            and t.tgtype & case r.verb when 'insert' then 4 when 'delete' then 8 when 'update' then 16 else 0 end <> 0),
+    -- The planner evaluates the constant parts of these expressions, even if it does not use them.
+    table_expressions (catalog, id, tree, author) as (
+        select e.*, r.relowner from relations r, lateral (
+            select 'pg_class'::regclass, indexrelid, concat(indexprs, indpred) from pg_index where indrelid = r.oid
+            union all
+            select tableoid, oid, stxexprs::text from pg_statistic_ext where stxrelid = r.oid
+            union all
+            select 'pg_class'::regclass, partrelid, partexprs::text from pg_partitioned_table
+            where partrelid in (select relid from pg_partition_ancestors(r.oid))
+            union all
+            select tableoid, oid, conbin::text from pg_constraint
+            where conrelid = r.oid and (r.writes or current_setting('constraint_exclusion') <> 'off')
+            union all
+            select d.tableoid, d.oid, d.adbin::text
+            from pg_attrdef d join pg_attribute a on a.attrelid = d.adrelid and a.attnum = d.adnum
+            where d.adrelid = r.oid
+                and (a.attgenerated = 'v' or (a.attgenerated = 's' and r.writes) or command = 'insert')) e
+        union all
+        select 'pg_trigger'::regclass, oid, tgqual::text, relowner from triggers),
+    -- "checked" says whether a value may be converted to the type, which runs the constraints of a domain.
+    used_types (id, checked) as (
+        select a.atttypid, r.writes from relations r join pg_attribute a on a.attrelid = r.oid and a.attnum > 0
+        union all
+        select m[1]::oid, true from table_expressions, regexp_matches(tree, ':resulttype ([0-9]+)', 'g') m
+        where command <> 'select'),
+    nested_types (id, checked) as (
+        select * from unnest(array(select id from used_types), array(select checked from used_types))
+        union
+        select next.* from nested_types t join pg_type y on y.oid = t.id, lateral (
+            select y.typbasetype, t.checked
+            union all select y.typelem, true
+            union all select atttypid, true from pg_attribute where attrelid = y.typrelid and attnum > 0
+            union all select rngsubtype, true from pg_range where rngtypid = y.oid
+            union all select rngtypid, true from pg_range where rngmultitypid = y.oid
+            union all select m[1]::oid, true
+            from pg_constraint, regexp_matches(concat(conbin, y.typdefaultbin), ':resulttype ([0-9]+)', 'g') m
+            where contypid = y.oid and t.checked) next),
+    types (id, checked) as (
+        select * from unnest(array(select id from nested_types), array(select checked from nested_types))),
+    expressions (catalog, id, tree, author) as (
+        select * from table_expressions
+        union all
+        select e.*, y.typowner from types t join pg_type y on y.oid = t.id and t.checked, lateral (
+            select tableoid, oid, conbin::text from pg_constraint where contypid = y.oid
+            union all select y.tableoid, y.oid, y.typdefaultbin::text where command = 'insert') e),
+    calls (catalog, id, callee, author) as (
+        select catalog, id, m[1]::oid, author from expressions, regexp_matches(tree, ':(?:op)?funcid ([0-9]+)', 'g') m
+        union all select 'pg_trigger'::regclass, oid, tgfoid, null from triggers
+        union all select tableoid, oid, castfunc, null from pg_cast
+        where castsource in (select id from types) or casttarget in (select id from types)
+        union all select 'pg_type'::regclass, rngtypid, rngsubdiff, null from pg_range where rngtypid in (select id from types)),
+    controlled (catalog, id, callee, controller) as (
+        select c.catalog, c.id, p.oid, p.proowner from calls c join pg_proc p on p.oid = c.callee
+        union
+        -- An expression can also misuse a trusted function, such as query_to_xml. Only harmless ones are accepted.
+        select c.catalog, c.id, null, c.author from calls c join pg_proc p on p.oid = c.callee
+        where not (p.provolatile = 'i' or (p.pronargs = 0 and p.pronamespace <> 'pg_catalog'::regnamespace)
+            or p.proname in ('nextval', 'clock_timestamp', 'random', 'gen_random_uuid', 'uuidv4', 'uuidv7', 'concat', 'format')
+            or p.provolatile = 's' and not exists (select from pg_type y
+                where y.oid = any (p.proargtypes::oid[] || p.prorettype) and (y.typtype = 'p' or y.typname = 'xml')))
+        union
+        -- The planner may replace an operator with its commutator or negator.
+        select catalog, id, null, o.oprowner from expressions, regexp_matches(tree, ':opno ([0-9]+)', 'g') m, pg_operator o
+        where o.oid = m[1]::oid
+        union
+        select w.tableoid, w.oid, null, r.relowner from relations r join pg_rewrite w on w.ev_class = r.oid
+        where w.ev_type::text = case r.verb when 'update' then '2' when 'insert' then '3' when 'delete' then '4' end
+        union
+        select 'pg_class'::regclass, oid, null, relowner from relations where relkind not in ('r', 'p'))
+    select distinct on (1, 2) pg_describe_object(catalog, id, 0), callee::regprocedure::text from controlled
+    where not pg_has_role(controller, current_user, 'member') and not exists (
+        select from pg_proc p join pg_namespace n on n.oid = p.pronamespace
+        where n.nspname = 'postrider' and p.proname = 'check_coverage' and pg_has_role(controller, p.proowner, 'member'))
+    order by 1, 2
+$$;
+
+-- Fails with insufficient_privilege if untrusted_code finds anything. If another role owns the table or a partition, it
+-- first takes a lock that keeps that role from adding such code until the transaction ends, but does not delay writers.
+create or replace function postrider.require_trusted_code(relation oid, command text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    object text;
+begin
+    if exists (select from pg_class c where not pg_has_role(c.relowner, current_user, 'member')
+            and c.oid in (select relid from pg_partition_tree(relation) union select relation)) then
+        -- The planner would see objects that an older snapshot hides from this check.
+        if current_setting('transaction_isolation') <> 'read committed' or pg_is_in_recovery() then
+            raise insufficient_privilege using message = format(
+                'the table %s can be examined only on a primary, at isolation level read committed', relation::regclass);
+        end if;
+        execute format('lock table %s in share update exclusive mode', relation::regclass);
+    end if;
+    select u.object into object from postrider.untrusted_code(relation, command) u limit 1;
+    if found then
+        raise insufficient_privilege using
+            message = format('%s would run code of another role with the privileges of %I', object, current_user),
+            hint = format('Drop it, or review its functions and make %I their owner.', current_user);
+    end if;
+end
+$$;
+
 -- Returns true if the table provably had no rows when the link was created.
 create or replace function postrider.was_empty(relation oid, link jsonb) returns boolean
 language plpgsql
-set search_path = pg_catalog, pg_temp set row_security = off set synchronize_seqscans = off as $$
+set search_path = pg_catalog, pg_temp set row_security = off set synchronize_seqscans = off
+set constraint_exclusion = off set lock_timeout = '2s' as $$
 declare
     linked bigint := postrider.full_xid((link ->> 2)::xid);
     command bigint;
     history record := postrider.table_history(relation);
     original boolean := pg_relation_filenode(relation) = relation;
-    empty boolean;
+    empty boolean := false;
 begin
     -- Find the command that created the link. A rolled-back change overwrites cmin; then assume the last command.
     select coalesce(max(l.cmin::text::bigint), 4294967295) into command from (
@@ -149,6 +363,7 @@ begin
     elsif link ->> 0 = 'partition' and history.created <> linked and command > 0 then
         return false;
     end if;
+    perform postrider.require_trusted_code(relation, 'select');
     -- Earlier rows are at the start of the table, so the scan can be bounded. The last case finds a row that the
     -- creating transaction inserted under a savepoint.
     execute format($scan$
@@ -161,14 +376,15 @@ begin
                 else $3 and ctid = '(0,1)' and inserted <= $1 + 64 and command > $4 and command < $2 end)$scan$,
         relation::regclass)
     into empty using linked, command, history.created = linked, history.stored_command, original;
+    -- Rolling back this block releases the lock on the table.
+    raise no_data_found;
+exception when no_data_found or insufficient_privilege or lock_not_available then
     return empty;
-exception when insufficient_privilege then
-    return false;
 end
 $$;
 
 -- The same for the relay, which has no privilege on outbox tables. It reads no user column. It refuses the caller's own
--- tables, because planning a query can run functions that the table's owner controls.
+-- tables, which the caller can examine directly.
 create or replace function postrider.was_empty_as_owner(relation oid, link jsonb) returns boolean
 language sql security definer set search_path = pg_catalog, pg_temp as $$
     select case when c.relkind = 'r' and has_table_privilege(session_user, 'postrider.relay', 'select')
@@ -194,14 +410,18 @@ begin
     elsif jsonb_path_query_array(coalesce(before, root_before), publication_links)
             <> jsonb_path_query_array(observed, publication_links) then
         return 'publication_changed';
+    -- EXCEPT leaves nothing in the catalog once it is undone, but it has then inserted and deleted a row.
+    elsif coalesce(before, root_before) #> '{exclusions,0}' <> observed #> '{exclusions,0}'
+            and coalesce(before, root_before) #> '{exclusions,1}' <> observed #> '{exclusions,1}' then
+        return 'publication_changed';
     elsif before -> 'links' = links then
         -- SET UNLOGGED followed by SET LOGGED leaves only a rewrite behind. PostgreSQL refuses it for a table that the
-        -- publication lists directly, and a rewrite that changed a column has another explanation.
+        -- publication lists directly, and a column change or a concurrent REPACK explains the rewrite.
         return case when before -> 'storage' <> observed -> 'storage'
             and not exists (select from pg_publication_rel where oid = (links -> -1 ->> 1)::oid and prrelid = relation)
             and not exists (select from pg_attribute a, postrider.table_history(relation) h
                 where a.attrelid = relation and a.attnum > 0 and postrider.full_xid(a.xmin) = h.stored)
-            then 'not_logged' end;
+            and not postrider.was_repacked(relation) then 'not_logged' end;
     end if;
     if root_before is null then
         cause := case when jsonb_path_exists(recorded, '$.* ? (@.table == $table)', observed)
@@ -297,10 +517,19 @@ language sql set search_path = pg_catalog, pg_temp as $$
     where slot = slot_name
 $$;
 
--- Checks the coverage of a slot's outbox tables, by default the recorded ones, and returns all gaps. The modes are:
+-- Checks the coverage of a slot's outbox tables, by default the recorded ones. The modes are:
 --   'read'    changes nothing;
 --   'record'  stores the result, and leaves recorded tables that are not in the list as they are;
 --   'stream'  also removes those tables. Only the session that holds the slot knows which tables are being read.
+-- Returns null if the slot is not recorded, and otherwise an object with:
+--   source     "wal" or "polling"
+--   recorded   whether there was a record to compare with, or is one now
+--   changed    whether a check in another mode would store anything
+--   gaps       the stored gaps and the new ones, each with the relation's current "name"
+--   former     as in the record
+--   relations  {oid, root, table, name, problem} for each observed relation; root is true for an outbox table
+--   children   the names of inheritance children that are not outbox tables
+--   other_exclusions  if the publication's EXCEPT list has an outbox table, the names of the other tables in that list
 create or replace function postrider.check_coverage(slot_name text, tables text[] default null, mode text default 'read',
     publication_name text default null)
 returns jsonb language plpgsql
@@ -414,6 +643,12 @@ begin
         'relations', (select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'root', value ->> 'root' = key,
                 'table', value -> 'table', 'name', key::oid::regclass::text, 'problem', value -> 'problem')), '[]')
             from jsonb_each(observed)),
+        'other_exclusions', case when observed @? '$.*.problem' then (
+            select case when bool_or(ours) then coalesce(jsonb_agg(name order by name) filter (where not ours), '[]') end
+            from (select r.prrelid::regclass::text, exists (select from jsonb_object_keys(observed) o
+                    where r.prrelid in (o::oid, pg_partition_root(o::oid)))
+                from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
+                where p.pubname = relay.publication and to_jsonb(r) -> 'prexcept' = 'true') e (name, ours)) end,
         'children', (select coalesce(jsonb_agg(i.inhrelid::regclass::text order by i.inhrelid), '[]')
             from jsonb_object_keys(observed) parent join pg_inherits i on i.inhparent = parent::oid
             where not observed ? i.inhrelid::text and not i.inhdetachpending
@@ -436,7 +671,7 @@ declare
     current_timeline integer;
 begin
     -- Some providers disable the WAL functions at lower levels.
-    if current_setting('wal_level') = 'logical' then
+    if coalesce(current_setting('effective_wal_level', true), current_setting('wal_level')) = 'logical' then
         current_timeline := ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer;
     end if;
     for relay in
@@ -446,10 +681,12 @@ begin
                 else greatest(0, r.confirmed_xid::text::bigint, postrider.full_xid(s.catalog_xmin),
                     case when s.confirmed_flush_lsn >= known_lsn then known_xid end) end as below
         from postrider.relay r cross join (select system_identifier::text from pg_control_system()) c (id)
-        -- A slot's position counts only while a relay streams from it, or while it is where the last relay left it.
+        -- A slot's position counts only if it is not beyond what a relay has stored. An earlier release does not update
+        -- acknowledged_lsn, so then the position counts only while the slot is being read.
         left join pg_replication_slots s on s.slot_name = r.slot and s.database = current_database()
-            and s.wal_status <> 'lost' and coalesce(s.confirmed_flush_lsn <= r.watermark, s.active)
-            and r.timeline = current_timeline
+            and s.wal_status <> 'lost' and r.timeline = current_timeline
+            and coalesce(s.confirmed_flush_lsn <= coalesce(r.watermark,
+                case when r.acknowledged_lsn = r.delivered_lsn + 1 then r.acknowledged_lsn end), s.active)
     loop
         tables := case when relay.slot = own_slot then own_tables end;
         if relay.source = 'polling' then
@@ -477,4 +714,5 @@ $$;
 -- Privileges on the schema and on postrider.relay control access, even where EXECUTE is not granted by default.
 grant execute on function postrider.full_xid, postrider.observe_coverage, postrider.table_history, postrider.was_empty,
     postrider.was_empty_as_owner, postrider.gap_cause, postrider.recorded_gaps, postrider.store_gaps,
-    postrider.observe_source, postrider.departed_gaps, postrider.check_coverage, postrider.delivered_below to public;
+    postrider.observe_source, postrider.departed_gaps, postrider.check_coverage, postrider.delivered_below,
+    postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code to public;

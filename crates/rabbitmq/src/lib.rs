@@ -21,7 +21,7 @@ mod publisher;
 mod settings;
 mod tools;
 
-pub use amqp::handshake::agreed_frame_max;
+pub use amqp::handshake::{agreed_frame_max, release_series};
 pub use compat::*;
 pub use endpoint::{Endpoint, UrlError};
 pub use outage::{Outage, OutageKind};

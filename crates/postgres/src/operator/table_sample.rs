@@ -6,6 +6,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::preflight::untrusted_code::Access;
 use crate::source::backfill::frames;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::target::TableName;
@@ -86,7 +87,7 @@ where a.attrelid = $1::oid and a.attnum > 0 and not a.attisdropped and a.attgene
 impl Admin {
     /// Reads a table's definition from the catalog, which needs no privilege on the table.
     pub async fn describe_table(&self, name: &TableName) -> Result<TableSample, Error> {
-        let outbox = self.outbox(name, &Columns::default()).await?.ok_or_else(|| {
+        let outbox = self.describe_outbox(name, &Columns::default()).await?.ok_or_else(|| {
             let why =
                 "check the name; as in SQL, upper-case letters need double quotes: '\"OutboxMessages\"'";
             FatalProblem::no_table(name, why)
@@ -106,6 +107,7 @@ impl Admin {
     /// Reads the `limit` most recently written rows into `table`. This scans the table.
     pub async fn read_recent_rows(&self, table: &mut TableSample, limit: u32) -> Result<(), Error> {
         let (what, outbox) = ("read recent rows", &table.outbox);
+        self.require_trusted_code(&outbox.name, Access::Select).await?;
         let statement = format!(
             "select {} from (select * from {} o order by age(o.xmin), o.ctid desc limit {limit}) o",
             outbox.bytes(self.0.encoding),

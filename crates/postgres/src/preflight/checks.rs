@@ -55,8 +55,15 @@ impl Inspection {
         Err(FatalProblem::new(Reason::Rights, what, why).fixes(privileges::grants(&role)))
     }
 
+    /// The leading number of [`Self::server_version`], which can look like `19rc1`.
+    fn major_version(&self) -> u32 {
+        let mut numbers = self.server_version.split(|character: char| !character.is_ascii_digit());
+        numbers.next().and_then(|major| major.parse().ok()).unwrap_or_default()
+    }
+
     pub(crate) fn check_wal_level(&self) -> Result<(), FatalProblem> {
-        if self.wal_level == "logical" {
+        // From version 19 on, the first logical slot raises the level from replica without a restart.
+        if self.wal_level == "logical" || (self.wal_level == "replica" && self.major_version() >= 19) {
             return Ok(());
         }
         let what = format!("wal_level is {}", self.wal_level);
@@ -174,9 +181,7 @@ impl Inspection {
         }
         for (table, facts) in target.tables().iter().zip(&self.tables) {
             if !facts.covered {
-                let what = format!("the publication {name} does not cover the table {table}");
-                let fix = add_table(target, table);
-                return Err(FatalProblem::new(Reason::PublicationWithoutTable, what, NOT_STREAMED).fix(fix));
+                return Err(self.unpublished_table(target, table));
             }
             if facts.narrowed {
                 let what =
@@ -196,6 +201,26 @@ impl Inspection {
             }
         }
         Ok(())
+    }
+
+    fn unpublished_table(&self, target: &RelayTarget, table: &TableName) -> FatalProblem {
+        let name = quoted(target.publication());
+        let what = format!("the publication {name} does not cover the table {table}");
+        let mut problem = FatalProblem::new(Reason::PublicationWithoutTable, what, NOT_STREAMED);
+        if self.coverage.is_none() && self.major_version() >= 19 {
+            problem.why +=
+                "; if the publication is FOR ALL TABLES, remove the table from its EXCEPT list instead";
+        }
+        problem.fix(match self.coverage.as_ref().and_then(|coverage| coverage.other_exclusions.as_deref()) {
+            None => add_table(target, table),
+            Some([]) => format!("alter publication {name} set all tables"),
+            Some(others) => {
+                format!(
+                    "alter publication {name} set all tables except (table only {})",
+                    others.join(", only ")
+                )
+            }
+        })
     }
 
     pub(crate) fn check_slot(&self, target: &RelayTarget) -> Result<&SlotFacts, FatalProblem> {

@@ -261,6 +261,13 @@ pub(crate) fn statement(version: u32, logical: bool, recorded: bool, target: &Re
     } else {
         ("", "false")
     };
+    // `pg_publication_tables` would be simpler, but it waits for a lock on every published table.
+    let excluded = if version >= 19 {
+        "exists (select from pg_publication_rel x where x.prpubid = p.oid and x.prexcept
+           and x.prrelid in (c.oid, pg_partition_root(c.oid)))"
+    } else {
+        "false"
+    };
     let record = record_fields(version, recorded, &slot, &publication);
     format!(
         "
@@ -295,7 +302,8 @@ select jsonb_build_object(
       'logged', coalesce(c.relpersistence = 'p', false),
       'covered', coalesce(p.puballtables or m.oid is not null or (c.relispartition and exists (
           select from pg_partition_ancestors(c.oid) a
-          join pg_publication_rel r on r.prrelid = a.relid and r.prpubid = p.oid)) {by_schema}, false),
+          join pg_publication_rel r on r.prrelid = a.relid and r.prpubid = p.oid)) {by_schema}, false)
+        and not {excluded},
       'narrowed', {narrowed},
       'columns', (select coalesce(jsonb_agg(a.attname), '[]') from pg_attribute a
         where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped),

@@ -11,3 +11,4 @@ pub(crate) mod run;
 pub(crate) mod slot_identity;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;
+pub(crate) mod untrusted_code;

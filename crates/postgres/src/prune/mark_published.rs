@@ -11,6 +11,7 @@ use super::outbox::SETTINGS;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
+use crate::preflight::untrusted_code::Access;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::published_column::PublishedColumn;
 use crate::sql::quote::quoted;
@@ -34,6 +35,7 @@ impl Admin {
         let mut marked = 0;
         for outbox in self.outboxes(target, target.mapping()).await? {
             let column = PublishedColumn::find(&outbox, setting)?;
+            self.require_trusted_code(&outbox.name, Access::Update).await?;
             let mut result = self.mark_table(target, &outbox, &column, filter).await;
             if let Err(Error::Stop(problem)) = &mut result
                 && problem.reason == Reason::Rights
@@ -63,6 +65,10 @@ impl Admin {
             return Ok(0);
         }
         let delivered = self.published_xid(target).await?;
+        // Check again, because the wait for the relays can take seconds.
+        self.require_trusted_code(&outbox.name, Access::Update)
+            .await
+            .map_err(|error| Error::outage(WHAT, error))?;
         let passed = self.passed_rows(target, outbox, delivered).await?.condition;
         let quarantined = self.quarantined_rows(outbox, delivered).await?;
         let mut inputs = outbox.clone();

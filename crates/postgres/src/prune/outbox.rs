@@ -16,6 +16,7 @@ use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, Reason};
+use crate::preflight::untrusted_code::Access;
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
 
@@ -47,6 +48,9 @@ const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
 const TRIES: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
+/// How often a long run looks again for code of other roles, which takes about as long as pruning one range.
+const RECHECK_EVERY: Duration = Duration::from_secs(1);
+
 const CREATE_PARTITIONS: &str = "select count(*) from postrider.create_outbox_partitions()";
 const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
 
@@ -66,11 +70,25 @@ impl Admin {
         dry_run: bool,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
+        self.require_prunable_safely(target, table, dry_run).await?;
         let pruned = self.prune_table(target, table, retention, delivered, dry_run, on_progress).await;
         let role = &self.0.server.user;
         let insert = target.archive().map(|archive| format!("grant insert on {archive} to {}", quoted(role)));
         pruned
             .map_err(|error| with_grants(error, table, role).if_denied(|problem| problem.cure.extend(insert)))
+    }
+
+    async fn require_prunable_safely(
+        &self,
+        target: &RelayTarget,
+        table: &TableName,
+        dry_run: bool,
+    ) -> Result<(), Error> {
+        self.require_trusted_code(table, if dry_run { Access::Select } else { Access::Delete }).await?;
+        match target.archive().filter(|_| !dry_run) {
+            Some(archive) => self.require_trusted_code(archive, Access::Insert).await,
+            None => Ok(()),
+        }
     }
 
     async fn prune_table(
@@ -107,7 +125,13 @@ impl Admin {
         let quarantined = self.quarantined_rows(&outbox, delivered).await?;
         let conditions = Conditions { old, passed: passed.condition, quarantined, archive };
         let all = facts.blocks().count() as u64;
+        let mut checked = Instant::now();
         for (done, blocks) in (1..).zip(facts.blocks()) {
+            if checked.elapsed() >= RECHECK_EVERY {
+                let result = self.require_prunable_safely(target, table, dry_run).await;
+                result.map_err(|error| Error::outage("continue to prune", error))?;
+                checked = Instant::now();
+            }
             let began = Instant::now();
             let statement = facts.statement(table, &conditions, &blocks, dry_run);
             let counted = self.retry_while_locked("prune the outbox", &statement, &[]).await?;
@@ -217,7 +241,7 @@ mod tests {
         let partitioned = include_str!("../../../../sql/outbox_partitioned.sql");
         let columns: Vec<_> =
             schema::create_table("outbox").lines().filter(|l| l.starts_with("    ")).collect();
-        assert_eq!(columns.len(), 15);
+        assert_eq!(columns.len(), 17);
         for column in columns {
             let column = column.replace("id             uuid primary key", "id             uuid not null");
             assert!(partitioned.contains(&column), "{column}");

@@ -201,6 +201,13 @@ async fn slot_lost() -> Result<()> {
 async fn wal_level_replica() -> Result<()> {
     let mut server = start(PostgresOptions { wal_level: "replica", ..options() }).await?;
     let env = TestEnv::empty_on(&server, "replica").await?;
+    if env.owner.version() >= 19 {
+        // The slot raises the level without a restart.
+        env.init().await?;
+        let (_admin, mut stream) = env.run().await?;
+        env.insert("decoded").await?;
+        return crate::support::receives(&mut stream, "decoded").await;
+    }
     let problem = expect_fatal(env.init().await)?;
     assert_eq!(problem.reason, Reason::WalLevel, "{problem}");
     assert_eq!(problem.cure, ["alter system set wal_level = 'logical'", "postrider init"]);

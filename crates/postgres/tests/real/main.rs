@@ -1,6 +1,7 @@
 //! Tests of the PostgreSQL crate against real servers.
 
 mod admin;
+mod coverage;
 mod doctor;
 mod extended;
 mod fatal_problems;

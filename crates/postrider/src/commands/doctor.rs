@@ -9,6 +9,7 @@ mod list;
 mod postgres;
 mod queues;
 mod rabbitmq;
+mod versions;
 
 use std::process::ExitCode;
 

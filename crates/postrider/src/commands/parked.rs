@@ -3,6 +3,7 @@
 //! A quorum queue counts a delivery against each message that is not put back properly. The queue is therefore
 //! closed after an error or a signal too, and `list` and `show` print only after closing it.
 
+mod delayed;
 mod format;
 mod interrupt;
 mod send_back;
@@ -65,13 +66,16 @@ async fn with_queue<T>(
     let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, selection.limit)).await?;
     let mut reader = QueueReader { queue, selection, guard, counts: Counts::default() };
     let result = Box::pin(action(&mut reader)).await;
-    let (read, waiting) = (reader.counts.read, reader.queue.waiting());
+    let (read, waiting, quorum) = (reader.counts.read, reader.queue.waiting(), reader.queue.is_quorum());
     let closed = Box::pin(reader.queue.close()).await;
     let value = result?;
     closed?;
     reader.guard.finish();
     if waiting > read {
         notice(&format!("read the first {read} of {waiting} messages; raise --limit to read more"));
+    }
+    if quorum && let Some(text) = delayed::notice(config, &settings, &selection.queue).await {
+        notice(&text);
     }
     Ok((value, reader.counts))
 }

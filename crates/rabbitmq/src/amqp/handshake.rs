@@ -72,10 +72,17 @@ impl OpenConnection {
     }
 }
 
-/// Connects and returns the broker's major version, which lapin does not expose.
+/// Connects and returns the broker's major version.
 pub(crate) async fn major_version(endpoint: &Endpoint, settings: &Settings) -> Result<Option<u32>, Outage> {
-    let version = OpenConnection::probe(endpoint, settings).await?.version;
-    Ok(version.and_then(|version| version.split('.').next()?.parse().ok()))
+    Ok(release_series(endpoint, settings).await?.map(|(major, _)| major))
+}
+
+/// Connects and returns the broker's major and minor version, which lapin does not expose.
+#[doc(hidden)]
+pub async fn release_series(endpoint: &Endpoint, settings: &Settings) -> Result<Option<(u32, u32)>, Outage> {
+    let version = OpenConnection::probe(endpoint, settings).await?.version.unwrap_or_default();
+    let mut numbers = version.split('.').map_while(|number| number.parse().ok());
+    Ok(numbers.next().map(|major| (major, numbers.next().unwrap_or(0))))
 }
 
 /// Connects and returns the negotiated maximum frame size in bytes.

@@ -40,6 +40,7 @@ pub struct ParkingQueue {
     cursor: u64,
     /// How many more messages `next` may return.
     remaining: u16,
+    quorum: bool,
     refresh_on_close: bool,
 }
 
@@ -68,12 +69,18 @@ impl ParkingQueue {
         if refresh_on_close {
             reader.cancel().await?;
         }
-        Ok(Self { reader, sending: None, waiting, cursor: 0, remaining: limit, refresh_on_close })
+        Ok(Self { reader, sending: None, waiting, cursor: 0, remaining: limit, quorum, refresh_on_close })
     }
 
     /// How many messages waited in the queue when it was opened.
     pub fn waiting(&self) -> u32 {
         self.waiting
+    }
+
+    /// Whether it is a quorum queue.
+    #[doc(hidden)]
+    pub fn is_quorum(&self) -> bool {
+        self.quorum
     }
 
     /// Returns the next message, or `None` at the end of the queue or at the limit.

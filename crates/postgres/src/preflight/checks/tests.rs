@@ -182,6 +182,13 @@ fn server_and_table_problems_have_fixes() {
             inspection.slot = None;
         },
     );
+    for (level, reason) in [("replica", None), ("minimal", Some(Reason::WalLevel))] {
+        let problem = check(|inspection| {
+            inspection.server_version = "19rc1 (Debian 19~rc1-1)".to_owned();
+            inspection.wal_level = level.to_owned();
+        });
+        assert_eq!(problem.map(|(reason, _)| reason), reason);
+    }
     assert_problem(Reason::NoSchema, &["postrider init"], |inspection| inspection.schema = false);
     assert_problem(Reason::NoSchema, &["postrider init"], |inspection| inspection.quarantine = None);
     assert_problem(Reason::TableNotLogged, &["alter table postrider.outbox set logged"], |inspection| {

@@ -18,9 +18,16 @@ pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &
     } else {
         "null"
     };
+    let exclusions = if server_version >= 19 {
+        "case when p.puballtables then array[pg_stat_get_tuples_inserted('pg_publication_rel'::regclass),
+           pg_stat_get_tuples_deleted('pg_publication_rel'::regclass)] end"
+    } else {
+        "null"
+    };
     format!(
-        "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(), r.xmin, p.oid, p.xmin,
-              {schemas}, t.versions) end
+        "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(),
+              hashtextextended((to_jsonb(r) - array['acknowledged_lsn', 'delivered_lsn', 'replays'])::text, 0), p.oid, p.xmin,
+              {schemas}, {exclusions}, t.versions) end
           from postrider.relay r left join pg_publication p on p.pubname = {publication}, lateral (
             select bool_or(c.relispartition and e.value ->> 'root' = e.key) as nested,
               string_agg(concat_ws(':', e.key, c.xmin,

@@ -33,6 +33,8 @@ pub struct Coverage {
     former: Vec<FormerTable>,
     /// Inheritance children of outbox tables that are not outbox tables themselves.
     children: Vec<String>,
+    /// If the publication's EXCEPT list has an outbox table, the other tables in that list.
+    pub(crate) other_exclusions: Option<Vec<String>>,
     #[serde(default)]
     pub(crate) source: Source,
     /// Filled in by [`Admin::inspect`] if the source is polling.

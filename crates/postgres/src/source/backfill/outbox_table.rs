@@ -9,6 +9,7 @@ use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
+use crate::preflight::untrusted_code::Access;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
@@ -114,8 +115,18 @@ impl Admin {
         Ok(outboxes)
     }
 
-    /// Describes one table, if it exists.
+    /// Describes one table, if it exists. Fails if reading it would run code of another role.
     pub(crate) async fn outbox(&self, name: &TableName, sources: &Columns) -> Result<Option<Outbox>, Error> {
+        self.require_trusted_code(name, Access::Select).await?;
+        self.describe_outbox(name, sources).await
+    }
+
+    /// Like [`Self::outbox`], for a caller that does not read the table.
+    pub(crate) async fn describe_outbox(
+        &self,
+        name: &TableName,
+        sources: &Columns,
+    ) -> Result<Option<Outbox>, Error> {
         let names = [name.schema.as_str(), name.table.as_str()];
         let rows = self.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
         let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };

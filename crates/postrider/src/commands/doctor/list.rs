@@ -90,7 +90,7 @@ findings! {
     "The role lacks a privilege that is needed only to delete old rows or to create slots."
     "The printed `grant`"
 14 WalLevel "wal_level" "error" [FindingCode::Stop(Reason::WalLevel)]
-    "`wal_level` is not `logical`."
+    "`wal_level` is not `logical`. On PostgreSQL 19, `replica` is enough."
     "`alter system set wal_level`, and a restart; on Amazon RDS `rds.logical_replication`, on Cloud SQL \
      `cloudsql.logical_decoding`"
 15 NoSchema "schema_missing" "error" [FindingCode::Stop(Reason::NoSchema)]
@@ -297,6 +297,16 @@ findings! {
 95 ParkedEvents "parked_events" "warning"
     "Events are parked in the quarantine, and later events of their aggregates may be waiting behind them."
     "Fix the cause, then `postrider quarantine retry`; see [broker failures](broker-failures.md)."
+110 NewerServer "server_untested" "note"
+    "PostgreSQL or RabbitMQ is newer than the versions that this release was tested with."
+    "Upgrade Postrider if there is a newer release."
+111 DelayedRetry "queue_delayed_retry" "warning"
+    "A quorum queue delays returned messages (`delayed-retry-type`, RabbitMQ 4.3), so later events overtake them."
+    "The printed `rabbitmqctl set_policy`"
+112 UntrustedFunction "untrusted_code" "warning"
+    "Reading or marking an outbox table would run another role's code, so Postrider refuses to. Or another role may \
+     create functions in the schema `postrider`."
+    "Review the function, then `alter function … owner to`; see [Code of other roles](untrusted-code.md)."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

@@ -5,6 +5,7 @@ use postrider_postgres::{self as postgres, Admin, Error, FatalProblem, FindingCo
 use super::certificates;
 use super::finding::{Finding, Level};
 use super::list::Code;
+use super::versions;
 use crate::commands::{column_types, connect};
 use crate::config::{Config, build};
 use crate::http::metrics::Side;
@@ -22,6 +23,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     };
     let connected = format!("PostgreSQL {} answers at {}", admin.version(), admin.endpoint());
     let mut findings = vec![Finding::passed(Side::Postgres, connected)];
+    findings.extend(versions::postgres(admin.version()));
     let polls = admin.source(target.slot()).await.is_ok_and(|source| source == postgres::Source::Polling);
     if polls && let Err(problem) = build::check_polling(config) {
         findings.push(error_finding(Code::Configuration, problem.what, problem.why).fixes(problem.cure));
@@ -57,6 +59,14 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
             };
             Finding::postgres(Code::ColumnType, level, mismatch.what, why).fix(mismatch.fix)
         }));
+    }
+    match admin.untrusted_code(&target).await {
+        Ok(problems) => {
+            findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {
+                Finding::postgres(Code::UntrustedFunction, Level::Warning, what, why).fixes(cure)
+            }));
+        }
+        Err(error) => findings.push(from_error(error)),
     }
     match admin.certificates().await {
         Ok(chains) => findings.extend(certificates::check(Side::Postgres, &chains.server, &chains.client)),

@@ -1,5 +1,6 @@
 //! Uses the management API to check that queues are bound to the exchange and do not drop messages.
 
+mod delays;
 mod loss;
 mod members;
 mod policy;
@@ -64,6 +65,8 @@ struct Queue {
     #[serde(default)]
     online: Vec<String>,
     leader: Option<String>,
+    /// `disabled`, or a description of the setting. Absent before RabbitMQ 4.3.
+    delayed_retry: Option<String>,
 }
 
 /// Checks every queue reachable from `exchange`, following exchange-to-exchange bindings.
@@ -99,11 +102,12 @@ pub(super) async fn check(
         let policy = fetch_policy(api, vhost, queue.policy.as_deref()).await?;
         // Later fixes rewrite the same policy, so they must build on the result of this fix.
         let loss = Loss::of(&queue, policy.clone());
-        let policy = match loss.as_ref().and_then(Loss::fixed_policy) {
+        let mut policy = match loss.as_ref().and_then(Loss::fixed_policy) {
             Some(fixed_policy) => Some(fixed_policy).filter(|policy| !policy.definition.is_empty()),
             None => policy,
         };
         findings.extend(check_queue(&queue, loss, vhost));
+        findings.extend(delays::check(&queue, &mut policy, vhost));
         findings.extend(check_dead_letters(api, vhost, &queue).await?);
         checked.push((queue, policy));
     }

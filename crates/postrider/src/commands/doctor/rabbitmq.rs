@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use postrider_rabbitmq::{
     Endpoint, ExchangeFound, Inspection, Outage, OutageKind, Settings, WriteFound, agreed_frame_max, inspect,
+    release_series,
 };
 use postrider_relay::Unrouted;
 use tokio::time::timeout;
@@ -16,7 +17,7 @@ use super::certificates;
 use super::definitions::{self, quoted};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use super::queues;
+use super::{queues, versions};
 use crate::config::{Config, RabbitMq, build};
 use crate::http::metrics::Side;
 use crate::http_client::management::{Management, Unauthorized};
@@ -52,6 +53,8 @@ async fn check_endpoints(settings: &Settings, config: &Config, findings: &mut Ve
         match Box::pin(inspect(endpoint, settings)).await {
             Ok(inspection) => {
                 findings.extend(inspection_findings(&inspection, endpoint, settings, rabbitmq));
+                let series = Box::pin(release_series(endpoint, settings)).await;
+                findings.extend(series.ok().flatten().and_then(versions::rabbitmq));
                 let routes = config.routes.iter().map(|route| &route.config.rabbitmq);
                 let others: BTreeMap<_, _> = routes.map(|route| (route.fixed_exchange(), route)).collect();
                 for rabbitmq in others.into_values().take(ROUTES_MAX) {

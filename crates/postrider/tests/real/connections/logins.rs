@@ -88,6 +88,13 @@ async fn insufficient_wal_level_is_fatal() -> Result<()> {
     let scope = Scope::shared("wal level").await?;
     let addresses = testenv::Addresses { postgres_port: server.port(), ..scope.addresses().clone() };
     let mut env = TestEnv::uninitialized(Scope::create(addresses, "wal level").await?).await?;
+    if env.postgres_version().await? >= 19 {
+        // The slot raises the level without a restart.
+        expect(&env.admin, "init", 0).await?;
+        env.grant().await?;
+        expect(&env.program, "doctor", 0).await?;
+        return env.expect_delivery().await;
+    }
     let phrases = ["wal_level is replica", "takes effect when the server is restarted"];
     // `init` reports the same error, after creating the objects that do not need logical decoding.
     let (_, stderr) = expect(&env.admin, "init", 1).await?;

@@ -4,6 +4,7 @@ mod broker;
 mod database;
 mod fixture;
 mod message_ids;
+mod new_brokers;
 mod privileges;
 mod queue_settings;
 mod server;
@@ -18,11 +19,13 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../connections/pooler.rs"),
     include_str!("../failover/promotion.rs"),
     include_str!("../failover/standby_settings.rs"),
+    include_str!("../gaps/untrusted_code.rs"),
     include_str!("../replication/unsendable_rows.rs"),
     include_str!("../messages/preview.rs"),
     include_str!("broker.rs"),
     include_str!("database.rs"),
     include_str!("message_ids.rs"),
+    include_str!("new_brokers.rs"),
     include_str!("privileges.rs"),
     include_str!("server.rs"),
     include_str!("../../faults/quarantine/auto_retry.rs"),

@@ -4,6 +4,7 @@ mod departed;
 mod pruning;
 mod repair;
 mod tables;
+mod untrusted_code;
 mod versioned;
 
 use anyhow::{Context as _, Result, ensure};

@@ -53,7 +53,15 @@ async fn an_undone_publication_change_is_a_gap() -> Result<()> {
              | alter publication p set (publish_via_partition_root = true)",
         ),
     ];
-    if TestEnv::new("version").await?.postgres_version().await? >= 15 {
+    let version = TestEnv::new("version").await?.postgres_version().await?;
+    if version >= 19 {
+        cases.push((
+            ALL_TABLES,
+            "alter publication p set all tables except (table o) | INSERT | alter publication p set all tables
+             | select pg_stat_force_next_flush()",
+        ));
+    }
+    if version >= 15 {
         cases.extend([
             (
                 PLAIN,
@@ -67,6 +75,29 @@ async fn an_undone_publication_change_is_a_gap() -> Result<()> {
         ]);
     }
     expect_gaps("publication_changed", &cases).await
+}
+
+#[tokio::test]
+async fn an_unpublished_table_keeps_its_rows_and_the_printed_fix_works() -> Result<()> {
+    let mut cases = vec![(PLAIN, "alter publication p drop table o")];
+    if TestEnv::new("version").await?.postgres_version().await? >= 19 {
+        cases.extend([
+            (ALL_TABLES, "alter publication p set all tables except (table o)"),
+            (ALL_TABLES, "CREATE; alter publication p set all tables except (table n, o)"),
+        ]);
+    }
+    for (setup, script) in cases {
+        let env = with_outbox("unpublished", setup).await?;
+        run_script(&env, &format!("{script} | INSERT")).await?;
+        let (report, _) = expect(&env.admin, "doctor", 1).await?;
+        expect(&env.admin, super::PRUNE, 1).await?;
+        let fix = report.lines().find_map(|line| line.strip_prefix("  cure: alter publication"));
+        env.execute(&format!("alter publication {}", fix.context(report.clone())?)).await?;
+        let other = "select count(*)::text from pg_publication_tables where tablename = 'n'";
+        assert_eq!(env.text(other).await?, "0", "other exclusions stay");
+        env.expect_repairable_gap("publication_changed", "o").await.context(script)?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -105,7 +136,11 @@ async fn a_table_that_was_unlogged_for_a_while_is_a_gap() -> Result<()> {
 async fn routine_work_and_safe_migrations_are_no_gap() -> Result<()> {
     let routine = "INSERT | truncate o | INSERT | vacuum full o | create index i on o (id) | reindex table o
         | alter table o add column a text | alter table o add column b float default random() | vacuum freeze";
-    for (setup, script) in [
+    let repack = (TestEnv::new("version").await?.postgres_version().await? >= 19).then_some((
+        PARTITIONED,
+        "alter table first add primary key (id) | INSERT | repack (concurrently) first | INSERT",
+    ));
+    let cases = [
         (PLAIN, routine),
         (PARTITIONED, routine),
         (PLAIN, "CREATE; PUBLISH n | INSERT"),
@@ -115,7 +150,8 @@ async fn routine_work_and_safe_migrations_are_no_gap() -> Result<()> {
         (PARTITIONED, "CREATE; ATTACH | LOAD | alter table o detach partition first concurrently"),
         (PARTITIONED, "INSERT | begin; CREATE; drop table first; alter publication p drop table o; rollback"),
         (PARTITIONED, "CREATE | ATTACH | LOAD"),
-    ] {
+    ];
+    for (setup, script) in cases.into_iter().chain(repack) {
         let env = with_outbox("no gap", setup).await?;
         run_script(&env, script).await?;
         let mut relay = env.start_relay().await?;

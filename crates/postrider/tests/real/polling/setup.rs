@@ -12,7 +12,9 @@ async fn a_stock_server_suggests_polling_and_needs_only_the_documented_roles() -
     let server = stock_server().await?;
     let env =
         TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "stock").await?).await?;
-    for args in ["init", "doctor"] {
+    // From version 19 on, a stock server can also stream.
+    let can_stream = env.postgres_version().await? >= 19;
+    for args in ["init", "doctor"].into_iter().filter(|_| !can_stream) {
         let (stdout, stderr) = expect(&env.admin, args, 1).await?;
         assert!(format!("{stdout}{stderr}").contains("--source polling"), "{args}: {stdout}{stderr}");
     }
@@ -38,8 +40,13 @@ async fn a_stock_server_suggests_polling_and_needs_only_the_documented_roles() -
     let mut relay = env.start_relay().await?;
     assert_eq!(env.next_message().await?.routing_key, "order.placed");
     expect(&env.program, "doctor", 0).await?;
-    let (_, error) = expect(&env.admin, "init --source wal", 1).await?;
-    assert!(error.contains("wal_level") && error.contains("cure: postrider init --source wal"), "{error}");
+    if !can_stream {
+        let (_, error) = expect(&env.admin, "init --source wal", 1).await?;
+        assert!(
+            error.contains("wal_level") && error.contains("cure: postrider init --source wal"),
+            "{error}"
+        );
+    }
     relay.expect_drain().await
 }
 

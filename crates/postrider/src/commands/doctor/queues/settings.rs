@@ -63,7 +63,7 @@ impl Queue {
         self.arguments.get(&format!("x-{key}"))
     }
 
-    fn policy_value(&self, key: &str) -> Option<&Value> {
+    pub(super) fn policy_value(&self, key: &str) -> Option<&Value> {
         self.effective_policy_definition.as_ref()?.get(key)
     }
 }
