@@ -186,7 +186,6 @@ pub(crate) struct Limits {
     pub(crate) in_flight_events: usize,
     pub(crate) in_flight_bytes: usize,
     /// 0 disables spilling.
-    #[cfg_attr(not(test), expect(dead_code, reason = "the state machine does not take it yet"))]
     pub(crate) spill_bytes: u64,
     /// 0 means unlimited.
     pub(crate) events_per_second: u32,

@@ -13,6 +13,7 @@ mod http;
 mod http_client;
 mod logs;
 mod output;
+mod queue_finder;
 mod run;
 mod signals;
 #[cfg(test)]

@@ -19,7 +19,9 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// Each minute in the rules is replaced with this many seconds.
 const MINUTE_S: u64 = 2;
 /// Thresholds that would take too long or too much disk space to reach, with their replacements.
-const THRESHOLDS: [(&str, &str); 4] = [
+const THRESHOLDS: [(&str, &str); 6] = [
+    ("postrider_oldest_spilled_seconds > 900", "postrider_oldest_spilled_seconds > 10"),
+    ("postrider_scheduled_late_seconds > 60", "postrider_scheduled_late_seconds > 5"),
     ("postrider_oldest_pending_seconds > 300", "postrider_oldest_pending_seconds > 10"),
     ("postrider_oldest_unconfirmed_seconds > 300", "postrider_oldest_unconfirmed_seconds > 10"),
     ("postrider_canary_age_seconds > 180", "postrider_canary_age_seconds > 8"),

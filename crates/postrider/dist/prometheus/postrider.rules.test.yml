@@ -93,8 +93,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, slot: h}
             exp_annotations:
-              summary: "The relay of slot h has paused delivery"
-              description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
+              summary: "The relay of slot h is holding undeliverable events"
+              description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The hold ends with the first successful delivery."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderheld
       - {alertname: PostriderNotProgressing, eval_time: 15m, exp_alerts: []}
 
@@ -114,6 +114,81 @@ tests:
               summary: "PostgreSQL sends nothing on slot s"
               description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots or, with polling, an unfinished commit."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstreamstalled
+
+  - name: nothing is delivered, whatever the relay reports
+    interval: 1m
+    input_series:
+      - {series: 'postrider_ready{slot="s", reason="stalled"}', values: "1x30"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="s"}', values: "0x5 60+60x25"}
+      - {series: 'postrider_events_published_total{slot="s"}', values: "0+100x5 500x25"}
+      - {series: 'postrider_oldest_spilled_seconds{slot="spills"}', values: "0x5 60+60x25"}
+      - {series: 'postrider_events_published_total{slot="spills"}', values: "7x30"}
+      - {series: 'postrider_scheduled_late_seconds{slot="due"}', values: "0x5 60+60x25"}
+      - {series: 'postrider_events_published_total{slot="due"}', values: "7x30"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="flows"}', values: "60+60x30"}
+      - {series: 'postrider_events_published_total{slot="flows"}', values: "0+1x30"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="idle"}', values: "0x30"}
+      - {series: 'postrider_events_published_total{slot="idle"}', values: "7x30"}
+      - {series: 'postrider_ready{slot="full", reason="ready"}', values: "0x30"}
+      - {series: 'postrider_ready{slot="full", reason="saturated"}', values: "1x30"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="full"}', values: "60+60x30"}
+      - {series: 'postrider_events_published_total{slot="full"}', values: "7x30"}
+    promql_expr_test:
+      - expr: group by (alertname, slot) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="PostriderNothingDelivered", slot="s"}', value: 1}
+          - {labels: '{alertname="PostriderNothingDelivered", slot="spills"}', value: 1}
+          - {labels: '{alertname="PostriderNothingDelivered", slot="due"}', value: 1}
+          - {labels: '{alertname="PostriderNotProgressing", slot="full"}', value: 1}
+    alert_rule_test:
+      - {alertname: PostriderNothingDelivered, eval_time: 10m, exp_alerts: []}
+
+  - name: spilled and scheduled events wait too long
+    interval: 1m
+    input_series:
+      - {series: 'postrider_oldest_spilled_seconds{slot="s"}', values: "0+60x30"}
+      - {series: 'postrider_spilled_bytes{slot="s"}', values: "0+45x30"}
+      - {series: 'postrider_spill_limit_bytes{slot="s"}', values: "1000x30"}
+      - {series: 'postrider_scheduled_late_seconds{slot="s"}', values: "0x10 60+60x20"}
+      - {series: 'postrider_spilled_bytes{slot="off"}', values: "10x30"}
+      - {series: 'postrider_spill_limit_bytes{slot="off"}', values: "0x30"}
+    alert_rule_test:
+      - {alertname: PostriderSpilledEventsLate, eval_time: 10m, exp_alerts: []}
+      - {alertname: PostriderSpillNearlyFull, eval_time: 10m, exp_alerts: []}
+      - {alertname: PostriderScheduledEventsLate, eval_time: 10m, exp_alerts: []}
+      - alertname: PostriderNothingDelivered
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, slot: s}
+            exp_annotations:
+              summary: "Events of slot s are waiting and none is delivered"
+              description: "The relay has had events to send for five minutes, and the broker has confirmed none. Run postrider status to see why."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridernothingdelivered
+      - alertname: PostriderSpilledEventsLate
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s}
+            exp_annotations:
+              summary: "A spilled event of slot s has been waiting for 20m 0s"
+              description: "A queue is full, or an aggregate has more events than the relay can send in order. Other events are still delivered."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderspilledeventslate
+      - alertname: PostriderSpillNearlyFull
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s}
+            exp_annotations:
+              summary: "Spilled events of slot s use 90% of limits.spill_bytes"
+              description: "At the limit, reading pauses for all aggregates. Fix what delays these events, or raise the limit."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderspillnearlyfull
+      - alertname: PostriderScheduledEventsLate
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s}
+            exp_annotations:
+              summary: "A scheduled event of slot s is 10m 0s late"
+              description: "The event is due, but the broker has not confirmed it. Run postrider status to see why."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderscheduledeventslate
 
   - name: a relay recovers at startup
     interval: 1m
@@ -378,6 +453,7 @@ tests:
         eval_time: 25m
         exp_samples:
           - {labels: '{alertname="PostriderGap", database="db"}', value: 1}
+          - {labels: '{alertname="PostriderNothingDelivered", database="db"}', value: 1}
           - {labels: '{alertname="PostriderEventsLate", database="db"}', value: 1}
           - {labels: '{alertname="PostriderCanarySilent", database="db"}', value: 1}
           - {labels: '{alertname="PostriderSlotRetainsWal", database="db"}', value: 1}

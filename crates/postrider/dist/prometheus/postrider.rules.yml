@@ -68,8 +68,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The relay of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} has paused delivery"
-          description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The relay resumes after the first successful delivery."
+          summary: "The relay of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} is holding undeliverable events"
+          description: "Too many events in a row were undeliverable, or quarantine.scope is halt. Fix the cause shown in the log. The hold ends with the first successful delivery."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderheld
 
       - alert: PostriderStreamStalled
@@ -85,6 +85,68 @@ groups:
           summary: "PostgreSQL sends nothing on slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
           description: "The relay is connected, but the stream does not advance. Its log names the cause, usually an unavailable standby in synchronized_standby_slots or, with polling, an unfinished commit."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderstreamstalled
+
+      # This does not depend on readiness, so it also covers a relay whose reason keeps changing or that spills
+      # every event. The last term avoids a second page for the same outage.
+      - alert: PostriderNothingDelivered
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (
+              (postrider_oldest_unconfirmed_seconds > 1 or postrider_oldest_spilled_seconds > 1 or postrider_scheduled_late_seconds > 1)
+                unless increase(postrider_events_published_total[3m]) > 0
+            ) * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+            unless on (cluster, namespace, job, database, slot)
+              ALERTS{alertname=~"Postrider(NotProgressing|Blocked|Held)", alertstate="firing"}
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Events of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} are waiting and none is delivered"
+          description: "The relay has had events to send for five minutes, and the broker has confirmed none. Run postrider status to see why."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridernothingdelivered
+
+      - alert: PostriderSpilledEventsLate
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_oldest_spilled_seconds > 900)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A spilled event of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} has been waiting for {{ $value | humanizeDuration }}"
+          description: "A queue is full, or an aggregate has more events than the relay can send in order. Other events are still delivered."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderspilledeventslate
+
+      - alert: PostriderSpillNearlyFull
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_spilled_bytes / (postrider_spill_limit_bytes > 0) > 0.8)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Spilled events of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} use {{ $value | humanizePercentage }} of limits.spill_bytes"
+          description: "At the limit, reading pauses for all aggregates. Fix what delays these events, or raise the limit."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderspillnearlyfull
+
+      - alert: PostriderScheduledEventsLate
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_scheduled_late_seconds > 60)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A scheduled event of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} is {{ $value | humanizeDuration }} late"
+          description: "The event is due, but the broker has not confirmed it. Run postrider status to see why."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderscheduledeventslate
 
       # The second term catches a recovery that finished before the first scrape.
       - alert: PostriderRecovered

@@ -20,6 +20,7 @@ use crate::config::{Config, Http, build};
 use crate::http;
 use crate::http::status;
 use crate::output::{print, print_json};
+use crate::queue_finder::QueueFinder;
 
 /// The collected status, and the output of `--json`.
 #[derive(Default, Serialize)]
@@ -176,12 +177,19 @@ impl From<FatalProblem> for Problem {
 }
 
 /// Fetches the status of the relay at `http.listen` and checks that it reads the configured slot.
-async fn local_relay_status(config: &Config) -> Result<status::Status, String> {
+pub(super) async fn local_relay_status(config: &Config) -> Result<status::Status, String> {
     let address = relay_address(config)?;
-    let relay = fetch_status(&config.http, &address).await?;
+    let mut relay = fetch_status(&config.http, &address).await?;
     if relay.slot != config.postgres.slot {
         let setting = if polls(&relay) { "name" } else { "slot" };
         return Err(format!("the relay on http://{address} has another {setting}: {}", relay.slot));
+    }
+    // This command may have the management API even if the relay does not.
+    if let Some(paused) = relay.paused.as_mut().filter(|paused| paused.queues.is_empty())
+        && let Some((exchange, routing_key)) = paused.route_to_queue()
+        && let Some(finder) = QueueFinder::new(config)
+    {
+        paused.queues = finder.find(exchange, routing_key).await.unwrap_or_default();
     }
     Ok(relay)
 }

@@ -283,8 +283,8 @@ const RABBITMQ: &[Key] = &[
         "management_url",
         Url { expected: "an http:// or https:// URL", check: management_url },
         Unset("http://localhost:15672"),
-        "The management API, used only by `postrider doctor`. The AMQP login is used unless this URL has \
-         its own.",
+        "The management API, used by `postrider doctor` and to name a full queue. The AMQP login is used \
+         unless this URL has its own.",
     ),
     key(
         "exchange",

@@ -4,10 +4,12 @@
 
 pub(crate) mod history;
 mod limiting;
+mod paused;
 mod rate;
 #[cfg(test)]
 pub(crate) mod sample;
 mod source;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +23,10 @@ use tokio::sync::watch;
 use crate::http::events::Events;
 use crate::http::health::history::{History, Point};
 pub(crate) use crate::http::health::limiting::LimitingAggregate;
+pub(crate) use crate::http::health::paused::Paused;
 use crate::http::health::rate::Rate;
 pub(crate) use crate::http::health::source::{Pending, Source};
+pub(crate) use crate::http::health::waiting::{Scheduled, Spilled, Waiting};
 
 /// The state of the relay at one moment.
 #[derive(Clone, Debug)]
@@ -185,6 +189,8 @@ pub(crate) struct HealthState {
     peers: Mutex<Peers>,
     source: Mutex<Source>,
     limiting_aggregate: Mutex<Option<LimitingAggregate>>,
+    paused: Mutex<Option<Paused>>,
+    waiting: Mutex<Option<Waiting>>,
     published: Mutex<Rate>,
     history: Mutex<History>,
     started: Instant,
@@ -203,6 +209,8 @@ impl HealthState {
             peers: Mutex::default(),
             source: Mutex::default(),
             limiting_aggregate: Mutex::default(),
+            paused: Mutex::default(),
+            waiting: Mutex::default(),
             published: Mutex::default(),
             history: Mutex::default(),
             started: Instant::now(),
@@ -258,6 +266,24 @@ impl HealthState {
 
     pub(crate) fn limiting_aggregate(&self) -> Option<LimitingAggregate> {
         self.limiting_aggregate.lock().clone()
+    }
+
+    pub(crate) fn set_paused(&self, paused: Option<Paused>) {
+        *self.paused.lock() = paused;
+    }
+
+    /// What keeps the relay from reading, if an aggregate or a route does.
+    pub(crate) fn paused(&self) -> Option<Paused> {
+        self.paused.lock().clone()
+    }
+
+    pub(crate) fn set_waiting(&self, waiting: Option<Waiting>) {
+        *self.waiting.lock() = waiting;
+    }
+
+    /// The spilled and scheduled events; `None` unless this relay is active and has counted them.
+    pub(crate) fn waiting(&self) -> Option<Waiting> {
+        *self.waiting.lock()
     }
 
     /// Throughput and lag over the last minutes, oldest first.

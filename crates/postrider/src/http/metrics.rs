@@ -15,16 +15,17 @@ use postrider_postgres::Server;
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{Delivered, Ignored, Reason};
 
-use crate::http::health::{Health, NotReady, SlotFigures, Source};
+use crate::http::health::{Health, NotReady, SlotFigures, Source, Waiting};
 
 mod list;
 
 use list::{
     CANARY_AGE_SECONDS, CANARY_SECONDS, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD, IGNORED,
-    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, OLDEST_PENDING_SECONDS, OLDEST_UNCONFIRMED_SECONDS,
-    PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED, READY, RECOVERIES, RETRIED,
-    SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, UNREPORTED_EVENTS,
-    UNROUTED,
+    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, OLDEST_PENDING_SECONDS, OLDEST_SPILLED_SECONDS,
+    OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED,
+    READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS, SCHEDULED_LATE_SECONDS, SESSIONS, SLOT_LAG_BYTES,
+    SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPILL_LIMIT_BYTES, SPILLED_BYTES, SPILLED_EVENTS,
+    UNREPORTED_EVENTS, UNROUTED,
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
@@ -150,6 +151,16 @@ impl Metrics {
     /// Counts a recovery started by `recover.auto`.
     pub(crate) fn count_recovery(&self) {
         self.counter(&RECOVERIES, &[]).increment(1);
+    }
+
+    /// Sets the gauges of spilled and scheduled events.
+    pub(crate) fn set_waiting(&self, Waiting { spilled, scheduled }: Waiting) {
+        self.set_gauge(&SPILLED_EVENTS, &[], float(spilled.events));
+        self.set_gauge(&SPILLED_BYTES, &[], float(spilled.bytes));
+        self.set_gauge(&SPILL_LIMIT_BYTES, &[], float(spilled.limit_bytes));
+        self.set_gauge(&OLDEST_SPILLED_SECONDS, &[], spilled.oldest_s.unwrap_or_default());
+        self.set_gauge(&SCHEDULED_EVENTS, &[], float(scheduled.events));
+        self.set_gauge(&SCHEDULED_LATE_SECONDS, &[], scheduled.late_s);
     }
 
     /// Renders all metrics in the Prometheus text format, taking current values from `health`.

@@ -25,6 +25,7 @@ use labels::Severity;
 use markup::Markup;
 use sections::{
     current_state, figures, limiting_aggregate, quarantine, recent_warnings, retries, state, time, versions,
+    waiting,
 };
 
 const STYLE: &str = include_str!("page/page.css");
@@ -84,6 +85,7 @@ impl Page {
         limiting_aggregate(&mut page, health_state);
         page.tag("<div class=\"columns\"><div>");
         retries(&mut page, health_state);
+        waiting(&mut page, health_state);
         quarantine(&mut page, health_state, &self.slot);
         page.tag("</div><div>");
         recent_warnings(&mut page, &self.recent);

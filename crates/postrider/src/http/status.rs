@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::http::health::{HealthState, LimitingAggregate, Pending, SlotFigures};
+use crate::http::health::{HealthState, LimitingAggregate, Paused, Pending, Scheduled, SlotFigures, Spilled};
 
 /// The top-level object. For compatibility, keys may be added but not removed.
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,6 +38,12 @@ pub(crate) struct Status {
     pub(crate) quarantine: Option<Quarantined>,
     /// Null unless one aggregate limits throughput.
     pub(crate) limiting_aggregate: Option<LimitingAggregate>,
+    /// Null unless an aggregate or a route has filled the buffer.
+    pub(crate) paused: Option<Paused>,
+    /// Null unless the relay is active.
+    pub(crate) spilled: Option<Spilled>,
+    /// Null unless the relay is active.
+    pub(crate) scheduled: Option<Scheduled>,
     pub(crate) lsn: Positions,
     pub(crate) slot_bytes: Distances,
     /// Seconds since the oldest outstanding transaction committed, which compares the clocks of two machines.
@@ -156,6 +162,7 @@ impl Status {
         let relay = health.relay.as_ref();
         let source = health_state.source();
         let figures = health.wal(source);
+        let waiting = health_state.waiting();
         let outstanding = relay.map(|relay| Outstanding {
             events: relay.in_flight_events,
             bytes: relay.in_flight_bytes,
@@ -186,6 +193,9 @@ impl Status {
                 reasons: peers.quarantine,
             }),
             limiting_aggregate: health_state.limiting_aggregate(),
+            paused: health_state.paused(),
+            spilled: waiting.map(|waiting| waiting.spilled),
+            scheduled: waiting.map(|waiting| waiting.scheduled),
             lsn: Positions {
                 reached: relay.and_then(|relay| relay.reached).map(|watermark| text(watermark.lsn())),
                 reported: relay.and_then(|relay| relay.reported).map(|watermark| text(watermark.lsn())),

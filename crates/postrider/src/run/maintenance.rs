@@ -3,6 +3,7 @@
 //!
 //! Each task has its own connection and is cancelled when the session ends. Its failures do not affect delivery.
 
+mod monitor;
 mod outbox_pruner;
 mod published_marker;
 mod quarantine_counts;
@@ -19,9 +20,11 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::http::health::HealthState;
+use monitor::Monitor;
 
 /// Runs the tasks while a session is open.
 pub(super) struct Maintenance {
+    pub(super) monitor: Monitor,
     context: Rc<Context>,
     running: Option<LocalBoxFuture<'static, ()>>,
 }
@@ -40,7 +43,7 @@ impl Maintenance {
     pub(super) fn new(config: &Config, target: RelayTarget, health_state: Arc<HealthState>) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
         let context = Context { config: config.clone(), target, health_state, next_prune, quarantine_total };
-        Self { context: Rc::new(context), running: None }
+        Self { monitor: Monitor::new(config), context: Rc::new(context), running: None }
     }
 
     pub(super) fn on_session_start(&mut self, server: Server) {

@@ -5,8 +5,10 @@ use std::time::Duration;
 use super::Relay;
 use crate::ack::Watermark;
 use crate::context::{Context, Counters, HoldCause, Now};
-use crate::message::AggregateKey;
+use crate::message::{AggregateKey, Message, Reason};
 use crate::publish::Broker;
+
+type Cause<'a> = (Option<&'a AggregateKey>, Option<&'a Message>);
 
 /// The relay's state at one point in time.
 #[derive(Clone, Debug)]
@@ -61,6 +63,20 @@ impl Relay {
     /// returned `None`. It visits each unconfirmed event once.
     pub fn limiting_aggregate(&self) -> Option<(&AggregateKey, usize)> {
         self.scheduler.limiting_aggregate(&self.cx)
+    }
+
+    /// Whether reading is paused because an in-flight limit is reached.
+    #[doc(hidden)]
+    pub fn is_at_in_flight_limit(&self) -> bool {
+        let Context { buffer, settings, .. } = &self.cx;
+        buffer.events >= settings.in_flight_events || buffer.bytes >= settings.in_flight_bytes
+    }
+
+    /// What fills the buffer, if something stands out: an aggregate or a message of a failing route, why its
+    /// events fail unless it is only busy, and their number. This visits every event in memory.
+    #[doc(hidden)]
+    pub fn bottleneck(&self) -> Option<(Cause<'_>, Option<Reason>, usize)> {
+        self.scheduler.bottleneck(&self.cx)
     }
 
     /// Returns the current status.

@@ -13,6 +13,7 @@ use super::fixture::{Fixture, LIMIT};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     FullQueue,
+    Spilling,
     BrokerStopped,
     BrokerBlocked,
     NoBinding,
@@ -34,13 +35,16 @@ const EVENTS_FOR_A_FULL_QUEUE: &str = "
 const BAD_EVENTS: &str = "
     insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
     select 'bad', n::text, 'bad', '{}' from generate_series(1, 30) n";
+const REMINDER: &str =
+    "select postrider.emit('order', 'late', 'reminder', '{}', due_at => now() + interval '10 s')";
 /// The slot may retain six WAL segments of 16 MB.
 const KEEP: &str = "96MB";
 const FILL_A_SEGMENT: &str = "select pg_logical_emit_message(false, 'fill', 'x'); select pg_switch_wal()";
 
 impl Fault {
-    pub(super) const ALL: [Fault; 12] = [
+    pub(super) const ALL: [Fault; 13] = [
         Fault::FullQueue,
+        Fault::Spilling,
         Fault::BrokerStopped,
         Fault::BrokerBlocked,
         Fault::NoBinding,
@@ -58,6 +62,7 @@ impl Fault {
     pub(super) fn description(self) -> &'static str {
         match self {
             Fault::FullQueue => "a full queue rejects events while the WAL grows",
+            Fault::Spilling => "the only queue is full, with spilling and a due event",
             Fault::BrokerStopped => "the broker is stopped",
             Fault::BrokerBlocked => "the broker has a memory alarm",
             Fault::NoBinding => "no queue is bound any more",
@@ -80,6 +85,12 @@ impl Fault {
                 "PostriderSlotRetainsWal",
                 "PostriderSlotNearlyLost",
                 "PostriderSlotNotReserved",
+            ],
+            Fault::Spilling => &[
+                "PostriderNothingDelivered",
+                "PostriderSpilledEventsLate",
+                "PostriderSpillNearlyFull",
+                "PostriderScheduledEventsLate",
             ],
             Fault::BrokerStopped => &["PostriderNotProgressing", "PostriderCanarySilent"],
             Fault::BrokerBlocked => &["PostriderBlocked"],
@@ -111,6 +122,18 @@ impl Fault {
                     Ok(sql.query_one(status, &[&env.name()]).await?.get::<_, bool>(0).then_some(()))
                 })
                 .await
+            }
+            Fault::Spilling => {
+                let full = r#"{"max-length": 1, "overflow": "reject-publish"}"#;
+                let pattern = format!("^{}$", env.queue.name());
+                fixture
+                    .pair
+                    .rabbitmq
+                    .ctl()
+                    .run(&["set_policy", "--apply-to", "queues", "full", &pattern, full])
+                    .await?;
+                env.sql().await?.batch_execute(REMINDER).await?;
+                restart_with_limits(fixture, "400", "800000").await
             }
             Fault::BrokerStopped => {
                 fixture.pair.rabbitmq.remember_queues().await?;
@@ -170,6 +193,10 @@ impl Fault {
                 })
                 .await
             }
+            Fault::Spilling => {
+                fixture.pair.rabbitmq.ctl().run(&["clear_policy", "full"]).await?;
+                restart_with_limits(fixture, "16384", "0").await
+            }
             Fault::BrokerStopped => fixture.pair.rabbitmq.start_again().await,
             Fault::BrokerBlocked | Fault::PollingBacklog => fixture.pair.rabbitmq.unblock().await,
             Fault::NoBinding => {
@@ -194,6 +221,17 @@ impl Fault {
             }
         }
     }
+}
+
+async fn restart_with_limits(fixture: &mut Fixture, events: &str, spill_bytes: &str) -> Result<()> {
+    fixture.env.program = fixture
+        .env
+        .program
+        .clone()
+        .set("limits.in_flight_events", events)
+        .set("limits.spill_bytes", spill_bytes);
+    fixture.kill_relays().await?;
+    fixture.start().await
 }
 
 async fn signal_walsender(fixture: &Fixture, signal: Signal) -> Result<()> {

@@ -101,10 +101,17 @@ fn by_reason(counts: &BTreeMap<String, impl Display>) -> String {
 fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
     let state = match &relay.reason {
         None => "ready".to_owned(),
-        Some(reason) if relay.detail.is_empty() => format!("not ready: {reason}"),
+        // Earlier releases repeat the reason if they have no detail.
+        Some(reason) if relay.detail.is_empty() || relay.detail == *reason => format!("not ready: {reason}"),
+        Some(reason) if reason == "saturated" && relay.paused.is_some() => format!("not ready: {reason}"),
         Some(reason) => format!("not ready: {reason}: {}", relay.detail),
     };
     let mut lines = vec![("relay", format!("{state} (for {} s; version {})", relay.since_s, relay.version))];
+    if let Some(paused) = &relay.paused {
+        lines.push(("trouble", paused.describe()));
+        let remedies = paused.remedies(&relay.spilled.unwrap_or_default());
+        lines.extend(remedies.into_iter().map(|remedy| ("cure", remedy)));
+    }
     lines.extend(relay.broker.clone().map(|broker| ("broker", broker)));
     if let Some(outstanding) = &relay.outstanding {
         let oldest =
@@ -113,6 +120,7 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         let summary = format!("{} events, {size}{oldest}; {} held", outstanding.events, outstanding.held);
         lines.push(("in flight", summary));
     }
+    lines.extend(waiting_lines(relay));
     let status::Events { published, published_per_s, retried, .. } = &relay.events;
     let rate = format!("{published} events in {} s, now {published_per_s} per second", relay.uptime_s);
     lines.push(("published", rate));
@@ -130,10 +138,33 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
     lines
 }
 
+/// The spilled and the scheduled events, if there are any.
+fn waiting_lines(relay: &Status) -> Vec<(&'static str, String)> {
+    let mut lines = Vec::new();
+    if let Some(spilled) = relay.spilled.filter(|spilled| spilled.events > 0) {
+        let events = table::count(spilled.events, "event");
+        let aggregates = table::count(spilled.aggregates as u64, "aggregate");
+        let [size, limit] = [spilled.bytes, spilled.limit_bytes].map(table::bytes);
+        let age = spilled.oldest_s.unwrap_or_default();
+        lines.push((
+            "spilled",
+            format!("{events} of {aggregates}, {size} of {limit}, the oldest for {age:.1} s"),
+        ));
+    }
+    if let Some(scheduled) = relay.scheduled.filter(|scheduled| scheduled.events > 0) {
+        let events = table::count(scheduled.events, "event");
+        let late = scheduled.late_s;
+        let due = if late > 0.0 { format!("the oldest {late:.1} s late") } else { "none due".to_owned() };
+        lines.push(("scheduled", format!("{events}, {due}")));
+    }
+    lines
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::{Problem, SlotStatus};
     use super::*;
+    use crate::http::health::{Paused, sample};
 
     #[test]
     fn retries_are_listed_by_reason() {
@@ -149,6 +180,26 @@ mod tests {
             lines.last().unwrap(),
             &("retried", "15 attempts failed since the start (nacked 3, unrouted 12)".to_owned())
         );
+    }
+
+    #[test]
+    fn a_saturated_relay_is_shown_with_its_cause_and_its_waiting_events() {
+        let mut relay: Status = serde_json::from_value(serde_json::json!({
+            "version": "1", "slot": "postrider", "ready": false, "reason": "saturated", "detail": "saturated",
+            "since_s": 7, "uptime_s": 9, "lsn": {}, "slot_bytes": {},
+            "events": {"published": 5, "retried": {}, "held": {}, "ignored": {}},
+        }))
+        .unwrap();
+        assert_eq!(relay_lines(&relay)[0].1, "not ready: saturated (for 7 s; version 1)");
+
+        let waiting = sample::waiting();
+        (relay.spilled, relay.scheduled) = (Some(waiting.spilled), Some(waiting.scheduled));
+        relay.paused =
+            Some(Paused { aggregate: Some("order/42".to_owned()), events: 9, ..Paused::default() });
+        let lines = relay_lines(&relay);
+        assert!(lines[1].1.contains("9 events of aggregate order/42"), "{lines:?}");
+        assert_eq!(lines[2].1, "20000 events of 3 aggregates, 8.0 MB of 1.0 GB, the oldest for 67.0 s");
+        assert_eq!(lines[3].1, "1500 events, the oldest 2.5 s late");
     }
 
     #[test]

@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 /// Longer names are cut, because they come from rows of any size and are copied at every update.
 const NAME_CHARS_MAX: usize = 255;
 
+pub(super) fn cut(name: &str) -> String {
+    name.chars().take(NAME_CHARS_MAX).collect()
+}
+
 /// An aggregate whose events wait only for the confirms of its own earlier events.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LimitingAggregate {
@@ -28,7 +32,6 @@ impl LimitingAggregate {
     pub(crate) fn of(relay: &Relay) -> Option<Self> {
         let (key, queued_events) = relay.limiting_aggregate()?;
         let (aggregate_type, aggregate_id) = key.parts();
-        let cut = |name: &str| name.chars().take(NAME_CHARS_MAX).collect();
         Some(Self { aggregate_type: cut(aggregate_type), aggregate_id: cut(aggregate_id), queued_events })
     }
 

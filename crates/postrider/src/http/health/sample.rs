@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_relay::{Broker, Counters, Lsn, Reason, Snapshot};
 
-use super::SlotFigures;
+use super::{Scheduled, SlotFigures, Spilled, Waiting};
 
 pub(crate) fn relay() -> Snapshot {
     let mut counters = Counters { published: 1_234_567, ..Counters::default() };
@@ -44,4 +44,16 @@ pub(crate) fn slot() -> SlotFigures {
         gaps: 0,
         wal_status: Some("reserved".to_owned()),
     }
+}
+
+pub(crate) fn waiting() -> Waiting {
+    let spilled = Spilled {
+        events: 20_000,
+        bytes: 8 << 20,
+        aggregates: 3,
+        oldest_s: Some(67.0),
+        limit_bytes: 1 << 30,
+        ..Spilled::default()
+    };
+    Waiting { spilled, scheduled: Scheduled { events: 1500, late_s: 2.5 } }
 }

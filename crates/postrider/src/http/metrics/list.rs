@@ -119,6 +119,26 @@ declare_metrics! {
         gauge("postrider_gaps", &[], "Open gaps, in which events may not have been delivered.");
     QUARANTINE_EVENTS =
         gauge("postrider_quarantine_events", &[], "Events in quarantine that are parked or being sent.");
+    SPILLED_EVENTS = gauge(
+        "postrider_spilled_events",
+        &[],
+        "Events of busy aggregates and rejecting routes that wait in PostgreSQL.",
+    );
+    SPILLED_BYTES = gauge("postrider_spilled_bytes", &[], "The size of the spilled events.");
+    SPILL_LIMIT_BYTES =
+        gauge("postrider_spill_limit_bytes", &[], "The value of limits.spill_bytes; 0 on a standby.");
+    OLDEST_SPILLED_SECONDS = gauge(
+        "postrider_oldest_spilled_seconds",
+        &[],
+        "Time since the oldest spilled event was committed; 0 when there is none.",
+    );
+    SCHEDULED_EVENTS =
+        gauge("postrider_scheduled_events", &[], "Scheduled events that have not been delivered yet.");
+    SCHEDULED_LATE_SECONDS = gauge(
+        "postrider_scheduled_late_seconds",
+        &[],
+        "Time since the oldest undelivered scheduled event fell due; 0 when none is due.",
+    );
     CANARY_SECONDS = histogram(
         "postrider_canary_seconds",
         &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0],

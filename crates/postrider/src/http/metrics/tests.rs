@@ -78,6 +78,7 @@ fn metrics_reflect_the_relay_and_the_slot() {
     });
     metrics.count_outage(Side::Broker, "broken");
     metrics.count_outage(Side::Broker, "broken");
+    metrics.set_waiting(sample::waiting());
     let health = Health { ready: Ok(()), detail: String::new(), relay: Some(relay), slot: Some(slot) };
     let first = metrics.render(&health, Source::Wal);
     assert_eq!(
@@ -98,6 +99,12 @@ fn metrics_reflect_the_relay_and_the_slot() {
         ("postrider_in_flight_bytes{slot=\"s\"}", "1300"),
         ("postrider_oldest_unconfirmed_seconds{slot=\"s\"}", "1.5"),
         ("postrider_unreported_events{slot=\"s\"}", "6"),
+        ("postrider_spilled_events{slot=\"s\"}", "20000"),
+        ("postrider_spilled_bytes{slot=\"s\"}", "8388608"),
+        ("postrider_spill_limit_bytes{slot=\"s\"}", "1073741824"),
+        ("postrider_oldest_spilled_seconds{slot=\"s\"}", "67"),
+        ("postrider_scheduled_events{slot=\"s\"}", "1500"),
+        ("postrider_scheduled_late_seconds{slot=\"s\"}", "2.5"),
         ("postrider_slot_lag_bytes{slot=\"s\"}", "100"),
         ("postrider_slot_retained_bytes{slot=\"s\"}", "400"),
         ("postrider_slot_safe_bytes{slot=\"s\"}", "-1"),

@@ -54,8 +54,8 @@ pub(super) fn state(ready: Result<(), NotReady>) -> (Severity, &'static str, &'s
         NotReady::Held => (
             Severity::Bad,
             "Holding",
-            "Quarantining is paused, and undeliverable events are retried one at a time. Fix the cause shown in the \
-             warnings below. The relay resumes after the first successful delivery.",
+            "Undeliverable events are kept in memory and retried one at a time. Fix the cause shown in the warnings \
+             below. The hold ends with the first successful delivery.",
         ),
         NotReady::Stalled => (
             Severity::Bad,
@@ -65,7 +65,7 @@ pub(super) fn state(ready: Result<(), NotReady>) -> (Severity, &'static str, &'s
         NotReady::Saturated => (
             Severity::Bad,
             "Saturated",
-            "Reading has paused because waiting events fill an in-flight limit. Fix what delays them, or raise limits.*.",
+            "Waiting events fill an in-flight limit, so no new events are read until there is room.",
         ),
     }
 }
@@ -95,7 +95,7 @@ pub(super) fn meaning(reason: Reason) -> &'static str {
         Reason::Follower => {
             "The event is waiting for an earlier one of its aggregate and is retried with it."
         }
-        Reason::Scheduled => "The event is scheduled for later. Retry it when it is due.",
+        Reason::Scheduled => "The event has a due time but could not be scheduled. A retry sends it at once.",
     }
 }
 

@@ -8,7 +8,7 @@ use postrider_relay::{Reason, rfc3339};
 use super::icons::icon;
 use super::labels::{self, Severity, duration, number};
 use super::markup::Markup;
-use crate::http::health::{HealthState, LimitingAggregate, SlotFigures};
+use crate::http::health::{HealthState, LimitingAggregate, SlotFigures, Waiting};
 use crate::logs::recent::Recent;
 use crate::output::table::bytes;
 
@@ -43,10 +43,16 @@ pub(super) fn state(page: &mut Markup, health_state: &HealthState, now: i64) {
     page.tag(icon(severity)).tag("<div><div aria-live=\"polite\"><h1>").text(heading).tag("</h1></div><p>");
     page.text(sentence).tag("</p>");
     let health = health_state.read();
-    if let Err(reason) = health.ready
-        && health.detail != reason.as_str()
-    {
+    if health.ready.is_err() && !health.detail.is_empty() {
         page.tag("<p class=\"why\">").text(&health.detail).tag("</p>");
+    }
+    if let Some(paused) = health_state.paused() {
+        let spilled = health_state.waiting().unwrap_or_default().spilled;
+        let cause = paused.describe();
+        if cause != health.detail {
+            page.tag("<p class=\"why\">").text(cause).tag("</p>");
+        }
+        page.tag("<p>").text(paused.remedies(&spilled).join(" ")).tag("</p>");
     }
     if health.slot.as_ref().is_some_and(|slot| slot.gaps > 0) {
         page.tag(
@@ -113,6 +119,42 @@ pub(super) fn limiting_aggregate(page: &mut Markup, health_state: &HealthState) 
         page.tag("</ul></section>");
     }
     page.tag("</div>");
+}
+
+/// The spilled and scheduled events.
+pub(super) fn waiting(page: &mut Markup, health_state: &HealthState) {
+    page.tag("<section><h2>Waiting in Postgres</h2>");
+    let Some(Waiting { spilled, scheduled }) = health_state.waiting() else {
+        page.tag("<p>Known only while this relay is active.</p></section>");
+        return;
+    };
+    let seconds = |seconds: f64| duration(Duration::try_from_secs_f64(seconds).unwrap_or_default());
+    page.tag("<table class=\"reasons\"><tbody>");
+    reason_row(page, "spilled", spilled.events);
+    if let Some(age) = spilled.oldest_s {
+        page.text(format!(
+            "The oldest has waited for {}. They take up {}. ",
+            seconds(age),
+            bytes(spilled.bytes)
+        ));
+    }
+    page.text(match spilled.limit_bytes {
+        0 => "Spilling is off (limits.spill_bytes).".to_owned(),
+        limit if spilled.at_limit => format!("The limit of {} is reached.", bytes(limit)),
+        limit => format!("The limit is {}.", bytes(limit)),
+    });
+    page.tag("</td></tr>");
+    reason_row(page, "scheduled", scheduled.events);
+    if scheduled.late_s > 0.0 {
+        page.text(format!("The oldest is {} late.", seconds(scheduled.late_s)));
+    } else {
+        page.text("None is due.");
+    }
+    page.tag("</td></tr></tbody></table>");
+    if spilled.needs_init {
+        page.tag("<p>Events cannot be spilled or scheduled until you run <code>postrider init</code>.</p>");
+    }
+    page.tag("</section>");
 }
 
 /// Failed publish attempts by reason.

@@ -4,7 +4,7 @@ use tracing_subscriber::prelude::*;
 
 use super::*;
 use crate::config::Sources;
-use crate::http::health::{Health, NotReady, Pending, sample};
+use crate::http::health::{Health, NotReady, Paused, Pending, sample};
 
 fn page(set: &[&str]) -> Page {
     let set = set.iter().map(|&setting| setting.to_owned()).collect();
@@ -75,6 +75,28 @@ fn the_page_shows_the_published_figures() {
     let text = body_text(&page.render(&health_state));
     assert!(text.contains("relay shop, polling"), "{text}");
     assert!(text.contains("Lag 5 h 0 min 4,200 pending in Postgres Events per second"), "{text}");
+}
+
+#[test]
+fn the_page_shows_waiting_events_and_what_pauses_reading() {
+    let health_state = HealthState::new();
+    let mut waiting = sample::waiting();
+    waiting.spilled.at_limit = true;
+    health_state.set_waiting(Some(waiting));
+    health_state.set_paused(Some(Paused {
+        aggregate: Some("order/<b>".into()),
+        events: 9,
+        ..Paused::default()
+    }));
+    let text = body_text(&page(&[]).render(&health_state));
+    for expected in [
+        "9 events of aggregate order/&lt;b&gt;",
+        "Raise limits.spill_bytes",
+        "spilled 20,000 The oldest has waited for 1 min 7 s. They take up 8.0 MB. The limit of 1.0 GB is reached.",
+        "scheduled 1,500 The oldest is 2.5 s late.",
+    ] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
 }
 
 #[test]

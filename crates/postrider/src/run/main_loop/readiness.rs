@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use postrider_rabbitmq::State;
-use postrider_relay::Snapshot;
+use postrider_relay::{NotReadyReason, Snapshot};
 use tracing::warn;
 
 use super::{MainLoop, SessionState};
-use crate::http::health::{Health, LimitingAggregate, NotReady};
+use crate::http::health::{Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Waiting};
 use crate::run::log_messages;
 use crate::run::source::{EventSource, NoSession};
 
@@ -20,14 +20,18 @@ impl<S: EventSource> MainLoop<S> {
     pub(super) fn publish_health(&mut self) {
         self.health_state.heartbeat();
         let now = Instant::now();
+        let relay = &self.relay;
+        self.maintenance.monitor.pause.observe(now, relay.is_at_in_flight_limit(), || Paused::of(relay));
         if self.last_health.is_some_and(|(at, _)| now < at + PUBLISH_INTERVAL_MIN) {
             return;
         }
         let snapshot = self.relay.snapshot(self.now());
-        if self.session.is_open() && !snapshot.quarantine_away {
+        let is_active = self.session.is_open();
+        if is_active && !snapshot.quarantine_away {
             self.maintenance.set_quarantine_total(snapshot.quarantine_events);
         }
-        let (ready, detail) = match self.not_ready(&snapshot) {
+        let paused = self.maintenance.monitor.paused(&snapshot).filter(|_| is_active);
+        let (ready, detail) = match self.not_ready(&snapshot, paused.as_ref()) {
             Some((reason, detail)) => (Err(reason), detail),
             None => (Ok(()), String::new()),
         };
@@ -37,6 +41,16 @@ impl<S: EventSource> MainLoop<S> {
                 warn!("not ready: {detail}");
             }
             self.last_health = Some((now, ready));
+            let waiting = is_active.then(|| self.waiting());
+            if let Some(Waiting { spilled, .. }) = waiting.filter(|_| !snapshot.quarantine_away) {
+                self.maintenance.monitor.spill_log.update(now, &spilled);
+                if let Some(paused) = paused.as_ref().filter(|_| self.health_state.paused().is_none()) {
+                    warn!("{}. {}", paused.describe(), paused.remedies(&spilled).join(" "));
+                }
+            }
+            self.metrics.set_waiting(waiting.unwrap_or_default());
+            self.health_state.set_waiting(waiting);
+            self.health_state.set_paused(paused);
             self.health_state.set_limiting_aggregate(LimitingAggregate::of(&self.relay));
             let (relay, slot) = (Some(snapshot), self.slot.clone());
             self.health_state.publish(Health { ready, detail, relay, slot });
@@ -50,8 +64,13 @@ impl<S: EventSource> MainLoop<S> {
         self.health_state.publish(Health { ready, detail: detail.to_owned(), relay, slot });
     }
 
+    fn waiting(&self) -> Waiting {
+        let spilled = Spilled { limit_bytes: self.maintenance.monitor.spill_bytes, ..Spilled::default() };
+        Waiting { spilled, scheduled: Scheduled::default() }
+    }
+
     /// The most important reason for not being ready, with an explanation.
-    fn not_ready(&self, snapshot: &Snapshot) -> Option<(NotReady, String)> {
+    fn not_ready(&self, snapshot: &Snapshot, paused: Option<&Paused>) -> Option<(NotReady, String)> {
         Some(match &self.session {
             _ if snapshot.draining => (NotReady::Draining, "the relay is draining".to_owned()),
             SessionState::Starting | SessionState::Closed(NoSession::Switching(_)) => {
@@ -70,6 +89,13 @@ impl<S: EventSource> MainLoop<S> {
                 (NotReady::Postgres, why.clone())
             }
             SessionState::Open | SessionState::CutOff => match snapshot.trouble(self.stalled_after) {
+                // One old event only delays its aggregate, whereas a full buffer stops all of them.
+                None | Some(NotReadyReason::Stalled | NotReadyReason::Saturated)
+                    if snapshot.saturated || paused.is_some() =>
+                {
+                    let unnamed = || format!("{} waiting events fill the buffer", snapshot.in_flight_events);
+                    (NotReady::Saturated, paused.map_or_else(unnamed, Paused::describe))
+                }
                 Some(reason) => self.explain(reason.into(), snapshot),
                 None => self.source.not_ready()?,
             },
@@ -95,7 +121,7 @@ impl<S: EventSource> MainLoop<S> {
                  retries",
                 snapshot.oldest.unwrap_or_default().as_secs()
             ),
-            _ => reason.as_str().to_owned(),
+            _ => String::new(),
         };
         (reason, detail)
     }

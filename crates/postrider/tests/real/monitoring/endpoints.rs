@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 27] = [
+const METRICS: [&str; 33] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_delivery_seconds",
@@ -22,17 +22,23 @@ const METRICS: [&str; 27] = [
     "postrider_in_flight_events",
     "postrider_info",
     "postrider_oldest_pending_seconds",
+    "postrider_oldest_spilled_seconds",
     "postrider_oldest_unconfirmed_seconds",
     "postrider_pending_events",
     "postrider_publish_seconds",
     "postrider_quarantine_events",
     "postrider_ready",
     "postrider_recoveries_total",
+    "postrider_scheduled_events",
+    "postrider_scheduled_late_seconds",
     "postrider_sessions_total",
     "postrider_slot_lag_bytes",
     "postrider_slot_retained_bytes",
     "postrider_slot_safe_bytes",
     "postrider_slot_wal_status",
+    "postrider_spill_limit_bytes",
+    "postrider_spilled_bytes",
+    "postrider_spilled_events",
     "postrider_unreported_events",
 ];
 
