@@ -9,6 +9,7 @@ mod order;
 mod poller;
 mod position;
 mod quarantine;
+mod schedule;
 mod slot;
 mod truth;
 mod verdict;
@@ -40,7 +41,7 @@ pub struct Fault {
 /// Checks `deliveries`, in arrival order, for lost, uncommitted, reordered, duplicated and altered events.
 ///
 /// Duplicates are allowed only after an entry of `faults` or a fault marker
-/// ([`crate::consumer::Queue::mark`]). Quarantined events ([`Truth::with`]) are resent independently of the
+/// ([`crate::consumer::Queue::mark`]). Quarantined, spilled and scheduled events are sent independently of the
 /// slot, so they may be duplicated after any fault. Broker redeliveries after the consumer reconnected are
 /// ignored.
 pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdict {
@@ -61,6 +62,12 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
             continue;
         }
         verdict.deliveries += 1;
+        if truth.schedule.contains(delivery.message_id()) {
+            let is_copy = first_copies.insert(delivery.message_id(), delivery).is_some();
+            truth.schedule.check(delivery, is_copy && floor.persisted.is_none(), &mut verdict);
+            verdict.duplicates += usize::from(is_copy);
+            continue;
+        }
         let Some(event) = truth.event(delivery.message_id()) else {
             verdict.ghosts.push(Violation::uncommitted(delivery));
             continue;
@@ -73,7 +80,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
             verdict.forbidden.extend(floor.forbids(
                 event,
                 delivery,
-                truth.quarantine_row(&event.id).is_some(),
+                truth.quarantine_row(&event.id).is_some() || truth.ever_spilled.contains(&event.id),
             ));
         } else {
             verdict.delivered += 1;
@@ -83,6 +90,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
     }
     for event in truth.events().filter(|event| !first_copies.contains_key(event.id.as_str())) {
         let lost = match truth.quarantine_row(&event.id) {
+            None if truth.waiting.contains(&event.id) => "spilled, never delivered",
             None => "committed, never delivered",
             Some(quarantine_row) if quarantine_row.state == State::Delivered => {
                 "marked as delivered in the quarantine, but never arrived"
@@ -97,6 +105,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
         verdict.lost.push(Violation::new(event, lost));
     }
     verdict.ghosts.extend(truth.uncommitted().map(Violation::quarantine_row));
+    verdict.lost.extend(truth.schedule.lost(|id| first_copies.contains_key(id) || truth.is_quarantined(id)));
     verdict.lost.sort();
     verdict
 }

@@ -8,6 +8,7 @@
 mod backlog;
 mod ledger;
 mod load;
+mod reminders;
 mod transaction;
 
 use std::collections::HashMap;
@@ -26,6 +27,7 @@ use transaction::{Connection, Outcome, Plan};
 pub use backlog::Backlog;
 pub use ledger::create as create_shop;
 pub use load::Load;
+pub use reminders::Reminders;
 
 /// The delay between reconnection attempts.
 const PAUSE: Duration = Duration::from_millis(50);

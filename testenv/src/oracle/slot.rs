@@ -107,7 +107,7 @@ impl Slot {
         let delivered: HashSet<&str> = delivered.iter().map(Delivery::message_id).collect();
         let mut found: Vec<_> = truth
             .awaited()
-            .filter(|event| !delivered.contains(event.id.as_str()))
+            .filter(|event| !delivered.contains(event.id.as_str()) && !truth.waiting.contains(&event.id))
             .filter_map(|event| {
                 let commit = passed.get(&event.place?.xid)?;
                 let what =

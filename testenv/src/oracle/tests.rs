@@ -348,3 +348,34 @@ fn polled_positions_must_be_unique_and_rise_within_an_aggregate() {
         assert_eq!(summarize(&judge(&truth().polled(), &deliveries, &[])), expected);
     }
 }
+
+#[test]
+fn scheduled_events_must_not_be_early_lost_or_delivered_after_a_cancel() {
+    let hour = std::time::Duration::from_secs(3600);
+    let (past, future) = (SystemTime::now() - hour, SystemTime::now() + hour);
+    let mut truth = truth();
+    for (id, due_at, is_cancelled, is_cancelled_in_time) in [
+        ("due", past, false, false),
+        ("early", future, false, false),
+        ("lost", past, false, false),
+        ("cancelled", past, true, true),
+        ("revived", past, true, true),
+        ("raced", past, true, false),
+    ] {
+        truth
+            .schedule
+            .0
+            .insert(id.to_owned(), schedule::Reminder { due_at, is_cancelled, is_cancelled_in_time });
+    }
+    let arrived = deliveries(&[&ALL[..], &["due", "due", "early", "revived", "raced"]].concat());
+    assert_eq!(summarize(&judge(&truth, &arrived, &[])), "L:lost G:revived O:early D:due");
+}
+
+#[test]
+fn a_spilled_event_must_arrive_and_may_arrive_again_after_a_fault() {
+    let mut truth = truth();
+    truth.ever_spilled.insert("a1".to_owned());
+    truth.waiting.insert("b1".to_owned());
+    let arrived = [deliveries(&ALL[..4]), vec![mark(80)], deliveries(&["a1", "a2"])].concat();
+    assert_eq!(summarize(&judge(&truth, &arrived, &[])), "L:b1 D:a2");
+}

@@ -1,6 +1,6 @@
 //! The oracle's ground truth: the committed events, read from PostgreSQL.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use anyhow::{Context as _, Result, ensure};
 use tokio_postgres::Client;
@@ -8,6 +8,7 @@ use tokio_postgres::types::PgLsn;
 
 use super::poller::polled_slots;
 use super::quarantine::{Quarantine, QuarantineRow, State};
+use super::schedule::Schedule;
 use crate::delivery::Delivery;
 
 /// The committed events, their quarantine rows, and the number of attempted inserts.
@@ -15,6 +16,10 @@ use crate::delivery::Delivery;
 pub struct Truth {
     events: HashMap<String, Event>,
     quarantine_row: HashMap<String, QuarantineRow>,
+    /// The events that have a spilled row now, and those that ever had one.
+    pub(super) waiting: HashSet<String>,
+    pub(super) ever_spilled: HashSet<String>,
+    pub(super) schedule: Schedule,
     attempted: u64,
     pub(super) polled: bool,
 }
@@ -65,6 +70,7 @@ impl Truth {
             .await
             .context("read the ledger")?;
         let mut truth = Self { polled: !polled_slots(sql).await?.is_empty(), ..Self::default() };
+        truth.schedule = Schedule::read(sql).await?;
         for row in rows {
             let xid: u64 = row.get::<_, &str>(5).parse().context("read a transaction id")?;
             let place = WalBounds {
@@ -121,6 +127,8 @@ impl Truth {
     pub fn with(mut self, quarantine: &Quarantine) -> Self {
         let named = |row: &QuarantineRow| Some((row.message_id.clone()?, row.clone()));
         self.quarantine_row = quarantine.rows().iter().filter_map(named).collect();
+        self.waiting.clone_from(&quarantine.waiting);
+        self.ever_spilled.clone_from(&quarantine.ever_spilled);
         self
     }
 
@@ -152,7 +160,8 @@ impl Truth {
 
     /// Rows in quarantine of events that are not committed.
     pub(super) fn uncommitted(&self) -> impl Iterator<Item = &QuarantineRow> {
-        self.quarantine_row.iter().filter(|(id, _)| !self.events.contains_key(*id)).map(|(_, row)| row)
+        let is_committed = |id: &str| self.events.contains_key(id) || self.schedule.contains(id);
+        self.quarantine_row.iter().filter(move |(id, _)| !is_committed(id)).map(|(_, row)| row)
     }
 
     /// The events that must arrive, which excludes quarantined events.
