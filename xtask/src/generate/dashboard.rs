@@ -52,23 +52,6 @@ const ROWS: &[(&str, &[Panel])] = &[
         ],
     ),
     (
-        "Spilled and scheduled events",
-        &[
-            Panel(
-                "Waiting events",
-                Unit::Number,
-                &["postrider_spilled_events", "postrider_scheduled_events"],
-            ),
-            Panel(
-                "Size of the spilled events",
-                Unit::Bytes,
-                &["postrider_spilled_bytes", "postrider_spill_limit_bytes"],
-            ),
-            Panel("Age of the oldest spilled event", Unit::Seconds, &["postrider_oldest_spilled_seconds"]),
-            Panel("Lateness of scheduled events", Unit::Seconds, &["postrider_scheduled_late_seconds"]),
-        ],
-    ),
-    (
         "Postgres",
         &[
             Panel(
