@@ -1,6 +1,7 @@
 //! `cargo xtask dist`: builds the release artifacts and prints their sizes.
 
 mod binary;
+mod libraries;
 mod package;
 mod tools;
 
@@ -13,39 +14,66 @@ use anyhow::{Context as _, Result, ensure};
 use binary::Binary;
 use tools::Tools;
 
-/// A size limit that catches accidental growth of the dependencies.
-const BINARY_BYTES_MAX: u64 = 15_000_000;
+/// The binary has about 17.5 MB, and most of that is our own code with the generic code that it instantiates. The
+/// limit leaves room for one release's features, but not for a second TLS library or leftover symbols.
+const BINARY_BYTES_MAX: u64 = 20_000_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// Output directory; other files in it are kept [default: dist in Cargo's target directory]
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
+    /// Build only this part
+    #[arg(long, value_name = "PART")]
+    only: Option<Part>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    /// The binary, its Debian package and its bill of materials
+    Relay,
+    /// The inbox libraries and the Helm chart
+    Libraries,
 }
 
 pub(crate) fn run(root: &Path, arguments: Arguments) -> Result<()> {
     let target = crate::workspace::target_folder(root)?;
-    let tools = Tools::install(&target.join("dist-tools"))?;
-    let binary = Binary::build(root, &target, &tools)?;
     let out = arguments.out.unwrap_or_else(|| target.join("dist"));
     // Some tools run in a different working directory.
     let out = std::path::absolute(out).context("find the folder for the artifacts")?;
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
+    let is_selected = |part| arguments.only.is_none_or(|only| only == part);
+    if is_selected(Part::Libraries) {
+        print_sizes(&libraries::build(root, &target, &out)?)?;
+    }
+    if is_selected(Part::Relay) {
+        build_relay(root, &target, &out)?;
+    }
+    Ok(())
+}
+
+fn build_relay(root: &Path, target: &Path, out: &Path) -> Result<()> {
+    let tools = Tools::install(&target.join("dist-tools"))?;
+    let binary = Binary::build(root, target, &tools)?;
     let artifacts = [
         vec![
             copy(&binary.stripped, &out.join(binary.name("")))?,
             copy(&binary.symbols, &out.join(binary.name(".debug")))?,
         ],
-        package::debian(root, &binary, &tools, &out)?,
-        vec![package::bill_of_materials(root, &binary, &tools, &out)?],
-    ]
-    .concat();
-    for artifact in &artifacts {
-        println!("{:>11} {}", size(artifact)?, artifact.display());
-    }
+        package::debian(root, &binary, &tools, out)?,
+        vec![package::bill_of_materials(root, &binary, &tools, out)?],
+    ];
+    print_sizes(&artifacts.concat())?;
     println!("linked with {}", binary.libc);
     let bytes = fs::metadata(&binary.stripped).context("measure the binary")?.len();
     ensure!(bytes <= BINARY_BYTES_MAX, "keep the binary below {BINARY_BYTES_MAX} bytes: it has {bytes}");
+    Ok(())
+}
+
+fn print_sizes(artifacts: &[PathBuf]) -> Result<()> {
+    for artifact in artifacts {
+        println!("{:>11} {}", size(artifact)?, artifact.display());
+    }
     Ok(())
 }
 

@@ -5,10 +5,12 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /postrider
 COPY . .
+# Shown by `postrider --version`.
+ARG BUILD_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/postrider/target \
-    cargo build --release --locked --package postrider \
-    && strip --strip-all -o /usr/bin/postrider target/release/postrider
+    cargo build --profile release-lto --locked --package postrider \
+    && strip --strip-all -o /usr/bin/postrider target/release-lto/postrider
 
 # The C library and the certificates of public authorities; the user is 65532.
 FROM gcr.io/distroless/cc-debian12:nonroot

@@ -40,7 +40,20 @@ pub fn python() -> Result<PathBuf> {
 /// Installs `folder/requirements.txt` for the [`python`] interpreter and returns the directory to put on
 /// `PYTHONPATH`.
 pub fn python_packages(folder: &Path) -> Result<PathBuf> {
-    let python = python()?;
+    pip_install(&python()?, folder)
+}
+
+/// Finds a Python interpreter that has pip, installing Debian's if there is none.
+pub fn python_with_pip() -> Result<PathBuf> {
+    let find = || PYTHONS.into_iter().map(PathBuf::from).find(|python| has_pip(python));
+    if find().is_none() {
+        super::apt(&["python3-pip"])?;
+    }
+    find().context("find a python3 with pip")
+}
+
+/// Like [`python_packages`], but for any interpreter.
+pub fn pip_install(python: &Path, folder: &Path) -> Result<PathBuf> {
     let list = folder.join("requirements.txt");
     let wanted = fs::read(&list).context("read the list of Python's packages")?;
     let [packages, installed_from] = PYTHON_PACKAGES.map(|path| folder.join(path));
@@ -50,7 +63,7 @@ pub fn python_packages(folder: &Path) -> Result<PathBuf> {
             fs::remove_dir_all(&packages).with_context(|| format!("remove {}", packages.display()))?;
         }
         eprintln!("+ pip install (in {})", folder.display());
-        let mut pip = Command::new(&python);
+        let mut pip = Command::new(python);
         pip.args(["-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--target"]).arg(&packages);
         let done = pip.arg("--requirement").arg(&list).stdin(Stdio::null()).output().context("start pip")?;
         if !done.status.success() {

@@ -14,6 +14,9 @@ use super::{output, run_verbose};
 /// and RHEL 7.
 const GLIBC: &str = "2.17";
 
+/// The Cargo profile. It is not called `dist`, because Cargo would then build in the artifacts' directory.
+pub(super) const PROFILE: &str = "release-lto";
+
 /// A release build, split into an executable and its debug symbols.
 pub(super) struct Binary {
     /// The target triple.
@@ -42,12 +45,21 @@ impl Binary {
             (glibc, zig_triple, format!("glibc {GLIBC} or later"))
         };
         let mut build = tools.cargo()?;
-        build.args(["zigbuild", "--release", "--locked", "--package", "postrider", "--target", &zig_triple]);
+        build.args([
+            "zigbuild",
+            "--profile",
+            PROFILE,
+            "--locked",
+            "--package",
+            "postrider",
+            "--target",
+            &zig_triple,
+        ]);
         if std::env::var_os("RUSTFLAGS").is_none() {
             build.env("RUSTFLAGS", remap_flags(root)?);
         }
         run_verbose(build.current_dir(root))?;
-        let folder = target.join(&triple).join("release");
+        let folder = target.join(&triple).join(PROFILE);
         let parts = folder.join("dist");
         fs::create_dir_all(&parts).with_context(|| format!("create {}", parts.display()))?;
         let binary = Self {

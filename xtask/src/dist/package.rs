@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use super::binary::Binary;
+use super::binary::{Binary, PROFILE};
 use super::tools::Tools;
 use super::{output, run_verbose};
 
@@ -18,6 +18,7 @@ pub(super) fn debian(root: &Path, binary: &Binary, tools: &Tools, out: &Path) ->
     generate_files(root, binary)?;
     let mut deb = tools.cargo()?;
     deb.args(["deb", "--no-build", "--no-strip", "--target", &binary.triple, "--manifest-path", MANIFEST]);
+    deb.args(["--profile", PROFILE]);
     deb.arg("--output").arg(out).env("SOURCE_DATE_EPOCH", commit_time(root)?).current_dir(root);
     let printed = String::from_utf8(output(&mut deb)?).context("read the package's name")?;
     Ok(printed.lines().map(PathBuf::from).collect())
