@@ -9,6 +9,9 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
   build:
     strategy:
       matrix:
@@ -20,17 +23,56 @@ jobs:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup target add "$(uname -m)-unknown-linux-musl"
-      - run: cargo xtask install --yes
-      - run: cargo xtask dist
+      - run: cargo xtask dist --only relay
       - uses: actions/upload-artifact@v4
         with:
           name: postrider-${{ runner.arch }}
           path: target/dist/
           if-no-files-found: error
 
+  libraries:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: cargo xtask dist --only libraries
+      - uses: actions/upload-artifact@v4
+        with:
+          name: postrider-libraries
+          path: target/dist/
+          if-no-files-found: error
+
+  image:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - name: Build the image and run it once
+        run: |
+          version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
+          [ "$GITHUB_REF_TYPE" != tag ] || [ "$GITHUB_REF_NAME" = "v$version" ]
+          docker build --tag "postrider:$version" --build-arg "BUILD_COMMIT=$(git rev-parse --short HEAD)" \
+            --file crates/postrider/dist/Dockerfile .
+          docker run --rm "postrider:$version" --version
+          docker save --output "postrider-image-$version-$(uname -m).tar" "postrider:$version"
+          gzip postrider-image-*.tar
+      - uses: actions/upload-artifact@v4
+        with:
+          name: postrider-image-${{ runner.arch }}
+          path: postrider-image-*.tar.gz
+          if-no-files-found: error
+
   draft:
     if: github.ref_type == 'tag'
-    needs: build
+    needs: [test, build, libraries, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -38,8 +80,8 @@ jobs:
       - uses: actions/download-artifact@v5
         with:
           merge-multiple: true
-      - run: sha256sum postrider* > SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --generate-notes postrider* SHA256SUMS
+      - run: sha256sum [Pp]ostrider* > SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --generate-notes [Pp]ostrider* SHA256SUMS
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
