@@ -40,7 +40,8 @@ create table if not exists postrider.outbox_default partition of postrider.outbo
 -- (SHARE UPDATE EXCLUSIVE), and ACCESS EXCLUSIVE on the default partition, for which it waits 50 ms: then call again.
 create or replace function postrider.create_outbox_partitions(days integer default 7, clock timestamptz default now())
 returns setof text language plpgsql security definer
-set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms' as $$
+set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
+set constraint_exclusion = on as $$
 declare
     day date;
     partition text;
@@ -50,6 +51,10 @@ begin
         partition := 'outbox_' || to_char(day, 'YYYYMMDD');
         continue when exists (select from pg_class c
             where c.relnamespace = 'postrider'::regnamespace and c.relname = partition);
+        -- Attaching evaluates indexes and constraints. With constraint_exclusion on, the check covers both.
+        if to_regproc('postrider.require_trusted_code') is not null then
+            perform postrider.require_trusted_code('postrider.outbox'::regclass, 'select');
+        end if;
         begin
             execute format('create table postrider.%I (like postrider.outbox including all)', partition);
             execute format('alter table postrider.outbox attach partition postrider.%I for values from (%L) to (%L)',
@@ -75,7 +80,8 @@ create or replace function postrider.drop_outbox_partition(
     older_than interval, slot text default 'postrider', clock timestamptz default now(),
     out dropped text, out events bigint)
 language plpgsql security definer
-set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms' as $$
+set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
+set constraint_exclusion = off set row_security = off as $$
 declare
     delivered jsonb;
     settled bigint;
@@ -102,6 +108,7 @@ begin
         where p.ends <= clock - older_than order by p.ends
     loop
         select min(coalesce((delivered ->> p.relid::oid::text)::bigint, 0)) into settled from pg_partition_tree(old) p;
+        perform postrider.require_trusted_code(old, 'select');
         look := format($look$
             select count(*), count(*) filter (where
                 x.next - ((x.next - t.xmin::text::bigint) & 4294967295) >= $1

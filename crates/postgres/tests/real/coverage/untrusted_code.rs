@@ -162,3 +162,25 @@ mod versioned {
         Ok(())
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partition_maintenance_does_not_run_code_of_a_partitions_owner() -> Result<()> {
+    let env = TestEnv::empty("untrusted_partition").await?;
+    env.execute(include_str!("../../../../../sql/outbox_partitioned.sql")).await?;
+    env.init().await?;
+    env.execute(&format!(
+        "create role partition_owner; {} reset role;
+         select postrider.create_outbox_partitions(0, '2020-01-01 12:00Z');
+         alter table postrider.outbox_20200101 owner to partition_owner;
+         create index on postrider.outbox_20200101 ((event_version + app.f(1)));
+         alter sequence app.calls restart",
+        APPLICATION.replace("table_owner", "partition_owner")
+    ))
+    .await?;
+    for call in ["create_outbox_partitions()", "drop_outbox_partition('1 day', 'untrusted_partition')"] {
+        let error = env.execute(&format!("select postrider.{call}")).await.expect_err(call);
+        assert!(format!("{error:?}").contains("would run code of another role"), "{error:?}");
+        assert!(!has_run(&env).await?, "{call}");
+    }
+    Ok(())
+}

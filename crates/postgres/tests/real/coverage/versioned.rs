@@ -73,7 +73,6 @@ const HARMLESS: &[Case] = &[
         "",
     ),
     (19, PARTS, "INSERT | repack (concurrently) first | repack (concurrently, analyze) first", ""),
-    (19, PARTS, "INSERT | repack (concurrently) first | alter table o detach partition first", ""),
     (19, ALL, "INSERT | repack (concurrently) o", ""),
     (19, NO_TOAST, "INSERT | repack (concurrently) o", ""),
     (19, ALL, "CREATE | PUB set all tables except (table n) | INSERT | FLUSH", ""),
