@@ -2,6 +2,7 @@
 //! telemetry. The relay owns this state and lends it to them for the duration of a call.
 
 mod backoff;
+mod replays;
 mod settings;
 mod telemetry;
 
@@ -11,7 +12,9 @@ use crate::ack::AckTracker;
 use telemetry::Telemetry;
 
 pub use backoff::Backoff;
-pub use settings::{QuarantineScope, Settings, Unrouted};
+pub use replays::ReplayProgress;
+pub(crate) use replays::Replays;
+pub use settings::{Options, QuarantineScope, Settings, Unrouted};
 pub(crate) use telemetry::Record;
 pub use telemetry::{Counters, Delivered, HoldCause, Notice, Outcome, OutcomeKind};
 
@@ -36,14 +39,23 @@ pub(crate) struct Context {
     pub(crate) settings: Settings,
     pub(crate) acks: AckTracker,
     pub(crate) buffer: BufferUsage,
+    pub(crate) replays: Replays,
     pub(crate) telemetry: Telemetry,
     random: fastrand::Rng,
 }
 
 impl Context {
     pub(crate) fn new(settings: Settings) -> Self {
-        let (acks, buffer, telemetry) = Default::default();
-        Self { random: fastrand::Rng::with_seed(settings.seed), settings, acks, buffer, telemetry }
+        let (acks, buffer, replays, telemetry) = Default::default();
+        Self { random: fastrand::Rng::with_seed(settings.seed), settings, acks, buffer, replays, telemetry }
+    }
+
+    /// Whether the buffer has reached three quarters of a limit. The rest leaves time to make room before reading
+    /// has to pause.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        let nearly = |limit: usize| limit - limit / 4;
+        self.buffer.events >= nearly(self.settings.in_flight_events)
+            || self.buffer.bytes >= nearly(self.settings.in_flight_bytes)
     }
 
     /// The jittered delay after `failures` consecutive failures.

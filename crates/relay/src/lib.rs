@@ -8,7 +8,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `relay` | Accepts inputs, passes them to the components below, and returns effects. |
-//! | `quarantine` | Decides which events are quarantined, and schedules the jobs that store and retry them. |
+//! | `quarantine` | Decides which events are quarantined, spilled or scheduled, and orders the tasks on that table. |
 //! | `publish` | Keeps each aggregate in order, builds windows, and retries failed events. |
 //! | `context` | Holds what these components share: settings, buffer usage, counters and notices. |
 //! | `ack` | Computes the position that may be acknowledged, and decides when to report it. |
@@ -32,8 +32,8 @@ mod relay;
 
 pub use ack::{CheckId, CheckOutcome, ProtocolError, Watermark};
 pub use context::{
-    Backoff, Counters, Delivered, HoldCause, Notice, Now, Outcome, OutcomeKind, QuarantineScope, Settings,
-    Unrouted,
+    Backoff, Counters, Delivered, HoldCause, Notice, Now, Options, Outcome, OutcomeKind, QuarantineScope,
+    Settings, Unrouted,
 };
 pub use mapping::{
     Change, ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Ignored, Mapped, Mapper,
@@ -42,12 +42,13 @@ pub use mapping::{
 };
 pub use message::{APP_ID, AggregateKey, AggregateKeyError, HeaderValue, Message, Reason, is_own_header};
 pub use outbox::{
-    Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction, RelationName,
-    Role, Source, rfc3339, rfc3339_us,
+    COPY_MARKER, Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction,
+    RelationName, Role, Source, rfc3339, rfc3339_us,
 };
 pub use pgoutput::{DecodeError, Frame, Lsn, LsnError, Position, PositionError};
 pub use publish::{Broker, BrokerLimits, CloseCause, PublishResult, Verdict, Window, WindowEnd, WindowId};
-pub use relay::{Effect, NotReadyReason, Relay, Snapshot};
+pub use quarantine::WaitingStats;
+pub use relay::{Effect, NotReadyReason, Output, Relay, Snapshot};
 
 #[expect(deprecated, reason = "re-exports the deprecated names")]
 pub use compat::{Answer, Checked, Fate, Further, Refused, Trouble, Verb};

@@ -8,6 +8,7 @@ mod change;
 #[cfg(test)]
 mod corpus;
 mod destination;
+mod due;
 mod envelope;
 mod extra_headers;
 mod extra_routes;
@@ -21,7 +22,7 @@ mod shape;
 mod template;
 mod unmappable;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use crate::message::{
     AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, AggregateKey, CAUSATION_ID, EVENT_VERSION, FirstError,
@@ -36,6 +37,7 @@ use envelope::{BodyEncoder, EncodedBody};
 use extra_routes::Route;
 use shape::{Properties, PropertyTemplates};
 
+pub(crate) use change::Origin;
 pub use change::{Change, Ignored, Mapper};
 pub use envelope::Format;
 pub(crate) use extra_routes::RouteResult;
@@ -99,6 +101,12 @@ pub(crate) struct Mapping {
     id_prefix: Box<str>,
     /// When the open transaction was committed.
     committed_us: i64,
+    /// The rows of the open transaction are copies that a backfill has read from the table.
+    is_backfill: bool,
+    /// Whether a row that is due later is mapped. Otherwise it is unmappable.
+    schedules: bool,
+    /// The due time of the last row, if it was scheduled.
+    last_due_us: Cell<Option<i64>>,
     scratch: RefCell<Scratch>,
 }
 
@@ -159,6 +167,9 @@ impl Mapping {
             uses_position,
             id_prefix: "0/0".into(),
             committed_us: 0,
+            is_backfill: false,
+            schedules: false,
+            last_due_us: Cell::default(),
             scratch: RefCell::default(),
             settings,
         }
@@ -174,7 +185,7 @@ impl Mapping {
 
     /// Sets the commit time of the following rows, in microseconds since the Unix epoch.
     pub(crate) fn set_commit_time(&mut self, unix_us: i64) {
-        self.committed_us = unix_us;
+        (self.committed_us, self.is_backfill) = (unix_us, false);
         for route in &mut self.extra_routes {
             route.mapping.set_commit_time(unix_us);
         }
@@ -200,16 +211,36 @@ impl Mapping {
         values: &[Value<'_>],
         position: Position,
     ) -> Result<Mapped, UnmappableRow> {
+        self.map_row(layout, values, position, false)
+    }
+
+    /// `is_copy` says that the row was read from the table some time after its commit.
+    fn map_row(
+        &self,
+        layout: &Layout,
+        values: &[Value<'_>],
+        position: Position,
+        is_copy: bool,
+    ) -> Result<Mapped, UnmappableRow> {
         layout.with_row(values, |row| {
+            let due = self.due(row, is_copy);
+            self.last_due_us.set(due.as_ref().copied().unwrap_or_default());
+            let refusal = due.err();
             if self.extra_routes.is_empty() {
-                self.map_one_route(row, position)
+                self.map_one_route(row, position, refusal.as_ref())
             } else {
-                self.map_all_routes(row, position)
+                self.map_all_routes(row, position, refusal.as_ref())
             }
         })
     }
 
-    fn map_one_route(&self, row: &Row<'_>, position: Position) -> Result<Mapped, UnmappableRow> {
+    /// With a `refusal`, the row is unmappable for that reason.
+    fn map_one_route(
+        &self,
+        row: &Row<'_>,
+        position: Position,
+        refusal: Option<&MappingError>,
+    ) -> Result<Mapped, UnmappableRow> {
         let generated_id = row.id.is_unmapped().then(|| format!("{}/{position}", self.id_prefix));
         let unmappable = |(reason, detail), aggregate| UnmappableRow {
             reason,
@@ -219,7 +250,7 @@ impl Mapping {
             further: Vec::new(),
         };
         let aggregate = aggregate_key(row).map_err(|error| unmappable(error, None))?;
-        match self.message(row, generated_id.as_deref(), position) {
+        match refusal.cloned().map_or_else(|| self.message(row, generated_id.as_deref(), position), Err) {
             Ok((message, dropped_headers)) => {
                 Ok(Mapped { message, aggregate, dropped_headers, further: Vec::new() })
             }
@@ -237,23 +268,6 @@ impl Mapping {
             })
     }
 
-    /// Rejects a row that `outbox.due` schedules for after its commit. One second is tolerated, for rounding
-    /// and clock skew. A value that is not a timestamp is treated as a delay and must be zero.
-    fn check_due(&self, row: &Row<'_>) -> Result<(), MappingError> {
-        let Some(cell) = self.settings.due.map(|number| row.extra(number)) else { return Ok(()) };
-        let Some(text) = cell.text()?.filter(|text| !text.is_empty()) else { return Ok(()) };
-        match text.parse() {
-            Ok(Timestamp::At { unix_s, .. }) if unix_s <= self.committed_us.div_euclid(1_000_000) + 1 => {
-                Ok(())
-            }
-            Err(_) if text.contains('0') && !text.contains(|digit| matches!(digit, '1'..='9')) => Ok(()),
-            // `-infinity` is always due.
-            Ok(Timestamp::Infinite) if text.starts_with('-') => Ok(()),
-            Ok(_) => Err((Reason::Scheduled, cell.bad("schedules the event for later").1)),
-            Err(_) => Err((Reason::Scheduled, cell.bad("contains a delay or an unreadable time").1)),
-        }
-    }
-
     /// Returns the message and the reserved names that were dropped from the row's headers.
     fn message(
         &self,
@@ -261,7 +275,6 @@ impl Mapping {
         generated_id: Option<&str>,
         position: Position,
     ) -> Result<(Message, Vec<Box<str>>), MappingError> {
-        self.check_due(row)?;
         // A logical message, which has no schema, may omit any optional field.
         let is_table_row = !row.table.schema.is_empty();
         for role in self.renamed_roles.iter().filter(|_| is_table_row) {

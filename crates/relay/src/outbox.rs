@@ -13,14 +13,14 @@ mod timestamp;
 pub(crate) use column_type::ColumnType;
 pub use columns::{Columns, Role, Source};
 pub use command::{Command, OperatorAction, Request};
-pub(crate) use command::{OperatorRequest, Replay};
+pub(crate) use command::{OperatorRequest, Replay, StoredRequest};
 pub use epoch::EpochUnit;
 pub use extra::{Extra, ExtraError, ExtraPlace};
 pub(crate) use json_path::columns_of;
 #[cfg(test)]
 pub(crate) use relation::ColumnRef;
+pub use relation::{COPY_MARKER, FollowedTable, RelationName};
 pub(crate) use relation::{Described, Layout, Relation, Relations};
-pub use relation::{FollowedTable, RelationName};
 pub(crate) use row::{Cell, Row};
 pub(crate) use timestamp::Timestamp;
 pub use timestamp::{rfc3339, rfc3339_us};

@@ -1,4 +1,5 @@
-//! Stores undeliverable events and retries them when an operator asks.
+//! Stores undeliverable events and retries them when an operator asks. Spilled and scheduled events wait in the same
+//! table.
 //!
 //! The state machine does not access the quarantine table itself. It issues a [`Job`], and the caller runs it and
 //! returns a [`JobResult`]. A row is `parked` until an operator retries it, `released` while it is being retried,
@@ -11,24 +12,31 @@ mod job;
 mod job_queue;
 mod job_result;
 mod retry;
+#[doc(hidden)]
+pub mod task;
 mod undeliverable;
+mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::ack::PendingAck;
 use crate::context::Context;
-use crate::outbox::{Command, OperatorAction};
-use crate::publish::{RetriedRow, Scheduler};
+use crate::outbox::Command;
+use crate::publish::{AckTarget, OutstandingEvent, RetriedRow, Scheduler};
 
 use auto_retry::AutoRetry;
 use index::QuarantineIndex;
 use job_queue::{Item, JobQueue, Preconditions};
 use retry::RetryBatch;
+use task::Task;
+use waiting::WaitingRows;
 
 pub use crate::message::{AggregateHash, StoredMessage};
 pub use crate::outbox::Request;
 pub use job::{FailedRetry, Job, JobId, JobResult, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
+#[doc(hidden)]
+pub use waiting::WaitingStats;
 
 #[expect(deprecated, reason = "re-exports the deprecated names")]
 pub use crate::compat::{Done, Draft, Parking, PutBack, Released, Work};
@@ -42,6 +50,7 @@ pub(crate) struct Quarantine {
     retries: RetryBatch,
     jobs: JobQueue,
     auto_retry: AutoRetry,
+    waiting: WaitingRows,
 }
 
 /// The quarantine's part of a status snapshot.
@@ -54,12 +63,18 @@ pub(crate) struct QuarantineStats {
 }
 
 impl Quarantine {
+    /// With `spill_bytes`, the quarantine also issues the tasks for waiting rows.
+    pub(crate) fn new(spill_bytes: Option<u64>) -> Self {
+        Self { waiting: WaitingRows::new(spill_bytes), ..Self::default() }
+    }
+
     /// Starts a session. The index is loaded again, because another relay may have changed the table.
     pub(crate) fn reset(&mut self) {
         self.index = QuarantineIndex::default();
         self.retries = RetryBatch::default();
         self.jobs.reset();
         self.auto_retry.reset();
+        self.waiting.reset();
     }
 
     pub(crate) fn set_auto_retry(&mut self, enabled: bool) {
@@ -71,28 +86,64 @@ impl Quarantine {
         let Command { verb, request, .. } = command;
         let bytes = size_of::<Item>() + size_of_val(&*request.aggregates) + size_of_val(&*request.positions);
         cx.buffer.add(bytes);
-        let job = match verb {
-            OperatorAction::Retry => Job::Release(request),
-            OperatorAction::Discard => Job::Discard(request),
-            OperatorAction::Park => Job::Park(request),
-        };
-        self.jobs.push(Item::Request(job, ack, bytes));
+        self.jobs.push(Item::Request(verb, request, Some((ack, bytes))));
     }
 
-    /// Queues retried rows to be marked `delivered`.
-    pub(crate) fn on_rows_delivered(&mut self, rows: Vec<RetriedRow>) {
+    /// Notes that the stream had a request that starts or cancels replays.
+    pub(crate) fn on_replay_control(&mut self) {
+        self.waiting.on_replay_control();
+    }
+
+    /// Notes that reading is paused because the buffer is full.
+    pub(crate) fn on_paused(&mut self, now: Duration) {
+        self.waiting.on_paused(now);
+    }
+
+    /// Queues delivered rows to be marked `delivered`, or to be deleted if they were only waiting.
+    pub(crate) fn on_rows_delivered(&mut self, now: Duration, mut rows: Vec<RetriedRow>) {
+        for row in rows.extract_if(.., |row| row.is_waiting) {
+            self.waiting.on_delivered(now, row);
+        }
         self.retries.add_delivered(rows);
     }
 
-    /// Returns the next job to run, unless one is running.
-    pub(crate) fn next_job(
+    /// Takes aggregates out of the scheduler: those whose retry an operator cancels, those that are spilled, and
+    /// waiting rows that the broker rejects.
+    pub(crate) fn withdraw(
         &mut self,
-        cx: &Context,
+        cx: &mut Context,
         scheduler: &mut Scheduler,
         now: Duration,
-        draining: bool,
-    ) -> Option<(JobId, Arc<Job>)> {
+        may_spill: bool,
+    ) {
+        self.collect_cancelled(cx, scheduler, now);
         self.cancel_retries(scheduler);
+        self.collect_cancelled(cx, scheduler, now);
+        self.waiting.relieve(cx, scheduler, &self.index, now, may_spill);
+        self.collect_cancelled(cx, scheduler, now);
+    }
+
+    fn collect_cancelled(&mut self, cx: &mut Context, scheduler: &mut Scheduler, now: Duration) {
+        while let Some((key, events)) = scheduler.next_cancelled() {
+            match (key, &events[0].target) {
+                (Some(key), _) => self.waiting.spill(&key, events),
+                (None, AckTarget::WaitingRow(_)) => self.waiting.evict(cx, now, &events),
+                (None, _) => {
+                    self.retries.unload(events.iter().filter_map(OutstandingEvent::retried_row));
+                    self.retries.mark_more();
+                }
+            }
+        }
+    }
+
+    /// Returns the next task to run, unless one is running.
+    pub(crate) fn next_task(
+        &mut self,
+        cx: &mut Context,
+        scheduler: &Scheduler,
+        now: Duration,
+        draining: bool,
+    ) -> Option<(JobId, Arc<Task>)> {
         let preconditions = Preconditions {
             is_reading: !draining,
             can_publish: !draining && scheduler.is_broker_ready(),
@@ -102,28 +153,36 @@ impl Quarantine {
         if preconditions.can_publish && self.index.undelivered > 0 && self.auto_retry.start(now) {
             self.jobs.push(Item::AutoRetry);
         }
-        self.jobs.poll(now, &self.index, &mut self.retries, preconditions)
+        let waiting = || self.waiting.next_task(cx, now, preconditions.is_reading, preconditions.can_publish);
+        self.jobs.poll(now, &self.index, &mut self.retries, preconditions, waiting)
     }
 
     /// Whether enough of the index is loaded to call [`Self::intercept`].
     pub(crate) fn covers_next_event(&self) -> bool {
-        self.index.covers_next_event()
+        self.index.covers_next_event() && self.waiting.is_loaded()
     }
 
     pub(crate) fn has_pending_writes(&self) -> bool {
-        self.jobs.has_pending() || self.retries.has_delivered()
+        self.jobs.has_pending() || self.retries.has_delivered() || self.waiting.has_pending_writes()
     }
 
-    pub(crate) fn deadline(&self) -> Option<Duration> {
-        self.jobs.deadline()
+    /// The next deadline after `polled_at`. An earlier one is waiting for the running task or for the broker.
+    pub(crate) fn deadline(&self, polled_at: Duration) -> Option<Duration> {
+        self.waiting.deadlines().filter(|at| *at > polled_at).chain(self.jobs.deadline()).min()
+    }
+
+    pub(crate) fn waiting(&self) -> WaitingStats {
+        self.waiting.stats()
     }
 
     pub(crate) fn stats(&self) -> QuarantineStats {
         QuarantineStats {
-            is_unavailable: !self.index.is_loaded() || self.jobs.is_failing(),
+            is_unavailable: !self.index.is_loaded() || !self.waiting.is_loaded() || self.jobs.is_failing(),
             undelivered_rows: self.index.undelivered,
             parked_aggregates: self.index.len(),
-            memory_bytes: self.retries.memory_bytes() + self.index.memory_bytes(),
+            memory_bytes: self.retries.memory_bytes()
+                + self.index.memory_bytes()
+                + self.waiting.memory_bytes(),
         }
     }
 }

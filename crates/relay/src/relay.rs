@@ -8,13 +8,14 @@ mod snapshot;
 use std::time::Duration;
 
 use crate::ack::{AckReporter, CheckId, CheckOutcome};
-use crate::context::{BufferUsage, Context, Now, Settings};
+use crate::context::{BufferUsage, Context, Now, Options, Replays, Settings};
 use crate::mapping::Mapper;
 use crate::outbox::FollowedTable;
 use crate::publish::{Broker, PublishResult, Scheduler, WindowId};
-use crate::quarantine::{JobId, JobResult, Quarantine};
+use crate::quarantine::task::TaskResult;
+use crate::quarantine::{JobId, JobResult, Quarantine, WaitingStats};
 
-pub use effect::Effect;
+pub use effect::{Effect, Output};
 pub use snapshot::{NotReadyReason, Snapshot};
 
 /// The relay's state machine. The caller performs all I/O and supplies the time.
@@ -40,6 +41,10 @@ pub use snapshot::{NotReadyReason, Snapshot};
 ///
 /// Acknowledge only the positions given by [`Effect::Report`]. If the caller loses an effect or its result, the
 /// slot stops advancing, but no event is lost.
+///
+/// The `postrider` binary creates its relay with `with_options`, which adds spilling, scheduled events and the counts
+/// of replays. It then calls `next_output` and `on_task_result` instead of `poll` and `on_job_result`. These three
+/// are not part of the public interface.
 #[derive(Debug)]
 pub struct Relay {
     cx: Context,
@@ -49,6 +54,10 @@ pub struct Relay {
     reporter: AckReporter,
     transaction: Transaction,
     draining: bool,
+    /// The relay was created with [`Self::with_options`].
+    runs_tasks: bool,
+    /// The time of the last call of [`Self::next_output`].
+    polled_at: Duration,
 }
 
 /// The transaction that is being read from the stream.
@@ -71,8 +80,19 @@ impl Relay {
             reporter: AckReporter::new(settings.report_every),
             transaction: Transaction::default(),
             draining: false,
+            runs_tasks: false,
+            polled_at: Duration::ZERO,
             cx: Context::new(settings),
         }
+    }
+
+    /// Creates a relay that also spills and schedules events. It must be polled with [`Self::next_output`].
+    #[doc(hidden)]
+    pub fn with_options(settings: Settings, options: &Options) -> Self {
+        let quarantine = Quarantine::new(Some(options.spill_bytes));
+        let mut relay = Self { quarantine, runs_tasks: true, ..Self::new(settings) };
+        relay.mapper.accept_scheduled_rows();
+        relay
     }
 
     /// Sets the cluster and timeline of the next session. They prefix generated message ids.
@@ -122,6 +142,7 @@ impl Relay {
         self.quarantine.reset();
         self.reporter.reset(now.mono);
         self.cx.acks.reset();
+        self.cx.replays = Replays::default();
         self.cx.buffer = BufferUsage { events: 0, bytes: 0, last_progress: now.mono };
         self.transaction = Transaction::default();
         if self.draining {
@@ -137,13 +158,25 @@ impl Relay {
     /// Handles the result of an [`Effect::Publish`].
     pub fn on_publish_result(&mut self, now: Now, result: &PublishResult) {
         let retried = self.scheduler.on_result(&mut self.cx, now, result);
-        self.quarantine.on_rows_delivered(retried);
+        self.quarantine.on_rows_delivered(now.mono, retried);
     }
 
     /// Handles the result of an [`Effect::Quarantine`]. Pass `None` if the job failed or may not have
     /// committed; it is then repeated after a delay.
     pub fn on_job_result(&mut self, now: Now, id: JobId, result: Option<JobResult>) {
-        self.quarantine.on_job_result(&mut self.cx, &mut self.scheduler, now.mono, id, result);
+        self.on_task_result(now, id, result.map(TaskResult::from));
+    }
+
+    /// Like [`Self::on_job_result`], for an [`Output::Task`].
+    #[doc(hidden)]
+    pub fn on_task_result(&mut self, now: Now, id: JobId, result: Option<TaskResult>) {
+        self.quarantine.on_task_result(&mut self.cx, &mut self.scheduler, now.mono, id, result);
+    }
+
+    /// The numbers of spilled and scheduled events.
+    #[doc(hidden)]
+    pub fn waiting(&self) -> WaitingStats {
+        self.quarantine.waiting()
     }
 
     /// Handles the result of an [`Effect::Check`].
@@ -159,6 +192,43 @@ impl Relay {
 
     /// Returns the next effect to execute.
     pub fn poll(&mut self, now: Now) -> Option<Effect> {
+        self.next_output(now).map(Effect::from)
+    }
+
+    /// Returns the next effect or task to execute.
+    #[doc(hidden)]
+    pub fn next_output(&mut self, now: Now) -> Option<Output> {
+        self.polled_at = now.mono;
+        if let Some(effect) = self.next_report(now) {
+            return Some(Output::Effect(effect));
+        }
+        if self.is_full() {
+            self.quarantine.on_paused(now.mono);
+        }
+        let withhold_open = !self.wants_frames();
+        // The position of a backfill can lie after events that it must precede, and the table is read by position.
+        let may_spill = !self.draining && !self.mapper.is_backfill();
+        let Self { cx, scheduler, quarantine, .. } = self;
+        scheduler.wake(now.mono);
+        loop {
+            quarantine.handle_undeliverable(cx, scheduler, now.mono);
+            quarantine.withdraw(cx, scheduler, now.mono, may_spill);
+            scheduler.start_probes(cx, now.mono);
+            if let Some((id, task)) = quarantine.next_task(cx, scheduler, now.mono, self.draining) {
+                return Some(Output::Task(id, task));
+            }
+            let window = scheduler.next_window(cx, now.mono, withhold_open);
+            let effect =
+                window.map(Effect::Publish).or_else(|| cx.telemetry.records.pop_front().map(Effect::from));
+            // Building a window can reveal undeliverable events or make a probe due, which takes another pass.
+            if effect.is_some() || !scheduler.has_undecided_events(now.mono) {
+                return effect.map(Output::Effect);
+            }
+        }
+    }
+
+    /// The next effect that tells observers or PostgreSQL about finished work.
+    fn next_report(&mut self, now: Now) -> Option<Effect> {
         let Context { telemetry, acks, .. } = &mut self.cx;
         if let Some(record) = telemetry.records.pop_front() {
             return Some(record.into());
@@ -166,32 +236,16 @@ impl Relay {
         if !telemetry.outcomes.is_empty() {
             return Some(Effect::Outcomes(std::mem::take(&mut telemetry.outcomes)));
         }
-        if let Some(action) = self.reporter.poll(now.mono, acks.progress(), acks.has_pending()) {
-            return Some(action.into());
-        }
-        let withhold_open = !self.wants_frames();
-        let Self { cx, scheduler, quarantine, .. } = self;
-        scheduler.wake(now.mono);
-        loop {
-            quarantine.handle_undeliverable(cx, scheduler, now.mono);
-            scheduler.start_probes(cx, now.mono);
-            if let Some((id, job)) = quarantine.next_job(cx, scheduler, now.mono, self.draining) {
-                return Some(Effect::Quarantine(id, job));
-            }
-            let window = scheduler.next_window(cx, now.mono, withhold_open);
-            let effect =
-                window.map(Effect::Publish).or_else(|| cx.telemetry.records.pop_front().map(Effect::from));
-            // Building a window can reveal undeliverable events or make a probe due, which takes another pass.
-            if effect.is_some() || !scheduler.has_undecided_events(now.mono) {
-                return effect;
-            }
-        }
+        self.reporter.poll(now.mono, acks.progress(), acks.has_pending()).map(Effect::from)
     }
 
     /// The [`Now::mono`] time at which to poll again if no input arrives.
     pub fn deadline(&self) -> Option<Duration> {
-        let deadlines =
-            [self.scheduler.deadline(&self.cx), self.reporter.deadline(), self.quarantine.deadline()];
+        let deadlines = [
+            self.scheduler.deadline(&self.cx),
+            self.reporter.deadline(),
+            self.quarantine.deadline(self.polled_at),
+        ];
         deadlines.into_iter().flatten().min()
     }
 

@@ -16,9 +16,10 @@ const CHOOSE: &str = "
     with undelivered as (
       select commit_lsn, index, state, reason, exchange, routing_key, changed_at,
              case when scope = 'key' then aggregate_key end as key,
-             -- A closed channel is a route failure with 403 or 404, or if the route had already been given up.
-             (reason in ('unrouted', 'unconfirmed', 'follower')
-              or reason = 'channel_closed' and detail ~ '^(not tried|[^:]*: 40[34] )')
+             -- Earlier releases stored no cause, but their texts for a failed route are known.
+             coalesce({cause} in ('route', 'follower'),
+                      reason in ('unrouted', 'unconfirmed', 'follower')
+                      or reason = 'channel_closed' and detail ~ '^(not tried|[^:]*: 40[34] )')
              -- An operator's decision stands, unless it was a retry.
              and (command_id is null or command_id in (select id from postrider.command where verb = 'retry'))
                as eligible
@@ -71,7 +72,8 @@ impl Transaction<'_> {
     pub(super) async fn auto_retry(&self) -> Result<JobResult, Error> {
         let (mut keys, mut independent) = (Vec::new(), Vec::new());
         let decode = |row: &Row| Ok((row.try_get::<_, Option<Vec<u8>>>(0)?, position(row, 1)?));
-        for (key, position) in self.query(CHOOSE, &[], decode).await? {
+        let choose = CHOOSE.replace("{cause}", if self.schema.has_waiting_rows { "cause" } else { "null" });
+        for (key, position) in self.query(&choose, &[], decode).await? {
             match key {
                 Some(key) => keys.push(key),
                 None => independent.push(position),

@@ -1,11 +1,11 @@
 //! Stores the result of retrying released rows: delivered, or parked again.
 
 use postrider_relay::Position;
+use postrider_relay::quarantine::task::RowCause;
 use postrider_relay::quarantine::{FailedRetry, JobResult};
 use tokio_postgres::types::Type;
 
-use super::text_encoding::TextEncoding;
-use super::{Parameter, Transaction, store};
+use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::sql::position;
 
@@ -14,11 +14,11 @@ const DELIVERED: &str = "
 update postrider.quarantine set state = 'delivered', changed_at = now()
 where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'";
 
-/// Parks the row at ($2, $3) with reason $4, detail $5 and $6 more attempts. Returns its aggregate if the
+/// Parks the row at ($2, $3) with reason $4, detail $5, $6 more attempts and cause $7. Returns its aggregate if the
 /// scope is `key`.
 const PARK_AGAIN: &str = "
 update postrider.quarantine
-set state = 'parked', reason = $4, detail = $5, changed_at = now(),
+set state = 'parked', reason = $4, detail = $5, {cause} changed_at = now(),
   attempts = least(attempts::bigint + $6, 2147483647)::integer
 where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'
 returning case when scope = 'key' then aggregate_key end";
@@ -36,25 +36,28 @@ impl Transaction<'_> {
     }
 
     /// Parks a row whose retry failed, together with the rest of its aggregate.
-    pub(super) async fn park_again(&self, row: &FailedRetry) -> Result<(), Error> {
+    pub(super) async fn park_again(
+        &self,
+        row: &FailedRetry,
+        cause: Option<RowCause>,
+    ) -> Result<JobResult, Error> {
         let (commit_lsn, index) = position::of(row.position);
-        let attempts = i64::from(row.attempts);
-        // `row_by_row` is set after the database has rejected a text. It accepts ASCII in any encoding.
-        let encoding = if self.row_by_row { TextEncoding::Ascii } else { TextEncoding::Utf8 };
-        let detail = store::without_nul(&row.detail);
-        let detail = encoding.text(&detail);
-        let parameters: [Parameter<'_>; 5] = [
+        let (attempts, detail) = (i64::from(row.attempts), self.storable(&row.detail));
+        let parameters: [Parameter<'_>; 6] = [
             (&commit_lsn, Type::PG_LSN),
             (&index, Type::INT8),
             (&row.reason.as_str(), Type::TEXT),
             (&detail, Type::TEXT),
             (&attempts, Type::INT8),
+            (&cause.map(RowCause::as_str), Type::TEXT),
         ];
+        let statement =
+            PARK_AGAIN.replace("{cause}", if self.schema.has_waiting_rows { "cause = $7," } else { "" });
         let keys: Vec<Option<Vec<u8>>> =
-            self.query(PARK_AGAIN, &parameters, |row| Ok(row.try_get(0)?)).await?;
+            self.query(&statement, &parameters, |row| Ok(row.try_get(0)?)).await?;
         if let Some(Some(key)) = keys.first() {
             self.execute(PARK_FOLLOWERS, &[(key, Type::BYTEA)]).await?;
         }
-        Ok(())
+        Ok(JobResult::PutBack)
     }
 }

@@ -14,14 +14,17 @@ mod prune;
 mod request;
 mod store;
 mod text_encoding;
+mod waiting;
 
 use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
+use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::quarantine::{AggregateHash, Job, JobResult};
-use postrider_relay::{Lsn, Position};
+use postrider_relay::{Lsn, OperatorAction, Position};
 use tokio::time::timeout;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, SimpleQueryMessage};
@@ -36,6 +39,11 @@ use crate::source::polling::lease::LeaseHolder;
 use crate::sql::position::{self, RowError};
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
+use request::Arrival;
+use store::Stored;
+use text_encoding::TextEncoding;
+
+pub(crate) use waiting::CANCELLED;
 
 /// A dedicated connection for the quarantine jobs of one replication session.
 ///
@@ -88,6 +96,15 @@ impl Quarantine {
     /// [`Error::is_session_over`]. A missing table or privilege is fatal. The timeout is ten minutes for jobs
     /// that may touch every row, 5 s for pruning and 30 s otherwise, plus 1 s per MiB stored.
     pub async fn perform(&mut self, job: &Job) -> Result<JobResult, Error> {
+        match self.perform_task(&Task::Job(job.clone())).await?.output {
+            TaskOutput::Job(result) => Ok(result),
+            other => unreachable!("{other:?} is not the result of a job"),
+        }
+    }
+
+    /// Like [`Self::perform`], for the tasks of a relay that also spills and schedules events.
+    #[doc(hidden)]
+    pub async fn perform_task(&mut self, job: &Task) -> Result<TaskResult, Error> {
         let (what, limit) = name_and_limit(job);
         if !self.clean {
             return Err(Error::outage(what, "this connection has failed before"));
@@ -108,15 +125,15 @@ impl Quarantine {
     /// Runs the job in one transaction, which may take `limit` plus the job's [`transfer_time`].
     async fn attempt(
         &self,
-        job: &Job,
+        job: &Task,
         what: &'static str,
         limit: Duration,
         row_by_row: bool,
-    ) -> Result<JobResult, Error> {
+    ) -> Result<TaskResult, Error> {
         let transfer = transfer_time(job);
         let limit = limit + transfer;
         let run = async {
-            let transaction = self.begin(what, limit, IDLE_TIMEOUT + transfer, is_durable(job)).await?;
+            let transaction = self.begin(what, limit, IDLE_TIMEOUT + transfer, job).await?;
             Transaction { row_by_row, ..transaction }.run(job).await
         };
         let timed_out = |_| Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()));
@@ -129,10 +146,13 @@ impl Quarantine {
         what: &'static str,
         limit: Duration,
         idle: Duration,
-        durable: bool,
+        job: &Task,
     ) -> Result<Transaction<'_>, Error> {
         let (slot, limit_ms) = (literal(&self.slot), limit.as_millis());
-        let synchronous = if durable { "on" } else { "off" };
+        let synchronous = if is_durable(job) { "on" } else { "off" };
+        let is_on_waiting_rows =
+            matches!(job, Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } | Task::Survey(_));
+        let plans = if is_on_waiting_rows { waiting::INDEX_SCANS_ONLY } else { "" };
         let (lock_ms, idle_ms) = (LOCK_TIMEOUT.min(limit).as_millis(), idle.as_millis());
         let (source, holder_and_position) = match self.lease {
             Some(holder) => (
@@ -158,7 +178,9 @@ impl Quarantine {
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
              select slot from postrider.relay r where slot = {slot} and ({POLLS}) = {polls} for update;
-             select {holder_and_position}"
+             select {holder_and_position};
+             {OPTIONAL_COLUMNS};
+             {plans}"
         );
         let Session { client, server, .. } = &*self.admin.0;
         let answer = client.raw.simple_query(&begin).await;
@@ -166,6 +188,7 @@ impl Quarantine {
         let mut recorded = false;
         let mut holder = None;
         let mut confirmed = None;
+        let mut schema = Schema::default();
         for message in &answer {
             match message {
                 SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => recorded = true,
@@ -173,6 +196,10 @@ impl Quarantine {
                     holder = row.get(0).and_then(|pid| pid.parse::<i32>().ok());
                     confirmed = row.get(1).and_then(|lsn| lsn.parse().ok());
                 }
+                SimpleQueryMessage::Row(row) if row.get(0) == Some("outbox_id") => {
+                    schema.has_outbox_id = true
+                }
+                SimpleQueryMessage::Row(row) if row.get(0) == Some("cause") => schema.has_waiting_rows = true,
                 _ => {}
             }
         }
@@ -184,6 +211,8 @@ impl Quarantine {
                 slot: &self.slot,
                 what,
                 confirmed,
+                schema,
+                change: Mutex::default(),
                 row_by_row: false,
             }),
             (recorded, _) => {
@@ -199,6 +228,19 @@ impl Quarantine {
             }
         }
     }
+}
+
+/// Tables created by an earlier release lack these columns until `init` adds them, possibly while the relay runs.
+const OPTIONAL_COLUMNS: &str = "
+select attname from pg_attribute
+where attrelid = to_regclass('postrider.quarantine') and attname in ('outbox_id', 'cause')";
+
+/// The result of [`OPTIONAL_COLUMNS`].
+#[derive(Clone, Copy, Default)]
+struct Schema {
+    has_outbox_id: bool,
+    /// The schema has the columns and tables for spilled and scheduled events.
+    has_waiting_rows: bool,
 }
 
 /// The idle-in-transaction timeout. A live relay never pauses this long inside a transaction.
@@ -218,15 +260,28 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Extra time for encoding and sending large rows, during which the server considers the session idle.
-fn transfer_time(job: &Job) -> Duration {
+fn transfer_time(job: &Task) -> Duration {
     const BYTES_PER_MS: usize = 1 << 10;
-    let Job::Store(rows) = job else { return Duration::ZERO };
-    let bytes: usize = rows.iter().map(|row| row.draft.memory_bytes()).sum();
+    let bytes: usize = match job {
+        Task::Store(rows) => rows.iter().map(|row| row.row.draft.memory_bytes()).sum(),
+        Task::Job(Job::Store(rows)) => rows.iter().map(|row| row.draft.memory_bytes()).sum(),
+        _ => 0,
+    };
     Duration::from_millis((bytes / BYTES_PER_MS).try_into().unwrap_or(u64::MAX))
 }
 
 /// The job's description for error messages, and its timeout.
-fn name_and_limit(job: &Job) -> (&'static str, Duration) {
+fn name_and_limit(task: &Task) -> (&'static str, Duration) {
+    let job = match task {
+        Task::Job(job) => job,
+        Task::Store(_) => return ("store in the quarantine", BATCH_TIMEOUT),
+        Task::PutBack(..) => return ("put back into the quarantine", SCAN_TIMEOUT),
+        Task::EarlyRequest(..) => return ("execute a request", SCAN_TIMEOUT),
+        Task::Read { .. } => return ("read waiting events", BATCH_TIMEOUT),
+        Task::ReadDue { .. } => return ("read scheduled events", BATCH_TIMEOUT),
+        Task::Finish { .. } => return ("record the outcome of waiting events", SCAN_TIMEOUT),
+        Task::Survey(_) => return ("look for waiting events and requests", SCAN_TIMEOUT),
+    };
     match job {
         Job::Open { .. } => ("open the quarantine", SCAN_TIMEOUT),
         Job::Positions { .. } => ("read quarantined positions", BATCH_TIMEOUT),
@@ -241,10 +296,15 @@ fn name_and_limit(job: &Job) -> (&'static str, Duration) {
     }
 }
 
-/// Whether the commit waits for the disk and synchronous standbys. Reading a retry batch need not. The other
-/// jobs must, even the read-only ones, because the slot is acknowledged on the basis of the rows they see.
-fn is_durable(job: &Job) -> bool {
-    !matches!(job, Job::Page { .. })
+/// Whether the commit waits for the disk and synchronous standbys. Losing a task on waiting rows only repeats their
+/// delivery, and reading a retry batch changes nothing. The other jobs must wait, even the read-only ones, because
+/// the slot is acknowledged on the basis of the rows they see.
+fn is_durable(task: &Task) -> bool {
+    match task {
+        Task::Job(job) => !matches!(job, Job::Page { .. }),
+        Task::Store(_) | Task::PutBack(..) | Task::EarlyRequest(..) => true,
+        Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } | Task::Survey(_) => false,
+    }
 }
 
 /// An open transaction that holds the lock. Its statements get the slot as $1, so their own parameters start
@@ -259,34 +319,71 @@ struct Transaction<'a> {
     row_by_row: bool,
     /// The slot's position. Transactions from here on are streamed again after a restart.
     confirmed: Lsn,
+    schema: Schema,
+    /// See [`TaskResult::change`].
+    change: Mutex<RowCounts>,
 }
 
 /// The number of statements pipelined at once.
 const PIPELINED: usize = 256;
 
 impl Transaction<'_> {
-    /// Runs the job and commits.
-    async fn run(self, job: &Job) -> Result<JobResult, Error> {
-        let result = match job {
-            Job::Open { positions } => self.open(*positions).await?,
-            Job::Positions { after, positions } => {
-                JobResult::Positions(self.positions(*after, *positions).await?)
+    /// Runs the task and commits.
+    async fn run(self, task: &Task) -> Result<TaskResult, Error> {
+        let output = match task {
+            Task::Job(job) => TaskOutput::Job(self.run_job(job).await?),
+            Task::Store(rows) if rows.iter().any(|row| row.cause.is_waiting()) => {
+                self.store_waiting(rows).await?
             }
-            Job::Store(rows) => JobResult::Stored { new: self.store(rows).await? },
-            Job::Release(request) if request.is_automatic() => self.auto_retry().await?,
-            Job::Release(request) => self.release(request).await?,
-            Job::Discard(request) => self.discard(request).await?,
-            Job::Park(request) => self.park(request).await?,
-            Job::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await?,
-            Job::Delivered(positions) => self.mark_delivered(positions).await?,
-            Job::PutBack(row) => {
-                self.park_again(row).await?;
-                JobResult::PutBack
+            Task::Store(rows) => {
+                TaskOutput::Job(self.store_failed(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await?)
             }
-            Job::Prune { after, keep } => self.prune(*after, *keep).await?,
+            Task::PutBack(row, cause) => TaskOutput::Job(self.park_again(row, Some(*cause)).await?),
+            Task::EarlyRequest(action, request) => TaskOutput::Job(match action {
+                OperatorAction::Retry => self.release(request, Arrival::Early).await?,
+                OperatorAction::Discard => self.discard(request, Arrival::Early).await?,
+                OperatorAction::Park => self.park(request, Arrival::Early).await?,
+            }),
+            Task::Read { units, rows, bytes } => self.read(units, *rows, *bytes).await?,
+            Task::ReadDue { after, rows, bytes } => self.read_due(*after, *rows, *bytes).await?,
+            Task::Finish { delivered, failed, replays } => {
+                self.finish(delivered, failed, replays).await?;
+                TaskOutput::Finished
+            }
+            Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey).await?)),
         };
         self.batch("commit").await?;
-        Ok(result)
+        Ok(TaskResult { output, change: self.change.into_inner().unwrap_or_else(PoisonError::into_inner) })
+    }
+
+    async fn run_job(&self, job: &Job) -> Result<JobResult, Error> {
+        match job {
+            Job::Open { positions } => self.open(*positions).await,
+            Job::Positions { after, positions } => {
+                self.positions(*after, *positions).await.map(JobResult::Positions)
+            }
+            Job::Store(rows) => self.store_failed(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await,
+            Job::Release(request) if request.is_automatic() => self.auto_retry().await,
+            Job::Release(request) => self.release(request, Arrival::Stream).await,
+            Job::Discard(request) => self.discard(request, Arrival::Stream).await,
+            Job::Park(request) => self.park(request, Arrival::Stream).await,
+            Job::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await,
+            Job::Delivered(positions) => self.mark_delivered(positions).await,
+            Job::PutBack(row) => self.park_again(row, None).await,
+            Job::Prune { after, keep } => self.prune(*after, *keep).await,
+        }
+    }
+
+    /// Adds to the change of the counts that the task reports.
+    fn count(&self, change: RowCounts) {
+        *self.change.lock().unwrap_or_else(PoisonError::into_inner) += change;
+    }
+
+    /// An error text in a form that the database accepts. `row_by_row` is set after it has rejected a text, and it
+    /// accepts ASCII in any encoding.
+    fn storable(&self, detail: &str) -> String {
+        let encoding = if self.row_by_row { TextEncoding::Ascii } else { TextEncoding::Utf8 };
+        encoding.text(&store::without_nul(detail)).into_owned()
     }
 
     /// Runs a statement and returns the number of affected rows.

@@ -28,18 +28,22 @@ cross join lateral (
   order by commit_lsn, index limit $3) q
 order by commit_lsn, index";
 
-/// The rows at the positions in the arrays $2 and $3, in that order. See [`SIZES`] for `nothing`.
-const ROWS: &str = "
-select q.*
-from unnest($2, $3) with ordinality n (commit_lsn, index, at)
-cross join (select null::json as further) nothing
-cross join lateral (
-  select commit_lsn, index, scope, aggregate_key, committed_at, exchange, routing_key, message_id, event_type,
-    correlation_id, content_type, timestamp_s, headers::text, body, outbox_row::text,
-    further::text
-  from postrider.quarantine
-  where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q
-order by n.at";
+/// Selects the rows at the positions in the arrays $2 and $3, in that order, with `more_columns` after those that
+/// [`released`] decodes. See [`SIZES`] for `nothing`.
+pub(super) fn rows_statement(more_columns: &str) -> String {
+    format!(
+        "select q.*
+         from unnest($2, $3) with ordinality n (commit_lsn, index, at)
+         cross join (select null::json as further) nothing
+         cross join lateral (
+           select commit_lsn, index, scope, aggregate_key, committed_at, exchange, routing_key, message_id,
+             event_type, correlation_id, content_type, timestamp_s, headers::text, body, outbox_row::text,
+             further::text {more_columns}
+           from postrider.quarantine
+           where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q
+         order by n.at"
+    )
+}
 
 impl Transaction<'_> {
     /// Reads the oldest released rows that are not in flight, up to `rows` rows and `bytes` of bodies. A
@@ -55,7 +59,7 @@ impl Transaction<'_> {
         let (commit_lsns, indexes) = position::of_all(&chosen);
         let parameters: [Parameter<'_>; 2] =
             [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        Ok(JobResult::Page { rows: self.query(ROWS, &parameters, released).await?, more })
+        Ok(JobResult::Page { rows: self.query(&rows_statement(""), &parameters, released).await?, more })
     }
 
     /// Returns the positions for the batch, and whether more rows remain.
@@ -87,8 +91,8 @@ impl Transaction<'_> {
     }
 }
 
-/// Decodes a result row of [`ROWS`].
-fn released(row: &Row) -> Result<RowToRetry, RowError> {
+/// Decodes a result row of [`rows_statement`].
+pub(super) fn released(row: &Row) -> Result<RowToRetry, RowError> {
     let scope = match row.try_get(2)? {
         "key" => Scope::Key,
         "event" => Scope::Event,

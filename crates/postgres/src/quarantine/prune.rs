@@ -1,4 +1,4 @@
-//! Deletes old delivered or discarded rows, and old requests, in small batches.
+//! Deletes old delivered, discarded or cancelled rows, and old requests, in small batches.
 //!
 //! Nothing may be deleted that the slot could send again. A server crash resets the slot to its last saved
 //! state, and the server saves it whenever `restart_lsn` or `catalog_xmin` moves. Rows below `restart_lsn`
@@ -37,7 +37,7 @@ const DELETE: &str = "
 delete from postrider.quarantine where ctid = any (array(
   select ctid from postrider.quarantine
   where slot = $1 and (commit_lsn, index) > ($2, $3) and (commit_lsn, index) <= ($4, $5)
-    and state in ('delivered', 'discarded') and changed_at < now() - $6 * interval '1 second'
+    and state in ('delivered', 'discarded', 'cancelled') and changed_at < now() - $6 * interval '1 second'
   for update skip locked))";
 
 /// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.

@@ -2,12 +2,16 @@
 //!
 //! A request changes only rows that precede it in the WAL and that neither it nor a later request has
 //! changed. It therefore has no effect when it is read again after a restart.
+//!
+//! While the relay's buffer is full, a request is also executed *early*, before the stream reaches it. Its position is
+//! not known then, so the rows that it changes get its id but no position, and ids decide which request is later.
 
 use postrider_relay::Position;
+use postrider_relay::quarantine::task::RowCounts;
 use postrider_relay::quarantine::{AggregateHash, JobResult, Request};
 use tokio_postgres::types::Type;
 
-use super::{Parameter, Transaction};
+use super::{CANCELLED, Parameter, Transaction};
 use crate::error::Error;
 use crate::sql::position;
 
@@ -24,22 +28,30 @@ cross join lateral (
 /// Changes the state of the aggregates $6 for the request at ($2, $3), with id $4 and author $5.
 const MOVE_AGGREGATES: &str = "
 update postrider.quarantine
-set state = '{state}', command_lsn = $2, command_index = $3, command_id = $4, changed_by = $5,
+set state = '{state}', {position $2, $3}, command_id = $4, changed_by = $5,
   changed_at = now()
 where slot = $1 and aggregate_key = any ($6) and scope = 'key' and {movable by $2, $3}";
 
 /// Changes the state of the row at ($2, $3) for the request at ($4, $5), with id $6 and author $7.
 const MOVE_ROW: &str = "
-update postrider.quarantine
-set state = '{state}', command_lsn = $4, command_index = $5, command_id = $6, changed_by = $7,
+update postrider.quarantine q
+set state = '{state}', {position $4, $5}, command_id = $6, changed_by = $7,
   changed_at = now()
 where slot = $1 and commit_lsn = $2 and index = $3 and {movable by $4, $5}";
 
-/// The aggregates that this request ($2, $3) has released, now or when it was read before.
+/// The aggregates that the request with id $2 has released, now or when it was read before.
 const RELEASED: &str = "
 select distinct aggregate_key from postrider.quarantine
 where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is not null
-  and command_lsn = $2 and command_index = $3";
+  and command_id = $2";
+
+/// Those of the aggregates $2 that have no undelivered row of a later request.
+const NOT_SUPERSEDED: &str = "
+select k from unnest($2) k left join lateral (
+  select true as found from postrider.quarantine
+  where slot = $1 and aggregate_key = k and state in ('parked', 'released') and scope = 'key' and {superseded}
+  limit 1) later on true
+where later.found is null";
 
 /// Of the aggregates $2 and those of the rows at $3 and $4, selects the ones with no row in the given states.
 const WITHOUT_ROWS_IN: &str = "
@@ -59,26 +71,57 @@ left join lateral (
     and scope = 'key' limit 1) u on true
 where u.waits is null";
 
+/// How a request has reached the relay.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Arrival {
+    Stream,
+    Early,
+}
+
+/// A request's change of state.
+#[derive(Clone, Copy)]
+struct Change<'a> {
+    request: &'a Request,
+    arrival: Arrival,
+    from: &'static str,
+    to: &'static str,
+}
+
 impl Transaction<'_> {
-    /// Releases parked rows. Naming a row of scope `key` releases its whole aggregate.
-    pub(super) async fn release(&self, request: &Request) -> Result<JobResult, Error> {
-        let (at, index) = position::of(request.position);
-        let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
-        let named_aggregates = self.named_aggregates(request, PARKED).await?;
-        let rows = self.change_state(PARKED, "released", request, &named_aggregates).await?;
-        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &this).await? })
+    /// Releases parked rows. Naming a row of scope `key` releases its whole aggregate, and naming a scheduled row sends
+    /// it at once.
+    pub(super) async fn release(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
+        let change = Change { request, arrival, from: PARKED, to: "released" };
+        let mut rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
+        if self.schema.has_waiting_rows {
+            // A comparison with the state would let the planner choose the index of all scheduled rows.
+            let statement = format!(
+                "{} and not {CANCELLED}",
+                Change { from: "'scheduled', ''", ..change }.fill(MOVE_ROW)
+            );
+            let sent = self.change_rows(change, &statement).await?;
+            self.count(RowCounts {
+                quarantined: sent.cast_signed(),
+                scheduled: -sent.cast_signed(),
+                ..RowCounts::default()
+            });
+            rows += sent;
+        }
+        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &[(&request.id, Type::INT8)]).await? })
     }
 
     /// Parks released rows. Naming a row of scope `key` parks its whole aggregate.
-    pub(super) async fn park(&self, request: &Request) -> Result<JobResult, Error> {
-        let named_aggregates = self.named_aggregates(request, BEING_SENT).await?;
-        let rows = self.change_state(BEING_SENT, "parked", request, &named_aggregates).await?;
-        let aggregates = self.without_rows_in(BEING_SENT, &named_aggregates, &request.positions).await?;
+    pub(super) async fn park(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
+        let change = Change { request, arrival, from: BEING_SENT, to: "parked" };
+        let rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
+        let aggregates = self.without_rows_in(BEING_SENT, &request.aggregates, &request.positions).await?;
         Ok(JobResult::Parked { rows, aggregates })
     }
 
-    /// The aggregates that a request names, directly or through a row in one of these states.
-    async fn named_aggregates(&self, request: &Request, states: &str) -> Result<Vec<AggregateHash>, Error> {
+    /// The aggregates that a request names, directly or through a row that it may change. An aggregate is left out if
+    /// some of its rows must stay as they are, because the others would overtake those.
+    async fn named_aggregates(&self, change: Change<'_>) -> Result<Vec<AggregateHash>, Error> {
+        let request = change.request;
         let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 2] = [(&at, Type::PG_LSN), (&index, Type::INT8)];
         let mut named_aggregates = request.aggregates.clone();
@@ -86,39 +129,45 @@ impl Transaction<'_> {
             let (commit_lsns, indexes) = position::of_all(&request.positions);
             let named: [Parameter<'_>; 2] =
                 [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-            let statement = fill_template(AGGREGATES_OF_ROWS, states, "");
-            named_aggregates.extend(self.keys(&statement, &[this, named].concat()).await?);
+            named_aggregates
+                .extend(self.keys(&change.fill(AGGREGATES_OF_ROWS), &[this, named].concat()).await?);
         }
-        Ok(named_aggregates)
+        self.keys(&change.fill(NOT_SUPERSEDED), &[(&bytes_of(&named_aggregates), Type::BYTEA_ARRAY)]).await
     }
 
     /// Discards parked and released rows. Naming a row discards only that row.
-    pub(super) async fn discard(&self, request: &Request) -> Result<JobResult, Error> {
-        let rows = self.change_state(UNDELIVERED, "discarded", request, &request.aggregates).await?;
+    pub(super) async fn discard(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
+        let change = Change { request, arrival, from: UNDELIVERED, to: DISCARDED };
+        let rows = self.change_state(change, &request.aggregates).await?;
         let free = self.unblocked_aggregates(&request.aggregates, &request.positions).await?;
         Ok(JobResult::Discarded { rows, free })
     }
 
     /// Changes the state of the aggregates' rows and of individually named rows. Returns their number.
-    async fn change_state(
-        &self,
-        from: &str,
-        to: &str,
-        request: &Request,
-        aggregates: &[AggregateHash],
-    ) -> Result<u64, Error> {
-        let (at, index) = position::of(request.position);
-        let keys = bytes_of(aggregates);
-        let this: [Parameter<'_>; 4] =
-            [(&at, Type::PG_LSN), (&index, Type::INT8), (&request.id, Type::INT8), (&request.by, Type::TEXT)];
+    async fn change_state(&self, change: Change<'_>, aggregates: &[AggregateHash]) -> Result<u64, Error> {
         let mut rows = 0;
-        if !keys.is_empty() {
-            let all: Parameter<'_> = (&keys, Type::BYTEA_ARRAY);
-            let statement = fill_template(MOVE_AGGREGATES, from, to);
-            rows += self.execute(&statement, &[&this[..], &[all]].concat()).await?;
+        if !aggregates.is_empty() {
+            let Request { position, id, by, .. } = change.request;
+            let (at, index) = position::of(*position);
+            let parameters: [Parameter<'_>; 5] = [
+                (&at, Type::PG_LSN),
+                (&index, Type::INT8),
+                (id, Type::INT8),
+                (by, Type::TEXT),
+                (&bytes_of(aggregates), Type::BYTEA_ARRAY),
+            ];
+            rows += self.execute(&change.fill(MOVE_AGGREGATES), &parameters).await?;
         }
-        rows += self.for_each(&fill_template(MOVE_ROW, from, to), &request.positions, &this).await?;
-        Ok(rows)
+        Ok(rows + self.change_rows(change, &change.fill(MOVE_ROW)).await?)
+    }
+
+    /// Runs a statement with the parameters of [`MOVE_ROW`] for each row that the request names.
+    async fn change_rows(&self, change: Change<'_>, statement: &str) -> Result<u64, Error> {
+        let Request { position, id, by, positions, .. } = change.request;
+        let (at, index) = position::of(*position);
+        let this: [Parameter<'_>; 4] =
+            [(&at, Type::PG_LSN), (&index, Type::INT8), (id, Type::INT8), (by, Type::TEXT)];
+        self.for_each(statement, positions, &this).await
     }
 
     /// Returns those aggregates that have no undelivered rows left.
@@ -148,19 +197,39 @@ impl Transaction<'_> {
 const PARKED: &str = "'parked'";
 const BEING_SENT: &str = "'released'";
 const UNDELIVERED: &str = "'parked', 'released'";
+const DISCARDED: &str = "discarded";
 
-/// Fills a statement template with the new state and the condition for rows that the request may change.
-fn fill_template(statement: &str, from: &str, to: &str) -> String {
-    let movable = |request| {
-        format!(
-            "state in ({from}) and (commit_lsn, index) < ({request}) \
-             and (command_lsn is null or (command_lsn, command_index) < ({request}))"
-        )
-    };
-    statement
-        .replace("{state}", to)
-        .replace("{movable by $2, $3}", &movable("$2, $3"))
-        .replace("{movable by $4, $5}", &movable("$4, $5"))
+impl Change<'_> {
+    /// Fills a statement template with the new state and the conditions for rows that the request may change.
+    fn fill(self, statement: &str) -> String {
+        let (Self { from, to, .. }, id) = (self, self.request.id);
+        let superseded = match self.arrival {
+            Arrival::Stream => format!("(command_lsn is null and command_id >= {id})"),
+            Arrival::Early => format!("(command_id >= {id})"),
+        };
+        let mut statement = statement.replace("{state}", to).replace("{superseded}", &superseded);
+        for (lsn, index) in [("$2", "$3"), ("$4", "$5")] {
+            let precedes = format!("(commit_lsn, index) < ({lsn}, {index})");
+            let (position, order) = match self.arrival {
+                Arrival::Stream => (
+                    format!("command_lsn = {lsn}, command_index = {index}"),
+                    format!(
+                        "{precedes} and (command_lsn is null or (command_lsn, command_index) < ({lsn}, {index}))"
+                    ),
+                ),
+                // Only a discard must spare rows that may follow the request. The others move whole aggregates.
+                Arrival::Early => (
+                    "command_lsn = null, command_index = null".to_owned(),
+                    if to == DISCARDED { precedes } else { "true".to_owned() },
+                ),
+            };
+            let movable = format!("state in ({from}) and {order} and {superseded} is not true");
+            statement = statement
+                .replace(&format!("{{position {lsn}, {index}}}"), &position)
+                .replace(&format!("{{movable by {lsn}, {index}}}"), &movable);
+        }
+        statement
+    }
 }
 
 fn bytes_of(keys: &[AggregateHash]) -> Vec<&[u8]> {

@@ -1,15 +1,17 @@
-//! Inserts undeliverable events into `postrider.quarantine`, in batches.
+//! Inserts undeliverable, spilled and scheduled events into `postrider.quarantine`, in batches.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use postrider_relay::Position;
-use postrider_relay::quarantine::{AggregateHash, NewRow};
-use tokio_postgres::types::Type;
+use postrider_relay::quarantine::task::{RowCause, RowCounts, RowToStore, TaskOutput};
+use postrider_relay::quarantine::{AggregateHash, JobResult, NewRow};
+use tokio_postgres::types::{Timestamp, Type};
 
 use super::text_encoding::TextEncoding;
-use super::{PIPELINED, Transaction, headers, more_messages};
+use super::waiting::{COUNTS, INDEX_SCANS_ONLY, SIZE, counts};
+use super::{PIPELINED, Schema, Transaction, headers, more_messages};
 use crate::error::Error;
 use crate::sql::position;
 
@@ -23,24 +25,76 @@ const BYTES: usize = 1 << 20;
 /// may need most of that.
 const ROW_MAX: usize = 128 << 20;
 
-/// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
-/// copy it again.
-fn insert_statement(has_outbox_id: bool) -> String {
-    const COLUMNS: &str = "commit_lsn, index, state, scope, reason, detail, attempts, aggregate_key, aggregate_type,
-        aggregate_id, exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s";
-    let outbox_id = if has_outbox_id { "outbox_id," } else { "" };
-    format!(
-        "insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, committed_at, {outbox_id} body)
-         select $1, {COLUMNS}, headers::json, outbox_row::json, committed_at, {outbox_id} body
-         from unnest($2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21,
-                     $22, $23) as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, body)
-         on conflict do nothing"
-    )
+const OLD_SCHEMA: &str =
+    "the event is due later; run postrider init, so that the relay sends such events itself";
+
+/// A row to insert.
+pub(super) struct Stored<'a> {
+    row: &'a NewRow,
+    /// `None` if the caller does not know the cause.
+    cause: Option<RowCause>,
+    due_us: Option<i64>,
+    replay: Option<i64>,
 }
 
-/// Tables created by an earlier release lack `outbox_id` until `init` adds it, possibly while the relay runs.
-const HAS_OUTBOX_ID: &str = "
-select from pg_attribute where attrelid = to_regclass('postrider.quarantine') and attname = 'outbox_id'";
+impl<'a> From<&'a NewRow> for Stored<'a> {
+    fn from(row: &'a NewRow) -> Self {
+        Self { row, cause: None, due_us: None, replay: None }
+    }
+}
+
+impl<'a> From<&'a RowToStore> for Stored<'a> {
+    fn from(RowToStore { row, cause, due_us, replay }: &'a RowToStore) -> Self {
+        Self { row, cause: Some(*cause), due_us: *due_us, replay: *replay }
+    }
+}
+
+impl std::ops::Deref for Stored<'_> {
+    type Target = NewRow;
+
+    fn deref(&self) -> &NewRow {
+        self.row
+    }
+}
+
+impl Stored<'_> {
+    /// Without the columns for it, a scheduled event is parked. Nothing is spilled then.
+    fn state(&self, schema: Schema) -> &'static str {
+        match self.cause.filter(|_| schema.has_waiting_rows) {
+            Some(RowCause::DueTime) => "scheduled",
+            Some(cause) if cause.is_waiting() => "waiting",
+            _ if self.released => "released",
+            _ => "parked",
+        }
+    }
+
+    fn due_at(&self) -> Option<Timestamp<SystemTime>> {
+        self.due_us
+            .map(|us| if us == i64::MAX { Timestamp::PosInfinity } else { Timestamp::Value(time(us.max(0))) })
+    }
+}
+
+/// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
+/// copy it again.
+fn insert_statement(schema: Schema) -> String {
+    const COLUMNS: &str = "commit_lsn, index, state, scope, reason, detail, attempts, aggregate_key, aggregate_type,
+        aggregate_id, exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s";
+    let optional = match schema {
+        Schema { has_waiting_rows: true, .. } => "outbox_id, cause, due_at, replay_id,",
+        Schema { has_outbox_id: true, .. } => "outbox_id,",
+        Schema { .. } => "",
+    };
+    format!(
+        "with new as (
+           insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, committed_at, {optional} body)
+           select $1, {COLUMNS}, headers::json, outbox_row::json, committed_at, {optional} body
+           from unnest($2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21,
+                       $22, $23, $24, $25, $26)
+             as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, cause, due_at, replay_id, body)
+           on conflict do nothing returning state, {SIZE} as size)
+         select {COUNTS} from new"
+    )
+}
 
 /// Sets `further` to $4 in the row at ($2, $3). This is a separate statement because tables created by an
 /// earlier release lack the column.
@@ -49,9 +103,28 @@ update postrider.quarantine set further = $4::text::json
 where slot = $1 and commit_lsn = $2 and index = $3 and further is null";
 
 impl Transaction<'_> {
-    /// Inserts the rows and returns the number that were new.
-    pub(super) async fn store(&self, rows: &[NewRow]) -> Result<u64, Error> {
-        let mut new = 0;
+    /// Inserts the rows of undeliverable events.
+    pub(super) async fn store_failed(&self, rows: &[Stored<'_>]) -> Result<JobResult, Error> {
+        Ok(JobResult::Stored { new: self.store(rows).await?.quarantined.cast_unsigned() })
+    }
+
+    /// Inserts the rows of spilled and scheduled events.
+    pub(super) async fn store_waiting(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
+        self.count(self.store(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await?);
+        let scheduled = rows.iter().filter(|row| row.due_us.is_some());
+        // The database may reject an id for its encoding. Such a row is still checked when it is due.
+        let ids: Vec<_> = scheduled.map(|row| row.row.draft.outbox_id().filter(|id| id.is_ascii())).collect();
+        if !ids.is_empty() && self.schema.has_waiting_rows {
+            self.batch(INDEX_SCANS_ONLY).await?;
+            self.cancel_among(&ids).await?;
+        }
+        let now = self.query("select clock_timestamp()", &[], |row| Ok(unix_us(row.try_get(0)?))).await?;
+        Ok(TaskOutput::Stored { now_us: now.first().copied().unwrap_or_default() })
+    }
+
+    /// Inserts the rows and counts those that were new.
+    async fn store(&self, rows: &[Stored<'_>]) -> Result<RowCounts, Error> {
+        let mut new = RowCounts::default();
         if self.row_by_row {
             self.batch("savepoint row").await?;
             for row in rows {
@@ -70,7 +143,7 @@ impl Transaction<'_> {
     }
 
     /// Inserts one row with the first fallback encoding that the database accepts.
-    async fn store_one(&self, row: &NewRow) -> Result<u64, Error> {
+    async fn store_one(&self, row: &Stored<'_>) -> Result<RowCounts, Error> {
         match self.insert(std::slice::from_ref(row), TextEncoding::Escaped).await {
             Err(error) if error.is_about_a_value() => {
                 self.batch("rollback to savepoint row").await?;
@@ -88,12 +161,12 @@ impl Transaction<'_> {
         self.execute(FURTHER, &parameters).await.map(drop)
     }
 
-    async fn insert(&self, rows: &[NewRow], encoding: TextEncoding) -> Result<u64, Error> {
-        fn column<'a, T>(rows: &'a [NewRow], value: impl FnMut(&'a NewRow) -> T) -> Vec<T> {
+    async fn insert(&self, rows: &[Stored<'_>], encoding: TextEncoding) -> Result<RowCounts, Error> {
+        fn column<'a, T>(rows: &'a [Stored<'a>], value: impl FnMut(&'a Stored<'a>) -> T) -> Vec<T> {
             rows.iter().map(value).collect()
         }
         let (commit_lsn, index) = position::of_all(&column(rows, |row| row.position));
-        let state = column(rows, |row| if row.released { "released" } else { "parked" });
+        let state = column(rows, |row| row.state(self.schema));
         let kept_row = |row: &'_ NewRow| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
         let detail = column(rows, |row| {
             let size_note = if kept_row(row) { "" } else { "; the outbox row is too large to store" };
@@ -104,7 +177,9 @@ impl Transaction<'_> {
             };
             // The detail is informational, so it must not force the other columns into a lossy encoding.
             let detail_encoding = if encoding == TextEncoding::Utf8 { encoding } else { TextEncoding::Ascii };
-            detail_encoding.text(&without_nul(&(row.detail.clone() + size_note + encoding_note))).into_owned()
+            let is_refused = row.due_us.is_some() && !self.schema.has_waiting_rows && row.detail.is_empty();
+            let detail = if is_refused { OLD_SCHEMA } else { &row.detail };
+            detail_encoding.text(&without_nul(&[detail, size_note, encoding_note].concat())).into_owned()
         });
         let aggregate_key = column(rows, |row| Some(AggregateHash::of(row.aggregate.as_ref()?).0.to_vec()));
         let texts = |field: fn(&NewRow) -> Option<&str>| column(rows, |row| Some(encoding.text(field(row)?)));
@@ -117,7 +192,7 @@ impl Transaction<'_> {
         let outbox_row = column(rows, |row| {
             row.draft.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
         });
-        let parameters: [super::Parameter<'_>; 22] = [
+        let parameters: [super::Parameter<'_>; 25] = [
             (&commit_lsn, Type::PG_LSN_ARRAY),
             (&index, Type::INT8_ARRAY),
             (&state, Type::TEXT_ARRAY),
@@ -139,12 +214,15 @@ impl Transaction<'_> {
             (&outbox_row, Type::TEXT_ARRAY),
             (&column(rows, |row| time(row.committed_us)), Type::TIMESTAMPTZ_ARRAY),
             (&texts(|row| row.draft.outbox_id()), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.cause.map(RowCause::as_str)), Type::TEXT_ARRAY),
+            (&column(rows, Stored::due_at), Type::TIMESTAMPTZ_ARRAY),
+            (&column(rows, |row| row.replay), Type::INT8_ARRAY),
             (&column(rows, |row| row.draft.body.as_deref()), Type::BYTEA_ARRAY),
         ];
-        let has_outbox_id = self.execute(HAS_OUTBOX_ID, &[]).await? > 0;
-        let new = self.execute(&insert_statement(has_outbox_id), &parameters).await?;
+        let new =
+            self.query(&insert_statement(self.schema), &parameters, counts).await?.pop().unwrap_or_default();
         let further =
-            |row: &NewRow| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
+            |row: &Stored<'_>| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
         let further: Vec<_> = rows.iter().filter_map(further).collect();
         for batch in further.chunks(PIPELINED) {
             let updates =
@@ -156,7 +234,7 @@ impl Transaction<'_> {
 }
 
 /// How many of the rows go into one statement; at least one.
-fn batch_len(rows: &[NewRow]) -> usize {
+fn batch_len(rows: &[Stored<'_>]) -> usize {
     let mut bytes = 0;
     let mut count = 0;
     for row in rows.iter().take(ROWS) {
@@ -179,7 +257,7 @@ pub(super) fn without_nul(detail: &str) -> String {
 }
 
 /// Converts microseconds since the Unix epoch without loss.
-fn time(unix_us: i64) -> SystemTime {
+pub(super) fn time(unix_us: i64) -> SystemTime {
     let offset = Duration::from_micros(unix_us.unsigned_abs());
     if unix_us < 0 { UNIX_EPOCH - offset } else { UNIX_EPOCH + offset }
 }
@@ -228,7 +306,7 @@ mod tests {
         };
         let check = |sizes: &[usize], expected: usize| {
             let rows: Vec<NewRow> = sizes.iter().map(|&bytes| row(bytes)).collect();
-            assert_eq!(batch_len(&rows), expected, "{sizes:?}");
+            assert_eq!(batch_len(&rows.iter().map(Stored::from).collect::<Vec<_>>()), expected, "{sizes:?}");
         };
         check(&[0], 1);
         check(&[3 * BYTES, 1], 1);

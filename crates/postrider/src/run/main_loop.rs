@@ -10,8 +10,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use postrider_postgres::{Error, FatalProblem};
 use postrider_rabbitmq::{Event, Publisher, State};
-use postrider_relay::quarantine::{JobId, JobResult};
-use postrider_relay::{Effect, Frame, Now, Relay};
+use postrider_relay::quarantine::JobId;
+use postrider_relay::quarantine::task::TaskResult;
+use postrider_relay::{Effect, Frame, Now, Options, Output, Relay};
 use tracing::{info, warn};
 
 use super::log_messages;
@@ -93,7 +94,9 @@ impl<S: EventSource> MainLoop<S> {
     ) -> Result<Self, ConfigError> {
         let (server, target) = (build::server(config)?, build::target(config)?);
         let publisher = build::publisher(config)?;
-        let mut relay = Relay::new(build::relay(config));
+        let mut options = Options::default();
+        options.spill_bytes = config.limits.spill_bytes;
+        let mut relay = Relay::with_options(build::relay(config), &options);
         relay.set_auto_retry(config.quarantine.auto_retry);
         relay.set_extra_lanes(config.rabbitmq.extra_lanes);
         relay.set_pipelining(true);
@@ -161,13 +164,20 @@ impl<S: EventSource> MainLoop<S> {
     }
 
     fn run_effects(&mut self) {
-        while let Some(effect) = self.relay.poll(self.now()) {
+        while let Some(output) = self.relay.next_output(self.now()) {
+            let effect = match output {
+                Output::Effect(effect) => effect,
+                Output::Task(id, task) => {
+                    self.quarantine.start(id, task);
+                    continue;
+                }
+            };
             match effect {
                 Effect::Publish(window) => {
                     let predecessor = self.relay.predecessor(window.id);
                     self.publisher.publish_after(window, predecessor);
                 }
-                Effect::Quarantine(id, job) => self.quarantine.start(id, job),
+                Effect::Quarantine(..) => unreachable!("jobs arrive as tasks"),
                 Effect::Check(id) => self.source.check(id),
                 Effect::Report(watermark) => self.source.acknowledge(watermark),
                 Effect::LeavePostgres => self.disconnect("the server is shutting down"),
@@ -209,7 +219,7 @@ impl<S: EventSource> MainLoop<S> {
             }
             SourceEvent::FenceChanged(fence) => {
                 if let Some(cancelled) = self.quarantine.reset(Some(fence)) {
-                    self.relay.on_job_result(self.now(), cancelled, None);
+                    self.relay.on_task_result(self.now(), cancelled, None);
                 }
             }
             SourceEvent::CutOff => {
@@ -289,7 +299,7 @@ impl<S: EventSource> MainLoop<S> {
     fn on_job_result(
         &mut self,
         id: JobId,
-        result: Result<JobResult, Error>,
+        result: Result<TaskResult, Error>,
     ) -> Result<(), Box<FatalProblem>> {
         let result = match result {
             Ok(result) => {
@@ -315,7 +325,7 @@ impl<S: EventSource> MainLoop<S> {
             }
         };
         // The state machine retries a job that has no result.
-        self.relay.on_job_result(self.now(), id, result);
+        self.relay.on_task_result(self.now(), id, result);
         Ok(())
     }
 

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::{Error, Quarantine, RelayTarget, Server};
-use postrider_relay::quarantine::{Job, JobId, JobResult};
+use postrider_relay::quarantine::JobId;
+use postrider_relay::quarantine::task::{Task, TaskResult};
 
 use super::source::{Fence, Session};
 
 /// A running job. It returns the connection for reuse if it succeeds.
-type RunningJob = BoxFuture<'static, Result<(Quarantine, JobResult), Error>>;
+type RunningJob = BoxFuture<'static, Result<(Quarantine, TaskResult), Error>>;
 
 /// Owns the connection to the quarantine table and the job that is using it.
 pub(crate) struct QuarantineWorker {
@@ -41,7 +42,7 @@ impl QuarantineWorker {
     }
 
     /// Starts a job whose result [`Self::next`] will return. Does nothing without a session.
-    pub(crate) fn start(&mut self, id: JobId, job: Arc<Job>) {
+    pub(crate) fn start(&mut self, id: JobId, job: Arc<Task>) {
         let Some(fence) = self.fence else { return };
         let (server, target, connection) = (self.server.clone(), self.target.clone(), self.connection.take());
         let running = async move {
@@ -53,14 +54,14 @@ impl QuarantineWorker {
                     Fence::Lease(holder) => Quarantine::connect_with_lease(&server, &target, holder).await?,
                 },
             };
-            let result = connection.perform(&job).await?;
+            let result = connection.perform_task(&job).await?;
             Ok((connection, result))
         };
         self.running = Some((id, Box::pin(running)));
     }
 
     /// Waits for the result of the running job. Cancel safe.
-    pub(crate) async fn next(&mut self) -> (JobId, Result<JobResult, Error>) {
+    pub(crate) async fn next(&mut self) -> (JobId, Result<TaskResult, Error>) {
         let Some((id, running)) = &mut self.running else { return std::future::pending().await };
         let (id, finished) = (*id, running.await);
         self.running = None;

@@ -42,6 +42,16 @@ pub struct Settings {
     pub seed: u64,
 }
 
+/// The settings of [`Relay::with_options`](crate::Relay::with_options). New settings are added here, because the fields
+/// of [`Settings`] are fixed by released versions.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// The size up to which waiting events may be stored in the quarantine table, or 0 for none.
+    pub spill_bytes: u64,
+}
+
 /// `quarantine.scope`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -100,18 +100,63 @@ impl Ignored {
     }
 }
 
+/// What is known about a change beyond the [`Change`], whose variants are fixed by released versions.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Origin {
+    /// The replay that an event belongs to, if its command has registered one.
+    pub(crate) replay: Option<i64>,
+    /// The event is replayed to another exchange.
+    pub(crate) is_redirected: bool,
+    /// The change is a request that starts or cancels replays.
+    pub(crate) controls_replays: bool,
+}
+
 /// Decodes and maps the changes of a replication session, in stream order.
 #[derive(Debug)]
 pub struct Mapper {
     mapping: Mapping,
     relations: Relations,
     skipped_table: Option<RelationName>,
+    origin: Origin,
 }
 
 impl Mapper {
     /// Creates a mapper that knows no relations yet.
     pub fn new(settings: Settings) -> Mapper {
-        Mapper { mapping: Mapping::new(settings), relations: Relations::default(), skipped_table: None }
+        Mapper {
+            mapping: Mapping::new(settings),
+            relations: Relations::default(),
+            skipped_table: None,
+            origin: Origin::default(),
+        }
+    }
+
+    /// Maps rows that are due later like any other, instead of refusing them. The caller must then ask
+    /// [`Self::take_due_us`] about each event.
+    #[doc(hidden)]
+    pub fn accept_scheduled_rows(&mut self) {
+        self.mapping.schedules = true;
+    }
+
+    /// If the last event is scheduled, returns its due time in microseconds since the Unix epoch.
+    #[doc(hidden)]
+    pub fn take_due_us(&mut self) -> Option<i64> {
+        self.mapping.last_due_us.take()
+    }
+
+    /// Returns where the last change came from.
+    pub(crate) fn take_origin(&mut self) -> Origin {
+        std::mem::take(&mut self.origin)
+    }
+
+    /// Declares that the rows of the open transaction come from a backfill.
+    pub(crate) fn set_backfill(&mut self) {
+        self.mapping.is_backfill = true;
+    }
+
+    /// Whether the last transaction came from a backfill.
+    pub(crate) fn is_backfill(&self) -> bool {
+        self.mapping.is_backfill
     }
 
     /// Forgets all relations. The server describes them again in each session.
@@ -166,13 +211,20 @@ impl Mapper {
                     if !self.mapping.matches_filters(layout, &new) {
                         return Ok(Change::Ignored(Ignored::Filtered));
                     }
-                    event(self.mapping.map(layout, &new, position))
+                    let is_copy = self.mapping.is_backfill || self.relations.is_copy(relation);
+                    event(self.mapping.map_row(layout, &new, position, is_copy))
                 }
                 Some(Relation::Command(layout)) => match layout.read(&new, position) {
                     Ok(OperatorRequest::Quarantine(command)) => Change::Command(command),
                     Ok(OperatorRequest::Replay(replay)) => {
                         let event = Box::new(event(self.mapping.replay(&replay, position)));
+                        (self.origin.replay, self.origin.is_redirected) =
+                            (replay.id, replay.exchange.is_some());
                         Change::Replay { slot: replay.slot, event }
+                    }
+                    Ok(OperatorRequest::ReplayControl) => {
+                        self.origin.controls_replays = true;
+                        Change::Ignored(Ignored::Command)
                     }
                     Err(why) => Change::BadCommand(why),
                 },

@@ -2,7 +2,7 @@
 //!
 //! The messages share the event's position. The event completes when the last of them does.
 
-use crate::message::Message;
+use crate::message::{MappingError, Message};
 use crate::outbox::Row;
 use crate::pgoutput::Position;
 
@@ -40,22 +40,32 @@ impl Route {
 
 impl Mapping {
     /// Maps a row with the main mapping and each matching extra route.
-    pub(super) fn map_all_routes(&self, row: &Row<'_>, position: Position) -> Result<Mapped, UnmappableRow> {
+    pub(super) fn map_all_routes(
+        &self,
+        row: &Row<'_>,
+        position: Position,
+        refusal: Option<&MappingError>,
+    ) -> Result<Mapped, UnmappableRow> {
         let mut routes = Vec::new();
         for route in self.extra_routes.iter().filter(|route| route.accepts(row)) {
             routes.push(&route.mapping);
             if route.instead {
-                return map_with(routes, row, position);
+                return map_with(routes, row, position, refusal);
             }
         }
         routes.insert(0, self);
-        map_with(routes, row, position)
+        map_with(routes, row, position, refusal)
     }
 }
 
 /// Returns the first route's result, with those of the other routes attached in reverse order.
-fn map_with(routes: Vec<&Mapping>, row: &Row<'_>, position: Position) -> Result<Mapped, UnmappableRow> {
-    let mut results = routes.into_iter().map(|route| route.map_one_route(row, position));
+fn map_with(
+    routes: Vec<&Mapping>,
+    row: &Row<'_>,
+    position: Position,
+    refusal: Option<&MappingError>,
+) -> Result<Mapped, UnmappableRow> {
+    let mut results = routes.into_iter().map(|route| route.map_one_route(row, position, refusal));
     let first = results.next().expect("an event has a route");
     let mut further: Vec<RouteResult> = results.map(|result| result.map(|mapped| mapped.message)).collect();
     further.reverse();

@@ -26,7 +26,7 @@ impl Mapping {
             Some(_) => Vec::new(),
             None => results.into_iter().map(|result| self.mark_replayed(result, None)).collect(),
         };
-        match self.map(&layout, &values, position) {
+        match self.map_row(&layout, &values, position, true) {
             Ok(Mapped { message, aggregate, dropped_headers, further }) => {
                 let (aggregate, further) = (ordered_by(aggregate), extra_routes(further));
                 match self.mark_replayed(Ok(message), exchange) {

@@ -36,7 +36,7 @@ pub struct Settings {
     pub extras: Vec<Extra>,
     /// A row is an event only if each of these columns, given as an index into `extras`, has the given text.
     pub only: Vec<(usize, Box<str>)>,
-    /// The index into `extras` of the column that schedules a row. A row due after its commit is quarantined.
+    /// The index into `extras` of the column that schedules a row. The default is `due_at` in `postrider.outbox`.
     pub due: Option<usize>,
     /// The exchange, unless the row overrides it.
     pub exchange: Template,

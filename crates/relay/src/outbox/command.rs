@@ -3,6 +3,8 @@
 //! A request applies only to quarantine rows that precede it in the WAL, so reading it again after a restart
 //! has no further effect.
 
+use std::ops::RangeInclusive;
+
 use serde::Deserialize;
 
 use crate::message::AggregateHash;
@@ -64,6 +66,9 @@ pub(crate) struct Replay {
     /// Overrides the event's exchange.
     #[serde(default)]
     pub(crate) exchange: Option<Box<str>>,
+    /// The id of the `start_replay` request. Earlier releases do not write one.
+    #[serde(default)]
+    pub(crate) id: Option<i64>,
 }
 
 /// A parsed row of the command table.
@@ -71,6 +76,36 @@ pub(crate) struct Replay {
 pub(crate) enum OperatorRequest {
     Quarantine(Command),
     Replay(Replay),
+    /// `start_replay` only supplies an id, and `cancel_replay` is read from the table as a [`StoredRequest`].
+    ReplayControl,
+}
+
+/// A request that was read from the table instead of the stream.
+#[derive(Debug)]
+pub(crate) enum StoredRequest {
+    /// The request's position is a lower bound: just after the events that existed when its rows were chosen.
+    Quarantine(OperatorAction, Request),
+    /// The ids of the replays to cancel.
+    CancelReplays(RangeInclusive<i64>),
+}
+
+impl StoredRequest {
+    /// Returns `None` if the request is not valid or cannot be executed ahead of the stream.
+    pub(crate) fn parse(id: i64, verb: &str, argument: &str, by: &str) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Ids {
+            from: i64,
+            to: i64,
+        }
+        if verb == "cancel_replay" {
+            return serde_json::from_str(argument)
+                .ok()
+                .map(|Ids { from, to }| Self::CancelReplays(from..=to));
+        }
+        let argument: Argument = serde_json::from_str(argument).ok()?;
+        let position = Position { commit_lsn: argument.before.as_deref()?.parse().ok()?, index: 0 };
+        Some(Self::Quarantine(OperatorAction::named(verb)?, argument.request(position, id, by).ok()?))
+    }
 }
 
 /// What an operator can do with quarantine rows.
@@ -85,6 +120,10 @@ pub enum OperatorAction {
 }
 
 impl OperatorAction {
+    fn named(verb: &str) -> Option<Self> {
+        [Self::Retry, Self::Discard, Self::Park].into_iter().find(|action| action.as_str() == verb)
+    }
+
     /// The value of the column `verb`.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -112,6 +151,29 @@ struct Argument {
     aggregates: Vec<String>,
     #[serde(default)]
     positions: Vec<String>,
+    /// The end of the source when the rows were chosen. Earlier releases do not write it.
+    #[serde(default)]
+    before: Option<String>,
+}
+
+impl Argument {
+    fn request(&self, position: Position, id: i64, by: &str) -> Result<Request, String> {
+        let aggregates = self.aggregates.iter().map(|digits| {
+            parse_hash(digits)
+                .ok_or_else(|| format!("request {id} names an aggregate that is not 32 hex digits"))
+        });
+        let positions = self
+            .positions
+            .iter()
+            .map(|text| text.parse::<Position>().map_err(|e| format!("request {id}: {e}")));
+        Ok(Request {
+            position,
+            id,
+            by: by.to_owned(),
+            aggregates: aggregates.collect::<Result<_, _>>()?,
+            positions: positions.collect::<Result<_, _>>()?,
+        })
+    }
 }
 
 impl CommandLayout {
@@ -135,42 +197,24 @@ impl CommandLayout {
         };
         let id = text(self.id, "id")?.parse().map_err(|_| "its id is not a number".to_owned())?;
         let verb = match text(self.verb, "verb")? {
-            "retry" => OperatorAction::Retry,
-            "discard" => OperatorAction::Discard,
-            "park" => OperatorAction::Park,
+            "start_replay" | "cancel_replay" => return Ok(OperatorRequest::ReplayControl),
             "replay" => {
                 // serde's error is dropped because it may quote the payload.
                 let replay = serde_json::from_str(text(self.argument, "argument")?);
                 let unreadable = |_| format!("the row in replay request {id} cannot be read");
                 return replay.map(OperatorRequest::Replay).map_err(unreadable);
             }
-            other => {
-                return Err(format!(
+            other => OperatorAction::named(other).ok_or_else(|| {
+                format!(
                     "request {id} has the unknown verb {other:?}; expected retry, discard, park or replay"
-                ));
-            }
+                )
+            })?,
         };
         let argument: Argument = serde_json::from_str(text(self.argument, "argument")?)
             .map_err(|e| format!("the argument of request {id} cannot be read: {e}"))?;
-        let aggregates = argument.aggregates.iter().map(|digits| {
-            parse_hash(digits)
-                .ok_or_else(|| format!("request {id} names an aggregate that is not 32 hex digits"))
-        });
-        let positions = argument
-            .positions
-            .iter()
-            .map(|text| text.parse::<Position>().map_err(|e| format!("request {id}: {e}")));
-        Ok(OperatorRequest::Quarantine(Command {
-            slot: argument.slot,
-            verb,
-            request: Request {
-                position,
-                id,
-                by: text(self.requested_by, "requested_by").unwrap_or_default().to_owned(),
-                aggregates: aggregates.collect::<Result<_, _>>()?,
-                positions: positions.collect::<Result<_, _>>()?,
-            },
-        }))
+        let request =
+            argument.request(position, id, text(self.requested_by, "requested_by").unwrap_or_default())?;
+        Ok(OperatorRequest::Quarantine(Command { slot: argument.slot, verb, request }))
     }
 }
 
@@ -193,6 +237,7 @@ mod tests {
         match LAYOUT.read(&row, POSITION)? {
             OperatorRequest::Quarantine(command) => Ok(command),
             OperatorRequest::Replay(replay) => Err(format!("a replay for {}", replay.slot)),
+            OperatorRequest::ReplayControl => Err("a request about replays".to_owned()),
         }
     }
 

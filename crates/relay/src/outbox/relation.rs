@@ -30,7 +30,13 @@ struct Entry {
     name: Option<RelationName>,
     /// See [`FollowedTable::until`].
     until: Option<Lsn>,
+    /// The relation has the column [`COPY_MARKER`].
+    is_copy: bool,
 }
+
+/// A column that a source adds to rows that it has copied from the table, instead of receiving them at their commit.
+#[doc(hidden)]
+pub const COPY_MARKER: &str = "postrider_copy";
 
 /// An outbox table that is recognized by its OID. The stream names a table as it was called when the row was
 /// written, which is not the configured name if the table has been renamed.
@@ -87,7 +93,7 @@ pub(crate) enum Relation {
 pub(crate) struct Layout {
     pub(crate) table: RelationName,
     pub(crate) columns: Columns<ColumnRef>,
-    /// The extra columns, in the order of the settings.
+    /// The extra columns in the order of the settings, followed by `due_at` if the table is `postrider.outbox`.
     pub(crate) extras: Vec<ColumnRef>,
     /// The number of columns in the table.
     pub(crate) width: usize,
@@ -128,7 +134,10 @@ impl Layout {
             ColumnRef { name: name.into(), index, kind, default: default.map(Box::from) }
         };
         let columns = columns.map(|source| locate(&source.column, source.default.as_deref()));
-        let extras = extras.iter().map(|extra| locate(&extra.column, None)).collect();
+        let mut extras: Vec<_> = extras.iter().map(|extra| locate(&extra.column, None)).collect();
+        if (&*table.schema, &*table.name) == ("postrider", "outbox") {
+            extras.extend(Some(locate("due_at", None)).filter(|column| column.index.is_some()));
+        }
         Layout { table, columns, extras, width: present.len(), json_paths }
     }
 
@@ -200,7 +209,8 @@ impl Relations {
             _ => Described::Known,
         };
         let until = followed.and_then(|table| table.until);
-        self.entries.insert(message.id, Entry { relation, name: Some(name), until });
+        let is_copy = message.columns.last().is_some_and(|column| column.name == COPY_MARKER.as_bytes());
+        self.entries.insert(message.id, Entry { relation, name: Some(name), until, is_copy });
         described
     }
 
@@ -208,6 +218,11 @@ impl Relations {
     pub(crate) fn by_id(&self, id: u32, commit_lsn: Lsn) -> Option<&Relation> {
         let Entry { relation, until, .. } = self.entries.get(&id)?;
         Some(if until.is_some_and(|until| commit_lsn >= until) { &Relation::Other } else { relation })
+    }
+
+    /// Whether the rows of relation `id` are copies; see [`COPY_MARKER`].
+    pub(crate) fn is_copy(&self, id: u32) -> bool {
+        self.entries.get(&id).is_some_and(|entry| entry.is_copy)
     }
 
     /// Returns the relation's name once per relation message, so that a warning is not built for every row.

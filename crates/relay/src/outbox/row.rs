@@ -77,6 +77,11 @@ impl<'a> Row<'a> {
         self.extras[number].cell(self.values)
     }
 
+    /// The column `due_at` of `postrider.outbox`, which follows the `configured` extra columns.
+    pub(crate) fn default_due(&self, configured: usize) -> Option<Cell<'a>> {
+        Some(self.extras.get(configured)?.cell(self.values))
+    }
+
     /// A copy of the row in which the `headers` column is NULL.
     pub(crate) fn without_headers(&self) -> Row<'a> {
         let headers = Cell { value: self.headers.value.map(|_| Value::Null), ..self.headers };

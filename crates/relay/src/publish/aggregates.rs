@@ -223,7 +223,16 @@ impl Aggregates {
 
     /// Sets aside an aggregate whose failed head cannot be quarantined during a hold.
     pub(super) fn pause(&mut self, id: AggregateId) {
-        self.paused.push(id);
+        if self.cancelling.remove(&id) {
+            self.cancelled.push_back(id);
+        } else {
+            self.paused.push(id);
+        }
+    }
+
+    /// Puts an unscheduled aggregate on the failed list, although its head has not failed.
+    pub(super) fn withdraw(&mut self, id: AggregateId) {
+        self.failed.push_back(id);
     }
 
     /// Moves all paused aggregates back to the failed list.
@@ -252,6 +261,26 @@ impl Aggregates {
             .flat_map(|(id, aggregate)| aggregate.queue.iter().map(move |event| (AggregateId(id), event)))
     }
 
+    /// Each aggregate with its events that are not in flight.
+    pub(super) fn queues(&self) -> impl Iterator<Item = (AggregateId, &VecDeque<OutstandingEvent>)> {
+        self.entries.iter().map(|(id, aggregate)| (AggregateId(id), &aggregate.queue))
+    }
+
+    /// The aggregate's first event that is not in flight.
+    pub(super) fn first_queued(&self, id: AggregateId) -> Option<&OutstandingEvent> {
+        self.entries[id.0].queue.front()
+    }
+
+    /// The aggregates that wait for a backoff to expire.
+    pub(super) fn backing_off(&self) -> impl Iterator<Item = AggregateId> {
+        self.backing_off.iter().map(|Reverse((_, id))| *id)
+    }
+
+    /// Unschedules those of the aggregates that wait for a backoff to expire.
+    pub(super) fn end_backoff(&mut self, ids: &BTreeSet<AggregateId>) {
+        self.backing_off.retain(|Reverse((_, id))| !ids.contains(id));
+    }
+
     /// Stops scheduling these aggregates. [`Aggregates::next_cancelled`] returns each one once it has nothing
     /// in flight. None of them may be on the failed list or waiting for a route or an exchange.
     pub(super) fn cancel(&mut self, ids: &BTreeSet<AggregateId>) {
@@ -265,7 +294,7 @@ impl Aggregates {
         }
         self.ready.retain(|id| !ids.contains(&id));
         self.paused.retain(|id| !ids.contains(id));
-        self.backing_off.retain(|Reverse((_, id))| !ids.contains(id));
+        self.end_backoff(ids);
         for &id in ids {
             if self.entries[id.0].in_flight == 0 {
                 self.cancelled.push_back(id);

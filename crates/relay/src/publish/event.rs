@@ -10,6 +10,7 @@ use crate::pgoutput::Position;
 
 /// An event with its retry state. With extra routes it has several messages, which are sent one at a time.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct OutstandingEvent {
     pub(crate) position: Position,
     /// The message to send next, or what could be built from an unmappable row.
@@ -24,7 +25,7 @@ pub(crate) struct OutstandingEvent {
     /// The size of the current message's header frame.
     pub(super) header_bytes: usize,
     /// Failed publishes, which lengthen the backoff. A broker outage does not count.
-    pub(super) failures: u32,
+    pub(crate) failures: u32,
     /// Failures that count against `retry.attempts`. A nack is back-pressure and does not.
     pub(crate) attempts: u32,
     /// How often the broker closed the connection with an error while this message was in flight.
@@ -39,6 +40,12 @@ pub(crate) struct OutstandingEvent {
     pub(crate) failure: Option<Box<DeliveryFailure>>,
     /// An earlier message of this event has been delivered.
     pub(super) partly_delivered: bool,
+    /// The replay that the event belongs to.
+    pub(crate) replay: Option<i64>,
+    /// The event is replayed to another exchange, so its aggregate has no live events.
+    pub(crate) is_redirected: bool,
+    /// The event is being spilled because the broker rejects it or its route.
+    pub(crate) was_rejected: bool,
 }
 
 /// What to update when an event completes.
@@ -47,6 +54,8 @@ pub(crate) enum AckTarget {
     Slot(PendingAck),
     /// The quarantine row that is being retried. The value is [`RetriedRow::order_key`].
     QuarantineRow(Option<AggregateHash>),
+    /// A spilled or scheduled row, which is deleted after delivery. The value is [`RetriedRow::order_key`].
+    WaitingRow(Option<AggregateHash>),
     /// Nothing. A canary is a test event: it is never retried or quarantined, does not hold the slot back, and
     /// does not end a hold.
     Canary,
@@ -59,6 +68,8 @@ pub(crate) struct RetriedRow {
     /// The aggregate within which the row is ordered, or `None` if it is independent.
     pub(crate) order_key: Option<AggregateHash>,
     pub(crate) bytes: usize,
+    /// The row is spilled or scheduled instead of released.
+    pub(crate) is_waiting: bool,
 }
 
 /// Why an event cannot be delivered.
@@ -66,6 +77,15 @@ pub(crate) struct RetriedRow {
 pub(crate) struct DeliveryFailure {
     pub(crate) reason: Reason,
     pub(crate) detail: String,
+    /// The route failed, so the same message may succeed later.
+    pub(crate) is_route: bool,
+}
+
+impl DeliveryFailure {
+    /// A failure that the message itself causes.
+    pub(crate) fn of_message(reason: Reason, detail: String) -> Self {
+        Self { reason, detail, is_route: false }
+    }
 }
 
 impl OutstandingEvent {
@@ -85,7 +105,7 @@ impl OutstandingEvent {
         let (content, failure) = match first {
             Ok(message) => (Ok(message), None),
             Err(UnmappableRow { reason, detail, draft, .. }) => {
-                (Err(draft), Some(Box::new(DeliveryFailure { reason, detail })))
+                (Err(draft), Some(Box::new(DeliveryFailure::of_message(reason, detail))))
             }
         };
         Self {
@@ -104,10 +124,13 @@ impl OutstandingEvent {
             held: false,
             failure,
             partly_delivered: false,
+            replay: None,
+            is_redirected: false,
+            was_rejected: false,
         }
     }
 
-    pub(super) fn message(&self) -> Option<&Message> {
+    pub(crate) fn message(&self) -> Option<&Message> {
         self.content.as_ref().ok()
     }
 
@@ -128,7 +151,13 @@ impl OutstandingEvent {
     pub(super) fn into_next_message(mut self) -> Self {
         let message = self.more_messages.pop().expect("the caller checked that another message follows");
         let next = Self::new(self.position, message, self.more_messages, self.target, self.committed_us);
-        Self { bytes: self.bytes, partly_delivered: true, ..next }
+        Self {
+            bytes: self.bytes,
+            partly_delivered: true,
+            replay: self.replay,
+            is_redirected: self.is_redirected,
+            ..next
+        }
     }
 
     pub(super) fn count_attempt(&mut self) {
@@ -138,22 +167,37 @@ impl OutstandingEvent {
 
     /// Marks the event as undeliverable.
     pub(super) fn fail(&mut self, reason: Reason, detail: String) {
-        self.failure = Some(Box::new(DeliveryFailure { reason, detail }));
+        self.failure = Some(Box::new(DeliveryFailure::of_message(reason, detail)));
     }
 
-    /// Lets the slot advance past the event and frees its buffer space. A retried row affects neither.
+    /// Marks the event as undeliverable for as long as its route fails.
+    pub(super) fn fail_with_route(&mut self, reason: Reason, detail: String) {
+        self.failure = Some(Box::new(DeliveryFailure { reason, detail, is_route: true }));
+    }
+
+    /// Lets the slot advance past the event and frees its buffer space. A row from the table affects neither.
     pub(crate) fn complete(self, cx: &mut Context) {
-        match self.target {
-            AckTarget::Slot(ack) => cx.acks.complete(ack),
-            AckTarget::Canary => {}
-            AckTarget::QuarantineRow(_) => return,
+        match (self.target, self.replay) {
+            (AckTarget::Slot(ack), None) => cx.acks.complete(ack),
+            (AckTarget::Slot(ack), Some(replay)) => {
+                cx.replays.on_unbuffered();
+                cx.replays.count_done(replay, Some(ack));
+            }
+            (AckTarget::Canary, _) => {}
+            (AckTarget::WaitingRow(_), Some(replay)) => return cx.replays.count_done(replay, None),
+            (AckTarget::QuarantineRow(_) | AckTarget::WaitingRow(_), _) => return,
         }
         cx.buffer.remove(self.bytes);
     }
 
+    /// The row that the event was read from, if it did not come from the stream.
     pub(crate) fn retried_row(&self) -> Option<RetriedRow> {
-        let AckTarget::QuarantineRow(order_key) = self.target else { return None };
-        Some(RetriedRow { position: self.position, order_key, bytes: self.bytes })
+        let (order_key, is_waiting) = match self.target {
+            AckTarget::QuarantineRow(key) => (key, false),
+            AckTarget::WaitingRow(key) => (key, true),
+            AckTarget::Slot(_) | AckTarget::Canary => return None,
+        };
+        Some(RetriedRow { position: self.position, order_key, bytes: self.bytes, is_waiting })
     }
 
     /// The undelivered messages in the form that the quarantine stores. The copy of an unmappable row can be

@@ -29,6 +29,7 @@ enum Decision {
         frame_max: u32,
     },
     Unmappable,
+    ReplayCancelled,
 }
 
 /// The inputs that are constant during one call of [`Scheduler::next_window`].
@@ -55,7 +56,12 @@ impl SendRules<'_> {
         if withhold_open && is_in_open_transaction(self.cx, event) {
             return Decision::Withhold;
         }
-        let Some(message) = event.message() else { return Decision::Unmappable };
+        let Some(message) = event.message().filter(|_| event.failure.is_none()) else {
+            return Decision::Unmappable;
+        };
+        if self.cx.replays.is_cancelled(event.replay) {
+            return Decision::ReplayCancelled;
+        }
         if event.header_bytes > frame_max as usize {
             return Decision::HeadersTooLarge { frame_max };
         }
@@ -68,8 +74,12 @@ impl SendRules<'_> {
             // A probe may never be confirmed, so it must not delay other events.
             Some(RouteStatus::Probe) if !self.class.is_alone() => Decision::SendAlone,
             None | Some(RouteStatus::Probe) => self.check_exchange(message),
+            // A replayed event is only counted if it is returned, so it need not wait for a binding.
+            Some(_) if event.replay.is_some() && self.routes.is_unrouted(message) => {
+                self.check_exchange(message)
+            }
             Some(RouteStatus::GivenUp(Reason::Unrouted)) if accepts_unrouted => self.check_exchange(message),
-            // A retried row may return to the quarantine even during a hold.
+            // A row from the table is parked even during a hold.
             Some(RouteStatus::GivenUp(reason)) if !is_holding || event.retried_row().is_some() => {
                 Decision::RouteGivenUp(reason)
             }
@@ -233,6 +243,7 @@ impl Scheduler {
         match decision {
             // The relay is about to exit, so the aggregate stays unscheduled.
             Decision::Withhold => {}
+            Decision::ReplayCancelled => self.aggregates.withdraw(id),
             Decision::SendAlone => self.aggregates.resume(id, Next::Alone),
             Decision::RouteWaiting => {
                 let waiters = self.exchanges.cancel_probe(message);
@@ -246,8 +257,10 @@ impl Scheduler {
             Decision::ExchangeBeingVerified => self.exchanges.wait(message, id),
             Decision::RouteGivenUp(reason) => {
                 let route = message.describe_route();
-                // The query of `quarantine.auto_retry` recognises this text by its first two words.
-                head.fail(reason, format!("not tried, because earlier events on its route failed: {route}"));
+                head.fail_with_route(
+                    reason,
+                    format!("not tried, because earlier events on its route failed: {route}"),
+                );
                 self.aggregates.resume(id, Next::Ready);
             }
             Decision::HeadersTooLarge { frame_max } => {

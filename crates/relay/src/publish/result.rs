@@ -134,6 +134,9 @@ impl Handler<'_> {
     fn on_failure(&mut self, id: AggregateId, mut event: OutstandingEvent, verdict: Verdict) {
         let next = match (verdict, self.end) {
             (Verdict::Nacked, _) => return self.on_nack(id, event),
+            (Verdict::Returned { .. }, _) if event.replay.is_some() => {
+                return self.on_unrouted_replay(id, event);
+            }
             (Verdict::Returned { code }, _) => {
                 let cause = format!("returned with {code}: no queue is bound for its route");
                 return self.on_route_failure(id, event, Reason::Unrouted, &cause);
@@ -146,7 +149,6 @@ impl Handler<'_> {
                 if self.was_alone && CloseCause::of(*code) == CloseCause::Route =>
             {
                 event.send_alone = true;
-                // The query of `quarantine.auto_retry` looks for the code after the first colon.
                 let cause = format!("RabbitMQ closed the channel: {code} {text}");
                 return self.on_route_failure(id, event, Reason::ChannelClosed, &cause);
             }
@@ -190,6 +192,16 @@ impl Handler<'_> {
         }
         event.fail(Reason::ConnectionClosed, format!("RabbitMQ closed the connection: {code} {text}"));
         Next::Alone
+    }
+
+    /// A replay may select events that its exchange does not route. They say nothing about the live events.
+    fn on_unrouted_replay(&mut self, id: AggregateId, event: OutstandingEvent) {
+        self.scheduler.routes.cancel_probe(published(&event));
+        self.exchange_exists(published(&event));
+        if let Some(replay) = event.replay.filter(|_| !event.partly_delivered) {
+            self.cx.replays.count_unrouted(replay);
+        }
+        self.finish_message(id, event);
     }
 
     /// A nack is back-pressure, such as a full queue, so the event is retried without limit.
@@ -242,7 +254,7 @@ impl Handler<'_> {
         }
         if give_up {
             let detail = format!("{cause}: {}", message.describe_route());
-            event.fail(reason, detail);
+            event.fail_with_route(reason, detail);
         }
         let next = if update.tracked { Next::WaitForRoute } else { Next::RetryAt(due) };
         self.scheduler.aggregates.requeue(id, event, next);

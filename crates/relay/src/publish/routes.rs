@@ -131,6 +131,16 @@ impl Routes {
         true
     }
 
+    /// The aggregates that wait for a route.
+    pub(super) fn waiters(&self) -> impl Iterator<Item = AggregateId> {
+        self.failing.values().flat_map(BTreeMap::values).flat_map(|route| &route.waiters).copied()
+    }
+
+    /// Whether the message's route is failing because no queue is bound for it.
+    pub(super) fn is_unrouted(&self, message: &Message) -> bool {
+        self.route(message).is_some_and(|route| route.reason == Reason::Unrouted)
+    }
+
     pub(super) fn remove_waiters(&mut self, ids: &BTreeSet<AggregateId>) {
         for route in self.failing.values_mut().flat_map(BTreeMap::values_mut) {
             route.waiters.retain(|id| !ids.contains(id));

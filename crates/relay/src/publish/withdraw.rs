@@ -59,6 +59,61 @@ impl Scheduler {
         true
     }
 
+    /// Stops holding events while the buffer is nearly full, and sends the held ones on their way to the quarantine.
+    pub(crate) fn update_hold(&mut self, cx: &Context) {
+        if self.hold.set_nearly_full(cx.is_nearly_full()) {
+            self.aggregates.resume_paused();
+            self.retry_now(|_| true);
+        }
+    }
+
+    /// The aggregates that wait for a retry or for a failing route, with their heads.
+    pub(crate) fn rejected(&self) -> impl Iterator<Item = (AggregateId, &OutstandingEvent)> {
+        self.aggregates.backing_off().chain(self.routes.waiters()).map(|id| (id, self.aggregates.head(id)))
+    }
+
+    /// Sets [`OutstandingEvent::was_rejected`] for the head of one of [`Self::rejected`].
+    pub(crate) fn mark_rejected(&mut self, id: AggregateId) {
+        self.aggregates.head_mut(id).was_rejected = true;
+    }
+
+    /// Ends the wait of the rejected aggregates whose heads `is_wanted` accepts.
+    pub(crate) fn retry_now(&mut self, is_wanted: impl Fn(&OutstandingEvent) -> bool) {
+        let ids = self.rejected().filter(|(_, head)| is_wanted(head)).map(|(id, _)| id).collect();
+        self.routes.remove_waiters(&ids);
+        self.aggregates.end_backoff(&ids);
+        self.aggregates.resume_all(ids);
+    }
+
+    /// The aggregates with at least `min` queued events, whose number reaches `events` or whose size reaches `bytes`.
+    pub(crate) fn long_queues(
+        &self,
+        min: usize,
+        events: usize,
+        bytes: usize,
+    ) -> impl Iterator<Item = AggregateId> {
+        let is_long = move |queue: &VecDeque<OutstandingEvent>| {
+            queue.len() >= min
+                && (queue.len() >= events || queue.iter().map(|event| event.bytes).sum::<usize>() >= bytes)
+        };
+        self.aggregates.queues().filter(move |(_, queue)| is_long(queue)).map(|(id, _)| id)
+    }
+
+    /// The key of an aggregate whose events come from the stream, and its first event that is not in flight.
+    pub(crate) fn keyed_head(&self, id: AggregateId) -> Option<(&AggregateKey, &OutstandingEvent)> {
+        self.aggregates.key(id).zip(self.aggregates.first_queued(id))
+    }
+
+    /// The number of messages that the broker has confirmed.
+    pub(crate) fn confirms(&self) -> u64 {
+        self.confirms
+    }
+
+    /// Whether events wait for `limits.events_per_second`.
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        self.rate.deadline().is_some() && self.aggregates.ready_len() > 0
+    }
+
     /// Removes the head of an unscheduled aggregate and schedules the rest.
     pub(crate) fn take_head(&mut self, id: AggregateId) -> (Option<AggregateKey>, OutstandingEvent) {
         let (key, head) = self.aggregates.take_head(id);
@@ -71,15 +126,18 @@ impl Scheduler {
         &mut self,
         id: AggregateId,
     ) -> (Option<AggregateKey>, VecDeque<OutstandingEvent>) {
-        let (key, queue) = self.aggregates.take_queue(id);
-        self.hold.events -= queue.iter().filter(|event| event.held).count();
+        let (key, mut queue) = self.aggregates.take_queue(id);
+        self.hold.events -=
+            queue.iter_mut().map(|event| usize::from(std::mem::take(&mut event.held))).sum::<usize>();
         (key, queue)
     }
 
-    /// The quarantine rows that are queued or in flight.
+    /// The released rows that are queued or in flight.
     pub(crate) fn retried_rows(&self) -> Vec<(AggregateId, RetriedRow)> {
         let events = self.aggregates.queued().chain(self.windows.events());
-        events.filter_map(|(id, event)| Some((id, event.retried_row()?))).collect()
+        events
+            .filter_map(|(id, event)| Some((id, event.retried_row().filter(|row| !row.is_waiting)?)))
+            .collect()
     }
 
     /// Stops publishing these aggregates. Collect their events with [`Self::next_cancelled`].
@@ -89,11 +147,11 @@ impl Scheduler {
         self.aggregates.cancel(ids);
     }
 
-    /// Removes a cancelled aggregate that has nothing in flight and returns its events.
-    pub(crate) fn next_cancelled(&mut self) -> Option<VecDeque<OutstandingEvent>> {
+    /// Removes a cancelled aggregate that has nothing in flight and returns its key and its events.
+    pub(crate) fn next_cancelled(&mut self) -> Option<(Option<AggregateKey>, VecDeque<OutstandingEvent>)> {
         let id = self.aggregates.next_cancelled()?;
         self.cancel_probes_of_head(id);
-        Some(self.take_queue(id).1)
+        Some(self.take_queue(id))
     }
 
     /// Whether a cancelled aggregate still has an event in flight.

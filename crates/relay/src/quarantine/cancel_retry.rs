@@ -7,28 +7,24 @@
 use std::collections::HashSet;
 
 use super::Quarantine;
-use super::job::Job;
-use crate::publish::{OutstandingEvent, RetriedRow, Scheduler};
+use crate::outbox::OperatorAction;
+use crate::publish::{RetriedRow, Scheduler};
 
 impl Quarantine {
     pub(super) fn cancel_retries(&mut self, scheduler: &mut Scheduler) {
-        if let Some(job @ (Job::Discard(request) | Job::Park(request))) = self.jobs.start_cancel() {
+        if let Some((action, request)) = self.jobs.start_cancel() {
             let rows = scheduler.retried_rows();
             let keys: HashSet<_> = request.aggregates.iter().collect();
             let positions: HashSet<_> = request.positions.iter().collect();
             let loaded: HashSet<_> = rows.iter().map(|(_, row)| &row.position).collect();
             // Parking a row parks its whole aggregate. Only the table knows the aggregate of a row that is not
             // loaded, so in that case every retry is cancelled.
-            let all = matches!(job, Job::Park(_)) && !positions.is_subset(&loaded);
+            let all = action == OperatorAction::Park && !positions.is_subset(&loaded);
             let is_affected = |row: &RetriedRow| {
                 all || positions.contains(&row.position)
                     || row.order_key.is_some_and(|key| keys.contains(&key))
             };
             scheduler.cancel(&rows.iter().filter(|(_, row)| is_affected(row)).map(|(id, _)| *id).collect());
-        }
-        while let Some(events) = scheduler.next_cancelled() {
-            self.retries.unload(events.iter().filter_map(OutstandingEvent::retried_row));
-            self.retries.mark_more();
         }
     }
 }

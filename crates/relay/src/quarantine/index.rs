@@ -102,6 +102,11 @@ impl QuarantineIndex {
         self.keys.get(&AggregateHash::of(key)).is_some_and(|entry| position >= entry.first())
     }
 
+    /// Whether the aggregate has undelivered rows of scope `key`.
+    pub(super) fn contains(&self, key: &AggregateKey) -> bool {
+        !self.keys.is_empty() && self.keys.contains_key(&AggregateHash::of(key))
+    }
+
     /// Parks the aggregate from position `first` on.
     pub(super) fn park(&mut self, key: AggregateHash, first: Position) {
         self.keys.entry(key).or_insert(Entry::new(first, false));

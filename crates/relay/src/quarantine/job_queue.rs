@@ -10,17 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::index::{PAGE_POSITIONS, QuarantineIndex};
-use super::job::{Job, JobId, NewRow, Scope};
+use super::job::{FailedRetry, Job, JobId, NewRow, Scope};
 use super::retry::RetryBatch;
+use super::task::{RowCause, RowToStore, Task};
+use super::waiting::{EventToStore, Finished};
 use crate::ack::PendingAck;
-use crate::message::{AggregateHash, AggregateKey};
-use crate::outbox::Request;
+use crate::message::{AggregateHash, AggregateKey, Reason};
+use crate::outbox::{OperatorAction, Request};
 use crate::pgoutput::Position;
 use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
 
-/// A [`Job::Store`] batch ends at this many rows, or once it reaches this many bytes.
+/// A [`Task::Store`] batch ends at this many rows, or once it reaches this many bytes.
 const STORE_ROWS: usize = 500;
-const STORE_BYTES: usize = 4 << 20;
+pub(super) const STORE_BYTES: usize = 4 << 20;
 
 /// The interval between prune jobs. It needs no deadline, because the relay is polled far more often.
 const PRUNE_EVERY: Duration = Duration::from_secs(3600);
@@ -40,10 +42,10 @@ pub(super) struct EventToQuarantine {
 pub(super) enum Item {
     /// An event to store.
     Row(Box<EventToQuarantine>),
-    /// An operator's request, with the buffer bytes that it occupies.
-    Request(Job, PendingAck, usize),
+    /// An operator's request. One from the stream comes with the buffer bytes that it occupies.
+    Request(OperatorAction, Request, Option<(PendingAck, usize)>),
     /// A failed retry, with the loaded rows that are parked again.
-    PutBack(Job, Vec<RetriedRow>),
+    PutBack(FailedRetry, RowCause, Vec<RetriedRow>),
     /// A round of `quarantine.auto_retry`.
     AutoRetry,
 }
@@ -53,14 +55,16 @@ pub(super) enum Item {
 pub(super) enum OnFinish {
     Nothing,
     CompleteEvents(Vec<EventToQuarantine>),
-    CompleteRequest(PendingAck, usize),
+    CompleteRequest(Option<(PendingAck, usize)>),
     UnloadRows(Vec<RetriedRow>),
+    CompleteWaiting(Vec<EventToStore>),
+    UnloadWaiting(Finished),
 }
 
 #[derive(Debug)]
 struct RunningJob {
     id: JobId,
-    job: Arc<Job>,
+    job: Arc<Task>,
     on_finish: OnFinish,
 }
 
@@ -112,7 +116,7 @@ impl JobQueue {
     }
 
     /// If the next item parks or discards rows, returns it once so that the caller can cancel their retry.
-    pub(super) fn start_cancel(&mut self) -> Option<&Job> {
+    pub(super) fn start_cancel(&mut self) -> Option<(OperatorAction, &Request)> {
         let may_start = self.running.is_none() && !self.cancel_started;
         let job = self.items.front().filter(|_| may_start).and_then(cancelling_job)?;
         self.cancel_started = true;
@@ -131,14 +135,15 @@ impl JobQueue {
         index: &QuarantineIndex,
         retries: &mut RetryBatch,
         preconditions: Preconditions,
-    ) -> Option<(JobId, Arc<Job>)> {
+        waiting: impl FnMut() -> Option<(Task, OnFinish)>,
+    ) -> Option<(JobId, Arc<Task>)> {
         if let Some(running) = &mut self.running {
             self.retry_at.take_if(|retry_at| *retry_at <= now)?;
             self.last_id += 1;
             running.id = JobId(self.last_id);
             return Some((running.id, Arc::clone(&running.job)));
         }
-        let (job, on_finish) = self.next(now, index, retries, preconditions)?;
+        let (job, on_finish) = self.next(now, index, retries, preconditions, waiting)?;
         self.last_id += 1;
         let (id, job) = (JobId(self.last_id), Arc::new(job));
         self.running = Some(RunningJob { id, job: Arc::clone(&job), on_finish });
@@ -151,25 +156,26 @@ impl JobQueue {
         index: &QuarantineIndex,
         retries: &mut RetryBatch,
         preconditions: Preconditions,
-    ) -> Option<(Job, OnFinish)> {
+        mut waiting: impl FnMut() -> Option<(Task, OnFinish)>,
+    ) -> Option<(Task, OnFinish)> {
+        let read = |job| (Task::Job(job), OnFinish::Nothing);
         let Preconditions { is_reading, can_publish, cancel_finished, retention } = preconditions;
         if !index.is_loaded() {
-            return is_reading.then_some((Job::Open { positions: PAGE_POSITIONS }, OnFinish::Nothing));
+            return is_reading.then_some(read(Job::Open { positions: PAGE_POSITIONS }));
         }
         if let Some(after) = index.next_page_start().filter(|_| is_reading) {
-            return Some((Job::Positions { after, positions: PAGE_POSITIONS }, OnFinish::Nothing));
+            return Some(read(Job::Positions { after, positions: PAGE_POSITIONS }));
         }
         let front_cancels = self.items.front().and_then(cancelling_job).is_some();
-        // Rotate among reading released rows (0), marking delivered rows (1) and queued writes (2), so that a
-        // steady stream of new rows does not starve the retries.
-        for _ in 0..3 {
-            self.round_robin = (self.round_robin + 1) % 3;
+        // Rotate among reading released rows (0), marking delivered rows (1), waiting rows (2) and queued
+        // writes (3), so that a steady stream of new rows does not starve the retries.
+        for _ in 0..4 {
+            self.round_robin = (self.round_robin + 1) % 4;
             let next = match self.round_robin {
-                0 if can_publish && !front_cancels => {
-                    retries.next_page().map(|page| (page, OnFinish::Nothing))
-                }
+                0 if can_publish && !front_cancels => retries.next_page().map(read),
                 0 => None,
                 1 => mark_delivered(retries.take_delivered()),
+                2 => waiting(),
                 _ if front_cancels && !(self.cancel_started && cancel_finished) => None,
                 _ => self.next_item(index, retries),
             };
@@ -178,10 +184,10 @@ impl JobQueue {
             }
         }
         let keep = retention.filter(|_| is_reading && self.items.is_empty() && self.prune_due <= now)?;
-        Some((Job::Prune { after: self.prune_after, keep }, OnFinish::Nothing))
+        Some(read(Job::Prune { after: self.prune_after, keep }))
     }
 
-    fn next_item(&mut self, index: &QuarantineIndex, retries: &mut RetryBatch) -> Option<(Job, OnFinish)> {
+    fn next_item(&mut self, index: &QuarantineIndex, retries: &mut RetryBatch) -> Option<(Task, OnFinish)> {
         let changes_state =
             matches!(self.items.front()?, Item::AutoRetry | Item::PutBack(..) | Item::Request(..));
         // Mark confirmed rows first, so that they are not parked or discarded with the rest.
@@ -191,13 +197,21 @@ impl JobQueue {
         self.cancel_started = false;
         match self.items.pop_front()? {
             Item::Row(row) => Some(self.store(*row, index)),
-            Item::Request(job, ack, bytes) => Some((job, OnFinish::CompleteRequest(ack, bytes))),
-            Item::AutoRetry => Some((Job::Release(Request::automatic()), OnFinish::Nothing)),
-            Item::PutBack(job, rows) => Some((job, OnFinish::UnloadRows(rows))),
+            Item::Request(action, request, streamed) => {
+                let task = match action {
+                    _ if streamed.is_none() => Task::EarlyRequest(action, request),
+                    OperatorAction::Retry => Task::Job(Job::Release(request)),
+                    OperatorAction::Discard => Task::Job(Job::Discard(request)),
+                    OperatorAction::Park => Task::Job(Job::Park(request)),
+                };
+                Some((task, OnFinish::CompleteRequest(streamed)))
+            }
+            Item::AutoRetry => Some((Task::Job(Job::Release(Request::automatic())), OnFinish::Nothing)),
+            Item::PutBack(row, cause, rows) => Some((Task::PutBack(row, cause), OnFinish::UnloadRows(rows))),
         }
     }
 
-    fn store(&mut self, first: EventToQuarantine, index: &QuarantineIndex) -> (Job, OnFinish) {
+    fn store(&mut self, first: EventToQuarantine, index: &QuarantineIndex) -> (Task, OnFinish) {
         let mut bytes = first.event.bytes;
         let mut rows = vec![first];
         while rows.len() < STORE_ROWS
@@ -211,11 +225,11 @@ impl JobQueue {
             rows.push(*row);
         }
         let new_rows = rows.iter_mut().map(|row| new_row(row, index)).collect();
-        (Job::Store(new_rows), OnFinish::CompleteEvents(rows))
+        (Task::Store(new_rows), OnFinish::CompleteEvents(rows))
     }
 
     /// Removes the running job after it has committed. Returns `None` if `id` is stale.
-    pub(super) fn finish(&mut self, id: JobId) -> Option<(Arc<Job>, OnFinish)> {
+    pub(super) fn finish(&mut self, id: JobId) -> Option<(Arc<Task>, OnFinish)> {
         let running = self.running.take_if(|running| running.id == id && self.retry_at.is_none())?;
         self.failures = 0;
         if let OnFinish::CompleteEvents(rows) = &running.on_finish {
@@ -234,8 +248,9 @@ impl JobQueue {
     /// Schedules the running job to be repeated. `next_attempt` computes the time from the number of
     /// failures.
     pub(super) fn failed(&mut self, now: Duration, id: JobId, next_attempt: impl FnOnce(u32) -> Duration) {
-        let is_prune =
-            |running: &mut RunningJob| running.id == id && matches!(*running.job, Job::Prune { .. });
+        let is_prune = |running: &mut RunningJob| {
+            running.id == id && matches!(*running.job, Task::Job(Job::Prune { .. }))
+        };
         if self.running.take_if(is_prune).is_some() {
             // Nothing waits for a prune job, so it is simply postponed.
             self.pruned(now, None);
@@ -275,22 +290,30 @@ impl JobQueue {
     }
 }
 
-/// Returns the item's job if it parks or discards rows, which may be in flight.
-fn cancelling_job(item: &Item) -> Option<&Job> {
+/// Returns the item's request if it parks or discards rows, which may be in flight.
+fn cancelling_job(item: &Item) -> Option<(OperatorAction, &Request)> {
     match item {
-        Item::Request(job @ (Job::Discard(_) | Job::Park(_)), ..) => Some(job),
+        Item::Request(action, request, _) if *action != OperatorAction::Retry => Some((*action, request)),
         Item::Request(..) | Item::Row(_) | Item::AutoRetry | Item::PutBack(..) => None,
     }
 }
 
-fn mark_delivered(rows: Vec<RetriedRow>) -> Option<(Job, OnFinish)> {
+fn mark_delivered(rows: Vec<RetriedRow>) -> Option<(Task, OnFinish)> {
     let positions: Vec<_> = rows.iter().map(|row| row.position).collect();
-    (!rows.is_empty()).then_some((Job::Delivered(positions), OnFinish::UnloadRows(rows)))
+    (!rows.is_empty()).then_some((Task::Job(Job::Delivered(positions)), OnFinish::UnloadRows(rows)))
 }
 
-fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> NewRow {
+pub(super) fn cause_of(failure: &DeliveryFailure) -> RowCause {
+    match failure.reason {
+        Reason::Follower => RowCause::Follower,
+        _ if failure.is_route => RowCause::Route,
+        _ => RowCause::Message,
+    }
+}
+
+fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> RowToStore {
     let EventToQuarantine { event, aggregate, key, scope, failure } = row;
-    NewRow {
+    let row = NewRow {
         position: event.position,
         scope: *scope,
         released: key.is_some_and(|key| index.is_releasing(key)),
@@ -300,5 +323,6 @@ fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> NewRow {
         aggregate: aggregate.clone(),
         committed_us: event.committed_us,
         draft: event.take_stored(),
-    }
+    };
+    RowToStore { row, cause: cause_of(failure), due_us: None, replay: event.replay }
 }

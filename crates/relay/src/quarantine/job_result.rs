@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::Quarantine;
 use super::job::{Job, JobId, JobResult};
-use super::job_queue::{EventToQuarantine, OnFinish};
+use super::job_queue::{EventToQuarantine, Item, OnFinish};
+use super::task::{Task, TaskOutput, TaskResult};
 use crate::context::{Context, Notice, OutcomeKind};
 use crate::message::AggregateHash;
 use crate::outbox::OperatorAction;
@@ -14,19 +15,65 @@ use crate::publish::Scheduler;
 const JOB_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 impl Quarantine {
-    /// `result` is `None` if the job failed or may not have committed.
-    pub(crate) fn on_job_result(
+    /// `result` is `None` if the task failed or may not have committed.
+    pub(crate) fn on_task_result(
         &mut self,
         cx: &mut Context,
         scheduler: &mut Scheduler,
         now: Duration,
         id: JobId,
-        result: Option<JobResult>,
+        result: Option<TaskResult>,
     ) {
-        let Some(result) = result else {
+        let Some(TaskResult { output, change }) = result else {
+            self.waiting.on_task_failed();
             return self.jobs.failed(now, id, |failures| now + cx.backoff(failures).min(JOB_BACKOFF_MAX));
         };
-        let Some((job, on_finish)) = self.jobs.finish(id) else { return };
+        let Some((task, on_finish)) = self.jobs.finish(id) else { return };
+        self.waiting.count(change);
+        self.index.undelivered = self.index.undelivered.saturating_add_signed(change.quarantined);
+        match (output, &*task, on_finish) {
+            (TaskOutput::Job(result), task, on_finish) => {
+                self.on_job_result(cx, scheduler, now, task, result, on_finish);
+            }
+            (TaskOutput::Stored { now_us }, _, OnFinish::CompleteWaiting(events)) => {
+                self.waiting.on_stored(cx, now, now_us, events);
+            }
+            (TaskOutput::Read { rows, units: count }, Task::Read { units, .. }, _) => {
+                self.waiting.on_read(cx, scheduler, now, (units, count), rows);
+            }
+            (TaskOutput::Due { rows, last, wait }, ..) => {
+                self.waiting.on_due(cx, scheduler, now, (last, wait), rows)
+            }
+            (TaskOutput::Finished, _, OnFinish::UnloadWaiting(finished)) => {
+                let (parked, followers) = self.waiting.on_finished(cx, now, finished);
+                for (key, first) in parked {
+                    self.index.park(key, first);
+                }
+                for row in followers {
+                    self.store_follower(cx, row.aggregate.as_ref(), row.event);
+                }
+            }
+            (TaskOutput::Surveyed(result), ..) => {
+                if let Some(counts) = result.counts {
+                    self.index.undelivered = counts.quarantined.try_into().unwrap_or_default();
+                }
+                for (action, request) in self.waiting.on_surveyed(cx, scheduler, now, *result) {
+                    self.jobs.push(Item::Request(action, request, None));
+                }
+            }
+            (output, _, on_finish) => panic!("task output {output:?} does not match {on_finish:?}"),
+        }
+    }
+
+    fn on_job_result(
+        &mut self,
+        cx: &mut Context,
+        scheduler: &mut Scheduler,
+        now: Duration,
+        task: &Task,
+        result: JobResult,
+        on_finish: OnFinish,
+    ) {
         match (result, on_finish) {
             (JobResult::Opened { parked, undelivered, released, page }, _) => {
                 self.index.load(&parked, undelivered, page);
@@ -47,10 +94,12 @@ impl Quarantine {
                     event.complete(cx);
                 }
             }
-            (result, OnFinish::CompleteRequest(ack, bytes)) => {
-                cx.telemetry.notify(self.on_request_executed(scheduler, now, &job, result));
-                cx.buffer.remove(bytes);
-                cx.acks.complete(ack);
+            (result, OnFinish::CompleteRequest(streamed)) => {
+                cx.telemetry.notify(self.on_request_executed(scheduler, now, task, result));
+                if let Some((ack, bytes)) = streamed {
+                    cx.buffer.remove(bytes);
+                    cx.acks.complete(ack);
+                }
             }
             (JobResult::Released { rows, aggregates }, OnFinish::Nothing) => {
                 self.auto_retry.finish(now, cx.settings.backoff.max);
@@ -89,26 +138,31 @@ impl Quarantine {
         &mut self,
         scheduler: &mut Scheduler,
         now: Duration,
-        job: &Job,
+        task: &Task,
         result: JobResult,
     ) -> Notice {
-        let (request, action, rows) = match (job, result) {
-            (Job::Release(request), JobResult::Released { rows, aggregates }) => {
+        let (Task::Job(Job::Release(request) | Job::Discard(request) | Job::Park(request))
+        | Task::EarlyRequest(_, request)) = task
+        else {
+            unreachable!("{task:?} is not a request")
+        };
+        let (action, rows) = match result {
+            JobResult::Released { rows, aggregates } => {
                 self.index.set_releasing(aggregates, true);
                 self.retries.mark_more();
                 // An operator who retries has probably fixed a route.
                 scheduler.probe_routes_now(now);
-                (request, OperatorAction::Retry, rows)
+                (OperatorAction::Retry, rows)
             }
-            (Job::Discard(request), JobResult::Discarded { rows, free }) => {
+            JobResult::Discarded { rows, free } => {
                 self.on_rows_resolved(rows, &free);
-                (request, OperatorAction::Discard, rows)
+                (OperatorAction::Discard, rows)
             }
-            (Job::Park(request), JobResult::Parked { rows, aggregates }) => {
+            JobResult::Parked { rows, aggregates } => {
                 self.index.set_releasing(aggregates, false);
-                (request, OperatorAction::Park, rows)
+                (OperatorAction::Park, rows)
             }
-            (job, result) => panic!("job result {result:?} does not match {job:?}"),
+            result => panic!("job result {result:?} does not match {task:?}"),
         };
         Notice::Followed { id: request.id, verb: action.as_str(), rows }
     }

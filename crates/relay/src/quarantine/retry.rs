@@ -61,7 +61,7 @@ impl RetryBatch {
         let mut groups: Vec<(_, VecDeque<_>)> = Vec::new();
         for row in rows {
             let key = row.aggregate.filter(|_| row.scope == Scope::Key);
-            let event = to_event(row, key, message_bytes_max);
+            let event = to_event(row, AckTarget::QuarantineRow(key), message_bytes_max);
             match key {
                 Some(key) => *self.ordered.entry(key).or_default() += 1,
                 None => _ = self.independent.insert(event.position),
@@ -78,7 +78,7 @@ impl RetryBatch {
 
     /// Forgets rows that were marked in the table or whose retry was cancelled.
     pub(super) fn unload(&mut self, rows: impl IntoIterator<Item = RetriedRow>) {
-        for RetriedRow { position, order_key, bytes } in rows {
+        for RetriedRow { position, order_key, bytes, .. } in rows {
             self.loaded -= 1;
             self.bytes -= bytes;
             self.independent.remove(&position);
@@ -114,7 +114,7 @@ impl RetryBatch {
 }
 
 /// Rebuilds an event from its row. If the stored message is still invalid, the event starts out as failed.
-fn to_event(row: RowToRetry, key: Option<AggregateHash>, message_bytes_max: usize) -> OutstandingEvent {
+pub(super) fn to_event(row: RowToRetry, target: AckTarget, message_bytes_max: usize) -> OutstandingEvent {
     let RowToRetry { position, committed_us, draft: mut stored, fault, .. } = row;
     let complete = |stored: StoredMessage| {
         let message = stored.complete(position, message_bytes_max);
@@ -128,7 +128,7 @@ fn to_event(row: RowToRetry, key: Option<AggregateHash>, message_bytes_max: usiz
         Some(detail) => Err(UnmappableRow::new(Reason::BadHeader, detail)),
         None => complete(stored),
     };
-    OutstandingEvent::new(position, first, more.collect(), AckTarget::QuarantineRow(key), committed_us)
+    OutstandingEvent::new(position, first, more.collect(), target, committed_us)
 }
 
 #[cfg(test)]

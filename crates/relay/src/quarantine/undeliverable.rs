@@ -2,31 +2,37 @@
 //!
 //! An event stays outstanding, and holds the slot back, until its quarantine row is committed.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::Quarantine;
-use super::job::{FailedRetry, Job, Scope};
-use super::job_queue::{EventToQuarantine, Item};
+use super::job::{FailedRetry, Scope};
+use super::job_queue::{EventToQuarantine, Item, cause_of};
 use crate::context::{Context, Notice, OutcomeKind, QuarantineScope, Settings, Unrouted};
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::publish::{AckTarget, AggregateId, DeliveryFailure, OutstandingEvent, Scheduler};
 
 impl Quarantine {
-    /// Checks an event that was just read from the stream. Takes it if it already has a row or its aggregate
-    /// is parked. Otherwise returns it to be published.
+    /// Checks an event that was just read from the stream. Takes it if it already has a row, is scheduled for
+    /// `due_us`, or its aggregate is parked or spilled. Otherwise returns it to be published.
     pub(crate) fn intercept(
         &mut self,
         cx: &mut Context,
         aggregate: Option<&AggregateKey>,
         event: OutstandingEvent,
+        due_us: Option<i64>,
     ) -> Option<OutstandingEvent> {
         if self.index.was_stored(event.position) {
             cx.telemetry.counters.stored_before += 1;
             event.complete(cx);
+        } else if cx.replays.is_cancelled(event.replay) {
+            event.complete(cx);
+        } else if let Some(due_us) = due_us {
+            self.waiting.schedule(aggregate, event, due_us);
         } else if self.index.blocks(aggregate, event.position) {
             self.store_follower(cx, aggregate, event);
         } else {
-            return Some(event);
+            return self.waiting.intercept(aggregate, event);
         }
         None
     }
@@ -38,18 +44,54 @@ impl Quarantine {
         scheduler: &mut Scheduler,
         now: Duration,
     ) {
+        scheduler.update_hold(cx);
         while let Some((id, head)) = scheduler.next_undeliverable() {
+            if cx.replays.is_cancelled(head.replay) {
+                let (_, head) = scheduler.take_head(id);
+                self.on_rows_delivered(now, head.retried_row().into_iter().collect());
+                head.complete(cx);
+                continue;
+            }
             let failure = head.failure.as_deref().cloned().expect("an undeliverable event has a failure");
             match head.target {
                 AckTarget::Slot(_) => {
-                    if !scheduler.try_hold(cx, now, id, &failure) {
+                    // The failures of a replay are no sign of a problem with live events.
+                    let is_exempt = head.replay.is_some() && cx.settings.scope != QuarantineScope::Halt;
+                    if is_exempt || !scheduler.try_hold(cx, now, id, &failure) {
                         self.quarantine(cx, scheduler, id, failure);
                     }
                 }
                 AckTarget::QuarantineRow(_) => self.park_again(cx, scheduler, id, failure),
+                AckTarget::WaitingRow(key) => {
+                    let scope = key.map_or(Scope::Event, |_| scope_of(failure.reason, &cx.settings));
+                    self.park_waiting_row(cx, scheduler, now, id, scope, failure);
+                }
                 AckTarget::Canary => scheduler.take_head(id).1.complete(cx),
             }
         }
+    }
+
+    /// Parks a spilled or scheduled row and, under [`Scope::Key`], the other waiting rows of its aggregate.
+    fn park_waiting_row(
+        &mut self,
+        cx: &mut Context,
+        scheduler: &mut Scheduler,
+        now: Duration,
+        id: AggregateId,
+        scope: Scope,
+        failure: DeliveryFailure,
+    ) {
+        let (_, mut queue) = take_failed(scheduler, id, scope);
+        let rows = queue.iter().filter_map(OutstandingEvent::retried_row).collect();
+        let head = queue.pop_front().expect("a failed aggregate has a head");
+        let (position, attempts, cause) = (head.position, head.attempts, cause_of(&failure));
+        let DeliveryFailure { reason, detail, .. } = failure;
+        let row = FailedRetry { position, reason, detail: detail.clone(), attempts };
+        let followers = self.waiting.on_failed(now, (row, cause, scope), rows);
+        *cx.telemetry.counters.quarantined.entry(reason).or_default() += 1;
+        head.record(cx, None, OutcomeKind::Quarantined(reason));
+        head.complete(cx);
+        cx.telemetry.notify(Notice::Quarantined { position, reason, detail, followers });
     }
 
     /// Quarantines the aggregate's first event and, under [`Scope::Key`], all events queued behind it.
@@ -61,13 +103,7 @@ impl Quarantine {
         failure: DeliveryFailure,
     ) {
         let scope = scope_of(failure.reason, &cx.settings);
-        let (aggregate, mut queue) = match scope {
-            Scope::Key => scheduler.take_queue(id),
-            Scope::Event => {
-                let (aggregate, head) = scheduler.take_head(id);
-                (aggregate, [head].into())
-            }
-        };
+        let (aggregate, mut queue) = take_failed(scheduler, id, scope);
         let head = queue.pop_front().expect("a failed aggregate has a head");
         let (position, followers) = (head.position, queue.len());
         if let (Scope::Key, Some(aggregate)) = (scope, &aggregate) {
@@ -77,12 +113,12 @@ impl Quarantine {
         for event in queue {
             self.store_follower(cx, aggregate.as_ref(), event);
         }
-        let DeliveryFailure { reason, detail } = failure;
+        let DeliveryFailure { reason, detail, .. } = failure;
         cx.telemetry.notify(Notice::Quarantined { position, reason, detail, followers });
     }
 
     /// Stores an event of a parked aggregate. If it has a failure of its own, that one is logged and stored.
-    fn store_follower(
+    pub(super) fn store_follower(
         &mut self,
         cx: &mut Context,
         aggregate: Option<&AggregateKey>,
@@ -94,7 +130,7 @@ impl Quarantine {
             *failure
         } else {
             let detail = "an earlier event of its aggregate is parked".to_owned();
-            DeliveryFailure { reason: Reason::Follower, detail }
+            DeliveryFailure::of_message(Reason::Follower, detail)
         };
         // A scheduled event is stored independently, so that retrying its aggregate does not send it early.
         let scope = if failure.reason == Reason::Scheduled { Scope::Event } else { Scope::Key };
@@ -123,12 +159,31 @@ impl Quarantine {
     ) {
         let (_, queue) = scheduler.take_queue(id);
         let head = queue.front().expect("a failed aggregate has a head");
-        let (position, attempts) = (head.position, head.attempts);
-        let DeliveryFailure { reason, detail } = failure;
+        let (position, attempts, cause) = (head.position, head.attempts, cause_of(&failure));
+        let DeliveryFailure { reason, detail, .. } = failure;
         head.record(cx, None, OutcomeKind::Quarantined(reason));
-        let job = Job::PutBack(FailedRetry { position, reason, detail: detail.clone(), attempts });
-        self.jobs.push(Item::PutBack(job, queue.iter().filter_map(OutstandingEvent::retried_row).collect()));
+        let row = FailedRetry { position, reason, detail: detail.clone(), attempts };
+        self.jobs.push(Item::PutBack(
+            row,
+            cause,
+            queue.iter().filter_map(OutstandingEvent::retried_row).collect(),
+        ));
         cx.telemetry.notify(Notice::PutBack { position, reason, detail });
+    }
+}
+
+/// Removes the aggregate's failed head and, under [`Scope::Key`], the events behind it.
+fn take_failed(
+    scheduler: &mut Scheduler,
+    id: AggregateId,
+    scope: Scope,
+) -> (Option<AggregateKey>, VecDeque<OutstandingEvent>) {
+    match scope {
+        Scope::Key => scheduler.take_queue(id),
+        Scope::Event => {
+            let (aggregate, head) = scheduler.take_head(id);
+            (aggregate, [head].into())
+        }
     }
 }
 

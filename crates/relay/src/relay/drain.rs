@@ -42,5 +42,6 @@ impl Relay {
     fn is_progress_saved(&self) -> bool {
         self.cx.acks.progress().watermark <= self.reporter.reported().watermark
             && !self.quarantine.has_pending_writes()
+            && !self.cx.replays.has_progress()
     }
 }

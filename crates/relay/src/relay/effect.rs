@@ -7,6 +7,7 @@ use super::Relay;
 use crate::ack::{Action, CheckId, Watermark};
 use crate::context::{Delivered, Notice, Outcome, Record};
 use crate::publish::Window;
+use crate::quarantine::task::Task;
 use crate::quarantine::{Job, JobId};
 
 /// An action that the caller of [`Relay::poll`] must perform.
@@ -28,6 +29,32 @@ pub enum Effect {
     Outcomes(Vec<Outcome>),
     /// Log this notice.
     Notice(Notice),
+}
+
+/// What [`Relay::next_output`] returns. It extends [`Effect`], whose variants are fixed by released versions.
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum Output {
+    /// Any effect but [`Effect::Quarantine`].
+    Effect(Effect),
+    /// Run this task on the quarantine table, then call [`Relay::on_task_result`].
+    Task(JobId, Arc<Task>),
+}
+
+impl From<Output> for Effect {
+    fn from(output: Output) -> Self {
+        let (id, task) = match output {
+            Output::Effect(effect) => return effect,
+            Output::Task(id, task) => (id, task),
+        };
+        let job = match &*task {
+            Task::Job(job) => job.clone(),
+            Task::Store(rows) => Job::Store(rows.iter().map(|row| row.row.clone()).collect()),
+            Task::PutBack(row, _) => Job::PutBack(row.clone()),
+            _ => panic!("a relay that was created with options must be polled with next_output"),
+        };
+        Effect::Quarantine(id, Arc::new(job))
+    }
 }
 
 impl From<Action> for Effect {

@@ -3,7 +3,7 @@
 use super::{Relay, Transaction};
 use crate::ack::ProtocolError;
 use crate::context::{Context, Notice, Now};
-use crate::mapping::{Change, Ignored, Mapped, RouteResult, UnmappableRow};
+use crate::mapping::{Change, Ignored, Mapped, Origin, RouteResult, UnmappableRow};
 use crate::message::{AggregateKey, Message, Parts, Reason};
 use crate::outbox::RelationName;
 use crate::pgoutput::{Frame, Position};
@@ -18,7 +18,10 @@ impl Relay {
                 self.transaction = Transaction { committed_us, ..Transaction::default() };
                 self.mapper.set_commit_time(committed_us);
             }
-            Frame::Skip(rows) => self.transaction.index = self.transaction.index.saturating_add(rows),
+            Frame::Skip(rows) => {
+                self.transaction.index = self.transaction.index.saturating_add(rows);
+                self.mapper.set_backfill();
+            }
             Frame::Change(bytes) => self.read_change(&bytes)?,
             Frame::Message { transactional: true, prefix, content } => {
                 self.read_message(&prefix, &content)?;
@@ -67,7 +70,8 @@ impl Relay {
         match canary_message(queue, content, position) {
             Some(message) => {
                 self.transaction.index += 1;
-                self.admit(position, None, Ok(message), Vec::new(), AckTarget::Canary);
+                let event = self.new_event(position, Ok(message), Vec::new(), AckTarget::Canary);
+                self.admit(None, event, Origin::default(), None);
             }
             None => self.count_ignored(Ignored::Message),
         }
@@ -76,6 +80,7 @@ impl Relay {
 
     fn apply(&mut self, change: Change) -> Result<(), ProtocolError> {
         let position = self.next_position();
+        let (origin, due_us) = (self.mapper.take_origin(), self.mapper.take_due_us());
         let Context { settings, acks, telemetry, .. } = &mut self.cx;
         let change = match change {
             Change::Replay { slot, event } if slot == settings.slot => *event,
@@ -97,11 +102,21 @@ impl Relay {
                     telemetry.notify_once(&name, Notice::HeaderDropped { name: name.to_string() });
                 }
                 let target = AckTarget::Slot(acks.track()?);
-                self.admit(position, Some(aggregate), Ok(message), further, target);
+                self.admit(
+                    Some(aggregate),
+                    self.new_event(position, Ok(message), further, target),
+                    origin,
+                    due_us,
+                );
             }
             Change::Refused(mut row) => {
                 let (target, further) = (AckTarget::Slot(acks.track()?), std::mem::take(&mut row.further));
-                self.admit(position, row.aggregate.take(), Err(row), further, target);
+                self.admit(
+                    row.aggregate.take(),
+                    self.new_event(position, Err(row), further, target),
+                    origin,
+                    due_us,
+                );
             }
             Change::Command(command) if command.slot == settings.slot => {
                 // A request holds the slot back like an event, so it survives a restart.
@@ -113,6 +128,7 @@ impl Relay {
                 telemetry.notify(Notice::BadCommand { position, why });
                 self.count_ignored(Ignored::Command);
             }
+            Change::Ignored(_) if origin.controls_replays => self.quarantine.on_replay_control(),
             Change::Ignored(ignored) => {
                 if let Ignored::Unknown(letter) = ignored {
                     telemetry.notify_once(&format!("letter {letter}"), Notice::UnknownMessage { letter });
@@ -129,17 +145,31 @@ impl Relay {
         Ok(())
     }
 
-    fn admit(
-        &mut self,
+    fn new_event(
+        &self,
         position: Position,
-        aggregate: Option<AggregateKey>,
         first: RouteResult,
         more: Vec<RouteResult>,
         target: AckTarget,
+    ) -> OutstandingEvent {
+        OutstandingEvent::new(position, first, more, target, self.transaction.committed_us)
+    }
+
+    fn admit(
+        &mut self,
+        aggregate: Option<AggregateKey>,
+        mut event: OutstandingEvent,
+        origin: Origin,
+        due_us: Option<i64>,
     ) {
-        let event = OutstandingEvent::new(position, first, more, target, self.transaction.committed_us);
         self.cx.buffer.add(event.bytes);
-        if let Some(event) = self.quarantine.intercept(&mut self.cx, aggregate.as_ref(), event) {
+        event.is_redirected = origin.is_redirected;
+        // Only a caller that runs tasks can store the counts of a replay.
+        event.replay = origin.replay.filter(|_| self.runs_tasks);
+        if event.replay.is_some() {
+            self.cx.replays.on_buffered();
+        }
+        if let Some(event) = self.quarantine.intercept(&mut self.cx, aggregate.as_ref(), event, due_us) {
             self.scheduler.push(aggregate, event);
         }
     }

@@ -1,5 +1,7 @@
 //! The backfill of a polling relay: rows are copied into `postrider.captured` and delivered like any other event.
 
+use postrider_relay::COPY_MARKER;
+
 use super::COPY_ROWS;
 use super::order;
 use super::outbox_table::{Column, Outbox};
@@ -41,12 +43,13 @@ impl Admin {
     }
 }
 
-/// Selects the rows of one table that the query `e` lists, in the form that the trigger stores.
+/// Selects the rows of one table that the query `e` lists, in the form that the trigger stores, and marks
+/// them as copies.
 fn select_copies(slot: &str, outbox: &Outbox) -> String {
     let list = |item: fn(&Column) -> String| comma_list(outbox.columns.iter().map(item));
     format!(
         "select e.number, (select number from postrider.capture_triggers({slot}) where relation = {}::regclass),
-           (select format('%s', row({}))), format('%s', row({}))
+           (select format('%s', row({}, '{COPY_MARKER}'::text, 16))), format('%s', row({}, true))
          from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
         literal(&outbox.name.to_string()),
         list(|column| format!("{}::text, {}", literal(&column.name), column.type_id)),

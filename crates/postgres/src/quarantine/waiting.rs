@@ -1,0 +1,40 @@
+//! Runs the tasks on spilled and scheduled rows, which have the states `waiting` and `scheduled`.
+//!
+//! Their number can go from none to millions and back between two runs of ANALYZE, so no statement here relies on
+//! statistics: see [`INDEX_SCANS_ONLY`].
+
+mod cancel;
+mod finish;
+mod read;
+mod survey;
+
+use postrider_relay::quarantine::task::RowCounts;
+use tokio_postgres::Row;
+
+use crate::sql::position::RowError;
+
+pub(crate) use cancel::CANCELLED;
+
+/// Makes the planner follow an index in its order, which costs the same however many rows are waiting. The penalty
+/// for an unavoidable sort would otherwise start the JIT compiler.
+pub(super) const INDEX_SCANS_ONLY: &str = "
+set local enable_seqscan = off; set local enable_bitmapscan = off; set local enable_sort = off; set local jit = off;";
+
+/// The size with which a row counts against `limits.spill_bytes`. The constant stands for its other columns and its
+/// index entries.
+pub(super) const SIZE: &str = "(coalesce(octet_length(body), 0)::bigint + octet_length(headers::text) + 400)";
+
+/// Aggregates rows with the columns `state` and `size` for [`counts`].
+pub(super) const COUNTS: &str = "
+count(*) filter (where state in ('parked', 'released')), count(*) filter (where state = 'waiting'),
+coalesce(sum(size) filter (where state = 'waiting'), 0)::bigint, count(*) filter (where state = 'scheduled')";
+
+/// Decodes a result row of [`COUNTS`].
+pub(super) fn counts(row: &Row) -> Result<RowCounts, RowError> {
+    Ok(RowCounts {
+        quarantined: row.try_get(0)?,
+        spilled: row.try_get(1)?,
+        spilled_bytes: row.try_get(2)?,
+        scheduled: row.try_get(3)?,
+    })
+}

@@ -1,0 +1,122 @@
+//! Records what became of waiting rows and of replayed events: delivered rows are deleted, failed rows are parked,
+//! and each replay's counts grow.
+
+use postrider_relay::Position;
+use postrider_relay::quarantine::task::{ReplayProgress, RowCause, RowCounts};
+use postrider_relay::quarantine::{FailedRetry, Scope};
+use tokio_postgres::types::Type;
+
+use super::{COUNTS, SIZE, counts};
+use crate::error::Error;
+use crate::quarantine::{Parameter, Transaction};
+use crate::sql::position;
+
+/// The rows `q` at the positions in $2 and $3, with their number `at` in those arrays.
+const NAMED: &str = "
+unnest($2, $3) with ordinality n (commit_lsn, index, at)
+cross join lateral (
+  select ctid as place, state, scope, aggregate_key from postrider.quarantine
+  where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q";
+
+/// Adds the counts $3 and $4 of the replays $2. Only the newest replays are kept.
+const ADD_PROGRESS: &str = "
+update postrider.relay set replays = (
+  select jsonb_object_agg(id, jsonb_build_object('done', done, 'unrouted', unrouted))
+  from (
+    select id, sum(done) as done, sum(unrouted) as unrouted
+    from (select * from unnest($2, $3, $4)
+          union all
+          select key::bigint, (value ->> 'done')::bigint, (value ->> 'unrouted')::bigint from jsonb_each(replays)
+         ) progress (id, done, unrouted)
+    group by id order by id desc limit 16) newest)
+where slot = $1";
+
+impl Transaction<'_> {
+    pub(in crate::quarantine) async fn finish(
+        &self,
+        delivered: &[Position],
+        failed: &[(FailedRetry, RowCause, Scope)],
+        replays: &[ReplayProgress],
+    ) -> Result<(), Error> {
+        if !delivered.is_empty() {
+            let (lsns, indexes) = position::of_all(delivered);
+            let delete = format!(
+                "delete from postrider.quarantine
+                 where ctid = any (array(select q.place from {NAMED} where q.state in ('waiting', 'scheduled')))
+                 returning state, {SIZE} as size"
+            );
+            self.remove(&delete, &[(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)]).await?;
+        }
+        if !failed.is_empty() {
+            self.park_failed(failed).await?;
+        }
+        if !replays.is_empty() && self.schema.has_waiting_rows {
+            let column = |value: fn(&ReplayProgress) -> i64| replays.iter().map(value).collect::<Vec<_>>();
+            let columns = [
+                column(|replay| replay.id),
+                column(|replay| replay.done.cast_signed()),
+                column(|replay| replay.unrouted.cast_signed()),
+            ];
+            self.execute(ADD_PROGRESS, &columns.each_ref().map(|column| (column as _, Type::INT8_ARRAY)))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn park_failed(&self, failed: &[(FailedRetry, RowCause, Scope)]) -> Result<(), Error> {
+        let (lsns, indexes): (Vec<_>, Vec<_>) =
+            failed.iter().map(|(row, ..)| position::of(row.position)).unzip();
+        let reasons: Vec<_> = failed.iter().map(|(row, ..)| row.reason.as_str()).collect();
+        let details: Vec<_> = failed.iter().map(|(row, ..)| self.storable(&row.detail)).collect();
+        let causes: Vec<_> = failed.iter().map(|(_, cause, _)| cause.as_str()).collect();
+        let scopes: Vec<_> = failed.iter().map(|(.., scope)| scope.as_str()).collect();
+        let attempts: Vec<_> =
+            failed.iter().map(|(row, ..)| i32::try_from(row.attempts).unwrap_or(i32::MAX)).collect();
+        let parameters: [Parameter<'_>; 7] = [
+            (&lsns, Type::PG_LSN_ARRAY),
+            (&indexes, Type::INT8_ARRAY),
+            (&reasons, Type::TEXT_ARRAY),
+            (&details, Type::TEXT_ARRAY),
+            (&causes, Type::TEXT_ARRAY),
+            (&scopes, Type::TEXT_ARRAY),
+            (&attempts, Type::INT4_ARRAY),
+        ];
+        let heads = format!(
+            "update postrider.quarantine p
+             set state = 'parked', reason = $4[n.at], detail = $5[n.at], cause = $6[n.at], scope = $7[n.at],
+               attempts = $8[n.at], parked_at = now(), changed_at = now()
+             from {NAMED} where p.ctid = q.place and q.state in ('waiting', 'scheduled')
+             returning q.state, {SIZE} as size"
+        );
+        // A row whose due time is not valid is independent of its aggregate, as it is when it is parked at once.
+        let followers = format!(
+            "update postrider.quarantine
+             set state = 'parked', parked_at = now(), changed_at = now(),
+               scope = case reason when 'scheduled' then 'event' else scope end,
+               cause = case reason when 'follower' then 'follower' else 'message' end,
+               detail = case reason when 'follower' then 'an earlier event of its aggregate is parked' else detail end
+             where slot = $1 and state = 'waiting'
+               and aggregate_key = any (array(select q.aggregate_key from {NAMED} where q.scope = 'key'))
+             returning 'waiting' as state, {SIZE} as size"
+        );
+        let quarantined =
+            self.remove(&heads, &parameters).await? + self.remove(&followers, &parameters[..2]).await?;
+        self.count(RowCounts { quarantined, ..RowCounts::default() });
+        Ok(())
+    }
+
+    /// Runs a statement that returns the former `state` and the `size` of rows that no longer wait, and returns their
+    /// number.
+    async fn remove(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<i64, Error> {
+        let statement = format!("with removed as ({statement}) select {COUNTS} from removed");
+        let RowCounts { spilled, spilled_bytes, scheduled, .. } =
+            self.query(&statement, parameters, counts).await?.pop().unwrap_or_default();
+        self.count(RowCounts {
+            quarantined: 0,
+            spilled: -spilled,
+            spilled_bytes: -spilled_bytes,
+            scheduled: -scheduled,
+        });
+        Ok(spilled + scheduled)
+    }
+}

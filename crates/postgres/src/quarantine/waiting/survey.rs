@@ -1,0 +1,118 @@
+//! Answers a [`Survey`]: the state of the waiting rows, and the requests that cannot wait for the stream.
+
+use std::time::Duration;
+
+use postrider_relay::Position;
+use postrider_relay::quarantine::task::{RequestRow, Survey, SurveyResult};
+use tokio_postgres::Row;
+use tokio_postgres::types::{PgLsn, Type};
+
+use super::{COUNTS, SIZE, counts};
+use crate::error::Error;
+use crate::quarantine::store::unix_us;
+use crate::quarantine::{Parameter, Transaction, key};
+use crate::sql::position::{self, position};
+
+/// Each aggregate with waiting rows, their first position and their number.
+const AGGREGATES: &str = "
+select distinct on (aggregate_key) aggregate_key, commit_lsn, index,
+  count(*) over (partition by aggregate_key order by commit_lsn, index
+    rows between unbounded preceding and unbounded following)
+from postrider.quarantine where slot = $1 and state = 'waiting' and aggregate_key is not null
+order by aggregate_key, commit_lsn, index";
+
+/// The first waiting row from the position ($2, $3) on.
+const OLDEST: &str = "
+select commit_lsn, index, committed_at from postrider.quarantine
+where slot = $1 and (commit_lsn, index) >= ($2, $3) and state = 'waiting' order by commit_lsn, index limit 1";
+
+const LATENESS: &str = "
+select extract(epoch from now() - due_at)::float8 from postrider.quarantine
+where slot = $1 and state = 'scheduled' and due_at <= now() order by due_at limit 1";
+
+/// Earlier releases granted the relay no privilege on that table.
+const MAY_READ_REQUESTS: &str =
+    "select where has_table_privilege(to_regclass('postrider.command'), 'select')";
+
+/// The requests that cancel replays. Unless $2 is null, also up to 100 requests whose rows were chosen at or after the
+/// slot's position $3, and whose ids are not in $2.
+const REQUESTS: &str = "
+select id, verb, argument::text, requested_by from postrider.command
+where verb = 'cancel_replay' and argument ->> 'slot' = $1
+union all
+(select id, verb, argument::text, requested_by from postrider.command
+ where $2 is not null and verb in ('retry', 'park', 'discard') and argument ->> 'slot' = $1 and id <> all ($2)
+   and case when argument ->> 'before' ~ '^[0-9A-F]{1,8}/[0-9A-F]{1,8}$' then (argument ->> 'before')::pg_lsn >= $3 end
+ order by id limit 100)
+order by id";
+
+impl Transaction<'_> {
+    pub(in crate::quarantine) async fn survey(&self, survey: &Survey) -> Result<SurveyResult, Error> {
+        let requests = self.requests(survey.requests_except.as_deref()).await?;
+        let mut result = SurveyResult {
+            has_old_schema: !self.schema.has_waiting_rows,
+            requests,
+            ..SurveyResult::default()
+        };
+        if result.has_old_schema {
+            return Ok(result);
+        }
+        if let Some(number) = survey.cancellations_after {
+            result.last_cancellation = self.cancel_after(number).await?;
+        }
+        if survey.aggregates {
+            let aggregate = |row: &Row| {
+                Ok((
+                    key(row, 0)?,
+                    position(row, 1)?,
+                    row.try_get::<_, i64>(3)?.try_into().unwrap_or(u32::MAX),
+                ))
+            };
+            result.aggregates = self.query(AGGREGATES, &[], aggregate).await?;
+        }
+        if survey.counts {
+            let rows = |size: &str, states: &str| {
+                format!(
+                    "select state, {size} as size from postrider.quarantine where slot = $1 and state {states}"
+                )
+            };
+            let all = [
+                rows("0", "in ('parked', 'released')"),
+                rows(SIZE, "= 'waiting'"),
+                rows("0", "= 'scheduled'"),
+            ];
+            let statement = format!("select {COUNTS} from ({}) q", all.join(" union all "));
+            result.counts = self.query(&statement, &[], counts).await?.pop();
+        }
+        let first = result.aggregates.iter().map(|(_, first, _)| *first).min();
+        if let Some(from) = first.or(survey.oldest_from) {
+            result.oldest = self.oldest(from).await?;
+        }
+        let seconds = |row: &Row| Ok(Duration::try_from_secs_f64(row.try_get(0)?).unwrap_or_default());
+        result.lateness = self.query(LATENESS, &[], seconds).await?.pop().unwrap_or_default();
+        Ok(result)
+    }
+
+    async fn oldest(&self, from: Position) -> Result<Option<(Position, i64)>, Error> {
+        let (lsn, index) = position::of(from);
+        let decode = |row: &Row| Ok((position(row, 0)?, unix_us(row.try_get(2)?)));
+        Ok(self.query(OLDEST, &[(&lsn, Type::PG_LSN), (&index, Type::INT8)], decode).await?.pop())
+    }
+
+    async fn requests(&self, except: Option<&[i64]>) -> Result<Vec<RequestRow>, Error> {
+        if self.execute(MAY_READ_REQUESTS, &[]).await? == 0 {
+            return Ok(Vec::new());
+        }
+        let parameters: [Parameter<'_>; 2] =
+            [(&except, Type::INT8_ARRAY), (&PgLsn::from(self.confirmed.0), Type::PG_LSN)];
+        let decode = |row: &Row| {
+            Ok(RequestRow {
+                id: row.try_get(0)?,
+                verb: row.try_get(1)?,
+                argument: row.try_get(2)?,
+                by: row.try_get(3)?,
+            })
+        };
+        self.query(REQUESTS, &parameters, decode).await
+    }
+}

@@ -1,0 +1,132 @@
+//! Decides whether a row is scheduled for later, and for when.
+
+use super::Mapping;
+use crate::message::{MappingError, Reason};
+use crate::outbox::{Row, Timestamp};
+
+const SECOND_US: i64 = 1_000_000;
+
+impl Mapping {
+    /// The row's due time in microseconds since the Unix epoch, or `None` for an ordinary event. `i64::MAX` is
+    /// `infinity`.
+    ///
+    /// A row is scheduled if it is due after its commit. For a copy in a backfill or a replay, the time of the event
+    /// stands in for the commit, so that a cancellation still applies when the due time has passed meanwhile.
+    pub(super) fn due(&self, row: &Row<'_>, is_copy: bool) -> Result<Option<i64>, MappingError> {
+        let column = self.settings.due.map(|number| row.extra(number));
+        let Some(cell) = column.or_else(|| row.default_due(self.settings.extras.len())) else {
+            return Ok(None);
+        };
+        let Some(text) = cell.text()?.filter(|text| !text.is_empty()) else { return Ok(None) };
+        let refuse = |why: &str| Err((Reason::Scheduled, cell.bad(why).1));
+        let occurred_us = match row.occurred_at.parse("timestamp") {
+            Ok(Some(Timestamp::At { unix_s, micros })) if is_copy => Some(unix_us(unix_s, micros)),
+            _ => None,
+        };
+        let (due_us, written_us) = match (text.parse(), delay_us(text)) {
+            (Ok(Timestamp::Infinite), _) if text.starts_with('-') => return Ok(None),
+            (Ok(Timestamp::Infinite), _) => (i64::MAX, self.committed_us),
+            (Ok(Timestamp::At { unix_s, micros }), _) => {
+                let written_us = if is_copy { occurred_us.unwrap_or(0) } else { self.committed_us };
+                (unix_us(unix_s, micros), written_us.min(self.committed_us))
+            }
+            (Err(_), Some(delay_us)) => {
+                let written_us = occurred_us.unwrap_or(self.committed_us);
+                (written_us.saturating_add(delay_us), written_us)
+            }
+            // Zero is no delay in any unit.
+            (Err(_), None) if text.contains('0') && !text.contains(|digit| matches!(digit, '1'..='9')) => {
+                return Ok(None);
+            }
+            (Err(_), None) => return refuse("contains neither a time nor a delay such as 01:30:00"),
+        };
+        let has_seq = row.aggregate_seq.text().is_ok_and(|seq| seq.is_some());
+        if due_us <= written_us || (has_seq && due_us <= self.committed_us) {
+            Ok(None)
+        } else if !self.schedules {
+            refuse("schedules the event for later")
+        } else if has_seq {
+            refuse("schedules an event that has an aggregate_seq, for which an inbox would wait")
+        } else {
+            Ok(Some(due_us))
+        }
+    }
+}
+
+fn unix_us(unix_s: i64, micros: u32) -> i64 {
+    unix_s.saturating_mul(SECOND_US).saturating_add(micros.into())
+}
+
+/// Parses a PostgreSQL interval without months (`2 days 01:30:00.5`) or a .NET `TimeSpan` (`2.01:30:00.5`).
+fn delay_us(text: &str) -> Option<i64> {
+    let number = |digits: &str| {
+        digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse::<i64>().ok())?
+    };
+    let (days, time) = match text.split_once(" day") {
+        Some((days, rest)) => (days, rest.strip_prefix('s').unwrap_or(rest).trim_start()),
+        None => text.split_once('.').filter(|(days, _)| !days.contains(':')).unwrap_or(("0", text)),
+    };
+    let time = if time.is_empty() && text.contains(" day") { "0:0:0" } else { time };
+    let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
+    let [hours, minutes, seconds] = <[&str; 3]>::try_from(time.split(':').collect::<Vec<_>>()).ok()?;
+    let seconds = [(days, 86_400), (hours, 3600), (minutes, 60), (seconds, 1)]
+        .into_iter()
+        .try_fold(0_i64, |sum, (digits, unit)| sum.checked_add(number(digits)?.checked_mul(unit)?))?;
+    // A `TimeSpan` has seven digits. Rounding up keeps the event from being early.
+    let ticks = number(format!("{fraction:0<7}").get(..7)?)?;
+    seconds.checked_mul(SECOND_US)?.checked_add((ticks + 9) / 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mapping::Settings;
+    use crate::outbox::RelationName;
+    use crate::pgoutput::Value;
+
+    #[test]
+    fn delays_are_read_as_postgresql_and_dotnet_print_them() {
+        for (text, seconds) in [("00:05:00", 300), ("1 day", 86_400), ("2 days 01:00:01", 176_401)] {
+            assert_eq!(delay_us(text), Some(seconds * SECOND_US), "{text}");
+        }
+        assert_eq!(delay_us("1.00:00:00.5"), Some(86_400_500_000));
+        assert_eq!(delay_us("00:00:00.0000001"), Some(1));
+        for text in
+            ["5", "1.5", "1.", "1 mon", "1 mon 2 days", "-00:01:00", "1:2", "soon", "99999999999999999 days"]
+        {
+            assert_eq!(delay_us(text), None, "{text}");
+        }
+    }
+
+    /// Maps a row of `table` that is committed 100 s after the epoch, and returns its due time.
+    fn due(table: &str, columns: &[(&str, &str)], is_copy: bool) -> Result<Option<i64>, Reason> {
+        let mut mapping = Mapping::new(Settings::default());
+        mapping.schedules = true;
+        mapping.set_commit_time(100 * SECOND_US);
+        let names = columns.iter().map(|(name, _)| (*name, 25));
+        let layout = mapping.layout(RelationName::new("postrider", table), names);
+        let values: Vec<_> = columns.iter().map(|(_, text)| Value::Text(text.as_bytes())).collect();
+        layout.with_row(&values, |row| mapping.due(row, is_copy)).map_err(|(reason, _)| reason)
+    }
+
+    #[test]
+    fn a_row_is_scheduled_if_it_is_due_after_its_commit() {
+        let at = |text| due("outbox", &[("due_at", text)], false);
+        assert_eq!(at("1970-01-01 00:01:40+00"), Ok(None));
+        assert_eq!(at("1970-01-01 00:01:40.000001+00"), Ok(Some(100 * SECOND_US + 1)));
+        assert_eq!(at("00:00:05"), Ok(Some(105 * SECOND_US)));
+        assert_eq!((at("infinity"), at("-infinity"), at("0")), (Ok(Some(i64::MAX)), Ok(None), Ok(None)));
+        assert_eq!(at("5"), Err(Reason::Scheduled));
+        assert_eq!(due("events", &[("due_at", "infinity")], false), Ok(None), "another table");
+        let numbered = due("outbox", &[("due_at", "infinity"), ("aggregate_seq", "1")], false);
+        assert_eq!(numbered, Err(Reason::Scheduled));
+    }
+
+    #[test]
+    fn a_copy_is_scheduled_if_it_was_due_after_the_time_of_its_event() {
+        let copy = |text| due("outbox", &[("due_at", text), ("occurred_at", "1970-01-01 00:00:10+00")], true);
+        assert_eq!(copy("1970-01-01 00:00:10+00"), Ok(None));
+        assert_eq!(copy("1970-01-01 00:00:20+00"), Ok(Some(20 * SECOND_US)));
+        assert_eq!(copy("00:00:05"), Ok(Some(15 * SECOND_US)));
+    }
+}

@@ -1,0 +1,257 @@
+//! The operations on the quarantine table, including those on waiting rows, and their results.
+//!
+//! [`Task`] is the successor of [`Job`], whose variants and fields are fixed by released versions. The same rules
+//! apply: each task is one transaction, only one runs at a time, and a task whose commit was not observed is run
+//! again.
+
+use std::time::Duration;
+
+use super::job::{FailedRetry, Job, JobResult, NewRow, RowToRetry, Scope};
+use crate::message::{AggregateHash, Reason};
+use crate::outbox::{OperatorAction, Request};
+use crate::pgoutput::Position;
+
+pub use crate::context::ReplayProgress;
+
+/// One transaction on the quarantine table.
+#[derive(Clone, Debug)]
+pub enum Task {
+    /// A job. The relay uses the next two variants instead of [`Job::Store`] and [`Job::PutBack`].
+    Job(Job),
+    /// Insert these rows, leaving existing rows unchanged. Either all of them are waiting or all have failed.
+    Store(Vec<RowToStore>),
+    /// Like [`Job::PutBack`], and record the cause.
+    PutBack(FailedRetry, RowCause),
+    /// Execute a request that the stream has not reached yet. The request's position is a lower bound of the real
+    /// one. When the request arrives through the stream, it must skip the rows that this task has changed.
+    EarlyRequest(OperatorAction, Request),
+    /// Read waiting rows. Cancelled rows are marked instead of returned.
+    Read {
+        /// The units to read, each with a lower bound for the positions of its rows.
+        units: Vec<(Unit, Position)>,
+        /// The maximum number of rows per unit.
+        rows: usize,
+        /// Stop once the bodies reach this size. The first row is always read.
+        bytes: usize,
+    },
+    /// Read scheduled rows that are due by the database's clock. Cancelled rows are marked instead of returned.
+    ReadDue {
+        /// Continue after this row.
+        after: Option<DueRow>,
+        /// The maximum number of rows.
+        rows: usize,
+        /// Stop once the bodies reach this size. The first row is always read.
+        bytes: usize,
+    },
+    /// Record what became of waiting rows and of replayed events.
+    Finish {
+        /// The rows to delete.
+        delivered: Vec<Position>,
+        /// The rows to park. Under [`Scope::Key`], the other waiting rows of the aggregate are parked too.
+        failed: Vec<(FailedRetry, RowCause, Scope)>,
+        /// The counts to add for each replay.
+        replays: Vec<ReplayProgress>,
+    },
+    /// Read what does not arrive through the stream, and mark cancelled rows.
+    Survey(Survey),
+}
+
+/// Why a row waits or has failed. This is the column `cause`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowCause {
+    /// The route failed, so the same message may succeed later.
+    Route,
+    /// The message is invalid, or the broker refuses it.
+    Message,
+    /// An earlier event of the aggregate failed.
+    Follower,
+    /// The row was spilled because its aggregate has many events.
+    BusyAggregate,
+    /// The row was spilled because the broker rejects its aggregate's first event.
+    RejectingRoute,
+    /// The row was spilled because it is part of a replay to another exchange.
+    Replay,
+    /// The row is scheduled.
+    DueTime,
+}
+
+impl RowCause {
+    /// The value of the column `cause`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Route => "route",
+            Self::Message => "message",
+            Self::Follower => "follower",
+            Self::BusyAggregate => "busy_aggregate",
+            Self::RejectingRoute => "rejecting_route",
+            Self::Replay => "replay",
+            Self::DueTime => "due_time",
+        }
+    }
+
+    /// Whether the row has the state `waiting` or `scheduled`.
+    pub fn is_waiting(self) -> bool {
+        matches!(self, Self::BusyAggregate | Self::RejectingRoute | Self::Replay | Self::DueTime)
+    }
+}
+
+/// An event to insert. Its cause determines the row's state.
+///
+/// A waiting row has the reason `follower` and a scheduled row the reason `scheduled`. Any other reason is a
+/// mapping failure, for which the row is parked when its turn comes.
+#[derive(Clone, Debug)]
+pub struct RowToStore {
+    /// The columns that all rows have.
+    pub row: NewRow,
+    /// Why the row waits or has failed.
+    pub cause: RowCause,
+    /// The due time of a scheduled row, in microseconds since the Unix epoch. `i64::MAX` is `infinity`.
+    pub due_us: Option<i64>,
+    /// The replay that the event belongs to.
+    pub replay: Option<i64>,
+}
+
+/// Waiting rows that are read together and sent in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unit {
+    /// The spilled rows of one aggregate.
+    Aggregate(AggregateHash),
+    /// One scheduled row that is due.
+    Scheduled(Position),
+}
+
+/// A place in the order in which scheduled rows are sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DueRow {
+    /// The due time in microseconds since the Unix epoch.
+    pub due_us: i64,
+    /// The event's position.
+    pub position: Position,
+}
+
+/// A waiting or scheduled row that was read from the table.
+#[derive(Clone, Debug)]
+pub struct WaitingRow {
+    /// The row. The commit time of a scheduled row is replaced by its due time.
+    pub row: RowToRetry,
+    /// The reason and the error text, if the event could not be mapped.
+    pub failure: Option<(Reason, String)>,
+    /// The replay that the event belongs to.
+    pub replay: Option<i64>,
+}
+
+/// The questions of a [`Task::Survey`].
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// List the aggregates that have waiting rows.
+    pub aggregates: bool,
+    /// Count the rows.
+    pub counts: bool,
+    /// If set, read the requests that the slot has not passed, except those with these ids.
+    pub requests_except: Option<Vec<i64>>,
+    /// No waiting row has a lower position. `None` if there is no waiting row.
+    pub oldest_from: Option<Position>,
+    /// If set, mark the scheduled rows that the cancellations after this number refer to.
+    pub cancellations_after: Option<i64>,
+}
+
+/// The answers of a [`Task::Survey`].
+#[derive(Clone, Debug, Default)]
+pub struct SurveyResult {
+    /// The table has no columns for waiting rows, because `init` has not upgraded it.
+    pub has_old_schema: bool,
+    /// Each aggregate with waiting rows, their lowest position and their number.
+    pub aggregates: Vec<(AggregateHash, Position, u32)>,
+    /// The number of rows, if they were counted.
+    pub counts: Option<RowCounts>,
+    /// The requests that were asked for, and every request that cancels replays, by ascending id.
+    pub requests: Vec<RequestRow>,
+    /// The position and the commit time of the first waiting row.
+    pub oldest: Option<(Position, i64)>,
+    /// For how long the first scheduled row has been due.
+    pub lateness: Duration,
+    /// The number of the last cancellation that was examined.
+    pub last_cancellation: Option<i64>,
+}
+
+/// A row of `postrider.command`.
+#[derive(Clone, Debug)]
+pub struct RequestRow {
+    /// The column `id`.
+    pub id: i64,
+    /// The column `verb`.
+    pub verb: String,
+    /// The column `argument`, as JSON.
+    pub argument: String,
+    /// The column `requested_by`.
+    pub by: String,
+}
+
+/// Numbers of rows, or a change of those numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowCounts {
+    /// Rows that are parked or released.
+    pub quarantined: i64,
+    /// Rows in the state `waiting`.
+    pub spilled: i64,
+    /// The size of the waiting rows.
+    pub spilled_bytes: i64,
+    /// Rows in the state `scheduled`.
+    pub scheduled: i64,
+}
+
+impl std::ops::AddAssign for RowCounts {
+    fn add_assign(&mut self, change: Self) {
+        self.quarantined += change.quarantined;
+        self.spilled += change.spilled;
+        self.spilled_bytes += change.spilled_bytes;
+        self.scheduled += change.scheduled;
+    }
+}
+
+/// The result of a [`Task`].
+#[derive(Clone, Debug)]
+pub struct TaskResult {
+    /// What the task returns.
+    pub output: TaskOutput,
+    /// How the task changed the numbers of rows, apart from what a [`JobResult`] in `output` states.
+    pub change: RowCounts,
+}
+
+/// What a [`Task`] returns.
+#[derive(Clone, Debug)]
+pub enum TaskOutput {
+    /// For [`Task::Job`], [`Task::PutBack`], [`Task::EarlyRequest`], and [`Task::Store`] of failed events.
+    Job(JobResult),
+    /// For [`Task::Store`] of waiting or scheduled events.
+    Stored {
+        /// The database's time in microseconds since the Unix epoch.
+        now_us: i64,
+    },
+    /// For [`Task::Read`].
+    Read {
+        /// The rows of each unit in position order.
+        rows: Vec<WaitingRow>,
+        /// How many of the units were read. The size limit may have excluded the last ones.
+        units: usize,
+    },
+    /// For [`Task::ReadDue`].
+    Due {
+        /// The rows that are due.
+        rows: Vec<WaitingRow>,
+        /// The last row that was returned or found cancelled.
+        last: Option<DueRow>,
+        /// The time until the row after that is due, if there is one.
+        wait: Option<Duration>,
+    },
+    /// For [`Task::Finish`].
+    Finished,
+    /// For [`Task::Survey`].
+    Surveyed(Box<SurveyResult>),
+}
+
+impl From<JobResult> for TaskResult {
+    fn from(result: JobResult) -> Self {
+        Self { output: TaskOutput::Job(result), change: RowCounts::default() }
+    }
+}
