@@ -7,8 +7,8 @@
 
 name: postrider
 
+# Each service gets an image named after it. Two services that build the same tag can fail with "already exists".
 x-relay: &relay
-  image: postrider
   build:
     context: ../../..
     dockerfile: crates/postrider/dist/Dockerfile

@@ -12,6 +12,9 @@ defaults:
 
   # One relay is active and the others stand by.
   replicas: 2
+  # A relay is stopped only once its replacement is ready, so a broken version never interrupts delivery.
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
 
   # "wal" or "polling", passed to the init job. Empty keeps the database's source, which is "wal" at first.
   source: ""
@@ -23,6 +26,12 @@ defaults:
       spill_bytes: 1073741824
     log:
       format: json
+    # Resend events that were quarantined for lack of a queue or exchange once their route works.
+    quarantine:
+      auto_retry: true
+    # Recreate a lost slot and send the missed events from the outbox table.
+    recover:
+      auto: true
 
   # Keys of existing Secrets, each as {name: ..., key: ...}:
   # postgresUrl, postgresPassword, rabbitmqUrl, rabbitmqPassword and httpToken.

@@ -7,10 +7,11 @@ metadata:
 spec:
   # One streams, the other takes over as soon as the slot is free.
   replicas: 2
+  # A relay is stopped only once its replacement is ready, so a broken version never interrupts delivery.
   strategy:
     rollingUpdate:
-      maxUnavailable: 1
-      maxSurge: 0
+      maxUnavailable: 0
+      maxSurge: 1
   selector:
     matchLabels:
       app.kubernetes.io/name: postrider

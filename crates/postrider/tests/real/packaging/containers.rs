@@ -100,7 +100,9 @@ fn compose_references_are_valid() {
         let variables: Vec<(&str, &str)> =
             variables.filter_map(|(name, value)| name.as_str().zip(value.as_str())).collect();
         expect_known(&variables, name);
-        if service["<<"]["image"].as_str() == Some("postrider") {
+        if !service["<<"]["build"].is_badvalue() {
+            let has_tag = [service, &service["<<"]].iter().any(|keys| !keys["image"].is_badvalue());
+            assert!(!has_tag, "{name} would build the same tag as another service");
             assert!(variables.iter().any(|(name, _)| *name == "POSTRIDER_POSTGRES_URL"), "{name}");
             expect_command(&texts(&service["command"]), name);
         }

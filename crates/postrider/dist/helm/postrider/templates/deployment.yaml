@@ -7,8 +7,7 @@ metadata:
   namespace: {{ quote $.Release.Namespace }}
 spec:
   replicas: {{ .replicas }}
-  strategy:
-    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+  strategy: {{- toYaml .strategy | nindent 4 }}
   selector:
     matchLabels: {{- toYaml .selector | nindent 6 }}
   template:
