@@ -17,16 +17,17 @@ use std::sync::{Mutex, PoisonError};
 use async_rs::Runtime;
 use async_rs::util::RuntimeParts;
 use futures_util::{AsyncRead, AsyncWrite};
-use lapin::tcp::{AMQPUriTcpExt as _, AsyncTcpStream, OwnedTLSConfig};
-use lapin::uri::AMQPUri;
+use lapin::tcp::{AsyncTcpStream, OwnedTLSConfig};
+use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Connection, ConnectionProperties};
+use postrider_credentials::Keepalive;
 
 pub use copy::copy_properties;
 pub use properties::NOT_UTF8;
 use runtime::FilterReactor;
 use stream::Utf8Stream;
 
-/// Connects to `url` like [`Connection::connect_with_config`], with the UTF-8 filter.
+/// Connects to `url` like [`Connection::connect_with_config`], with the UTF-8 filter and TCP keepalives.
 ///
 /// # Errors
 ///
@@ -37,7 +38,15 @@ pub async fn connect(
     tls: OwnedTLSConfig,
 ) -> lapin::Result<Connection> {
     let uri: AMQPUri = url.parse().map_err(|why: String| io::Error::new(io::ErrorKind::InvalidInput, why))?;
-    let stream = uri.connect_with_config_async(tls.as_ref(), &lapin::runtime::default_runtime()?).await?;
+    let (runtime, host) = (lapin::runtime::default_runtime()?, &uri.authority.host);
+    let addresses = runtime.to_socket_addrs((host.clone(), uri.authority.port));
+    let mut stream = AsyncTcpStream::connect(&runtime, addresses).await?;
+    if let AsyncTcpStream::Plain(tcp) = &stream {
+        Keepalive::default().apply(tcp.get_ref())?;
+    }
+    if uri.scheme == AMQPScheme::AMQPS {
+        stream = stream.into_tls(host, tls.as_ref()).await?;
+    }
     open(uri, stream, properties).await
 }
 
