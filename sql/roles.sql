@@ -9,12 +9,15 @@
 do $$
 begin
     if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_relay') then
-        if to_regclass('postrider.poller') is null then
-            -- REPLICATION is an attribute and not inherited: the role that logs in must have it.
-            create role postrider_relay login replication;
-        else
+        if to_regclass('postrider.poller') is not null then
             -- Polling needs only LOGIN.
             create user postrider_relay;
+        elsif to_regrole('rds_replication') is not null and current_setting('is_superuser') = 'off' then
+            -- Amazon RDS allows replication through this role instead of the attribute.
+            create user postrider_relay in role rds_replication;
+        else
+            -- REPLICATION is an attribute and is not inherited, so the role that logs in must have it.
+            create role postrider_relay login replication;
         end if;
     end if;
     if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_writer') then

@@ -36,6 +36,10 @@ pub use connect::admin::Admin;
 pub use connect::certificates::Certificates;
 pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
+#[doc(hidden)]
+pub use doctor::features::{Feature, check_feature};
+#[doc(hidden)]
+pub use doctor::takeover::check_takeover;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
 pub use operator::filter::Filter;
@@ -62,6 +66,8 @@ pub use prune::outbox::Pruned;
 pub use quarantine::Quarantine;
 pub use setup::plan::Planned;
 pub use setup::recover::{Recovery, SlotRepair};
+#[doc(hidden)]
+pub use setup::roles::check_role_creation;
 pub use setup::slot::{AdvanceTo, Slot};
 pub use source::backfill::delivered_before::DeliveredBefore;
 pub use source::backfill::{Backfill, BackfillProgress, BackfillReader};

@@ -40,9 +40,10 @@ pub(crate) fn rows() -> String {
     all.collect::<Vec<_>>().join(", ")
 }
 
-/// The statements that disable row-level security on the relay's tables.
-pub(crate) fn without_row_security() -> Vec<String> {
-    TABLES.map(|(table, ..)| disable_row_security(table)).into()
+/// The relay's own table that a server message names, in any language.
+pub(crate) fn own_table_in(message: &str) -> Option<&'static str> {
+    let is_named = |table: &&str| message.split(['"', '«', '»']).any(|part| part.trim() == *table);
+    TABLES.iter().map(|(table, ..)| *table).chain(["poller", "captured"]).find(is_named)
 }
 
 pub(crate) fn disable_row_security(table: &str) -> String {

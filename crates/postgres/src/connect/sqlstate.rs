@@ -147,6 +147,13 @@ pub(super) const NO_PASSWORD: &str = "the server asks for a password and none is
 /// Classifies a failure of tokio-postgres.
 pub(crate) fn sql(what: &str, operation: Operation, error: &tokio_postgres::Error, server: &Server) -> Error {
     match error.as_db_error() {
+        // The name of the server's function identifies this error in every language.
+        Some(refusal)
+            if refusal.routine() == Some("check_enable_rls") && !is_row_security_error(refusal.message()) =>
+        {
+            let message = format!("{} (row-level security)", refusal.message());
+            refused(what, operation, refusal.code().code(), &message, server)
+        }
         Some(refusal) => refused(what, operation, refusal.code().code(), refusal.message(), server),
         None if chain(error).contains("password missing") => {
             refused(what, operation, "28P01", NO_PASSWORD, server)
@@ -241,23 +248,21 @@ fn explain(
         Reason::NoSchema => {
             problem("the schema postrider is incomplete; init creates what is missing").fix("postrider init")
         }
-        Reason::Rights if is_row_security_error(message) && operation == Operation::Relay => {
-            problem(&format!(
-                "a policy could hide quarantined events from the role {role}, and later events would \
-                 overtake them; alternatively, a superuser can run: alter role {role} bypassrls"
+        Reason::Rights if is_row_security_error(message) => match privileges::own_table_in(message) {
+            Some(table) => problem(&format!(
+                "a policy could hide events from the role {role}, and later events would overtake them; \
+                 alternatively, a superuser can run: alter role {role} bypassrls"
             ))
-            .fixes(privileges::without_row_security())
-        }
-        Reason::Rights if is_row_security_error(message) => {
-            problem(&format!("a policy could silently hide rows from the role {role}"))
-                .fix(format!("alter role {role} bypassrls"))
-        }
+            .fix(privileges::disable_row_security(table)),
+            None => problem(&format!("a policy could silently hide rows from the role {role}"))
+                .fix(format!("alter role {role} bypassrls")),
+        },
         _ => problem(&describe_missing_privilege(operation, &server.user))
             .fixes(suggested_grants(operation, server)),
     }
 }
 
-/// Whether a 42501 error is caused by row-level security. This is detectable only in English messages.
+/// Whether a 42501 error is caused by row-level security. [`sql`] adds these words to a translated message.
 pub(crate) fn is_row_security_error(message: &str) -> bool {
     message.contains("row-level security")
 }

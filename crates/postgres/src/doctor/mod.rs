@@ -1,5 +1,6 @@
 //! The PostgreSQL checks of `postrider doctor`: problems that stop the relay, and risks for the future.
 
+pub(crate) mod features;
 mod finding;
 mod hosts;
 mod message_ids;
@@ -9,6 +10,7 @@ mod server_facts;
 mod settings;
 mod standbys;
 mod tables;
+pub(crate) mod takeover;
 mod wal;
 
 use tokio::time::timeout;

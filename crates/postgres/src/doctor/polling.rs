@@ -28,13 +28,17 @@ select t.owner from (select distinct owner from postrider.capture_triggers(null)
 where status is null or (t.owner <> $1 and status -> 'leased' = 'false' and status -> 'pending_events' > '0')";
 
 impl Admin {
+    pub(super) async fn lacks_polling_privilege(&self) -> Result<bool, Error> {
+        self.exists(WHAT, Operation::Poll, LACKS_PRIVILEGE, &[]).await
+    }
+
     pub(super) async fn polling_findings(
         &self,
         target: &RelayTarget,
         poller: &PollerFacts,
     ) -> Result<Vec<Finding>, Error> {
         let mut findings = Vec::new();
-        if self.exists(WHAT, Operation::Poll, LACKS_PRIVILEGE, &[]).await? {
+        if self.lacks_polling_privilege().await? {
             let role = quoted(&self.0.server.user);
             let what = format!(
                 "role {role} lacks a privilege on postrider.poller, postrider.captured or its sequence"

@@ -90,12 +90,7 @@ impl Admin {
     ) -> Result<FatalProblem, Error> {
         let (objects, owners) = match &planned.needs {
             Needs::Database | Needs::Replication => return Ok(problem),
-            Needs::Role(statement) => {
-                problem.why =
-                    format!("role {} may not create a role; that requires CREATEROLE", self.0.server.user);
-                problem.cure = vec![statement.clone()];
-                return Ok(problem);
-            }
+            Needs::Role(statement) => return super::roles::explain_refusal(self, problem, statement).await,
             Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
             Needs::Tables(tables) => {
                 let may = "select where has_database_privilege(current_database(), 'create')";

@@ -5,6 +5,7 @@ pub(crate) mod init;
 pub(crate) mod plan;
 mod polling;
 pub(crate) mod recover;
+pub(crate) mod roles;
 mod script;
 pub(crate) mod slot;
 mod switch;

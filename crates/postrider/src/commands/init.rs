@@ -63,6 +63,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         // Validate the broker settings before creating anything.
         build::publisher(config)?;
     }
+    if init.roles {
+        postrider_postgres::check_role_creation(&admin, &target, source).await?;
+    }
     if init.existing == Some(cli::Existing::Skip)
         && let Ok(inspection) = admin.inspect(&target).await
         && let Err(unfinished) = inspection.check_backfill_done(&target)

@@ -81,7 +81,10 @@ impl Canary {
     fn is_active(&self) -> bool {
         let active = match self.health_state.read().ready {
             Err(NotReady::Standby | NotReady::Draining) => false,
-            Err(NotReady::Starting | NotReady::Postgres) => self.metrics.is_canary_active(),
+            // A standby can have these reasons too.
+            Err(NotReady::Starting | NotReady::Postgres | NotReady::Broker) => {
+                self.metrics.is_canary_active()
+            }
             _ => true,
         };
         self.metrics.set_canary_active(active);

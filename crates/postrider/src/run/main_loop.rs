@@ -4,6 +4,7 @@
 //! decisions about events are made by the state machine.
 
 mod readiness;
+mod takeover;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -25,6 +26,7 @@ use crate::http::metrics::{Metrics, Side};
 use crate::output::table::escape;
 use crate::signals::Signals;
 use readiness::PUBLISH_EVERY;
+use takeover::Takeover;
 
 /// The exit code after a second signal.
 const EXIT_INTERRUPTED: i32 = 130;
@@ -71,6 +73,7 @@ pub(crate) struct MainLoop<S> {
     /// The error of the last quarantine job, if it failed.
     quarantine_error: Option<String>,
     maintenance: Maintenance,
+    takeover: Takeover,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     stalled_after: Duration,
@@ -111,6 +114,7 @@ impl<S: EventSource> MainLoop<S> {
             quarantine: QuarantineWorker::new(server, target.clone()),
             quarantine_error: None,
             maintenance: Maintenance::new(config, target, Arc::clone(&health_state)),
+            takeover: Takeover::start(config)?,
             health_state,
             metrics,
             stalled_after: config.http.stalled_after,
@@ -150,6 +154,7 @@ impl<S: EventSource> MainLoop<S> {
     async fn handle_next_input(&mut self, signals: &mut Signals) -> Result<(), Box<FatalProblem>> {
         let deadlines = [self.relay.deadline().map(|mono| self.started + mono), self.drain_deadline];
         let deadline = deadlines.into_iter().flatten().fold(Instant::now() + PUBLISH_EVERY, Instant::min);
+        let competes = self.update_takeover();
         tokio::select! {
             // The source comes after the other inputs because under load it is always ready.
             biased;
@@ -157,7 +162,7 @@ impl<S: EventSource> MainLoop<S> {
             event = self.publisher.next() => self.on_broker_event(event),
             (id, result) = self.quarantine.next() => self.on_job_result(id, result)?,
             never = self.maintenance.run() => match never {},
-            event = self.source.next(self.relay.accepting()) => self.on_source_event(event)?,
+            event = self.source.next(self.relay.accepting()), if competes => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
         }
         Ok(())

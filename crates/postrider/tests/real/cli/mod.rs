@@ -3,6 +3,7 @@
 mod commands;
 mod getting_started;
 mod init;
+mod roles;
 mod terminal;
 mod without_servers;
 mod xtask_slot;

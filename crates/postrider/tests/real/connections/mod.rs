@@ -8,4 +8,5 @@ mod outages;
 mod pooler;
 mod session_settings;
 mod settings;
+mod standby;
 mod tls;

@@ -1,0 +1,179 @@
+//! Checks that the connection's role can run the relay's optional features.
+//!
+//! The privileges are looked up in the catalog, because trying a statement would reveal only the first missing one.
+
+use postrider_relay::{EpochUnit, Role};
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::source_kind::Source;
+use crate::prune::check::check_prunable;
+use crate::prune::old_rows::Retention;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::published_column::PublishedColumn;
+use crate::sql::quote::{literal, quoted};
+use crate::sql::target::{RelayTarget, TableName};
+
+const WHAT: &str = "look up privileges";
+
+/// A feature that needs more than delivery does.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Feature<'a> {
+    /// `recover.auto`.
+    Recovery,
+    /// `prune.older_than`, with `prune.archive_table`.
+    Pruning(&'a Retention),
+    /// `outbox.published_at`, with its value.
+    Marking(&'a str),
+    /// `canary.every_s`.
+    Canary,
+}
+
+/// Something that the role needs.
+struct Requirement {
+    /// An SQL condition that is false if the requirement is not met, and NULL if its object does not exist.
+    is_met: String,
+    /// Completes the sentence "the role …".
+    problem: String,
+    fix: String,
+}
+
+/// Collects the requirements of one feature.
+struct Requirements {
+    /// The quoted name of the role.
+    role: String,
+    list: Vec<Requirement>,
+}
+
+/// Fails with [`Error::Stop`] if the feature would not work. The fix covers all missing privileges.
+pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) -> Result<(), Error> {
+    let role = admin.query(WHAT, Operation::Relay, "select current_user::text", &[]).await?;
+    let role = quoted(role.first().map_or("", |row| row.get(0)));
+    let mut needs = Requirements { role, list: Vec::new() };
+    for outbox in admin.outboxes(target, target.mapping()).await? {
+        let expressions = match feature {
+            Feature::Recovery => {
+                needs.table(&outbox.name, &["select"]);
+                outbox.time().unwrap_or_default() + &outbox.bytes(admin.0.encoding)
+            }
+            Feature::Pruning(retention) => {
+                // Locking a row needs UPDATE.
+                needs.table(&outbox.name, &["select", "update", "delete"]);
+                if check_prunable(admin, target, &outbox, retention).await? {
+                    needs.function(admin, "postrider.create_outbox_partitions").await?;
+                    needs.function(admin, "postrider.drop_outbox_partition").await?;
+                }
+                identifying_expressions(&outbox)
+            }
+            Feature::Marking(setting) => {
+                PublishedColumn::find(&outbox, setting)?;
+                needs.table(&outbox.name, &["select"]);
+                needs.column_update(&outbox, EpochUnit::split(setting).0);
+                identifying_expressions(&outbox)
+            }
+            Feature::Canary => continue,
+        };
+        if expressions.contains("pg_temp.") {
+            let is_met = "has_database_privilege(current_database(), 'temporary')".to_owned();
+            needs.privilege(is_met, "temporary", &format!("database {}", quoted(&admin.0.server.database)));
+        }
+    }
+    match feature {
+        Feature::Recovery => {
+            let copies =
+                if admin.source(target.slot()).await? == Source::Wal { "existing" } else { "captured" };
+            let copies = TableName { schema: "postrider".to_owned(), table: copies.to_owned() };
+            needs.table(&copies, &["select", "insert", "delete"]);
+        }
+        Feature::Pruning(_) => {
+            if let Some(archive) = target.archive() {
+                needs.table(archive, &["insert"]);
+            }
+        }
+        Feature::Marking(_) => {}
+        Feature::Canary => needs.function(admin, "pg_catalog.pg_logical_emit_message").await?,
+    }
+    needs.check(admin).await
+}
+
+/// The expressions by which a row is matched with the quarantine.
+fn identifying_expressions(outbox: &Outbox) -> String {
+    [Role::Id, Role::AggregateType, Role::AggregateId].map(|role| outbox.part_value(role)).concat()
+}
+
+impl Requirements {
+    fn privilege(&mut self, is_met: String, privilege: &str, object: &str) {
+        let problem = format!("lacks the {privilege} privilege on {object}");
+        self.list.push(Requirement {
+            is_met,
+            problem,
+            fix: format!("grant {privilege} on {object} to {}", self.role),
+        });
+    }
+
+    fn table(&mut self, table: &TableName, privileges: &[&str]) {
+        let (schema, name) = (literal(&table.schema), literal(&table.table));
+        // A cast to regclass would need USAGE on the schema.
+        let oid = format!(
+            "(select c.oid from pg_class c join pg_namespace n on n.oid = c.relnamespace
+              where n.nspname = {schema} and c.relname = {name})"
+        );
+        let has_usage =
+            format!("(select has_schema_privilege(oid, 'usage') from pg_namespace where nspname = {schema})");
+        self.privilege(has_usage, "usage", &format!("schema {}", quoted(&table.schema)));
+        for &privilege in privileges {
+            let function =
+                if privilege == "update" { "has_any_column_privilege" } else { "has_table_privilege" };
+            self.privilege(format!("{function}({oid}, '{privilege}')"), privilege, &table.to_string());
+        }
+        self.list.push(Requirement {
+            is_met: format!("not row_security_active({oid})"),
+            problem: format!("is subject to row-level security on {table}"),
+            fix: format!("alter role {} bypassrls", self.role),
+        });
+    }
+
+    fn column_update(&mut self, outbox: &Outbox, column: &str) {
+        let is_met =
+            format!("has_column_privilege({}::oid, {}::text, 'update')", outbox.oid, literal(column));
+        self.privilege(is_met, &format!("update ({})", quoted(column)), &outbox.name.to_string());
+    }
+
+    /// Requires EXECUTE on a function. Of several with that name, the relay calls the one without `bytea` arguments.
+    async fn function(&mut self, admin: &Admin, name: &str) -> Result<(), Error> {
+        let find = "select oid, oid::regprocedure::text from pg_proc
+            where pronamespace::regnamespace::text || '.' || proname = $1 and 'bytea'::regtype <> all (proargtypes)";
+        for row in admin.query(WHAT, Operation::Relay, find, &[name]).await? {
+            let is_met = format!("has_function_privilege({}::oid, 'execute')", row.get::<_, u32>(0));
+            self.privilege(is_met, "execute", &format!("function {}", row.get::<_, &str>(1)));
+        }
+        Ok(())
+    }
+
+    async fn check(self, admin: &Admin) -> Result<(), Error> {
+        let conditions: Vec<&str> = self.list.iter().map(|requirement| &*requirement.is_met).collect();
+        let statement = format!("select array[{}]::boolean[]", conditions.join(", "));
+        let rows = admin.query(WHAT, Operation::Relay, &statement, &[]).await?;
+        let results: Vec<Option<bool>> = rows.first().map(|row| row.get(0)).unwrap_or_default();
+        let (mut problems, mut fixes) = (Vec::new(), Vec::new());
+        for (Requirement { problem, fix, .. }, _) in
+            self.list.into_iter().zip(results).filter(|(_, is_met)| *is_met == Some(false))
+        {
+            if !problems.contains(&problem) {
+                problems.push(problem);
+            }
+            if !fixes.contains(&fix) {
+                fixes.push(fix);
+            }
+        }
+        if fixes.is_empty() {
+            return Ok(());
+        }
+        let what = format!("role {} {}", self.role, problems.join(", "));
+        Err(FatalProblem::new(Reason::Rights, what, "the relay runs this feature as that role")
+            .fixes(fixes)
+            .into())
+    }
+}
