@@ -9,7 +9,7 @@ use postrider_relay::RowFilter;
 
 use super::outbox::SETTINGS;
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::Operation;
+use crate::connect::sqlstate::{Operation, is_row_security_error};
 use crate::error::{Error, Reason};
 use crate::preflight::untrusted_code::Access;
 use crate::source::backfill::outbox_table::Outbox;
@@ -39,6 +39,7 @@ impl Admin {
             let mut result = self.mark_table(target, &outbox, &column, filter).await;
             if let Err(Error::Stop(problem)) = &mut result
                 && problem.reason == Reason::Rights
+                && !is_row_security_error(&problem.what)
             {
                 let (table, role) = (&outbox.name, quoted(&self.0.server.user));
                 problem.why = format!("role {role} must be able to read and update the outbox");

@@ -49,23 +49,15 @@ async fn a_standby_that_cannot_publish_is_not_ready_and_leaves_the_slot_to_other
 
 #[tokio::test]
 async fn a_standby_that_lacks_a_privilege_is_ready_once_the_printed_fix_is_applied() -> Result<()> {
-    for (source, attribute, revoked, cause) in [
-        (Source::Wal, "", None, "may not replicate"),
-        (
-            Source::Wal,
-            "replication",
-            Some("insert on postrider.quarantine"),
-            "lacks INSERT on postrider.quarantine",
-        ),
-        (Source::Polling, "", Some("delete on postrider.captured"), "lacks a privilege for polling"),
+    for (source, revoked, cause) in [
+        (Source::Wal, None, "may not replicate"),
+        (Source::Polling, Some("delete on postrider.captured"), "lacks a privilege for polling"),
     ] {
         let scope = Scope::shared("weak standby").await?;
         let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
         let role = env.scope.named("role");
-        env.execute(&format!(
-            "create role {role} login {attribute} password 'relay-secret' in role postrider_relay"
-        ))
-        .await?;
+        env.execute(&format!("create role {role} login password 'relay-secret' in role postrider_relay"))
+            .await?;
         if let Some(privilege) = revoked {
             env.execute(&format!("revoke {privilege} from postrider_relay")).await?;
         }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use testenv::Scope;
 
 use super::api_server::{ApiServer, Clients};
-use super::pod::{Pod, run_jobs, text};
+use super::pod::{Pod, run_jobs, terminate, text};
 use crate::compatibility::releases_with;
 use crate::support::{LIMIT, TestEnv};
 
@@ -121,7 +121,7 @@ async fn expect_delivery(
     active.wait_ready(LIMIT).await?;
     let mut standby = pod.program.start(&pod.args)?;
     standby.wait_reason("standby", LIMIT).await?;
-    let container = &deployment["spec"]["template"]["spec"]["containers"][0];
+    let container = pod.container;
     for relay in [&active, &standby] {
         for probe in ["livenessProbe", "readinessProbe"] {
             assert_eq!(relay.get(text(&container[probe]["httpGet"]["path"])).await?.status, 200, "{probe}");
@@ -131,9 +131,9 @@ async fn expect_delivery(
     let in_pod = pod.program.clone().set("http.listen", active.http_address().await?);
     let status: Value = serde_json::from_str(&in_pod.expect(&["status", "--json"]).await?)?;
     assert_eq!(status["relay"]["source"], source);
-    active.terminate(LIMIT).await?;
+    terminate(&mut active).await?;
     let delivery = env.wait_message(&env.write_event().await?).await?;
-    standby.terminate(LIMIT).await?;
+    terminate(&mut standby).await?;
     Ok(delivery.routing_key)
 }
 
@@ -210,6 +210,9 @@ async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()>
         rendered.contains(concat!("registry.example/postrider:", env!("CARGO_PKG_VERSION"))),
         "{rendered}"
     );
+
+    let rendered = render("databases[0].config.recover.auto=false").await?;
+    assert!(rendered.contains("auto = false") && rendered.contains("auto = true"), "{rendered}");
 
     let same_url =
         "databases[0].secrets.postgresUrl.name=billing-owner,databases[0].secrets.postgresUrl.key=url";
