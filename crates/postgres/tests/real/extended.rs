@@ -65,10 +65,10 @@ async fn exercise(bin: std::path::PathBuf, major: u32) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_14() -> Result<()> {
-    exercise(tokio::task::spawn_blocking(install::postgres_14).await??, 14).await
+    Box::pin(exercise(tokio::task::spawn_blocking(install::postgres_14).await??, 14)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_18() -> Result<()> {
-    exercise(tokio::task::spawn_blocking(install::postgres_18).await??, 18).await
+    Box::pin(exercise(tokio::task::spawn_blocking(install::postgres_18).await??, 18)).await
 }
