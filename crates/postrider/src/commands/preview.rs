@@ -70,6 +70,7 @@ fn map_rows(
     with_payload: bool,
 ) -> anyhow::Result<Vec<Entry>> {
     let mut mapper = Mapper::new(build::mapping(config));
+    mapper.accept_scheduled_rows();
     mapper.set_commit_time(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().try_into()?);
     let mut entries = Vec::new();
     for (index, frame) in (0..).zip(table.frames()) {
@@ -90,10 +91,14 @@ fn map_rows(
             notice(&format!("message.type_names has no entry for {event_type:?}"));
         }
         let aggregate = aggregate.as_ref().map(AggregateKey::parts).map(|(kind, id)| format!("{kind}/{id}"));
+        let due = mapper
+            .take_due_us()
+            .map(|us| postrider_relay::rfc3339_us(us).unwrap_or_else(|| "infinity".to_owned()));
         for result in std::iter::once(first).chain(further.into_iter().rev()) {
             let entry =
                 result.map_or_else(Entry::unmappable, |message| Entry::message(&message, with_payload));
-            entries.push(Entry { table: name.to_string(), aggregate: aggregate.clone(), ..entry });
+            let detail = entry.detail.or_else(|| Some(format!("scheduled for {}", due.as_ref()?)));
+            entries.push(Entry { table: name.to_string(), aggregate: aggregate.clone(), detail, ..entry });
         }
     }
     Ok(entries)

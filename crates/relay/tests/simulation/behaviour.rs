@@ -15,3 +15,4 @@ mod order;
 mod pipelining;
 mod quarantine;
 mod routes;
+mod waiting;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Each of these must occur at least once over all seeds.
-pub(crate) const FAULTS: [&str; 34] = [
+pub(crate) const FAULTS: [&str; 38] = [
     "result from an earlier session",
     "broker blocked",
     "broker down",
@@ -37,6 +37,10 @@ pub(crate) const FAULTS: [&str; 34] = [
     "quarantine: job failed",
     "session restarted",
     "stale keepalive",
+    "waiting: row delivered",
+    "waiting: row parked",
+    "waiting: row scheduled",
+    "waiting: row spilled",
     "window stalled",
 ];
 

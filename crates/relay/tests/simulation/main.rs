@@ -12,6 +12,7 @@ mod oracle;
 mod quarantine;
 mod settings;
 mod table;
+mod waiting;
 mod wal;
 mod watcher;
 mod workload;

@@ -11,7 +11,7 @@ use postrider_relay::{Lsn, Position, QuarantineScope, Settings, Snapshot, Unrout
 
 use crate::faults::Faults;
 use crate::table::{Row, State, Table};
-use crate::wal::{Event, Wal, event};
+use crate::wal::{Event, Wal, due_us, event};
 
 pub(crate) struct Oracle {
     seed: u64,
@@ -27,6 +27,10 @@ pub(crate) struct Oracle {
     windows_of_session: BTreeSet<WindowId>,
     /// Events with two messages whose first one was stored or returned.
     first: BTreeSet<Event>,
+}
+
+fn is_sendable(state: State) -> bool {
+    matches!(state, State::Released | State::Waiting | State::Scheduled)
 }
 
 impl Oracle {
@@ -56,9 +60,11 @@ impl Oracle {
         for message in &window.messages {
             let event = event(message.message_id());
             assert!(!self.confirmed_in_session.contains(&event), "{event:?} is published after its confirm");
+            let is_early = due_us(event).is_some_and(|due_us| table.database.now_us < due_us);
+            assert!(!is_early, "{event:?} is published before it is due");
             let state = table.rows.get(&message.position).map(|row| row.state);
             assert!(
-                state.is_none_or(|state| state == State::Released),
+                state.is_none_or(is_sendable),
                 "{event:?} is published, and in the quarantine it is {state:?}"
             );
         }
@@ -94,6 +100,15 @@ impl Oracle {
         assert!(self.confirmed.contains(&event), "{event:?} is marked delivered unconfirmed");
     }
 
+    /// Checks a waiting row that is deleted.
+    pub(crate) fn deleted(&mut self, event: Event) {
+        if !self.accepted.contains(&event) {
+            self.marked_delivered(event);
+        }
+        // If the slot has yet to resend the event, it now finds no row and the event is published again.
+        self.confirmed_in_session.remove(&event);
+    }
+
     /// Checks a released row that was parked or discarded.
     pub(crate) fn retry_cancelled(&self, event: Event) {
         assert!(!self.confirmed_in_session.contains(&event), "{event:?} is cancelled after its confirm");
@@ -103,7 +118,7 @@ impl Oracle {
     pub(crate) fn awaited(&self, messages: impl Iterator<Item = (WindowId, Position)>, table: &Table) {
         let ours = messages.filter(|(window, _)| self.windows_of_session.contains(window));
         for row in ours.filter_map(|(_, position)| table.rows.get(&position)) {
-            assert!(row.state == State::Released, "{row:?} is at the broker");
+            assert!(is_sendable(row.state), "{row:?} is at the broker");
         }
     }
 
@@ -116,7 +131,7 @@ impl Oracle {
         }
         let earlier_events = (1..event.seq).map(|seq| Event { seq, ..event });
         let missing: Vec<_> = earlier_events.filter(|earlier| !self.delivered.contains(earlier)).collect();
-        if missing.is_empty() {
+        if missing.is_empty() || due_us(event).is_some() {
             return;
         }
         let may_be_overtaken = self.may_be_overtaken(event.aggregate, table);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use postrider_relay::quarantine::task::{Task, TaskResult};
 use postrider_relay::quarantine::{Job, JobId, JobResult};
 use postrider_relay::{Lsn, Position};
 
@@ -14,11 +15,11 @@ use crate::wal::{Command, Wal};
 #[derive(Default)]
 pub(crate) struct Quarantine {
     pub(crate) table: Table,
-    job: Option<(JobId, Arc<Job>)>,
+    job: Option<(JobId, Arc<Task>)>,
 }
 
 impl Quarantine {
-    pub(crate) fn take(&mut self, id: JobId, job: Arc<Job>) {
+    pub(crate) fn take(&mut self, id: JobId, job: Arc<Task>) {
         assert!(self.job.is_none(), "two jobs run at once");
         self.job = Some((id, job));
     }
@@ -31,9 +32,9 @@ impl Quarantine {
     pub(crate) fn finish_job(
         &mut self,
         faults: &mut Faults,
-        oracle: &Oracle,
+        oracle: &mut Oracle,
         slot: [Lsn; 2],
-    ) -> Option<(JobId, Option<JobResult>)> {
+    ) -> Option<(JobId, Option<TaskResult>)> {
         let (id, job) = self.job.take()?;
         let end = if faults.enabled { faults.random.u32(..6) } else { 9 };
         if end == 0 {
@@ -49,7 +50,7 @@ impl Quarantine {
     }
 
     /// Closes the connection. The running job may or may not have committed.
-    pub(crate) fn end_session(&mut self, faults: &mut Faults, oracle: &Oracle, slot: [Lsn; 2]) {
+    pub(crate) fn end_session(&mut self, faults: &mut Faults, oracle: &mut Oracle, slot: [Lsn; 2]) {
         if let Some((_, job)) = self.job.take()
             && faults.random.bool()
         {
@@ -57,7 +58,30 @@ impl Quarantine {
         }
     }
 
-    fn perform(&mut self, job: &Job, faults: &mut Faults, oracle: &Oracle, slot: [Lsn; 2]) -> JobResult {
+    fn perform(
+        &mut self,
+        task: &Task,
+        faults: &mut Faults,
+        oracle: &mut Oracle,
+        slot: [Lsn; 2],
+    ) -> TaskResult {
+        match task {
+            Task::Job(job) => return self.perform_job(job, faults, oracle, slot).into(),
+            Task::Store(rows) if rows[0].due_us.is_some() => faults.count("waiting: row scheduled"),
+            Task::Store(rows) if rows[0].cause.is_waiting() => faults.count("waiting: row spilled"),
+            Task::Finish { delivered, failed, .. } => {
+                for row in delivered.iter().filter_map(|at| self.table.rows.get(at)) {
+                    faults.count("waiting: row delivered");
+                    oracle.deleted(row.event);
+                }
+                failed.iter().for_each(|_| faults.count("waiting: row parked"));
+            }
+            _ => {}
+        }
+        self.table.perform_task(task, slot)
+    }
+
+    fn perform_job(&mut self, job: &Job, faults: &mut Faults, oracle: &Oracle, slot: [Lsn; 2]) -> JobResult {
         match job {
             Job::Delivered(positions) => {
                 for at in positions {

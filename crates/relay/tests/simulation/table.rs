@@ -8,6 +8,7 @@ use postrider_relay::quarantine::{
 };
 use postrider_relay::{Lsn, Position};
 
+use crate::waiting::Database;
 use crate::wal::{Event, event};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,6 +17,8 @@ pub(crate) enum State {
     Released,
     Delivered,
     Discarded,
+    Waiting,
+    Scheduled,
 }
 
 #[derive(Clone, Debug)]
@@ -27,6 +30,7 @@ pub(crate) struct Row {
     pub(crate) refused: bool,
     key: Option<AggregateHash>,
     committed_us: i64,
+    pub(crate) due_us: Option<i64>,
     pub(crate) draft: StoredMessage,
     command: Option<Position>,
     /// The row was pruned. It stays in the map for the oracle.
@@ -36,6 +40,7 @@ pub(crate) struct Row {
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     pub(crate) rows: BTreeMap<Position, Row>,
+    pub(crate) database: Database,
 }
 
 impl Row {
@@ -43,7 +48,11 @@ impl Row {
         matches!(self.state, State::Parked | State::Released)
     }
 
-    fn order_key(&self) -> Option<AggregateHash> {
+    pub(crate) fn is_finished(&self) -> bool {
+        matches!(self.state, State::Delivered | State::Discarded)
+    }
+
+    pub(crate) fn order_key(&self) -> Option<AggregateHash> {
         self.key.filter(|_| self.scope == Scope::Key)
     }
 }
@@ -92,7 +101,7 @@ impl Table {
                 let (mut rows, mut next) = (0, None);
                 for (at, row) in looked.by_ref().take(3) {
                     next = Some(*at);
-                    row.deleted = !row.is_undelivered();
+                    row.deleted = row.is_finished();
                     rows += u64::from(row.deleted);
                 }
                 let next = next.filter(|_| looked.next().is_some());
@@ -144,7 +153,7 @@ impl Table {
     }
 
     /// Returns whether the row was new.
-    fn store(&mut self, new_row: &NewRow) -> bool {
+    pub(crate) fn store(&mut self, new_row: &NewRow) -> bool {
         if let Some(row) = self.rows.get(&new_row.position) {
             assert!(!row.deleted, "{row:?} was deleted too early");
             return false;
@@ -159,6 +168,7 @@ impl Table {
             key: new_row.aggregate.as_ref().map(AggregateHash::of),
             committed_us: new_row.committed_us,
             draft: new_row.draft.clone(),
+            due_us: None,
             command: None,
             deleted: false,
         };
@@ -210,7 +220,7 @@ fn page(mut positions: impl Iterator<Item = Position>, max: usize) -> PositionPa
     PositionPage { positions: page, complete: positions.next().is_none() }
 }
 
-fn released(position: Position, row: &Row) -> RowToRetry {
+pub(crate) fn released(position: Position, row: &Row) -> RowToRetry {
     RowToRetry {
         position,
         scope: row.scope,

@@ -176,7 +176,7 @@ const TABLE: u32 = 7;
 const COMMANDS: u32 = 8;
 const COMMAND_COLUMNS: [(&str, u32); 4] =
     [("id", 20), ("verb", 25), ("argument", 3802), ("requested_by", 25)];
-const COLUMNS: [(&str, u32); 7] = [
+const COLUMNS: [(&str, u32); 8] = [
     ("id", 2950),
     ("aggregate_type", 25),
     ("aggregate_id", 25),
@@ -184,6 +184,7 @@ const COLUMNS: [(&str, u32); 7] = [
     ("payload", 114),
     ("aggregate_seq", 20),
     ("exchange", 25),
+    ("due_at", 25),
 ];
 
 /// A relation message of pgoutput (PostgreSQL manual, "Logical Replication Message Formats").
@@ -214,8 +215,9 @@ fn insert(event: Event) -> Bytes {
         Some(aggregate.to_string()),
         (!poison).then(|| format!("placed{}", route(event))),
         Some(format!("{{\"seq\":{seq}}}")),
-        Some(seq.to_string()),
+        due_us(event).is_none().then(|| seq.to_string()),
         (aggregate >= ELSEWHERE).then(|| "elsewhere".to_owned()),
+        due_us(event).and_then(postrider_relay::rfc3339_us),
     ];
     row(TABLE, &columns)
 }
@@ -246,6 +248,14 @@ fn row(relation: u32, columns: &[Option<String>]) -> Bytes {
 
 /// Aggregates with this id or higher override the exchange.
 pub(crate) const ELSEWHERE: u32 = 90_000;
+
+/// The aggregate whose events are scheduled.
+pub(crate) const SCHEDULED: u32 = 80_000;
+
+/// The due times are not in the order of the events.
+pub(crate) fn due_us(event: Event) -> Option<i64> {
+    (event.aggregate == SCHEDULED).then(|| i64::from(event.seq * 7 % 31 + 1) * 1_000_000)
+}
 
 /// Several aggregates share a route.
 pub(crate) const ROUTES: u32 = 5;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::wal::{ELSEWHERE, Event};
+use crate::wal::{ELSEWHERE, Event, SCHEDULED};
 
 pub(crate) struct Workload {
     next_seq: BTreeMap<u32, u32>,
@@ -24,7 +24,7 @@ impl Workload {
             if random.u32(..10) == 0 {
                 return None;
             }
-            let aggregate = aggregate(random);
+            let aggregate = if random.u32(..16) == 0 { SCHEDULED } else { aggregate(random) };
             let seq = self.next_seq.entry(aggregate).or_default();
             *seq += 1;
             let poison = self.poison_left > 0 && random.u32(..30) == 0;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_relay::{
-    CheckId, CheckOutcome, Effect, Frame, Lsn, Notice, Now, QuarantineScope, Relay, Settings, Window,
+    CheckId, CheckOutcome, Effect, Frame, Lsn, Notice, Now, Options, Output, QuarantineScope, Relay,
+    Settings, Window,
 };
 
 use crate::broker::{Broker, Outcome};
@@ -13,6 +14,7 @@ use crate::oracle::Oracle;
 use crate::quarantine::{Operator, Quarantine};
 use crate::settings::{EXTRA_LANES, seeded};
 use crate::table::Row;
+use crate::waiting::ROW_BYTES;
 use crate::wal::{Wal, Walsender};
 use crate::watcher::Watcher;
 use crate::workload::Workload;
@@ -21,6 +23,7 @@ pub(crate) struct World {
     faults: Faults,
     now: Duration,
     settings: Settings,
+    options: Options,
     relay: Relay,
     workload: Workload,
     wal: Wal,
@@ -38,12 +41,15 @@ impl World {
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let settings = seeded(&mut random);
+        let mut options = Options::default();
+        options.spill_bytes = [0, 10, 10_000, 10_000][random.usize(..4)] * ROW_BYTES;
         // Under `halt`, an unmappable row would stop the relay forever.
         let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
         Self {
             faults: Faults::new(random),
             now: Duration::ZERO,
-            relay: watched(settings.clone()),
+            relay: watched(settings.clone(), &options),
+            options,
             workload,
             wal: Wal::new(),
             walsender: None,
@@ -68,6 +74,7 @@ impl World {
         self.prune();
         let end = self.relay.snapshot(self.now());
         self.oracle.end(&end, &self.wal, &self.quarantine.table);
+        assert_eq!(self.relay.waiting(), postrider_relay::WaitingStats::default());
         self.watcher.end(&end.counters);
         if end.counters.stored_before > 0 {
             self.faults.count("quarantine: event read again and found stored");
@@ -111,15 +118,22 @@ impl World {
 
     /// Executes the relay's effects.
     fn run_effects(&mut self) {
-        while let Some(effect) = self.relay.poll(self.now()) {
+        while let Some(output) = self.relay.next_output(self.now()) {
+            let effect = match output {
+                Output::Effect(effect) => effect,
+                // The quarantine connection exists only during a session.
+                Output::Task(..) if self.walsender.is_none() => continue,
+                Output::Task(id, task) => {
+                    self.quarantine.take(id, task);
+                    continue;
+                }
+            };
             match effect {
                 Effect::Publish(window) => self.publish(window),
                 Effect::Check(id) => self.check = Some((id, self.wal.covered)),
                 Effect::Report(watermark) => self.report(watermark.lsn()),
                 Effect::LeavePostgres => self.end_session(),
-                // The quarantine connection exists only during a session.
-                Effect::Quarantine(..) if self.walsender.is_none() => {}
-                Effect::Quarantine(id, job) => self.quarantine.take(id, job),
+                Effect::Quarantine(..) => unreachable!("jobs arrive as tasks"),
                 Effect::Notice(Notice::Held { .. }) => self.faults.count("poison held"),
                 Effect::Notice(Notice::Quarantined { position, .. }) => {
                     self.faults.count("poison quarantined");
@@ -226,11 +240,12 @@ impl World {
     }
 
     fn finish_job(&mut self) {
+        self.quarantine.table.database.now_us = self.now().unix_us;
         let slot = self.slot();
-        let end = self.quarantine.finish_job(&mut self.faults, &self.oracle, slot);
+        let end = self.quarantine.finish_job(&mut self.faults, &mut self.oracle, slot);
         self.oracle.awaited(self.broker.awaited(), &self.quarantine.table);
         if let Some((id, job_result)) = end {
-            self.relay.on_job_result(self.now(), id, job_result);
+            self.relay.on_task_result(self.now(), id, job_result);
         }
     }
 
@@ -311,7 +326,7 @@ impl World {
         self.walsender = None;
         self.check = None;
         let slot = self.slot();
-        self.quarantine.end_session(&mut self.faults, &self.oracle, slot);
+        self.quarantine.end_session(&mut self.faults, &mut self.oracle, slot);
     }
 
     /// The slot's current position, and the persisted one to which a server crash resets it.
@@ -323,7 +338,7 @@ impl World {
         self.faults.count("crash of the relay");
         self.end_session();
         self.settings.seed = self.faults.random.u64(..);
-        self.relay = watched(self.settings.clone());
+        self.relay = watched(self.settings.clone(), &self.options);
         self.watcher = Watcher::default();
         self.broker.lose_relay();
         self.oracle.new_session();
@@ -356,7 +371,7 @@ impl World {
                 self.finish_job();
                 self.run_effects();
             }
-            let undelivered = self.quarantine.table.rows.values().any(Row::is_undelivered);
+            let undelivered = !self.quarantine.table.rows.values().all(Row::is_finished);
             if !undelivered && self.wal.reported.0 == self.wal.end {
                 return;
             }
@@ -370,8 +385,8 @@ impl World {
 }
 
 /// A relay that reports per-event outcomes.
-fn watched(settings: Settings) -> Relay {
-    let mut relay = Relay::new(settings);
+fn watched(settings: Settings, options: &Options) -> Relay {
+    let mut relay = Relay::with_options(settings, options);
     relay.report_outcomes(true);
     relay.set_extra_lanes(EXTRA_LANES);
     relay

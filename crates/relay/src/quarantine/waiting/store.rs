@@ -109,7 +109,8 @@ impl WaitingRows {
     }
 
     pub(super) fn next_store(&mut self) -> Option<(Task, OnFinish)> {
-        let room = usize::try_from(self.room()).unwrap_or(usize::MAX);
+        // A row is larger than its event in memory, so the limit is approached in halves.
+        let room = usize::try_from(self.room().div_ceil(2)).unwrap_or(usize::MAX);
         let mut events = Vec::new();
         // While both queues have events, each gets half of the batch.
         let share = if self.unstored.is_empty() || room == 0 { STORE_ROWS } else { STORE_ROWS / 2 };

@@ -28,6 +28,7 @@ fn states(env: &TestEnv) -> String {
         State::Released => 'r',
         State::Delivered => 'd',
         State::Discarded => 'x',
+        State::Waiting | State::Scheduled => 'w',
     };
     let of = |aggregate| {
         let rows = env.table.rows.values().filter(|row| row.event.aggregate == aggregate);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use postrider_relay::{
-    Broker, BrokerLimits, CheckOutcome, Effect, Lsn, Notice, Now, Position, PublishResult, Relay, Settings,
-    Verdict, Window, WindowEnd,
+    Broker, BrokerLimits, CheckOutcome, Effect, Lsn, Notice, Now, Options, Output, Position, PublishResult,
+    Relay, Settings, Verdict, Window, WindowEnd,
 };
 
 use crate::settings::settings;
@@ -26,13 +26,24 @@ pub(super) struct TestEnv {
 
 impl TestEnv {
     pub(super) fn new(change: impl FnOnce(&mut Settings)) -> Self {
+        Self::start(change, Relay::new)
+    }
+
+    /// A relay that also spills and schedules events.
+    pub(super) fn with_spilling(spill_bytes: u64, change: impl FnOnce(&mut Settings)) -> Self {
+        let mut options = Options::default();
+        options.spill_bytes = spill_bytes;
+        Self::start(change, |settings| Relay::with_options(settings, &options))
+    }
+
+    fn start(change: impl FnOnce(&mut Settings), relay: impl FnOnce(Settings) -> Relay) -> Self {
         let mut settings = Settings { lanes: 8, window_events: 128, ..settings(1) };
         settings.in_flight_events = 16_384;
         change(&mut settings);
         let wal = Wal::new();
         let walsender = Walsender::start(&wal);
         let (notices, reported, disconnected) = (Vec::new(), None, false);
-        let mut relay = Relay::new(settings);
+        let mut relay = relay(settings);
         let now = Duration::from_secs(1);
         relay.on_session_start(Now { mono: now, unix_us: 0 });
         relay.on_broker_state(Now { mono: now, unix_us: 0 }, READY);
@@ -72,16 +83,21 @@ impl TestEnv {
     /// Executes all effects except publishing, and returns the windows to publish.
     pub(super) fn windows(&mut self) -> Vec<Window> {
         let mut windows = Vec::new();
-        while let Some(effect) = self.relay.poll(self.now()) {
+        while let Some(output) = self.relay.next_output(self.now()) {
+            let effect = match output {
+                Output::Effect(effect) => effect,
+                Output::Task(id, task) => {
+                    let result = self.table.perform_task(&task, [Lsn(0), self.persisted]);
+                    self.relay.on_task_result(self.now(), id, Some(result));
+                    continue;
+                }
+            };
             match effect {
                 Effect::Publish(window) => windows.push(window),
                 Effect::Check(id) => self.relay.on_slot_check(self.now(), id, CheckOutcome::Sound),
                 Effect::Report(watermark) => self.reported = Some(watermark.lsn()),
                 Effect::Notice(notice) => self.notices.push(notice),
-                Effect::Quarantine(id, job) => {
-                    let job_result = self.table.perform(&job, [Lsn(0), self.persisted]);
-                    self.relay.on_job_result(self.now(), id, Some(job_result));
-                }
+                Effect::Quarantine(..) => unreachable!("jobs arrive as tasks"),
                 Effect::Delivered(_) | Effect::Outcomes(_) => {}
                 Effect::LeavePostgres => self.disconnected = true,
             }

@@ -1,0 +1,147 @@
+//! Extends the model of the quarantine table with the tasks on spilled and scheduled rows.
+
+use std::collections::BTreeMap;
+
+use postrider_relay::quarantine::task::{
+    DueRow, RequestRow, RowCounts, RowToStore, Survey, SurveyResult, Task, TaskOutput, TaskResult, Unit,
+    WaitingRow,
+};
+use postrider_relay::quarantine::{FailedRetry, Job, Scope};
+use postrider_relay::{Lsn, OperatorAction, Position, Reason};
+
+use crate::table::{State, Table, released};
+
+/// The size of every row.
+pub(crate) const ROW_BYTES: u64 = 500;
+
+/// What the tasks use apart from the quarantine's rows.
+#[derive(Debug, Default)]
+pub(crate) struct Database {
+    pub(crate) now_us: i64,
+    /// The rows of `postrider.command`.
+    pub(crate) requests: Vec<RequestRow>,
+}
+
+impl Table {
+    /// Runs a task. `slot` is the slot's current and its persisted position.
+    pub(crate) fn perform_task(&mut self, task: &Task, slot: [Lsn; 2]) -> TaskResult {
+        let before = self.counts();
+        let output = match task {
+            Task::Job(job) => return self.perform(job, slot).into(),
+            Task::PutBack(row, _) => return self.perform(&Job::PutBack(row.clone()), slot).into(),
+            Task::EarlyRequest(action, request) => {
+                let job = match action {
+                    OperatorAction::Retry => Job::Release(request.clone()),
+                    OperatorAction::Discard => Job::Discard(request.clone()),
+                    OperatorAction::Park => Job::Park(request.clone()),
+                };
+                return self.perform(&job, slot).into();
+            }
+            Task::Store(rows) if !rows[0].cause.is_waiting() => {
+                return self
+                    .perform(&Job::Store(rows.iter().map(|row| row.row.clone()).collect()), slot)
+                    .into();
+            }
+            Task::Store(rows) => self.store_waiting(rows),
+            Task::Read { units, rows, .. } => self.read(units, *rows),
+            Task::ReadDue { after, .. } => self.read_due(*after),
+            Task::Finish { delivered, failed, .. } => {
+                self.rows.retain(|at, _| !delivered.contains(at));
+                failed.iter().for_each(|(row, _, scope)| self.park_waiting(row, *scope));
+                TaskOutput::Finished
+            }
+            Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey))),
+        };
+        let after = self.counts();
+        let change = RowCounts {
+            quarantined: after.quarantined - before.quarantined,
+            spilled: after.spilled - before.spilled,
+            spilled_bytes: after.spilled_bytes - before.spilled_bytes,
+            scheduled: after.scheduled - before.scheduled,
+        };
+        TaskResult { output, change }
+    }
+
+    pub(crate) fn counts(&self) -> RowCounts {
+        let count =
+            |state| i64::try_from(self.rows.values().filter(|row| row.state == state).count()).unwrap();
+        RowCounts {
+            quarantined: count(State::Parked) + count(State::Released),
+            spilled: count(State::Waiting),
+            spilled_bytes: count(State::Waiting) * ROW_BYTES.cast_signed(),
+            scheduled: count(State::Scheduled),
+        }
+    }
+
+    fn store_waiting(&mut self, rows: &[RowToStore]) -> TaskOutput {
+        for RowToStore { row, due_us, .. } in rows {
+            if self.store(row) {
+                let stored = self.rows.get_mut(&row.position).expect("it was just stored");
+                stored.state = if due_us.is_some() { State::Scheduled } else { State::Waiting };
+                stored.due_us = *due_us;
+            }
+        }
+        TaskOutput::Stored { now_us: self.database.now_us }
+    }
+
+    fn waiting_row(&self, at: Position) -> WaitingRow {
+        let row = &self.rows[&at];
+        let failure = row.refused.then(|| (Reason::NullColumn, "no type".to_owned()));
+        WaitingRow { row: released(at, row), failure, replay: None }
+    }
+
+    /// Reads few units and rows, as if the rows were large.
+    fn read(&self, units: &[(Unit, Position)], rows: usize) -> TaskOutput {
+        let units = &units[..units.len().min(4)];
+        let of_unit = |(unit, from): &(Unit, Position)| {
+            let found = self.rows.range(from..).filter(|(at, row)| match unit {
+                Unit::Aggregate(key) => row.state == State::Waiting && row.order_key() == Some(*key),
+                Unit::Scheduled(position) => row.state == State::Scheduled && *at == position,
+            });
+            found.take(rows.min(3)).map(|(at, _)| self.waiting_row(*at)).collect::<Vec<_>>()
+        };
+        TaskOutput::Read { rows: units.iter().flat_map(of_unit).collect(), units: units.len() }
+    }
+
+    fn read_due(&self, after: Option<DueRow>) -> TaskOutput {
+        let scheduled = self.rows.iter().filter(|(_, row)| row.state == State::Scheduled);
+        let scheduled = scheduled.filter_map(|(at, row)| Some(DueRow { due_us: row.due_us?, position: *at }));
+        let mut later: Vec<_> = scheduled.filter(|row| Some(*row) > after).collect();
+        later.sort();
+        let now_us = self.database.now_us;
+        let (due, rest) = later.split_at(later.iter().take(3).filter(|row| row.due_us <= now_us).count());
+        let wait =
+            |row: &DueRow| std::time::Duration::from_micros((row.due_us - now_us).max(0).cast_unsigned());
+        let rows = due.iter().map(|row| self.waiting_row(row.position)).collect();
+        TaskOutput::Due { rows, last: due.last().copied(), wait: rest.first().map(wait) }
+    }
+
+    fn park_waiting(&mut self, failed: &FailedRetry, scope: Scope) {
+        let head = self.rows.get_mut(&failed.position).expect("a failed row exists");
+        (head.state, head.scope) = (State::Parked, scope);
+        let key = head.order_key();
+        for row in self.rows.values_mut().filter(|row| row.state == State::Waiting && row.order_key() == key)
+        {
+            row.state = State::Parked;
+        }
+    }
+
+    fn survey(&self, survey: &Survey) -> SurveyResult {
+        let mut aggregates = BTreeMap::new();
+        for (at, row) in self.rows.iter().filter(|(_, row)| survey.aggregates && row.state == State::Waiting)
+        {
+            let key = row.order_key().expect("a waiting row has an aggregate");
+            aggregates.entry(key).or_insert((key, *at, 0)).2 += 1;
+        }
+        let is_wanted = |request: &&RequestRow| {
+            request.verb == "cancel_replay"
+                || survey.requests_except.as_ref().is_some_and(|ids| !ids.contains(&request.id))
+        };
+        SurveyResult {
+            aggregates: aggregates.into_values().collect(),
+            counts: survey.counts.then(|| self.counts()),
+            requests: self.database.requests.iter().filter(is_wanted).cloned().collect(),
+            ..SurveyResult::default()
+        }
+    }
+}
