@@ -137,7 +137,7 @@ impl Quarantine {
             Transaction { row_by_row, ..transaction }.run(job).await
         };
         let timed_out = |_| Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()));
-        timeout(limit, run).await.map_err(timed_out)?
+        timeout(limit, Box::pin(run)).await.map_err(timed_out)?
     }
 
     /// Begins a transaction, takes the lock and checks who holds the slot, in one round trip.
@@ -197,7 +197,7 @@ impl Quarantine {
                     confirmed = row.get(1).and_then(|lsn| lsn.parse().ok());
                 }
                 SimpleQueryMessage::Row(row) if row.get(0) == Some("outbox_id") => {
-                    schema.has_outbox_id = true
+                    schema.has_outbox_id = true;
                 }
                 SimpleQueryMessage::Row(row) if row.get(0) == Some("cause") => schema.has_waiting_rows = true,
                 _ => {}

@@ -42,7 +42,7 @@ impl Quarantine {
                 self.waiting.on_read(cx, scheduler, now, (units, count), rows);
             }
             (TaskOutput::Due { rows, last, wait }, ..) => {
-                self.waiting.on_due(cx, scheduler, now, (last, wait), rows)
+                self.waiting.on_due(cx, scheduler, now, (last, wait), rows);
             }
             (TaskOutput::Finished, _, OnFinish::UnloadWaiting(finished)) => {
                 let (parked, followers) = self.waiting.on_finished(cx, now, finished);

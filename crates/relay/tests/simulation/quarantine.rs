@@ -74,7 +74,9 @@ impl Quarantine {
                     faults.count("waiting: row delivered");
                     oracle.deleted(row.event);
                 }
-                failed.iter().for_each(|_| faults.count("waiting: row parked"));
+                if !failed.is_empty() {
+                    faults.count("waiting: row parked");
+                }
             }
             _ => {}
         }

@@ -44,6 +44,7 @@ pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
         unrouted: unrouted[random.usize(..unrouted.len())],
         burst_events: [0, 1, 3, 50][random.usize(..4)],
         attempts: random.u32(1..5),
+        in_flight_events: [5, 10, 40][random.usize(..3)],
         ..settings(random.u64(..))
     }
 }

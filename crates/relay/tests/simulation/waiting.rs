@@ -47,7 +47,9 @@ impl Table {
             Task::ReadDue { after, .. } => self.read_due(*after),
             Task::Finish { delivered, failed, .. } => {
                 self.rows.retain(|at, _| !delivered.contains(at));
-                failed.iter().for_each(|(row, _, scope)| self.park_waiting(row, *scope));
+                for (row, _, scope) in failed {
+                    self.park_waiting(row, *scope);
+                }
                 TaskOutput::Finished
             }
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey))),

@@ -110,6 +110,12 @@ impl World {
             990..996 => self.operator.ask(&mut self.faults, &self.quarantine.table, &mut self.wal),
             _ => self.now += Duration::from_millis(self.faults.random.u64(..40_000)),
         }
+        // The relay spills only after it has watched a full buffer for a while, and then runs many tasks.
+        if self.options.spill_bytes > 0 && self.faults.random.bool() {
+            self.now += Duration::from_millis(self.faults.random.u64(..100));
+            self.run_effects();
+            self.finish_job();
+        }
     }
 
     fn now(&self) -> Now {
