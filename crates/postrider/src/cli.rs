@@ -19,7 +19,7 @@ use postrider_postgres::{AdvanceTo, SlotOptions};
 pub(crate) use inbox::{Inbox, MessageKey};
 pub(crate) use parked::{Parked, Selection};
 pub(crate) use prune::Prune;
-pub(crate) use quarantine::{ListArgs, Quarantine, RequestArgs};
+pub(crate) use quarantine::{ListArgs, Quarantine, RequestArgs, Scheduled};
 pub(crate) use queue::{DeclareArgs, Queue};
 pub(crate) use replay::{Recover, Replay};
 pub(crate) use tail::{Status, Tail};
@@ -63,8 +63,18 @@ pub(crate) enum Command {
     /// Inspect, retry or discard events that could not be delivered
     #[command(subcommand)]
     Quarantine(Quarantine),
+    /// List, send or cancel events that are not due yet
+    #[command(subcommand)]
+    Scheduled(Scheduled),
     /// Publish events from the outbox table again, with their original ids
-    Replay(Replay),
+    #[group(skip)]
+    Replay {
+        /// Cancel all unfinished replays, so that their unsent events are dropped
+        #[arg(long, conflicts_with_all = ["exchange", "include_filtered", "dry_run", "id", "aggregate", "since", "until", "all"])]
+        cancel: bool,
+        #[command(flatten)]
+        args: Replay,
+    },
     /// Replace a lost replication slot or polling trigger, and publish the events that were missed
     Recover(Recover),
     /// Inspect and maintain the inbox table in a consumer's database

@@ -85,9 +85,13 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         }
         Command::Init(init) => Box::pin(commands::init(&loaded.config, &init)).await,
         Command::Recover(recover) => Box::pin(commands::recover(&loaded.config, &recover)).await,
-        Command::Replay(replay) => commands::replay(&loaded.config, &replay).await,
+        Command::Replay { cancel: true, args } => {
+            commands::cancel_replays(&loaded.config, args.output.json).await
+        }
+        Command::Replay { args, .. } => commands::replay(&loaded.config, &args).await,
         Command::Slot(slot) => commands::slot(&loaded.config, &slot).await,
         Command::Quarantine(quarantine) => commands::quarantine(&loaded.config, &quarantine).await,
+        Command::Scheduled(scheduled) => commands::scheduled(&loaded.config, &scheduled).await,
         Command::Inbox(inbox) => commands::inbox(&loaded.config, &inbox).await,
         Command::Parked(parked) => commands::parked(&loaded.config, &parked).await,
         Command::Queue(queue) => commands::queue(&loaded.config, &queue).await,

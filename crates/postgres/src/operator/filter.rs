@@ -95,6 +95,11 @@ impl Condition {
         self.terms.push(format!("q.state in ({states})"));
     }
 
+    /// Only rows that meet this SQL condition.
+    pub(crate) fn require(&mut self, term: &str) {
+        self.terms.push(format!("({term})"));
+    }
+
     fn and(&mut self, text: &str, value: impl ToSql + Sync + Send + 'static, type_: Type) {
         let number = self.add(value, type_);
         self.terms.push(text.replace("{}", &number));

@@ -1,4 +1,4 @@
-//! Queries behind the operator commands `quarantine`, `replay` and `inbox`, and test events.
+//! Queries behind the operator commands `quarantine`, `scheduled`, `replay` and `inbox`, and test events.
 
 pub(crate) mod canary;
 pub(crate) mod filter;
@@ -8,4 +8,5 @@ mod publication;
 pub(crate) mod quarantine_view;
 pub(crate) mod replay;
 pub(crate) mod requests;
+mod scheduled;
 pub(crate) mod table_sample;

@@ -125,6 +125,9 @@ const COUNT_MAX: u32 = 100_000;
 
 const UNDELIVERED: &str = "'parked', 'released'";
 
+/// The states of events that are or were in quarantine. Waiting, scheduled and cancelled events have not failed.
+const FAILED: &str = "'parked', 'released', 'delivered', 'discarded'";
+
 /// Selects `further` of the row `q` without the bodies, or NULL if an earlier release created the table
 /// without that column. Unicode escapes become `?`, because the database may be unable to represent them.
 const FURTHER: &str = r"(
@@ -147,9 +150,7 @@ impl Admin {
         rows: u32,
     ) -> Result<Vec<Position>, Error> {
         let mut condition = Condition::of(slot, filter);
-        if !all_states {
-            condition.in_states(UNDELIVERED);
-        }
+        condition.in_states(if all_states { FAILED } else { UNDELIVERED });
         if let Some(after) = after {
             condition.after(after);
         }
@@ -276,7 +277,7 @@ pub(crate) fn event_json(text_max: Option<u32>) -> String {
     )
 }
 
-fn unreadable(why: impl Display) -> Error {
+pub(super) fn unreadable(why: impl Display) -> Error {
     Error::outage("read the quarantine", why)
 }
 

@@ -4,7 +4,10 @@
 //! with other events, and needs no access to the outbox. The request is deleted in the same transaction, so
 //! the copy of the payload exists only in the WAL or in `postrider.captured`.
 
+mod control;
+
 use std::collections::HashSet;
+use std::ops::Range;
 
 use postrider_relay::{AggregateKey, Columns, Lsn, Role, RowFilter};
 use tokio_postgres::Row;
@@ -217,21 +220,51 @@ impl Admin {
         exchange: Option<&str>,
         on_progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(u64, Lsn), Error> {
-        let statement = insert(target, &plan.outboxes, exchange);
-        let what = "submit the replay requests";
         let mut submitted = 0;
-        for batch in plan.rows.chunks(BATCH) {
-            self.begin(what).await?;
-            let inserted = self.query_locations(what, &statement, batch).await?;
-            let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
-            let delete = "delete from postrider.command where id = any($1)";
-            self.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)])
-                .await?;
-            self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, self.0.client.end("commit")).await?;
-            submitted += ids.len() as u64;
+        for first in (0..plan.len()).step_by(BATCH) {
+            let rows = first..plan.len().min(first + BATCH);
+            submitted += self.submit_replay_rows(target, plan, rows, exchange, None).await?;
             on_progress(submitted);
         }
         Ok((submitted, self.source_end(target.slot()).await?))
+    }
+
+    /// Submits some rows of the plan in one transaction, and returns the number that still existed. `id` comes from
+    /// [`Self::start_replay`].
+    #[doc(hidden)]
+    pub async fn submit_replay_rows(
+        &self,
+        target: &RelayTarget,
+        plan: &ReplayPlan,
+        rows: Range<usize>,
+        exchange: Option<&str>,
+        id: Option<i64>,
+    ) -> Result<u64, Error> {
+        let what = "submit the replay requests";
+        let statement = insert(target, &plan.outboxes, exchange, id);
+        self.begin(what).await?;
+        let inserted = self.query_locations(what, &statement, &plan.rows[rows]).await?;
+        let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
+        let delete = "delete from postrider.command where id = any($1)";
+        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)])
+            .await?;
+        self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, self.0.client.end("commit")).await?;
+        Ok(ids.len() as u64)
+    }
+
+    /// Returns the sizes of the next few rows of the plan from `first` on, as text. A deleted row has size 0.
+    #[doc(hidden)]
+    pub async fn replay_row_sizes(&self, plan: &ReplayPlan, first: usize) -> Result<Vec<usize>, Error> {
+        let rows = &plan.rows[first..plan.len().min(first + BATCH)];
+        let mut sizes = vec![0; rows.len()];
+        for outbox in &plan.outboxes {
+            let statement =
+                format!("select e.at::oid, octet_length(row(o.*)::text)::oid {}", from_locations(outbox));
+            for row in self.query_locations("measure the events", &statement, rows).await? {
+                sizes[row.get::<_, u32>(0) as usize - 1] = row.get::<_, u32>(1) as usize;
+            }
+        }
+        Ok(sizes)
     }
 
     /// Counts the replayed events that were quarantined at or after this position.
@@ -258,12 +291,13 @@ fn from_locations(outbox: &Outbox) -> String {
 }
 
 /// Builds the INSERT of the requests, for [`Admin::query_locations`].
-fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>) -> String {
+fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>, id: Option<i64>) -> String {
+    let id = id.map_or_else(String::new, |id| format!("'id', {id},"));
     let exchange = exchange.map_or_else(|| "null".to_owned(), literal);
     let table = |outbox: &Outbox| {
         let TableName { schema, table } = &outbox.name;
         format!(
-            "select e.at, jsonb_build_object('slot', {}, 'table', jsonb_build_array({}, {}),
+            "select e.at, jsonb_build_object({id} 'slot', {}, 'table', jsonb_build_array({}, {}),
                'exchange', {exchange}::text, 'columns', (
                  select jsonb_agg(jsonb_build_array(c.name, c.type, c.cell) order by c.at)
                  from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)))

@@ -14,6 +14,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::filter::{Condition, Filter};
 use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json};
+use crate::operator::scheduled::pending;
 use crate::preflight::source_kind::Source;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
@@ -99,13 +100,13 @@ const UNDELIVERED: &str = "
   select q.* from places p cross join lateral (
     select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
     where q.slot = $1 and q.commit_lsn = p.commit_lsn and q.index = p.index
-      and q.state in ('parked', 'released')
+      and q.state in ('parked', 'released', 'scheduled')
     offset 0) q";
 
 /// The named rows that were delivered or discarded after the request was made, by any request.
 const FINISHED: &str = "
   select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
-  where q.slot = $1 and q.state in ('delivered', 'discarded')
+  where q.slot = $1 and q.state in ('delivered', 'discarded', 'cancelled')
     and q.changed_at >= (select min(a.requested_at) from asked a)
     and (q.command_id = any($2)
       or ((q.commit_lsn, q.index) in (select p.commit_lsn, p.index from places p)) is true
@@ -154,17 +155,34 @@ impl Admin {
         Ok(())
     }
 
-    /// Submits a request to apply an action to the matching rows.
+    /// Submits a request to apply an action to the matching rows. A retry also sends the scheduled events that the
+    /// filter names by id or position.
     pub async fn submit(
         &self,
         slot: &str,
         verb: OperatorAction,
         filter: &Filter,
     ) -> Result<SubmittedRequest, Error> {
+        let names_events = !filter.ids.is_empty() || !filter.positions.is_empty();
+        let mut rows = format!("q.state in ({})", affected_states(verb));
+        if verb == OperatorAction::Retry && names_events && self.has_scheduling().await? {
+            rows = format!("{rows} or {}", pending());
+        }
+        self.submit_rows(slot, verb, filter, &rows).await
+    }
+
+    /// Submits a request for the matching rows that also meet the SQL condition `rows`.
+    pub(super) async fn submit_rows(
+        &self,
+        slot: &str,
+        verb: OperatorAction,
+        filter: &Filter,
+        rows: &str,
+    ) -> Result<SubmittedRequest, Error> {
         let source = self.source_for(Operation::Operate, slot).await?;
         let mut condition = Condition::of(slot, filter);
         let states = affected_states(verb);
-        condition.in_states(states);
+        condition.require(rows);
         let whole = match verb {
             OperatorAction::Retry | OperatorAction::Park => true,
             // Discard only the matching rows, never the rest of their aggregates.
@@ -174,7 +192,8 @@ impl Admin {
         let whole = condition.add(whole, Type::BOOL);
         let statement = format!(
             "
-with chosen as materialized (
+with source as materialized (select {} as end_lsn),
+chosen as materialized (
   select q.commit_lsn, q.index, {whole} and q.scope = 'key' and q.aggregate_key is not null as whole,
     q.aggregate_key as key
   from postrider.quarantine q where {}),
@@ -188,7 +207,7 @@ parts as (
   from entries e),
 asked as (
   insert into postrider.command (verb, argument)
-  select {action}, jsonb_build_object('slot', $1,
+  select {action}, jsonb_build_object('slot', $1, 'before', (select s.end_lsn::text from source s),
     'aggregates', coalesce(jsonb_agg(p.entry) filter (where p.list = 'aggregates'), '[]'),
     'positions', coalesce(jsonb_agg(p.entry) filter (where p.list = 'positions'), '[]'))
   from parts p group by p.part order by p.part
@@ -199,9 +218,9 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
      select count(*) as parked from postrider.quarantine q
      where q.slot = $1 and q.aggregate_key = k.key and q.state in ({states}) and q.scope = 'key') q)
     - (select count(*) from chosen c where c.whole),
-  {}",
-            condition.text(),
-            source.end_sql(slot)
+  (select s.end_lsn from source s)",
+            source.end_sql(slot),
+            condition.text()
         );
         let rows = self.query_quarantine("submit the request", &statement, &condition).await?;
         let row = rows.first().ok_or_else(|| Error::Outage("submit the request: no result".to_owned()))?;
@@ -224,9 +243,10 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
     /// Reads the relay's progress, scanning only undelivered rows.
     pub async fn request_progress(&self, request: &SubmittedRequest) -> Result<RequestProgress, Error> {
         let (sent, untouched) = match request.verb {
-            OperatorAction::Retry => {
-                ("u.state = 'released'", "u.state = 'parked' and (u.command_id = any($2)) is not true")
-            }
+            OperatorAction::Retry => (
+                "u.state = 'released'",
+                "u.state in ('parked', 'scheduled') and (u.command_id = any($2)) is not true",
+            ),
             OperatorAction::Discard => ("false", "true"),
             OperatorAction::Park => ("false", "u.state = 'released'"),
         };

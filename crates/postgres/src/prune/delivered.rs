@@ -1,5 +1,7 @@
 //! Decides which outbox rows have been delivered by every relay that reads their table.
 
+mod cancellations;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -33,7 +35,8 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 
 const WHAT: &str = "read the slot's position";
 
-const UNDELIVERED: &str = "from postrider.quarantine q where q.state in ('parked', 'released')";
+/// The stored events whose outbox rows are kept. Each term matches a partial index.
+const KEPT: &str = "q.state in ('parked', 'released') or q.state = 'waiting'";
 
 /// A point in time that pruning compares the relays with: all transactions below `xid` ended before `lsn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +45,9 @@ pub struct DeliveredXid {
     lsn: Lsn,
     /// Whether `init` has installed `sql/coverage.sql`.
     has_coverage: bool,
+    /// Whether rows are to be marked as published. The row of a scheduled event may be pruned, because the relay
+    /// has stored its message, but it is not published yet.
+    is_for_marking: bool,
 }
 
 /// The rows of one table that the relays have passed.
@@ -66,7 +72,7 @@ impl Admin {
         if !self.0.logical {
             // There are no slots to wait for.
             let xid = inspection.mark.and_then(|checkpoint| checkpoint.xid.parse().ok()).unwrap_or(0);
-            return Ok(DeliveredXid { xid, lsn: Lsn(u64::MAX), has_coverage: true });
+            return Ok(DeliveredXid { xid, lsn: Lsn(u64::MAX), has_coverage: true, is_for_marking: false });
         }
         let now = self.query(WHAT, Operation::Relay, NOW, &[]).await?;
         let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
@@ -76,13 +82,13 @@ impl Admin {
         while Instant::now() < deadline && self.exists(WHAT, Operation::Relay, BEHIND, &[&end]).await? {
             tokio::time::sleep(CATCH_UP_POLL).await;
         }
-        Ok(DeliveredXid { xid, lsn, has_coverage: inspection.has_coverage })
+        Ok(DeliveredXid { xid, lsn, has_coverage: inspection.has_coverage, is_for_marking: false })
     }
 
     /// Like [`Self::delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
     /// captured, but they are not published yet.
     pub(super) async fn published_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-        let point = self.delivered_xid(target).await?;
+        let point = DeliveredXid { is_for_marking: true, ..self.delivered_xid(target).await? };
         if self.source(target.slot()).await? == Source::Wal {
             return Ok(point);
         }
@@ -107,7 +113,7 @@ impl Admin {
         outbox: &Outbox,
         point: DeliveredXid,
     ) -> Result<Passed, Error> {
-        let (DeliveredXid { xid, lsn, has_coverage }, table) = (point, outbox.oid);
+        let (DeliveredXid { xid, lsn, has_coverage, .. }, table) = (point, outbox.oid);
         let tree =
             format!("(select relid::oid from pg_partition_tree({table}::oid) union select {table}::oid)");
         let statement = if has_coverage {
@@ -153,21 +159,23 @@ impl Admin {
         point: DeliveredXid,
     ) -> Result<String, Error> {
         let what = "read the quarantine";
+        let scheduled = if point.is_for_marking { " or q.state = 'scheduled'" } else { "" };
+        let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled})");
         let id = outbox.part(Role::Id);
         let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };
         let unidentified = if id.is_some() && point.has_coverage { "q.outbox_id is null" } else { "true" };
         let exist =
-            format!("select exists (select {UNDELIVERED}), exists (select {UNDELIVERED} and {unidentified})");
+            format!("select exists (select {undelivered}), exists (select {undelivered} and {unidentified})");
         let exist = self.query(what, Operation::Relay, &exist, &[]).await?;
         let exists = |column: usize| exist.first().is_some_and(|row| row.get(column));
         let mut terms = vec!["false".to_owned()];
         if let Some(id) = id.filter(|_| exists(0)) {
-            terms.push(format!("exists (select {UNDELIVERED} and {stored_id} = format('%s', {id}))"));
+            terms.push(format!("exists (select {undelivered} and {stored_id} = format('%s', {id}))"));
         }
         if exists(1) {
             terms.push(format!(
                 "coalesce(({})::text || '/' || ({})::text, '') in (
-                   select distinct coalesce(q.aggregate_type || '/' || q.aggregate_id, '') {UNDELIVERED} and {unidentified})",
+                   select distinct coalesce(q.aggregate_type || '/' || q.aggregate_id, '') {undelivered} and {unidentified})",
                 outbox.part_value(Role::AggregateType),
                 outbox.part_value(Role::AggregateId)
             ));

@@ -1,4 +1,4 @@
-//! Arguments of `postrider quarantine`.
+//! Arguments of `postrider quarantine` and `postrider scheduled`.
 
 use std::time::Duration;
 
@@ -33,6 +33,32 @@ pub(crate) enum Quarantine {
         yes: bool,
         #[command(flatten)]
         args: RequestArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Scheduled {
+    /// List pending events, earliest due time first
+    List {
+        /// The maximum number of events to print
+        #[arg(long, value_name = "EVENTS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
+        limit: u64,
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        filter: Filter,
+    },
+    /// Publish pending events now, before they are due
+    Send(RequestArgs),
+    /// Cancel pending events so that they are never published
+    Cancel {
+        /// Confirm that consumers will not receive these events
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        filter: Filter,
     },
 }
 
@@ -74,21 +100,14 @@ pub(crate) struct RequestArgs {
 impl RequestArgs {
     /// Returns the filter. Fails unless a filter or `--all` was given.
     pub(crate) fn filter(&self, action: &str) -> Result<postgres::Filter, ConfigError> {
-        let filter = self.filter.to_query();
-        if filter.is_everything() && !self.filter.all {
-            return Err(ConfigError(format!(
-                "select events to {action}: give one or more of --id, --aggregate, --reason, --older-than \
-                 and --position, or --all"
-            )));
-        }
-        Ok(filter)
+        self.filter.required(action)
     }
 }
 
 /// An event must match every filter, and any one value of a repeated filter.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Filters (an event must match all of them)")]
-struct Filter {
+pub(crate) struct Filter {
     /// Select by event id (repeatable)
     #[arg(long, value_name = "MESSAGE_ID")]
     id: Vec<String>,
@@ -110,7 +129,19 @@ struct Filter {
 }
 
 impl Filter {
-    fn to_query(&self) -> postgres::Filter {
+    /// Like [`Self::to_query`], but fails unless a filter or `--all` was given.
+    pub(crate) fn required(&self, action: &str) -> Result<postgres::Filter, ConfigError> {
+        let filter = self.to_query();
+        if filter.is_everything() && !self.all {
+            return Err(ConfigError(format!(
+                "select events to {action}: give one or more of --id, --aggregate, --reason, --older-than \
+                 and --position, or --all"
+            )));
+        }
+        Ok(filter)
+    }
+
+    pub(crate) fn to_query(&self) -> postgres::Filter {
         postgres::Filter {
             ids: self.id.clone(),
             aggregates: self.aggregate.clone(),

@@ -3,6 +3,7 @@
 //! Rows are fetched and printed in pages, so memory use does not depend on the size of the table.
 
 mod request;
+mod scheduled;
 mod show;
 
 use std::collections::VecDeque;
@@ -17,13 +18,15 @@ use crate::config::{Config, build};
 use crate::output::table::{Table, escape, escape_or_dash, or_dash, size_cell};
 use crate::output::{JsonArray, notice, print};
 
+pub(crate) use scheduled::scheduled;
+
 pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
     let submit = async |action: OperatorAction, args: &cli::RequestArgs| {
         let filter = args.filter(action.as_str())?;
         let admin = connect(config).await?;
         admin.check_relay_reads_requests(&build::target(config)?).await?;
-        request::submit(&admin, slot, action, &filter, args).await
+        request::report(&admin, action, &admin.submit(slot, action, &filter).await?, args).await
     };
     match command {
         cli::Quarantine::List(args) => list(&connect(config).await?, slot, args).await,

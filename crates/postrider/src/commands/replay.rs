@@ -1,32 +1,36 @@
 //! `postrider replay`: asks the relay to publish outbox rows again with their original ids.
 
-use std::ops::Range;
+mod submission;
+mod window;
+
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use postrider_postgres::{Admin, RelayTarget, Source};
-use postrider_relay::{Lsn, RowFilter};
+use postrider_relay::RowFilter;
 use serde::Serialize;
 
+use self::submission::{Interruption, Submission};
+use self::window::Window;
 use super::backfill::APPROXIMATE_ORDER;
 use super::{connect, failure};
 use crate::cli::Replay;
 use crate::config::{Config, build};
-use crate::output::progress::Progress;
 use crate::output::table::count;
 use crate::output::{notice, print, print_json};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long submission may stall with `--no-wait`.
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The output of `--json`.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct ResultJson {
     /// The number of matching events.
     events: usize,
     /// The number of rows skipped because they do not match `outbox.only`.
     filtered: usize,
     /// The number of requests submitted: 0 with `--dry-run`, and less than `events` if rows were deleted
-    /// meanwhile.
+    /// meanwhile or the replay ended early.
     asked: u64,
     /// The position after the last request, or null if none was submitted.
     end_lsn: Option<String>,
@@ -35,6 +39,10 @@ struct ResultJson {
     settled: Option<bool>,
     /// The number of events that were quarantined. Null with `--no-wait`.
     parked: Option<u64>,
+    /// The number of events that the exchange routed to no queue. Null with `--no-wait`.
+    unrouted: Option<u64>,
+    /// Whether a signal or `--cancel` ended the replay. With `--cancel`, whether a request was submitted.
+    cancelled: bool,
 }
 
 /// Submits one request per event, waits for the relay, and prints the result.
@@ -56,8 +64,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
             "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
         ))?;
     }
-    let mut output =
-        ResultJson { events: found.len(), filtered, asked: 0, end_lsn: None, settled: None, parked: None };
+    let mut output = ResultJson { events: found.len(), filtered, ..ResultJson::default() };
     if found.is_empty() || replay.dry_run {
         if json {
             return print_json(&output);
@@ -67,70 +74,116 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     }
     admin.check_relay_reads_requests(&target).await?;
     let before = admin.source_end(target.slot()).await?;
-    let mut progress = Progress::begin("requests submitted", found.len() as u64);
-    let mut on_progress = |asked| progress.set_done(asked);
-    let (asked, end) = admin.replay(&target, &found, replay.exchange.as_deref(), &mut on_progress).await?;
-    drop(progress);
-    (output.asked, output.end_lsn) = (asked, Some(end.to_string()));
+    // Without a relay there is no pace to keep.
+    let window = if admin.has_active_relay(&target).await? {
+        Window::new(config.limits.in_flight_events, config.limits.in_flight_bytes)
+    } else {
+        Window::new(usize::MAX, usize::MAX)
+    };
+    let wait = replay.waiting.limit();
+    let mut submission = Submission::start(&admin, &target, window, wait.unwrap_or(SUBMIT_TIMEOUT)).await?;
+    let mut interruption = submission.submit(&found, replay.exchange.as_deref()).await?;
+    (output.asked, output.end_lsn) = (submission.asked, Some(submission.end.to_string()));
     if !json {
-        print(&format!("asked the relay to send {} again\n", count(asked, "event")))?;
+        print(&format!("asked the relay to send {} again\n", count(output.asked, "event")))?;
     }
-    if let Some(wait) = replay.waiting.limit() {
-        output.settled = Some(wait_for_relay(&admin, &target, before..end, asked, wait).await?);
+    if wait.is_some() {
+        if interruption.is_none() {
+            interruption = submission.settle().await?;
+        }
+        output.settled = Some(interruption.is_none());
         output.parked = Some(admin.replays_parked(&target, before).await?);
+        output.unrouted = Some(submission.unrouted);
     }
+    output.cancelled = interruption == Some(Interruption::Cancelled);
     if json {
         print_json(&output)?;
     }
-    match output.settled {
-        Some(false) => {
+    match interruption {
+        Some(interruption) => {
+            Ok(failure(&explain(&admin, &target, &submission, interruption, found.len()).await))
+        }
+        None => conclude(&output, replay),
+    }
+}
+
+/// Reports the result of a replay that was not interrupted.
+fn conclude(output: &ResultJson, replay: &Replay) -> anyhow::Result<ExitCode> {
+    let (parked, unrouted) = (output.parked.unwrap_or_default(), output.unrouted.unwrap_or_default());
+    if unrouted > 0 && !replay.output.json {
+        print(&format!("events that the exchange routed to no queue: {unrouted} of {}\n", output.asked))?;
+    }
+    if parked > 0 {
+        return Ok(failure(&format!(
+            "{} could not be delivered: see postrider quarantine list",
+            count(parked, "event")
+        )));
+    }
+    // Another exchange is expected to route only the events that its consumers want.
+    if unrouted > 0 && (replay.exchange.is_none() || unrouted == output.asked) {
+        return Ok(failure(&format!(
+            "{} reached no queue: bind one, and replay again",
+            count(unrouted, "event")
+        )));
+    }
+    if output.settled.is_some() && !replay.output.json {
+        print(if unrouted > 0 {
+            "all other events were delivered\n"
+        } else {
+            "all events were delivered\n"
+        })?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Says what an interrupted replay of `events` rows has and has not submitted.
+async fn explain(
+    admin: &Admin,
+    target: &RelayTarget,
+    submission: &Submission<'_>,
+    interruption: Interruption,
+    events: usize,
+) -> String {
+    let (asked, left) = (submission.asked, events - submission.rows);
+    let submitted = format!("the first {asked} of {events} events were submitted, and {left} were not");
+    match interruption {
+        Interruption::Cancelled if submission.id.is_some() => {
+            format!("the replay was cancelled: {submitted}. The relay drops those that it has not sent yet")
+        }
+        Interruption::Cancelled => format!("the replay was stopped: {submitted}. The relay still sends the submitted events"),
+        Interruption::Stalled if left > 0 => format!(
+            "the replay has stopped because the relay makes no progress: {submitted}. The relay still sends the \
+             submitted events, unless you run postrider replay --cancel. See postrider status, then repeat the command"
+        ),
+        Interruption::Stalled if admin.confirmed(target).await.is_ok_and(|lsn| lsn >= Some(submission.end)) => {
+            "all events were submitted, but some still wait for the broker to accept them. Do not repeat the command: \
+             the relay will send them, unless you run postrider replay --cancel. See postrider status"
+                .to_owned()
+        }
+        Interruption::Stalled => {
             let polls = matches!(admin.source(target.slot()).await, Ok(Source::Polling));
             let position = if polls { "the confirmed position" } else { "the slot" };
-            Ok(failure(&format!(
+            format!(
                 "the result is not known yet, because {position} has not passed the requests. Do not repeat \
                  the command: the relay has published these events or will do so, and an earlier event may \
                  be holding {position} back. See postrider status and postrider quarantine list"
-            )))
+            )
         }
-        Some(true) if output.parked > Some(0) => {
-            let parked = count(output.parked.unwrap_or_default(), "event");
-            Ok(failure(&format!("{parked} could not be delivered: see postrider quarantine list")))
-        }
-        Some(true) if !json => {
-            print("all events were delivered\n")?;
-            Ok(ExitCode::SUCCESS)
-        }
-        _ => Ok(ExitCode::SUCCESS),
     }
 }
 
-/// Waits until the relay has confirmed the positions of all requests. Returns false on timeout.
-async fn wait_for_relay(
-    admin: &Admin,
-    target: &RelayTarget,
-    requests: Range<Lsn>,
-    asked: u64,
-    wait: Duration,
-) -> anyhow::Result<bool> {
-    let deadline = Instant::now() + wait;
-    let mut progress = Progress::begin("events sent (estimated)", asked);
-    loop {
-        let confirmed = admin.confirmed(target).await?.unwrap_or_default();
-        if confirmed >= requests.end {
-            return Ok(true);
-        }
-        progress.set_done(estimate_sent(asked, &requests, confirmed));
-        let now = Instant::now();
-        if now >= deadline {
-            return Ok(false);
-        }
-        tokio::time::sleep(POLL_INTERVAL.min(deadline - now)).await;
+/// Cancels every replay that has been started for this relay.
+pub(crate) async fn cancel_replays(config: &Config, json: bool) -> anyhow::Result<ExitCode> {
+    let admin = connect(config).await?;
+    admin.require_current_schema().await?;
+    let cancelled = admin.cancel_replay(&config.postgres.slot, None).await?;
+    if json {
+        return print_json(&ResultJson { cancelled, ..ResultJson::default() });
     }
-}
-
-/// Estimates how many of the events lie before `position`, assuming that they are of equal size.
-fn estimate_sent(events: u64, requests: &Range<Lsn>, position: Lsn) -> u64 {
-    let passed = u128::from(position.0.saturating_sub(requests.start.0));
-    let all = u128::from(requests.end.0.saturating_sub(requests.start.0)).max(1);
-    u64::try_from(u128::from(events) * passed / all).unwrap_or(events)
+    print(if cancelled {
+        "asked the relay to drop the unsent events of all replays\n"
+    } else {
+        "no replay to cancel\n"
+    })?;
+    Ok(ExitCode::SUCCESS)
 }

@@ -131,8 +131,8 @@ const OUTBOX_OPTIONS: &[Key] = &[
         "due",
         COLUMN,
         Is(""),
-        "Column with the time or delay at which the message is due. An event that is due after its commit \
-         is quarantined as `scheduled`.",
+        "Column with the time or delay at which the message is due. The event is not sent earlier. By default, \
+         `postrider.outbox` uses `due_at`.",
     ),
     key(
         "published_at",

@@ -92,7 +92,7 @@ impl EventStatus {
     fn of(verb: OperatorAction, state: &str, ours: bool, passed: bool) -> Self {
         match state {
             "delivered" => EventStatus::Delivered,
-            "discarded" => EventStatus::Discarded,
+            "discarded" | "cancelled" => EventStatus::Discarded,
             "released" if verb == OperatorAction::Retry || passed => EventStatus::Released,
             "released" => EventStatus::NotRead,
             _ if verb == OperatorAction::Park => EventStatus::Parked,
@@ -151,16 +151,14 @@ pub(super) async fn preview_discard(
     Ok(ExitCode::from(EXIT_USAGE))
 }
 
-/// Submits the request, waits for the relay to execute it, and prints the result.
-pub(super) async fn submit(
+/// Waits for the relay to execute a submitted request, and prints the result.
+pub(super) async fn report(
     admin: &Admin,
-    slot: &str,
     verb: OperatorAction,
-    filter: &Filter,
+    request: &SubmittedRequest,
     args: &RequestArgs,
 ) -> anyhow::Result<ExitCode> {
     let json = args.output.json;
-    let request = admin.submit(slot, verb, filter).await?;
     let mut output = ResultJson {
         verb: verb.as_str(),
         asked: !request.commands.is_empty(),
@@ -174,22 +172,22 @@ pub(super) async fn submit(
         return report_no_match(verb, &output, json);
     }
     if !json {
-        print(&format!("{}\n", describe_request(verb, &request)))?;
+        print(&format!("{}\n", describe_request(verb, request)))?;
     }
     let Some(wait) = args.waiting.limit() else {
         return if json { print_json(&output) } else { Ok(ExitCode::SUCCESS) };
     };
     let result = async {
-        let passed = wait_for_result(admin, &request, wait).await?;
+        let passed = wait_for_result(admin, request, wait).await?;
         let mut counts = Counts::from(EventStatus::ALL.map(|status| (status, 0)));
-        for group in admin.result_counts(&request).await? {
+        for group in admin.result_counts(request).await? {
             *counts.entry(EventStatus::of(verb, &group.state, group.ours, passed)).or_default() +=
                 group.events;
         }
-        anyhow::Ok((passed, counts, admin.event_results(&request, LISTED_MAX).await?))
+        anyhow::Ok((passed, counts, admin.event_results(request, LISTED_MAX).await?))
     };
     let (passed, counts, outcomes) =
-        result.await.with_context(|| format!("wait for the result of {}", request_ids(&request)))?;
+        result.await.with_context(|| format!("wait for the result of {}", request_ids(request)))?;
     if json {
         output.outcomes = outcomes.into_iter().map(|outcome| EventJson::of(verb, outcome, passed)).collect();
         output.became = Some(counts.clone());

@@ -308,12 +308,12 @@ async fn scheduled_event_does_not_block_its_aggregate() -> Result<()> {
     // Quarantine an unroutable event and two followers, one of them scheduled.
     env.queue.unbind(env.name(), "#").await?;
     let behind = [write("null").await?, write("'2999-01-01'").await?, write("null").await?];
-    relay.wait_metric("postrider_quarantine_events", &[], 4.0).await?;
+    relay.wait_metric("postrider_quarantine_events", &[], 2.0).await?;
     env.queue.bind(env.name(), "#").await?;
     expect(&env.admin, &format!("quarantine retry --id {}", behind[2]), 0).await?;
     env.wait_message(&behind[0]).await?;
     env.wait_message(&behind[2]).await?;
-    relay.wait_metric("postrider_quarantine_events", &[], 2.0).await?;
+    relay.wait_metric("postrider_quarantine_events", &[], 0.0).await?;
     expect(&env.admin, &format!("quarantine retry --id {later}"), 0).await?;
     env.wait_message(&later).await?;
     relay.expect_drain().await

@@ -1,0 +1,85 @@
+//! Starts, follows and cancels a replay. Its id is that of its `start_replay` request.
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
+
+const START: &str = "
+insert into postrider.command (verb, argument) values ('start_replay', jsonb_build_object('slot', $1)) returning id";
+
+/// Cancels the replay $2 of slot $1, or all its replays if $2 is null.
+const CANCEL: &str = "
+insert into postrider.command (verb, argument)
+select 'cancel_replay', jsonb_build_object('slot', $1, 'from', min(c.id), 'to', max(c.id)) from postrider.command c
+where c.verb = 'start_replay' and c.argument ->> 'slot' = $1 and c.id = coalesce($2::bigint, c.id)
+having count(*) > 0 returning id";
+
+const PROGRESS: &str = "
+select coalesce((r.replays #>> array[$2, 'done'])::bigint, 0), coalesce((r.replays #>> array[$2, 'unrouted'])::bigint, 0),
+  exists (select from postrider.command c
+    where c.id > $2::bigint and c.verb = 'cancel_replay' and c.argument ->> 'slot' = $1
+      and to_jsonb($2::bigint) between c.argument -> 'from' and c.argument -> 'to')
+from postrider.relay r where r.slot = $1";
+
+impl Admin {
+    /// Returns the id of a new replay, or `None` if the schema is too old to track replays.
+    #[doc(hidden)]
+    pub async fn start_replay(&self, slot: &str) -> Result<Option<i64>, Error> {
+        if !self.has_scheduling().await? {
+            return Ok(None);
+        }
+        let rows = self.query("start the replay", Operation::Operate, START, &[slot]).await?;
+        Ok(rows.first().map(|row| row.get(0)))
+    }
+
+    /// Deletes the record of a replay that has settled, because there is nothing left to cancel.
+    #[doc(hidden)]
+    pub async fn finish_replay(&self, id: i64) -> Result<(), Error> {
+        let statement = format!("delete from postrider.command where id = {id}");
+        self.batch("finish the replay", Operation::Operate, &statement).await
+    }
+
+    /// Cancels one replay, or all that have been started. Returns false if there is none.
+    #[doc(hidden)]
+    pub async fn cancel_replay(&self, slot: &str, id: Option<i64>) -> Result<bool, Error> {
+        let id = id.map(|id| id.to_string());
+        let parameters = [Some(slot), id.as_deref()];
+        Ok(!self
+            .query_nullable("cancel the replay", Operation::Operate, CANCEL, &parameters)
+            .await?
+            .is_empty())
+    }
+
+    /// Returns how many events the relay has finished, how many of those were unrouted, and whether the replay has
+    /// been cancelled. The counts can be too high after the relay has restarted.
+    #[doc(hidden)]
+    pub async fn replay_progress(&self, slot: &str, id: i64) -> Result<(u64, u64, bool), Error> {
+        let rows =
+            self.query("follow the replay", Operation::Operate, PROGRESS, &[slot, &id.to_string()]).await?;
+        Ok(rows.first().map_or((0, 0, false), |row| {
+            (row.get::<_, i64>(0).cast_unsigned(), row.get::<_, i64>(1).cast_unsigned(), row.get(2))
+        }))
+    }
+
+    /// Whether the relay has stored events of this replay that it has yet to send.
+    #[doc(hidden)]
+    pub async fn has_waiting_replay_rows(&self, slot: &str, id: i64) -> Result<bool, Error> {
+        let statement = format!(
+            "select from postrider.quarantine where slot = {} and state = 'waiting' and replay_id = {id} limit 1",
+            literal(slot)
+        );
+        let rows =
+            self.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
+        Ok(!rows.is_empty())
+    }
+
+    /// Whether a relay holds the slot or the lease.
+    #[doc(hidden)]
+    pub async fn has_active_relay(&self, target: &RelayTarget) -> Result<bool, Error> {
+        let inspection = self.inspect(target).await?;
+        Ok(inspection.poller().map_or(inspection.slot_holder().is_some(), |poller| poller.leased))
+    }
+}

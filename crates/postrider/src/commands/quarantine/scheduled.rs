@@ -1,0 +1,131 @@
+//! `postrider scheduled`: lists, sends or cancels events that are not due yet.
+
+use std::process::ExitCode;
+
+use postrider_postgres::{Admin, Filter, ParkedEvent};
+use postrider_relay::OperatorAction;
+use serde::Serialize;
+
+use super::{PAGE_ROWS, aggregate, request};
+use crate::cli::Scheduled;
+use crate::commands::{connect, failure, unconfirmed};
+use crate::config::{Config, build};
+use crate::output::table::{Table, count, escape_or_dash, or_dash, size_cell};
+use crate::output::{JsonArray, notice, print, print_json};
+
+pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::Result<ExitCode> {
+    let slot = &config.postgres.slot;
+    let filter = match command {
+        Scheduled::List { filter, .. } => filter.to_query(),
+        Scheduled::Send(args) => args.filter("send")?,
+        Scheduled::Cancel { filter, .. } => filter.required("cancel")?,
+    };
+    let admin = connect(config).await?;
+    admin.require_current_schema().await?;
+    match command {
+        Scheduled::List { limit, output, .. } => list(&admin, slot, &filter, *limit, output.json).await,
+        Scheduled::Cancel { yes, output, .. } => cancel(&admin, slot, &filter, *yes, output.json).await,
+        Scheduled::Send(args) => {
+            admin.check_relay_reads_requests(&build::target(config)?).await?;
+            let submitted = admin.send_scheduled(slot, &filter).await?;
+            if submitted.commands.is_empty() && !args.output.json {
+                print("nothing to send: no such event is scheduled\n")?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            request::report(&admin, OperatorAction::Retry, &submitted, args).await
+        }
+    }
+}
+
+/// One element of `list --json`, which extends that of `quarantine list`.
+#[derive(Serialize)]
+struct EventJson {
+    #[serde(flatten)]
+    event: ParkedEvent,
+    due_at: String,
+}
+
+const HEADER: [&str; 6] = ["due", "aggregate", "id", "type", "bytes", "position"];
+
+fn cells(EventJson { event, due_at }: &EventJson) -> Vec<String> {
+    vec![
+        due_at.clone(),
+        aggregate(event),
+        escape_or_dash(event.message_id.as_deref()),
+        escape_or_dash(event.event_type.as_deref()),
+        or_dash(event.bytes.map(size_cell)),
+        event.position.to_string(),
+    ]
+}
+
+async fn list(
+    admin: &Admin,
+    slot: &str,
+    filter: &Filter,
+    limit: u64,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
+    // One extra row shows whether the limit truncates the result.
+    let mut positions = admin.scheduled_positions(slot, filter, limit.saturating_add(1)).await?;
+    let is_truncated = positions.len() as u64 > limit;
+    if is_truncated {
+        positions.pop();
+    }
+    let mut table = Table::new(&HEADER);
+    let mut array = json.then(JsonArray::default);
+    for page in positions.chunks(PAGE_ROWS) {
+        let page = admin.scheduled_events(slot, page).await?;
+        let page: Vec<_> = page.into_iter().map(|(event, due_at)| EventJson { event, due_at }).collect();
+        match &mut array {
+            Some(array) => array.print(&page)?,
+            None => print(&table.render(&page.iter().map(cells).collect::<Vec<_>>()))?,
+        }
+    }
+    array.map_or(Ok(()), JsonArray::end)?;
+    if is_truncated {
+        notice(&format!("these are the first {limit} events; raise --limit to see more"));
+    } else if positions.is_empty() {
+        notice("no such event is scheduled");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The output of `cancel --json`.
+#[derive(Serialize)]
+struct CancelJson {
+    /// The number of matching events.
+    events: u64,
+    /// How many of them were cancelled: 0 without `--yes`.
+    cancelled: u64,
+}
+
+async fn cancel(
+    admin: &Admin,
+    slot: &str,
+    filter: &Filter,
+    yes: bool,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
+    let (events, without_id) = admin.cancel_scheduled(slot, filter, !yes).await?;
+    let cancelled = if yes { events - without_id } else { 0 };
+    if json {
+        print_json(&CancelJson { events, cancelled })?;
+    } else if events == 0 {
+        print("nothing to cancel: no such event is scheduled\n")?;
+    } else if yes {
+        print(&format!("cancelled {}\n", count(cancelled, "event")))?;
+    }
+    Ok(if events > 0 && !yes {
+        unconfirmed(&format!(
+            "no consumer will receive {}; add --yes to confirm",
+            count(events, "scheduled event")
+        ))
+    } else if without_id > 0 {
+        failure(&format!(
+            "{} cannot be cancelled, because the outbox has no id column",
+            count(without_id, "event")
+        ))
+    } else {
+        ExitCode::SUCCESS
+    })
+}

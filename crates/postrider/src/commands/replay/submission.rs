@@ -1,0 +1,153 @@
+//! Submits a replay at the relay's pace and waits for its result.
+
+use std::time::{Duration, Instant};
+
+use postrider_postgres::{Admin, RelayTarget, ReplayPlan};
+use postrider_relay::Lsn;
+
+use super::window::{Batch, Window};
+use crate::output::progress::Progress;
+use crate::signals::Signals;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a replay ended early.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interruption {
+    /// The relay made no progress within the timeout.
+    Stalled,
+    /// A signal or `replay --cancel` ended it.
+    Cancelled,
+}
+
+/// A running replay.
+pub(super) struct Submission<'a> {
+    admin: &'a Admin,
+    target: &'a RelayTarget,
+    /// `None` if the schema is too old to track replays.
+    pub(super) id: Option<i64>,
+    signals: Signals,
+    window: Window,
+    timeout: Duration,
+    last_progress: Instant,
+    confirmed: Lsn,
+    /// The number of events that the relay has counted as done.
+    done: u64,
+    /// The number of events in batches that have left the window.
+    passed: u64,
+    /// The number of rows of the plan that have been submitted or found deleted.
+    pub(super) rows: usize,
+    /// The number of requests submitted.
+    pub(super) asked: u64,
+    pub(super) unrouted: u64,
+    /// A position after the last request.
+    pub(super) end: Lsn,
+}
+
+impl<'a> Submission<'a> {
+    pub(super) async fn start(
+        admin: &'a Admin,
+        target: &'a RelayTarget,
+        window: Window,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            admin,
+            target,
+            signals: Signals::listen()?,
+            id: admin.start_replay(target.slot()).await?,
+            window,
+            timeout,
+            last_progress: Instant::now(),
+            confirmed: Lsn(0),
+            done: 0,
+            passed: 0,
+            rows: 0,
+            asked: 0,
+            unrouted: 0,
+            end: Lsn(0),
+        })
+    }
+
+    /// Submits the rows of the plan as the window has room for them.
+    pub(super) async fn submit(
+        &mut self,
+        plan: &ReplayPlan,
+        exchange: Option<&str>,
+    ) -> anyhow::Result<Option<Interruption>> {
+        let mut progress = Progress::begin("requests submitted", plan.len() as u64);
+        let mut sizes = Vec::new();
+        while self.rows < plan.len() {
+            if sizes.is_empty() {
+                sizes = self.admin.replay_row_sizes(plan, self.rows).await?;
+            }
+            let events = self.window.room_for(&sizes);
+            if events > 0 {
+                let rows = self.rows..self.rows + events;
+                self.asked +=
+                    self.admin.submit_replay_rows(self.target, plan, rows, exchange, self.id).await?;
+                self.rows += events;
+                self.end = self.admin.source_end(self.target.slot()).await?;
+                let bytes = sizes.drain(..events).sum();
+                self.window.push(Batch { events, bytes, submitted: self.asked, end: self.end });
+                self.last_progress = Instant::now();
+                progress.set_done(self.asked);
+            }
+            if let Some(interruption) =
+                self.poll(if events > 0 { Duration::ZERO } else { POLL_INTERVAL }).await?
+            {
+                return Ok(Some(interruption));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Waits until the relay has passed all requests and has none of their events left to send.
+    pub(super) async fn settle(&mut self) -> anyhow::Result<Option<Interruption>> {
+        let mut progress = Progress::begin("events sent", self.asked);
+        loop {
+            let is_settled = self.confirmed >= self.end
+                && match self.id {
+                    Some(id) => !self.admin.has_waiting_replay_rows(self.target.slot(), id).await?,
+                    None => true,
+                };
+            // This also reads the final counts.
+            match self.poll(if is_settled { Duration::ZERO } else { 4 * POLL_INTERVAL }).await? {
+                None | Some(Interruption::Stalled) if is_settled => break,
+                None => progress.set_done(self.done.max(self.passed).min(self.asked)),
+                interruption => return Ok(interruption),
+            }
+        }
+        if let Some(id) = self.id {
+            self.admin.finish_replay(id).await?;
+        }
+        Ok(None)
+    }
+
+    /// Reads the relay's progress after a pause. A signal cancels the replay.
+    async fn poll(&mut self, pause: Duration) -> anyhow::Result<Option<Interruption>> {
+        let slot = self.target.slot();
+        if tokio::time::timeout(pause, self.signals.next()).await.is_ok() {
+            if self.id.is_some() {
+                self.admin.cancel_replay(slot, self.id).await?;
+            }
+            return Ok(Some(Interruption::Cancelled));
+        }
+        let confirmed = self.admin.confirmed(self.target).await?.unwrap_or_default();
+        let (done, unrouted, is_cancelled) = match self.id {
+            Some(id) => self.admin.replay_progress(slot, id).await?,
+            None => (0, 0, false),
+        };
+        // Beyond the last request, the position moves only because of other events.
+        if done > self.done || confirmed.min(self.end) > self.confirmed {
+            self.last_progress = Instant::now();
+        }
+        (self.confirmed, self.done, self.unrouted) = (confirmed, done, unrouted.min(self.asked));
+        self.passed = self.window.advance(done, confirmed).unwrap_or(self.passed);
+        Ok(if is_cancelled {
+            Some(Interruption::Cancelled)
+        } else {
+            (self.last_progress.elapsed() >= self.timeout).then_some(Interruption::Stalled)
+        })
+    }
+}
