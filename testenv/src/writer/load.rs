@@ -2,6 +2,18 @@
 
 use std::ops::RangeInclusive;
 
+use anyhow::{Context as _, Result};
+use tokio_postgres::Client;
+
+/// A row of `shop.refund` queues the check of a foreign key from within another deferred trigger.
+const DEFERRED: &str = "
+create table shop.account (id integer primary key);
+insert into shop.account values (1);
+create table shop.payment (account integer references shop.account initially deferred);
+create table shop.refund ();
+create function shop.pay() returns trigger language plpgsql as 'begin insert into shop.payment values (1); return null; end';
+create constraint trigger pay after insert on shop.refund initially deferred for each row execute function shop.pay()";
+
 /// The shape and rate of the workload.
 #[derive(Clone, Debug)]
 pub struct Load {
@@ -15,6 +27,8 @@ pub struct Load {
     pub rolled_back: f64,
     /// The share of events that are followed by one more, written in a savepoint and rolled back with it.
     pub savepoints: f64,
+    /// The share of transactions that use deferred constraints or block their checks. See [`Self::create_constraints`].
+    pub deferred: f64,
     /// The share of events whose payload is SQL NULL.
     pub null_payloads: f64,
     /// The size of a payload, at least about a hundred bytes.
@@ -27,6 +41,13 @@ pub struct Load {
     pub seed: u64,
 }
 
+impl Load {
+    /// Creates the tables that [`Self::deferred`] needs.
+    pub async fn create_constraints(sql: &Client) -> Result<()> {
+        sql.batch_execute(DEFERRED).await.context("create the deferred constraints")
+    }
+}
+
 impl Default for Load {
     fn default() -> Self {
         Self {
@@ -35,6 +56,7 @@ impl Default for Load {
             events: 1..=4,
             rolled_back: 0.1,
             savepoints: 0.1,
+            deferred: 0.0,
             null_payloads: 0.02,
             payload_bytes: 300,
             transactions_per_second: None,

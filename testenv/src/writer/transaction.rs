@@ -14,10 +14,19 @@ use crate::Sql;
 /// A transaction that takes longer is treated as a lost connection.
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// Ways to end a transaction. The account is locked last, so that no deadlock results.
+const ENDINGS: [&str; 4] = [
+    "select from shop.account for update; select pg_sleep(0.02)",
+    "insert into shop.payment values (1)",
+    "insert into shop.refund default values",
+    "insert into shop.payment values (1); set constraints all immediate",
+];
+
 /// The planned contents of one transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Plan {
     events: Vec<PlannedEvent>,
+    ending: Option<&'static str>,
     commit: bool,
 }
 
@@ -59,7 +68,9 @@ impl Plan {
                 events.push(PlannedEvent { undone: true, ..PlannedEvent::generate(order, load, random) });
             }
         }
-        Self { events, commit: random.f64() >= load.rolled_back }
+        let is_deferred = load.deferred > 0.0 && random.f64() < load.deferred;
+        let ending = is_deferred.then(|| ENDINGS[random.usize(..ENDINGS.len())]);
+        Self { events, ending, commit: random.f64() >= load.rolled_back }
     }
 }
 
@@ -130,6 +141,9 @@ impl Connection {
             } else {
                 message_ids.push(planned.write(&transaction, &self.event).await?);
             }
+        }
+        if let Some(ending) = plan.ending {
+            transaction.batch_execute(ending).await?;
         }
         if !plan.commit {
             transaction.rollback().await?;

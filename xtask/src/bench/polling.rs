@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use testenv::relay::{Program, Relay};
 use testenv::{Source, Sql};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::backlog::{Case, OUTBOX, WriteCost};
@@ -20,12 +21,17 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// PostgreSQL publishes a session's statistics up to a second late.
 const SETTLE: Duration = Duration::from_secs(2);
 
+const WRITERS: i32 = 16;
+const WRITING: Duration = Duration::from_secs(2);
+
 /// One run with one source.
 struct Run {
     idle: Idle,
     /// From sending the insert to the consumer.
     latency: Latency,
     backlog: Drained,
+    /// Transactions per second of [`WRITERS`] connections, without and with a deferrable constraint in the database.
+    writers: [f64; 2],
 }
 
 /// The load on the database while there are no events, per second.
@@ -72,6 +78,8 @@ pub(super) async fn compare(
     lines("backlog: database CPU µs/event", 1, |run| run.backlog.database_us);
     lines("insert and commit: µs", 0, |run| run.backlog.insert.us_per_event);
     lines("insert and commit: WAL bytes", 0, |run| run.backlog.insert.wal_bytes_per_event);
+    lines("16 writers: transactions/s", 0, |run| run.writers[0]);
+    lines("the same with deferrable constraints", 0, |run| run.writers[1]);
     lines("insert sent → at the consumer: p50 ms", 1, |run| run.latency.p50);
     lines("insert sent → at the consumer: p99 ms", 1, |run| run.latency.p99);
     lines("idle: database CPU ms/s", 1, |run| run.idle.cpu_ms);
@@ -99,8 +107,42 @@ async fn measure(env: &BenchEnv, source: Source, case: Case, steady: Steady) -> 
     let idle = idle(env, &program, Duration::from_secs(steady.seconds.into())).await?;
     let latency = steady.relay(env, &program, &env.pair.postgres.admin_url(DATABASE), 0).await?.sent;
     let backlog = drain(env, &sql, &program, case).await?;
+    sql.batch_execute("create table account as select n as id, 0 as balance from generate_series(0, 9999) n; create index on account (id)").await?;
+    let plain = write(env).await?;
+    sql.batch_execute("create table other (id integer unique deferrable)").await?;
+    let writers = [plain, write(env).await?];
     env.remove(DATABASE).await?;
-    Ok(Run { idle, latency, backlog })
+    Ok(Run { idle, latency, backlog, writers })
+}
+
+/// Returns the rate of transactions that update a row and write an event. No relay runs, so with the WAL source this is
+/// the rate without a trigger.
+async fn write(env: &BenchEnv) -> Result<f64> {
+    let mut connections = Vec::new();
+    for _ in 0..WRITERS {
+        connections.push(env.pair.postgres.connect(DATABASE).await?);
+    }
+    let (mut tasks, started) = (JoinSet::new(), Instant::now());
+    for (first, sql) in (0..).zip(connections) {
+        tasks.spawn(async move {
+            let update = sql.prepare("update account set balance = balance + 1 where id = $1").await?;
+            let emit =
+                "select postrider.emit('account', $1::integer::text, 'changed', to_json(repeat('x', 300)))";
+            let emit = sql.prepare(emit).await?;
+            let mut count = 0;
+            while started.elapsed() < WRITING {
+                let id: i32 = (first + count * WRITERS) % 10_000;
+                sql.batch_execute("begin").await?;
+                sql.execute(&update, &[&id]).await?;
+                sql.execute(&emit, &[&id]).await?;
+                sql.batch_execute("commit").await?;
+                count += 1;
+            }
+            anyhow::Ok(count)
+        });
+    }
+    let count = tasks.join_all().await.into_iter().sum::<Result<i32>>()?;
+    Ok(f64::from(count) / started.elapsed().as_secs_f64())
 }
 
 async fn install(env: &BenchEnv, source: Source) -> Result<(Sql, Program)> {

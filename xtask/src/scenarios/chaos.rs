@@ -81,10 +81,12 @@ async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &Arguments) -> 
     let load = Load {
         orders: 100,
         events: 1..=6,
+        deferred: 0.3,
         transactions_per_second: Some(f64::from(arguments.rate)),
         seed,
         ..Load::default()
     };
+    Load::create_constraints(&*fixture.env.sql().await?).await?;
     let mut writer = fixture.env.write(&load);
     fixture.consume().await?;
     let began = Instant::now();

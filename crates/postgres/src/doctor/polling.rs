@@ -50,6 +50,7 @@ impl Admin {
         if let Err(problem) = poller.check_no_slot(target) {
             findings.push(Finding::nonfatal(problem));
         }
+        findings.extend(self.polling_warnings().await?.into_iter().map(Finding::nonfatal));
         if poller.oldest_pending_seconds > BACKLOG_SECONDS {
             let PollerFacts { pending_events, oldest_pending_seconds, .. } = poller;
             let what =

@@ -73,9 +73,13 @@ impl FatalProblem {
 }
 
 impl Admin {
-    /// Reads the recorded source. It is the WAL if nothing is recorded.
+    /// Reads the recorded source. It is the WAL if nothing is recorded. Fails if the tables of polling are unusable.
     pub async fn source(&self, slot: &str) -> Result<Source, Error> {
-        self.source_for(Operation::Relay, slot).await
+        let source = self.source_for(Operation::Relay, slot).await?;
+        if source == Source::Polling {
+            self.check_own_tables().await?;
+        }
+        Ok(source)
     }
 
     /// Like [`Self::source`]. `operation` decides which grant a privilege error suggests.

@@ -118,8 +118,8 @@ impl Admin {
                 return Err(error);
             }
             if attempt == LOCK_ATTEMPTS {
-                let why = "open transactions are using the outbox, and nothing was changed; run the command again when \
-                    they have ended";
+                let why = "open transactions are using the outbox, or a manual or anti-wraparound vacuum is; nothing was \
+                    changed; run the command again when they have ended";
                 return Err(FatalProblem::new(Reason::OpenTransactions, error.to_string(), why).into());
             }
             attempt += 1;

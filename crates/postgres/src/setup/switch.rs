@@ -29,6 +29,8 @@ const WHAT: &str = "switch the source";
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a running relay may take to notice the switch and leave its slot.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Autovacuum yields one table or partition per `deadlock_timeout`. Each wait ends at `lock_timeout`.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
 /// The longest transaction assumed when the rows of a lost slot have to be selected by time.
 const MARGIN: Duration = Duration::from_secs(3600);
@@ -157,8 +159,19 @@ impl Admin {
     }
 
     async fn lock_tables(&self, target: &RelayTarget, mode: &str) -> Result<(), Error> {
-        let lock = format!("lock table {} in {mode} mode", comma_list(target.tables_with_command()));
-        self.batch("lock the outbox", Operation::Create, &lock).await
+        let tables = comma_list(target.tables_with_command());
+        let lock = format!(
+            "select postrider.displace_autovacuum(array[{}, 'postrider.captured', 'postrider.staged']::regclass[]);
+             lock table {tables} in {mode} mode",
+            comma_list(target.tables_with_command().iter().map(|table| literal(&table.to_string())))
+        );
+        self.with_timeout(
+            "lock the outbox",
+            Operation::Create,
+            LOCK_TIMEOUT,
+            self.0.client.batch_execute(&lock),
+        )
+        .await
     }
 
     /// Fails if a concurrent command has already switched the relay.

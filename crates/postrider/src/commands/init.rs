@@ -89,6 +89,11 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         let name = if source == Source::Wal { "wal" } else { "polling" };
         print(&format!("source: switched to {name}\n"))?;
     }
+    if source == Source::Polling {
+        for warning in admin.polling_warnings().await? {
+            notice(&warning.to_string());
+        }
+    }
     if init.roles {
         admin.init_roles(&target, on_progress).await?;
     }

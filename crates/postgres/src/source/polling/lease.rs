@@ -3,10 +3,13 @@
 //! Every round, page and quarantine job checks the lease in the database. A relay that was frozen and replaced can
 //! therefore only send duplicates of what it had already read.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::admin::Admin;
@@ -18,6 +21,8 @@ use crate::sql::target::RelayTarget;
 
 /// The timeout for taking or renewing the lease. It is how long a silent connection goes unnoticed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+/// `postrider.poll` renews the lease after a fifth of its duration, so rounds must be at least that frequent.
+pub(super) const ROUNDS_PER_LEASE: u32 = 5;
 /// Long enough to skip millions of deleted rows that vacuum has not removed.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -36,7 +41,7 @@ impl std::fmt::Display for LeaseHolder {
     }
 }
 
-/// A lease that this process has taken. It expires unless a [`crate::PollStream`] renews it.
+/// A lease that this process has taken. It is renewed until it is dropped or passed to a [`crate::PollStream`].
 #[derive(Clone)]
 pub struct Lease {
     pub(super) admin: Admin,
@@ -45,6 +50,8 @@ pub struct Lease {
     pub(super) duration: Duration,
     /// The acknowledged position when the lease was taken.
     pub(super) confirmed: i64,
+    /// Renews the lease until the rounds begin, because the checks before them can outlast it.
+    pub(super) keeper: Option<Arc<JoinSet<()>>>,
 }
 
 #[derive(Deserialize)]
@@ -63,17 +70,43 @@ impl Lease {
         duration: Duration,
     ) -> Result<Self, Error> {
         let arguments = format!("{}, '{holder}'", literal(target.slot()));
-        let lease = Self { admin: admin.clone(), arguments, duration, confirmed: 0 };
+        let lease = Self { admin: admin.clone(), arguments, duration, confirmed: 0, keeper: None };
         let more = format!("'{} ms', {}", duration.as_millis(), admin.0.client.pooled);
         let row: PollerRow = lease.call("take the lease", "acquire_lease", &more).await?;
         if row.holder != Some(holder.to_string()) {
             return Err(Error::Standby { pid: row.holder_pid });
         }
-        Ok(Self { confirmed: row.confirmed, ..lease })
+        let mut keeper = JoinSet::new();
+        keeper.spawn(lease.clone().keep());
+        Ok(Self { confirmed: row.confirmed, keeper: Some(Arc::new(keeper)), ..lease })
+    }
+
+    /// Extends the lease on another connection, and never takes it back from another relay. Errors are left to the
+    /// first round, which fails if the lease was lost.
+    async fn keep(self) {
+        let sql = format!(
+            "set transaction isolation level read committed read write;
+             update postrider.poller p set lease_until = pg_catalog.clock_timestamp() + '{} ms'
+             where (p.slot, p.holder) = ({}) and postrider.has_lease(p, p.holder)",
+            self.duration.as_millis(),
+            self.arguments
+        );
+        let mut connection = None;
+        loop {
+            sleep(self.duration / ROUNDS_PER_LEASE).await;
+            if connection.is_none() {
+                connection = self.admin.second_connection().await.ok();
+            }
+            if let Some(admin) = &connection
+                && !matches!(timeout(CALL_TIMEOUT, admin.0.client.raw.simple_query(&sql)).await, Ok(Ok(_)))
+            {
+                connection = None;
+            }
+        }
     }
 
     pub(super) async fn on_new_connection(&self) -> Result<Self, Error> {
-        Ok(Self { admin: self.admin.second_connection().await?, ..self.clone() })
+        Ok(Self { admin: self.admin.second_connection().await?, keeper: None, ..self.clone() })
     }
 
     /// Calls a function of `sql/polling.sql`. The whole transaction is one message, so a relay that freezes cannot
@@ -90,7 +123,10 @@ impl Lease {
             self.arguments
         );
         let query = self.admin.0.client.raw.simple_query(&sql);
-        let messages = self.admin.with_timeout(what, Operation::Poll, CALL_TIMEOUT, query).await?;
+        let messages = match self.admin.with_timeout(what, Operation::Poll, CALL_TIMEOUT, query).await {
+            Ok(messages) => messages,
+            Err(error) => return Err(self.admin.blame_own_tables(error).await),
+        };
         let json = messages.iter().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0),
             _ => None,

@@ -6,6 +6,7 @@
 //! relay therefore keeps its lease.
 
 pub(crate) mod lease;
+mod own_tables;
 mod reader;
 mod record;
 mod rounds;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::error::Error;
 use lease::Lease;
@@ -29,6 +30,8 @@ pub struct PollStream {
     pages: mpsc::Receiver<Vec<Frame>>,
     page: std::vec::IntoIter<Frame>,
     acknowledged: watch::Sender<Acknowledged>,
+    /// When the acknowledged position last advanced, or the session began.
+    advanced: Instant,
     horizon: watch::Receiver<Horizon>,
     /// The tasks end only with an error, except that the rounds succeed once they have released the lease.
     tasks: JoinSet<Result<(), Error>>,
@@ -38,19 +41,27 @@ impl PollStream {
     /// Starts polling every `interval`. `tables` comes from [`crate::PollerFacts::followed_tables`]. If `end` is set,
     /// only lower positions are read.
     pub async fn start(
-        lease: Lease,
+        mut lease: Lease,
         interval: Duration,
         tables: Vec<FollowedTable>,
         end: Option<Lsn>,
     ) -> Result<Self, Error> {
         let reader = Reader::new(lease.on_new_connection().await?, tables, end);
+        drop(lease.keeper.take());
         let acknowledged = watch::Sender::new(Acknowledged { below: lease.confirmed, is_final: false });
         let (set_horizon, horizon) = watch::channel(Horizon::new(lease.confirmed - 1));
         let (send_page, pages) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         tasks.spawn(rounds::run(lease, interval, acknowledged.subscribe(), set_horizon));
         tasks.spawn(reader.run(horizon.clone(), send_page));
-        Ok(Self { pages, page: Vec::new().into_iter(), acknowledged, horizon, tasks })
+        Ok(Self {
+            pages,
+            page: Vec::new().into_iter(),
+            acknowledged,
+            advanced: Instant::now(),
+            horizon,
+            tasks,
+        })
     }
 
     /// Waits for an error or, if `accepting` is true, for the next frame. Cancel safe.
@@ -78,6 +89,9 @@ impl PollStream {
 
     /// Acknowledges the events below the watermark. The next round deletes their rows.
     pub fn report(&mut self, watermark: Watermark) {
+        if watermark.lsn() > self.acknowledged() {
+            self.advanced = Instant::now();
+        }
         let below = watermark.lsn().0.cast_signed();
         self.acknowledged.send_modify(|acknowledged| acknowledged.below = acknowledged.below.max(below));
     }
@@ -85,6 +99,12 @@ impl PollStream {
     /// The highest position acknowledged so far. It may not be stored yet.
     pub fn acknowledged(&self) -> Lsn {
         Lsn(self.acknowledged.borrow().below.cast_unsigned())
+    }
+
+    /// How long no event has been acknowledged.
+    #[doc(hidden)]
+    pub fn unchanged_for(&self) -> Duration {
+        self.advanced.elapsed()
     }
 
     /// Describes the open transactions that have held up committed events for longer than `limit`.

@@ -60,9 +60,12 @@ impl Reader {
             let sql = format!(
                 "select * from postrider.read_captured({arguments}, {last}, {safe}, {PAGE_ROWS}, {PAGE_BYTES})"
             );
-            let rows = admin
-                .query_within("read the captured events", Operation::Poll, PAGE_TIMEOUT, &sql, &[])
-                .await?;
+            let query =
+                admin.query_within("read the captured events", Operation::Poll, PAGE_TIMEOUT, &sql, &[]);
+            let rows = match query.await {
+                Ok(rows) => rows,
+                Err(error) => return Err(admin.blame_own_tables(error).await),
+            };
             last = rows.last().map_or(safe, |row| row.get(0));
             permit.send(self.encode(&rows)?);
         }

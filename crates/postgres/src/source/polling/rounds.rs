@@ -11,14 +11,19 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::lease::Lease;
+use super::lease::{Lease, ROUNDS_PER_LEASE};
 use crate::error::Error;
 use crate::sql::quote::{comma_list, text_array};
 
 /// The first pause before looking at the awaited writers again. Most commits finish within it.
 const RECHECK_MIN: Duration = Duration::from_millis(2);
-/// `postrider.poll` renews the lease after a fifth of its duration, so rounds must be at least that frequent.
-const ROUNDS_PER_LEASE: u32 = 5;
+/// How often the properties of the tables are checked.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// An event is often followed by more, so rounds are this frequent for [`BUSY_PERIOD`] after one.
+const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+const BUSY_PERIOD: Duration = Duration::from_secs(2);
+/// Rounds take at most a third of the time, so that polling slows down when the server does.
+const INTERVAL_PER_ROUND: u32 = 3;
 
 #[derive(Clone, Copy)]
 pub(super) struct Acknowledged {
@@ -84,6 +89,13 @@ impl Horizon {
     }
 }
 
+/// The time between the starts of two regular rounds.
+fn spacing(interval: Duration, since_event: Option<Duration>, round_took: Duration) -> Duration {
+    let is_busy = since_event.is_some_and(|since| since < BUSY_PERIOD);
+    let wanted = if is_busy { interval.min(BUSY_INTERVAL) } else { interval };
+    wanted.max(round_took * INTERVAL_PER_ROUND)
+}
+
 /// Runs rounds until one fails or the final acknowledgement is stored.
 pub(super) async fn run(
     lease: Lease,
@@ -91,9 +103,15 @@ pub(super) async fn run(
     mut acknowledged: watch::Receiver<Acknowledged>,
     horizon: watch::Sender<Horizon>,
 ) -> Result<(), Error> {
-    let interval = interval.min(lease.duration / ROUNDS_PER_LEASE);
-    let mut next_regular = Instant::now();
+    let longest = lease.duration / ROUNDS_PER_LEASE;
+    let interval = interval.min(longest);
+    let (mut highest, mut last_event) = (lease.confirmed - 1, None);
+    let (mut next_regular, mut checked) = (Instant::now(), Instant::now());
     loop {
+        if checked.elapsed() > CHECK_EVERY {
+            lease.admin.check_own_tables().await?;
+            checked = Instant::now();
+        }
         let started = Instant::now();
         let Acknowledged { below, is_final } = *acknowledged.borrow();
         let lease_ms = if is_final { 0 } else { lease.duration.as_millis() };
@@ -102,9 +120,13 @@ pub(super) async fn run(
         if is_final {
             return Ok(());
         }
+        if round.seen > highest {
+            (highest, last_event) = (round.seen, Some(started));
+        }
         let is_regular = started >= next_regular;
         if is_regular && !round.blocked {
-            next_regular = started + interval;
+            let since_event = last_event.map(|at| started - at);
+            next_regular = started + spacing(interval, since_event, started.elapsed()).min(longest);
         }
         horizon.send_modify(|horizon| horizon.on_round(round, is_regular));
         let next = match &horizon.borrow().waiting {
@@ -122,6 +144,21 @@ mod tests {
 
     fn round(seen: i64, writers: &[&str], blocked: bool) -> Round {
         Round { seen, writers: writers.iter().map(|&id| (id.to_owned(), id.to_owned())).collect(), blocked }
+    }
+
+    #[test]
+    fn rounds_are_frequent_after_an_event_unless_they_are_slow() {
+        let ms = Duration::from_millis;
+        for (interval, since_event, took, expected) in [
+            (100, None, 1, 100),
+            (100, Some(1999), 1, 10),
+            (100, Some(2000), 1, 100),
+            (5, Some(0), 1, 5),
+            (100, Some(0), 20, 60),
+            (100, None, 50, 150),
+        ] {
+            assert_eq!(spacing(ms(interval), since_event.map(ms), ms(took)), ms(expected));
+        }
     }
 
     #[test]

@@ -235,13 +235,18 @@ impl EventSource for Polling {
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
         let State::Active(active) = &self.state else { return None };
-        let writers = active.stream.blocked_by(self.settings.stalled_after)?;
-        Some((
-            NotReady::Stalled,
-            format!(
+        let limit = self.settings.stalled_after;
+        if let Some(writers) = active.stream.blocked_by(limit) {
+            let detail = format!(
                 "committed events wait for {writers}, which has numbered earlier events; commit it or roll it back"
-            ),
-        ))
+            );
+            return Some((NotReady::Stalled, detail));
+        }
+        // A relay that is working through an old backlog is ready.
+        let age = active.inspection.borrow().poller()?.oldest_pending_seconds;
+        (age > limit.as_secs_f64() && active.stream.unchanged_for() > limit).then(|| {
+            (NotReady::Stalled, format!("an event has been pending for {age:.0} s and none is being delivered; run postrider doctor"))
+        })
     }
 
     fn is_finished(&self) -> bool {

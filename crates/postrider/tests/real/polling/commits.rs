@@ -4,16 +4,16 @@ use anyhow::{Context as _, Result};
 use testenv::Stop;
 
 use super::fixture::{event, load, stock_server};
-use crate::support::{LIMIT, RelayProcess, TestEnv};
+use crate::support::{LIMIT, TestEnv};
 
 #[tokio::test]
 async fn slow_commits_are_not_overtaken() -> Result<()> {
     let env = TestEnv::polling("slow commits").await?;
-    // Triggers fire in name order, so this one delays the commit after the event has received its number.
+    // This trigger delays the commit after the event has received its number.
     env.execute(
         "create function slow() returns trigger language plpgsql as 'begin perform pg_sleep(0.3); return null; end';
-         create constraint trigger zz_slow after insert on postrider.outbox initially deferred
-             for each row when (new.aggregate_id = '19') execute function slow()",
+         create trigger slow after insert on postrider.captured
+             for each row when (new.cells like '%,order,19,%') execute function slow()",
     ).await?;
     let relay = env.start_relay().await?;
     let mut writer = env.write(&load());
@@ -33,23 +33,6 @@ async fn open_transactions_delay_nothing_and_events_follow_commit_order() -> Res
     env.execute(&event("a", 1, "null")).await?;
     env.write_some().await?;
     env.wait_acknowledged().await?;
-    early.batch_execute("commit").await?;
-    env.verify_polled(relay).await
-}
-
-#[tokio::test]
-async fn the_number_of_a_rolled_back_savepoint_is_skipped() -> Result<()> {
-    let env = TestEnv::polling("early numbers").await?;
-    let mut relay = RelayProcess::start(&env.program.clone().set("http.stalled_after_ms", "500"))?;
-    let (early, event) = (env.sql().await?, event("a", 1, "null"));
-    early
-        .batch_execute(&format!(
-            "begin; set constraints all immediate; savepoint s; {event}; rollback to s; {event}"
-        ))
-        .await?;
-    env.write_some().await?;
-    relay.wait_reason("stalled", LIMIT).await?;
-    env.expect_empty_queue().await?;
     early.batch_execute("commit").await?;
     env.verify_polled(relay).await
 }
