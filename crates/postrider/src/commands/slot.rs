@@ -260,7 +260,8 @@ fn skipped_wal(slot: &Slot, to: AdvanceTo) -> String {
 async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode> {
     if !yes {
         return Ok(unconfirmed(&format!(
-            "prune could then delete rows that the slot {name} has not delivered; add --yes to confirm"
+            "prune could then delete rows that the slot {name} has not delivered, and no relay would send its \
+             scheduled or spilled events; add --yes to confirm"
         )));
     }
     if admin.source(name).await? == Source::Polling {
