@@ -491,7 +491,7 @@ const POLLING: &[Key] = &[
         "interval_ms",
         Integer { min: 5, max: 60_000 },
         Is("100"),
-        "How often a polling relay looks for new events, capped at a fifth of `lease_ms`.",
+        "How often an idle polling relay looks for new events, capped at a fifth of `lease_ms`.",
     ),
     key(
         "lease_ms",

@@ -11,7 +11,9 @@ async fn apply_doctors_fixes(env: &TestEnv, cause: &str) -> Result<()> {
     let (stdout, stderr) = expect(&env.program, "doctor", 1).await?;
     let text = stdout + &stderr;
     assert!(text.contains(cause), "{text}");
-    for (_, fix) in text.lines().filter_map(|line| line.split_once("cure: ")) {
+    let fixes = text.lines().filter_map(|line| line.split_once("cure: "));
+    // Other fixes would change the shared server.
+    for (_, fix) in fixes.filter(|(_, fix)| fix.contains(" postrider")) {
         env.apply_fix(fix).await.with_context(|| text.clone())?;
     }
     Ok(())

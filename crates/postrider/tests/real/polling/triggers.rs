@@ -2,7 +2,8 @@
 
 use anyhow::Result;
 
-use crate::support::{TestEnv, expect, expect_fatal_error, wait_fatal_error};
+use super::fixture::load;
+use crate::support::{LIMIT, TestEnv, expect, expect_fatal_error, wait_fatal_error};
 
 const OUTBOX: &str = "postrider.outbox";
 const TRIGGER: &str =
@@ -24,6 +25,31 @@ mod versioned {
         env.prune_until(OUTBOX, &[]).await?;
         relay.expect_drain().await
     }
+}
+
+#[tokio::test]
+async fn init_replaces_a_trigger_of_an_earlier_release_under_load_without_a_gap() -> Result<()> {
+    let env = TestEnv::polling("outdated trigger").await?;
+    let (trigger, slot) = (env.text(TRIGGER).await?, env.name());
+    env.execute(&format!(
+        "drop trigger {trigger} on {OUTBOX};
+         create constraint trigger {trigger} after insert on {OUTBOX} initially deferred
+             for each row execute function postrider.capture('{slot}', '1');
+         alter table {OUTBOX} enable always trigger {trigger};
+         select postrider.check_coverage('{slot}', null, 'record'); select postrider.store_gaps('{slot}', '[]')"
+    ))
+    .await?;
+    let outdated = format!("select count(*)::text from postrider.outdated_triggers('{slot}')");
+    assert_eq!(env.text(&outdated).await?, "1");
+    let mut writer = env.write(&load());
+    writer.wait_events(50, LIMIT).await?;
+    expect(&env.admin, "init", 0).await?;
+    let relay = env.start_relay().await?;
+    writer.wait_events(50, LIMIT).await?;
+    writer.stop().await?;
+    assert_eq!(env.text(&outdated).await?, "0");
+    assert_eq!(env.gap_causes().await?, "");
+    env.verify_polled(relay).await
 }
 
 #[tokio::test]
