@@ -67,6 +67,16 @@ create table if not exists postrider.inbox_window (
     check (least(redelivery, resubmission, replay) >= interval '0')
 );
 
+-- Transactions that block another process, and whose own process has not been heard from since then. This table
+-- is normally empty; see inbox_heartbeat.
+create table if not exists postrider.inbox_suspect (
+    id      uuid primary key default gen_random_uuid(),
+    process integer not null,
+    pid     integer not null,
+    vxid    text not null,
+    since   timestamptz not null default clock_timestamp()
+);
+
 -- Its members can call the functions below and do nothing else.
 do $$
 begin
@@ -242,7 +252,7 @@ begin
         else
             update postrider.inbox i
                 set status = 'completed', completed_at = clock_timestamp(), attempts = i.attempts + 1,
-                    content_sha256 = hash
+                    content_sha256 = hash, outcome = null
                 where i.consumer = inbox_claim.consumer and i.source = inbox_claim.source
                 and i.message_id = inbox_claim.message_id and i.status in ('received', 'failed');
         end if;
@@ -279,7 +289,7 @@ begin
         values (inbox_record_failure.consumer, inbox_record_failure.source,
                 inbox_record_failure.message_id, 'failed', inbox_record_failure.error)
         on conflict (consumer, source, message_id) do update
-        set status = 'failed', attempts = i.attempts + 1, last_error = excluded.last_error
+        set status = 'failed', attempts = i.attempts + 1, last_error = excluded.last_error, outcome = null
         where i.status in ('received', 'failed')
         returning i.attempts, i.received_at
         into inbox_record_failure.attempts, inbox_record_failure.first_failed_at;
@@ -290,6 +300,129 @@ end
 $$;
 revoke execute on function postrider.inbox_record_failure from public;
 grant execute on function postrider.inbox_record_failure to postrider_consumer;
+
+-- Notes that a handler is about to run, so that the attempt counts even if it ends the process. Commit this before
+-- the claim. It costs a transaction, so the libraries call it only for redelivered messages. The note is the row's
+-- outcome, which a committed claim, inbox_record_failure and inbox_cancel_attempt remove.
+--
+-- A crash is blamed on a message only if no other handler was running in the process, which the caller states
+-- with `alone`. The verdicts are:
+--   start      claim the message and run the handler
+--   alone      an earlier attempt did not finish: call again when no other handler is running
+--   exhausted  the unfinished attempt was the last of max_attempts: park the message
+create or replace function postrider.inbox_start_attempt(
+    consumer     text,
+    message_id   text,
+    max_attempts integer,
+    alone        boolean default true,
+    source       text default '',
+    out verdict         text,
+    out attempts        integer,
+    out first_failed_at timestamptz,
+    out last_error      text
+)
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+#variable_conflict use_column
+declare
+    held postrider.inbox;
+begin
+    perform postrider.inbox_check(consumer, message_id, source);
+    if max_attempts is null or max_attempts < 1 or alone is null then
+        raise exception 'max_attempts must be at least 1, and alone must not be null' using errcode = 'PR004';
+    end if;
+    verdict := 'start';
+    -- Like a claim, each of these two statements waits for a copy that is being handled.
+    insert into postrider.inbox (consumer, source, message_id, status, attempts)
+        values (inbox_start_attempt.consumer, inbox_start_attempt.source, inbox_start_attempt.message_id,
+                'received', 0)
+        on conflict do nothing;
+    select * into held from postrider.inbox i
+        where i.consumer = inbox_start_attempt.consumer and i.source = inbox_start_attempt.source
+        and i.message_id = inbox_start_attempt.message_id and i.status in ('received', 'failed')
+        for update;
+    if not found then
+        return;
+    end if;
+    if held.outcome in ('started', 'started alone') and not alone then
+        verdict := 'alone';
+        return;
+    end if;
+    if held.outcome = 'started alone' then
+        last_error := 'the process crashed, froze or was killed while the handler was running';
+        select f.attempts, f.first_failed_at into attempts, first_failed_at
+            from postrider.inbox_record_failure(held.consumer, held.message_id, last_error, held.source) f;
+        if attempts >= max_attempts then
+            verdict := 'exhausted';
+            return;
+        end if;
+    end if;
+    update postrider.inbox i set outcome = case when alone then 'started alone' else 'started' end
+        where i.consumer = held.consumer and i.source = held.source and i.message_id = held.message_id;
+end
+$$;
+revoke execute on function postrider.inbox_start_attempt from public;
+grant execute on function postrider.inbox_start_attempt to postrider_consumer;
+
+-- Undoes inbox_start_attempt if the handler did not run or was stopped for a shutdown. It waits only briefly for
+-- the handler's transaction to end.
+create or replace function postrider.inbox_cancel_attempt(consumer text, message_id text, source text default '')
+returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+#variable_conflict use_column
+declare
+    held postrider.inbox;
+begin
+    perform postrider.inbox_check(consumer, message_id, source);
+    set local lock_timeout = '2s';
+    select * into held from postrider.inbox i
+        where i.consumer = inbox_cancel_attempt.consumer and i.source = inbox_cancel_attempt.source
+        and i.message_id = inbox_cancel_attempt.message_id
+        and i.status in ('received', 'failed') and i.outcome in ('started', 'started alone')
+        for update;
+    if held.status = 'received' and held.last_error is null then
+        delete from postrider.inbox i
+            where i.consumer = held.consumer and i.source = held.source and i.message_id = held.message_id;
+    elsif found then
+        update postrider.inbox i set outcome = null
+            where i.consumer = held.consumer and i.source = held.source and i.message_id = held.message_id;
+    end if;
+end
+$$;
+revoke execute on function postrider.inbox_cancel_attempt from public;
+grant execute on function postrider.inbox_cancel_attempt to postrider_consumer;
+
+-- Tells a frozen process from a slow one. A process picks a random positive number, and each of its transactions
+-- takes pg_advisory_xact_lock_shared(1886352244, process). While one of them is slow, the process calls this
+-- function every few seconds on another connection.
+--
+-- The call clears the caller of suspicion, and casts it on the processes that block the caller. It returns the
+-- backends of those that have not called for 20 seconds since. The caller terminates them with its own privileges.
+-- A transaction without the advisory lock is never returned.
+create or replace function postrider.inbox_heartbeat(process integer)
+returns setof integer language sql security definer set search_path = pg_catalog, pg_temp as $$
+    with running as materialized (
+        select l.objid::integer as process, l.pid, l.virtualtransaction as vxid from pg_locks l
+        where l.locktype = 'advisory' and l.classid = 1886352244 and l.objsubid = 2 and l.pid is not null
+            and l.database = (select oid from pg_database where datname = current_database())
+    ), blocking as (
+        select * from running where process <> inbox_heartbeat.process and process in (
+            select theirs.process from running ours
+            join running theirs on theirs.pid = any (pg_blocking_pids(ours.pid))
+            where ours.process = inbox_heartbeat.process)
+    ), cleared as (
+        -- Nothing here may wait for a lock, because a process can also freeze during its heartbeat.
+        delete from postrider.inbox_suspect where id in (
+            select s.id from postrider.inbox_suspect s
+            where s.process = inbox_heartbeat.process or (s.process, s.pid, s.vxid) not in (select * from running)
+            for update skip locked)
+    ), suspected as (
+        insert into postrider.inbox_suspect (process, pid, vxid)
+        select * from blocking except select s.process, s.pid, s.vxid from postrider.inbox_suspect s
+    )
+    select distinct pid from blocking join postrider.inbox_suspect using (process, pid, vxid)
+    where since < clock_timestamp() - interval '20 seconds'
+$$;
+revoke execute on function postrider.inbox_heartbeat from public;
+grant execute on function postrider.inbox_heartbeat to postrider_consumer;
 
 -- Goes on with an aggregate behind a gap: the next number to be handled is seq. Never backwards.
 create or replace function postrider.inbox_resynchronise(
@@ -599,7 +732,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 4 $$;
+returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 5 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
 

@@ -15,6 +15,7 @@ mod connect;
 mod counters;
 mod event;
 mod handle;
+mod liveness;
 mod parking;
 mod retry;
 mod scheduler;
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::select;
+use tokio::sync::RwLock;
 use tokio::time::sleep;
 
 pub use compat::*;
@@ -37,6 +39,7 @@ pub use postrider_amqp::connect as connect_broker;
 pub use retry::Retry;
 
 use crate::inbox::Inbox;
+use liveness::Liveness;
 use session::{End, Session};
 
 /// The timeout for a single request to the broker or the database.
@@ -78,7 +81,8 @@ pub struct Settings {
     pub handle_limit: Duration,
     /// How long a message may wait unacknowledged. The consumer then finishes running handlers and
     /// reconnects, which requeues all waiting messages. Keep the sum of this and `handle_limit` below the
-    /// broker's `consumer_timeout` (30 minutes). Minimum: 1 s. Default: 15 minutes.
+    /// broker's `consumer_timeout` (30 minutes), which applies at least to a `prefetch` of 1.
+    /// Minimum: 1 s. Default: 15 minutes.
     pub hold_limit: Duration,
     /// How long shutdown waits for running handlers, and then for the broker connection to close. Default: 10
     /// s.
@@ -128,6 +132,9 @@ struct Shared<C, H> {
     connect: C,
     handler: H,
     metrics: Arc<ConsumerMetrics>,
+    liveness: Liveness,
+    /// Every attempt holds this lock, exclusively if its message may have crashed a process.
+    turn: RwLock<()>,
 }
 
 /// A queue consumer. Call [`run`](Self::run) to start it.
@@ -187,7 +194,15 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
     pub fn new(settings: Settings, inbox: Inbox, connect: C, handler: H) -> Self {
         let settings = settings.clamped();
         let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
-        Self(Arc::new(Shared { settings, inbox, connect, handler, metrics }))
+        Self(Arc::new(Shared {
+            settings,
+            inbox,
+            connect,
+            handler,
+            metrics,
+            liveness: Liveness::new(),
+            turn: RwLock::default(),
+        }))
     }
 
     /// Returns the consumer's counters.
@@ -217,7 +232,8 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
                 Ok(mut session) => match session.run(stop.as_mut()).await {
                     End::Stopped => {
                         session.close(self.0.settings.drain_limit).await;
-                        return;
+                        drop(session);
+                        return self.0.cancel_notes().await;
                     }
                     End::Renewed => {
                         blocked = session.take_blocked();
@@ -235,6 +251,7 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
                 },
                 Err(outage) => outage,
             };
+            self.0.cancel_notes().await;
             if last_logged != outage {
                 tracing::warn!(queue = self.0.settings.queue, "consumer interrupted, reconnecting: {outage}");
                 last_logged = outage;

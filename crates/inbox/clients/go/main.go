@@ -9,7 +9,9 @@ import (
 	"log"
 	"log/slog"
 	"os"
+	"os/signal"
 	"strconv"
+	"syscall"
 
 	"github.com/jackc/pgx/v5"
 
@@ -28,10 +30,15 @@ func main() {
 	}
 	log.SetOutput(os.Stdout)
 	slog.SetLogLoggerLevel(slog.LevelDebug)
-	log.Fatal(inbox.New("report-worker").Consume(context.Background(), work, inbox.Config{
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
+	defer stop()
+	err = inbox.New("report-worker").Consume(ctx, work, inbox.Config{
 		Queue:       os.Args[1],
 		DatabaseURL: os.Getenv("DATABASE_URL"),
 		AMQPURL:     os.Getenv("AMQP_URL"),
 		Attempts:    attempts,
-	}))
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
 }

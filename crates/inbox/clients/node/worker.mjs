@@ -9,10 +9,14 @@ async function work(_message, database) {
   await database.query("update report set counter = counter + 1 where id = 'daily'");
 }
 
+const stop = new AbortController();
+process.on('SIGTERM', () => stop.abort());
+
 await consume('report-worker', work, {
   queue: process.argv[2],
   databaseUrl: process.env.DATABASE_URL,
   amqpUrl: process.env.AMQP_URL,
   attempts: Number(process.env.ATTEMPTS ?? 8),
+  signal: stop.signal,
   logger: { debug: console.log, warn: console.log },
 });

@@ -6,7 +6,9 @@ DATABASE_URL=postgres://… AMQP_URL=amqp://… python3 worker.py QUEUE
 
 import logging
 import os
+import signal
 import sys
+import threading
 
 import psycopg
 
@@ -21,6 +23,9 @@ log = logging.getLogger("postrider")
 log.addHandler(logging.StreamHandler(sys.stdout))
 log.setLevel(logging.DEBUG)
 
+stop = threading.Event()
+signal.signal(signal.SIGTERM, lambda *_: stop.set())
+
 postrider.consume(
     "report-worker",
     work,
@@ -28,4 +33,5 @@ postrider.consume(
     database_url=os.environ["DATABASE_URL"],
     amqp_url=os.environ["AMQP_URL"],
     limits=postrider.Limits(attempts=int(os.environ.get("ATTEMPTS", 8))),
+    stop=stop,
 )

@@ -71,7 +71,7 @@ impl Database {
 /// Implement [`Connect`] for other needs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Urls {
-    /// `amqp://user:password@host:port/vhost`, or `amqps`.
+    /// `amqp://user:password@host:port/vhost`, or `amqps`. Several URLs, separated by commas, are tried in turn.
     pub broker: String,
     /// A connection string, which is read as libpq reads it, including `PG*` variables and `~/.pgpass`.
     /// Unlike in libpq, `sslmode=require` also verifies the certificate and host name, against `sslrootcert`
@@ -89,7 +89,16 @@ impl Connect for Urls {
     async fn broker(&self) -> Result<lapin::Connection, BoxError> {
         let properties =
             ConnectionProperties::default().with_connection_name(LongString::from("postrider-inbox"));
-        Ok(postrider_amqp::connect(&self.broker, properties, OwnedTLSConfig::default()).await?)
+        let mut last_error = BoxError::from("no broker is configured");
+        for url in broker_urls(&self.broker) {
+            let connecting = postrider_amqp::connect(&url, properties.clone(), OwnedTLSConfig::default());
+            match tokio::time::timeout(BROKER_TIMEOUT, connecting).await {
+                Ok(Ok(connection)) => return Ok(connection),
+                Ok(Err(error)) => last_error = error.into(),
+                Err(late) => last_error = late.into(),
+            }
+        }
+        Err(last_error)
     }
 
     async fn database(&self) -> Result<Database, BoxError> {
@@ -108,6 +117,25 @@ impl Connect for Urls {
         }
         Err(last_error)
     }
+}
+
+/// How long to wait for one broker before trying the next.
+const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Splits a list of URLs, and adds a heartbeat with which the broker notices a frozen consumer within 24 seconds.
+fn broker_urls(list: &str) -> Vec<String> {
+    let mut urls: Vec<String> = Vec::new();
+    for part in list.split(',') {
+        let starts_url = ["amqp://", "amqps://"].iter().any(|scheme| part.trim_start().starts_with(scheme));
+        match urls.last_mut() {
+            Some(url) if !starts_url => url.extend([",", part]),
+            _ => urls.push(part.trim_start().to_owned()),
+        }
+    }
+    for url in urls.iter_mut().filter(|url| !url.contains("heartbeat=")) {
+        url.push_str(if url.contains('?') { "&heartbeat=8" } else { "?heartbeat=8" });
+    }
+    urls
 }
 
 /// Makes the one or two attempts that `sslmode` prescribes.
@@ -151,10 +179,8 @@ fn client_config(settings: &Settings, host: &Host) -> Config {
         Host::Tcp(name, None, port) => config.host(name).port(*port),
         Host::Unix(folder, port) => config.host_path(folder).port(*port),
     };
-    config
-        .user(&settings.user)
-        .dbname(&settings.database)
-        .keepalives(settings.get("keepalives") != Some("0"));
+    let keepalive = postrider_credentials::Keepalive::from_settings(settings);
+    config.user(&settings.user).dbname(&settings.database).keepalives(keepalive.enabled);
     config.channel_binding(match settings.get("channel_binding") {
         Some("disable") => ChannelBinding::Disable,
         Some("require") => ChannelBinding::Require,
@@ -171,12 +197,10 @@ fn client_config(settings: &Settings, host: &Host) -> Config {
     settings.get("options").map(|value| config.options(value));
     settings.application_name().map(|value| config.application_name(value));
     seconds("connect_timeout").map(|value| config.connect_timeout(value));
-    seconds("keepalives_idle").map(|value| config.keepalives_idle(value));
-    seconds("keepalives_interval").map(|value| config.keepalives_interval(value));
-    settings.positive("keepalives_count").map(|value| config.keepalives_retries(value));
-    settings
-        .positive("tcp_user_timeout")
-        .map(|value| config.tcp_user_timeout(Duration::from_millis(value.into())));
+    keepalive.idle.map(|value| config.keepalives_idle(value));
+    keepalive.interval.map(|value| config.keepalives_interval(value));
+    keepalive.count.map(|value| config.keepalives_retries(value));
+    keepalive.user_timeout.map(|value| config.tcp_user_timeout(value));
     config
 }
 

@@ -9,8 +9,9 @@ use super::event::Event;
 pub trait Handle: Send + Sync + 'static {
     /// Handles one message in `transaction`, which is committed on `Ok` and rolled back otherwise.
     ///
-    /// The handler must not commit or roll back itself. A statement that fails outside a savepoint fails the
-    /// attempt, whatever the handler returns. Effects outside the transaction may be repeated. The connection
+    /// The handler must not commit or roll back itself, or the message is parked at once. A statement
+    /// that fails outside a savepoint fails the attempt,
+    /// whatever the handler returns. Effects outside the transaction may be repeated. The connection
     /// is reused, so session state (`set` without `local`, temporary tables, session advisory locks) carries
     /// over to later messages.
     fn handle(

@@ -37,6 +37,10 @@ pub(super) struct Delivery {
     pub(super) parking: Option<Parking>,
     /// The number of consecutive tries that failed because of an outage.
     pub(super) outages: u32,
+    /// Whether the message may have crashed a process, so that no other handler may run beside it.
+    pub(super) alone: bool,
+    /// Whether the last attempt lost its database connection.
+    pub(super) lost: bool,
 }
 
 #[derive(Debug, Default)]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
-use lapin::types::{FieldTable, ShortString};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection};
 use tokio::select;
 use tokio::task::JoinSet;
@@ -28,6 +28,8 @@ use super::parking::{Parking, ParkingPublisher};
 use super::scheduler::{Delivery, Key, Scheduler};
 use super::worker::{Outcome, Worker};
 use super::{REQUEST_TIMEOUT, Shared};
+
+const ONE_YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 
 /// Why a session ended.
 pub(super) enum End {
@@ -99,7 +101,13 @@ impl<C: Connect, H: Handle> Session<C, H> {
             channel.basic_qos(shared.settings.prefetch, BasicQosOptions::default()).await?;
             let queue = ShortString::try_new(shared.settings.queue.as_str())?;
             let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
-            let deliveries = channel.basic_consume(queue, tag, options, FieldTable::default()).await?;
+            let mut arguments = FieldTable::default();
+            if shared.settings.prefetch > 1 {
+                // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next
+                // consumer, which then overtakes the others.
+                arguments.insert("x-consumer-timeout".into(), AMQPValue::LongLongInt(ONE_YEAR_MS));
+            }
+            let deliveries = channel.basic_consume(queue, tag, options, arguments).await?;
             Ok((channel, deliveries))
         })
         .await?;
@@ -163,39 +171,41 @@ impl<C: Connect, H: Handle> Session<C, H> {
         let free = self.tasks.len() < settings.workers;
         let deadline = if free { self.scheduler.deadline(settings.early_wait) } else { None };
         select! {
-            biased;
-            () = stop => *draining = Some(self.stopped()),
-            // Finish work before accepting deliveries, to free workers.
-            Some(done) = self.tasks.join_next() => if let Some(tag) = self.settle(done?) {
-                // The next handler runs while lapin's thread writes the acknowledgement.
-                self.start_workers();
-                self.acknowledge(tag).await?;
-            },
-            event = self.events.next() => check_event(event)?,
-            () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
-                let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
-                *draining = Some(Draining { end: End::Renewed, until });
-            }
-            delivery = self.deliveries.next() => {
-                let delivery = delivery.ok_or("the broker has cancelled the consumer")??;
-                let (tag, now) = (delivery.delivery_tag, Instant::now());
-                let event = Arc::new(Event::of(delivery));
-                if self.already_parked.take_if(|parked| event.is_redelivery_of(parked)).is_some() {
-                    return self.acknowledge(tag).await;
+                    biased;
+                    () = stop => *draining = Some(self.stopped()),
+                    // Finish work before accepting deliveries, to free workers.
+                    Some(done) = self.tasks.join_next() => if let Some(tag) = self.settle(done?) {
+                        // The next handler runs while lapin's thread writes the acknowledgement.
+                        self.start_workers();
+                        self.acknowledge(tag).await?;
+                    },
+                    event = self.events.next() => check_event(event)?,
+                    () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
+                        let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
+                        *draining = Some(Draining { end: End::Renewed, until });
+                    }
+                    delivery = self.deliveries.next() => {
+                        let delivery = delivery.ok_or("the broker has cancelled the consumer")??;
+                        let (tag, now) = (delivery.delivery_tag, Instant::now());
+                        let event = Arc::new(Event::of(delivery));
+                        if self.already_parked.take_if(|parked| event.is_redelivery_of(parked)).is_some() {
+                            return self.acknowledge(tag).await;
+                        }
+                        self.scheduler.push(Delivery {
+                            tag,
+                            parking: event.not_utf8().as_deref().map(Parking::bad_property),
+                            event,
+                            since: now,
+                            not_before: now,
+                            early_since: None,
+                            outages: 0,
+        alone: false,
+        lost: false,
+                        });
+                    }
+                    // A retry or a gap is due.
+                    () = sleep_until(deadline.unwrap_or(far)), if free => {}
                 }
-                self.scheduler.push(Delivery {
-                    tag,
-                    parking: event.not_utf8().as_deref().map(Parking::bad_property),
-                    event,
-                    since: now,
-                    not_before: now,
-                    early_since: None,
-                    outages: 0,
-                });
-            }
-            // A retry or a gap is due.
-            () = sleep_until(deadline.unwrap_or(far)), if free => {}
-        }
         Ok(())
     }
 

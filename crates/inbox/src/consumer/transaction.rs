@@ -4,6 +4,7 @@
 //! transaction and would leak to other clients.
 
 use futures_util::future::join;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel, Transaction};
 
 use super::connect::Database;
@@ -21,10 +22,26 @@ const DISABLE_TIMEOUTS: &str = "
 /// An abandoned statement holds its claim until it ends, so the server should notice a disconnect.
 const DETECT_DISCONNECT: &str = "set local client_connection_check_interval = '1s'";
 
+/// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
+/// consumer's transaction, so they also reveal that a handler has replaced it.
+const GUARD: &str = "declare postrider_guard cursor with hold
+    for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard";
+
+/// What has become of the consumer's transaction when a handler fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Open,
+    /// The handler has committed or rolled back.
+    Ended,
+    Lost,
+}
+
 impl Database {
-    /// Determines which settings this connection's transactions must override.
-    pub(super) async fn detect_overrides(&mut self) -> Result<(), Error> {
-        self.overrides = self.client.query_typed_one(DISABLE_TIMEOUTS, &[]).await?.try_get(0)?;
+    /// Determines which settings this connection's transactions must override. They also take the lock by which
+    /// `postrider.inbox_heartbeat` recognises the process.
+    pub(super) async fn detect_overrides(&mut self, process: i32) -> Result<(), Error> {
+        let timeouts: String = self.client.query_typed_one(DISABLE_TIMEOUTS, &[]).await?.try_get(0)?;
+        self.overrides = format!("{timeouts} select pg_advisory_xact_lock_shared(1886352244, {process});");
         let transaction = self.client.transaction().await?;
         // Not every platform supports this setting.
         match transaction.batch_execute(DETECT_DISCONNECT).await {
@@ -47,19 +64,40 @@ impl Database {
         message: Message<'_>,
     ) -> Result<(Transaction<'_>, Verdict), Error> {
         let transaction = start(&mut self.client).await?;
+        let setup = format!("{};{GUARD}", self.overrides);
         let (overridden, verdict) =
-            join(transaction.batch_execute(&self.overrides), inbox.claim(&transaction, message)).await;
+            join(transaction.batch_execute(&setup), inbox.claim(&transaction, message)).await;
         overridden?;
         Ok((transaction, verdict?))
     }
 }
 
-/// Does what [`commit`](crate::commit) does in one round trip. The transaction must not be a nested one.
-pub(super) async fn commit(transaction: Transaction<'_>) -> Result<(), tokio_postgres::Error> {
-    transaction.batch_execute("savepoint postrider_commit; commit").await?;
-    // The destructor would send a ROLLBACK. A top-level transaction owns no memory that could leak.
-    std::mem::forget(transaction);
-    Ok(())
+/// Commits a transaction that `begin_claim` began, in one round trip.
+pub(super) async fn commit(transaction: Transaction<'_>) -> Result<(), (tokio_postgres::Error, State)> {
+    let Err(error) = transaction.batch_execute("close postrider_guard; commit").await else {
+        // The destructor would send a ROLLBACK. A top-level transaction owns no memory that could leak.
+        std::mem::forget(transaction);
+        return Ok(());
+    };
+    let state = match error.code().map(SqlState::code) {
+        // The cursor is missing, or the transaction has failed, so the commit was not reached.
+        Some("34000" | "25P02") => roll_back(transaction).await,
+        Some(code) if !code.starts_with("57P") && !code.starts_with("08") => State::Open,
+        _ => State::Lost,
+    };
+    Err((error, state))
+}
+
+/// Rolls back a transaction that `begin_claim` began, and returns the state in which the handler left it.
+pub(super) async fn roll_back(transaction: Transaction<'_>) -> State {
+    let examined = transaction.batch_execute("rollback to savepoint postrider_guard").await;
+    // A failed rollback means that the connection is gone, which also ends the transaction.
+    let _ = transaction.rollback().await;
+    match examined {
+        Ok(()) => State::Open,
+        Err(error) if matches!(error.code().map(SqlState::code), Some("25P01" | "3B001")) => State::Ended,
+        Err(_) => State::Lost,
+    }
 }
 
 async fn start(client: &mut Client) -> Result<Transaction<'_>, tokio_postgres::Error> {

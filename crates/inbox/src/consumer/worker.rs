@@ -6,15 +6,17 @@ use std::time::SystemTime;
 
 use futures_util::FutureExt as _;
 use lapin::Connection;
+use tokio::select;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 
 use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
 use super::handle::{Gap, GapAnswer, Handle, HandleError};
+use super::liveness::Start;
 use super::parking::{Parking, ParkingPublisher, Reason};
 use super::scheduler::Delivery;
-use super::transaction::commit;
+use super::transaction::{State, commit, roll_back};
 use super::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
 use crate::inbox::{Failed, Message, Verdict, storable_texts};
@@ -40,7 +42,14 @@ pub(super) enum Outcome {
 /// How an attempt ended.
 enum AttemptResult {
     Settled,
+    Stale,
     Early,
+    /// The message may have crashed a process, so its handler must run while no other does.
+    Alone,
+    /// The last attempt ended with a crash.
+    Exhausted(Parking),
+    /// The handler lost its connection, which is an outage unless it recurs while the database works.
+    Lost(String),
     /// The handler failed, and a retry may succeed.
     Failed(String),
     /// No retry can succeed.
@@ -54,7 +63,7 @@ impl<C: Connect, H> Shared<C, H> {
     pub(super) async fn database(&self) -> Result<Database, BoxError> {
         let connecting = async {
             let mut database = self.connect.database().await?;
-            database.detect_overrides().await?;
+            database.detect_overrides(self.liveness.process).await?;
             Ok(database)
         };
         timeout(REQUEST_TIMEOUT, connecting).await?
@@ -123,18 +132,27 @@ impl<C: Connect, H: Handle> Worker<C, H> {
     ) -> Result<Outcome, BoxError> {
         let settings = &self.shared.settings;
         if delivery.parking.is_none() {
+            let was_lost = std::mem::take(&mut delivery.lost);
             // The server or a pooler may have closed the connection while it was idle.
             let mut database = match idle.take().filter(|database| !database.client.is_closed()) {
                 Some(database) => database,
                 None => self.shared.database().await?,
             };
-            let attempt = timeout(settings.handle_limit, self.attempt(&delivery.event, &mut database));
-            let result = if let Ok(result) = attempt.await {
-                result
-            } else {
-                // Dropping the old connection aborts its transaction.
-                database = self.shared.database().await?;
-                AttemptResult::Failed(format!("it was not handled within {:?}", settings.handle_limit))
+            let result = match self.attempt_in_turn(delivery, &mut database).await {
+                Some(AttemptResult::Lost(error)) if !was_lost => {
+                    delivery.lost = true;
+                    return Err(error.into());
+                }
+                Some(AttemptResult::Lost(error)) => {
+                    database = self.shared.database().await?;
+                    AttemptResult::Failed(error)
+                }
+                Some(result) => result,
+                None => {
+                    // Dropping the old connection aborts its transaction.
+                    database = self.shared.database().await?;
+                    AttemptResult::Failed(format!("it was not handled within {:?}", settings.handle_limit))
+                }
             };
             let outcome = self.record_result(delivery, &mut database, result).await?;
             *idle = Some(database);
@@ -162,22 +180,40 @@ impl<C: Connect, H: Handle> Worker<C, H> {
     ) -> Result<Option<Outcome>, BoxError> {
         let (shared, event) = (&self.shared, Arc::clone(&delivery.event));
         let (mut reason, error) = match result {
-            AttemptResult::Settled => return Ok(Some(Outcome::Settled)),
-            AttemptResult::Early => return Ok(Some(Outcome::Early)),
-            AttemptResult::Outage(error) => return Err(error.into()),
-            AttemptResult::Failed(error) | AttemptResult::Permanent(Reason::Poison, error)
-                if database.client.is_closed() =>
-            {
-                return Err(error.into());
+            AttemptResult::Settled => {
+                shared.liveness.noted().remove(&event.message_id);
+                return Ok(Some(Outcome::Settled));
             }
+            AttemptResult::Stale | AttemptResult::Early => {
+                timeout(REQUEST_TIMEOUT, shared.cancel_note(database, &event.message_id)).await??;
+                let is_early = matches!(result, AttemptResult::Early);
+                return Ok(Some(if is_early { Outcome::Early } else { Outcome::Settled }));
+            }
+            AttemptResult::Alone => {
+                delivery.alone = true;
+                return Ok(Some(Outcome::Retry));
+            }
+            AttemptResult::Exhausted(parking) => {
+                delivery.parking = Some(parking);
+                return Ok(None);
+            }
+            AttemptResult::Outage(error) | AttemptResult::Lost(error) => return Err(error.into()),
             AttemptResult::Failed(error) => (None, error),
             AttemptResult::Permanent(reason, error) => (Some(reason), error),
         };
         let (mut attempts, mut first_failed_at) = (0, SystemTime::now());
         if reason != Some(Reason::Mismatch) {
             let recorded = shared.record_failure(database, &event, &error);
+            if let Some(reason) = reason {
+                // The message must not be handled again, even if an outage keeps the failure from being counted.
+                delivery.parking = Some(Parking::without_attempt(reason, error.clone()));
+            }
             match timeout(REQUEST_TIMEOUT, recorded).await? {
-                Ok(None) => return Ok(Some(Outcome::Settled)),
+                Ok(None) if reason.is_none() => {
+                    shared.liveness.noted().remove(&event.message_id);
+                    return Ok(Some(Outcome::Settled));
+                }
+                Ok(None) => {}
                 Ok(Some(failed)) => (attempts, first_failed_at) = (failed.attempts, failed.first_at),
                 // Attempts cannot be counted under this id, so retries would never end.
                 Err(Error::Argument(_) | Error::TwoPhase(_)) => {
@@ -186,6 +222,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 Err(outage) => return Err(outage.into()),
             }
         }
+        shared.liveness.noted().remove(&event.message_id);
         let failures = u32::try_from(attempts).unwrap_or(0);
         if reason.is_some() || failures >= shared.settings.attempts {
             let reason = reason.unwrap_or(Reason::Exhausted);
@@ -202,12 +239,37 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         Ok(None)
     }
 
+    /// Makes an attempt as soon as other handlers allow it. Returns `None` if it exceeds its time limit.
+    async fn attempt_in_turn(&self, delivery: &Delivery, database: &mut Database) -> Option<AttemptResult> {
+        let shared = &self.shared;
+        let _turn = if delivery.alone {
+            (None, Some(shared.turn.write().await))
+        } else {
+            (Some(shared.turn.read().await), None)
+        };
+        let alone = delivery.alone || shared.settings.workers == 1;
+        select! {
+            biased;
+            result = timeout(shared.settings.handle_limit, self.attempt(&delivery.event, database, alone)) => result.ok(),
+            never = shared.send_heartbeats() => match never {},
+        }
+    }
+
     /// Claims, handles and commits, or rolls back.
-    async fn attempt(&self, event: &Event, database: &mut Database) -> AttemptResult {
+    async fn attempt(&self, event: &Event, database: &mut Database, alone: bool) -> AttemptResult {
         let (shared, metrics) = (&self.shared, &self.shared.metrics);
         if shared.settings.check_sequence && event.has_invalid_sequence() {
             let error = "its aggregate_seq is not a whole number of 64 bits".to_owned();
             return AttemptResult::Permanent(Reason::Poison, error);
+        }
+        if event.redelivered {
+            match shared.note_start(database, &event.message_id, alone).await {
+                // The claim reports an unusable id.
+                Ok(Start::Now) | Err(Error::Argument(_)) => {}
+                Ok(Start::Alone) => return AttemptResult::Alone,
+                Ok(Start::Exhausted(parking)) => return AttemptResult::Exhausted(parking),
+                Err(error) => return AttemptResult::Outage(describe(&error)),
+            }
         }
         let aggregate = event.aggregate().filter(|_| shared.settings.check_sequence);
         let message = event.message(aggregate.as_deref().zip(event.aggregate_seq));
@@ -219,7 +281,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             }
             Ok((_, Verdict::Stale)) => {
                 metrics.stale.increment();
-                return AttemptResult::Settled;
+                return AttemptResult::Stale;
             }
             Ok((_, Verdict::Early)) => {
                 metrics.early.increment();
@@ -239,26 +301,26 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         // A panic fails only this message.
         let handled = AssertUnwindSafe(shared.handler.handle(event, &transaction)).catch_unwind().await;
         metrics.handler_took(started.elapsed());
-        let error = match handled {
+        let (error, state) = match handled {
             Ok(Ok(())) => match commit(transaction).await {
                 Ok(()) => {
                     metrics.handled.increment();
                     return AttemptResult::Settled;
                 }
-                // The server refused the commit, for example because of a deferred constraint or an error
-                // that the handler ignored. After a connection error the outcome is unknown, and the next
-                // claim reveals it.
-                Err(error) if error.as_db_error().is_some() => HandleError::from(error),
-                Err(error) => return AttemptResult::Outage(describe(&error)),
+                // After a connection error the outcome is unknown, and the next claim reveals it.
+                Err((error, state)) => (HandleError::from(error), state),
             },
-            Ok(Err(error)) => {
-                // A failed rollback means that the connection is gone, which also ends the transaction.
-                let _ = transaction.rollback().await;
-                error
-            }
-            Err(_) => HandleError::transient("the handler panicked"),
+            Ok(Err(error)) => (error, roll_back(transaction).await),
+            Err(_) => (HandleError::transient("the handler panicked"), roll_back(transaction).await),
         };
         match error {
+            // Another attempt could repeat what the handler wrote outside the transaction.
+            _ if state == State::Ended => {
+                let ended =
+                    "the handler committed or rolled back, and may have written outside the transaction";
+                AttemptResult::Permanent(Reason::Poison, format!("{ended}: {}", describe(&error)))
+            }
+            _ if state == State::Lost => AttemptResult::Lost(describe(&error)),
             HandleError::Poison(error) => AttemptResult::Permanent(Reason::Poison, describe(&*error)),
             HandleError::Transient(error) => {
                 let code = error.downcast_ref().and_then(tokio_postgres::Error::code);

@@ -11,16 +11,21 @@ use tokio::sync::OnceCell;
 pub(crate) const PASSWORD: &str = "secret";
 
 /// The examples update `report`. The drivers call `handle`, which fails for the type `fail`, and fails the first
-/// two times for the type `flaky`.
+/// two times for the type `flaky`. For the type `disconnect` it ends its session.
 const SCHEMA: &str = "
     create table report (id text primary key, counter bigint not null);
     insert into report values ('daily', 0);
     create table handled (
-        position serial, id text, type text, tenant text, body bytea, at timestamptz default clock_timestamp());
+        position serial, id text, type text, tenant text, body bytea, correlation text,
+        transaction xid8 default pg_current_xact_id(), at timestamptz default clock_timestamp());
     create sequence flaky_calls;
-    create function handle(id text, type text, tenant text, body bytea) returns int language plpgsql as $$
+    create function handle(id text, type text, tenant text, body bytea, correlation text)
+    returns int language plpgsql as $$
     begin
-        insert into handled (id, type, tenant, body) values (id, type, tenant, body);
+        insert into handled (id, type, tenant, body, correlation) values (id, type, tenant, body, correlation);
+        if type = 'disconnect' then
+            perform pg_terminate_backend(pg_backend_pid());
+        end if;
         if type = 'fail' or (type = 'flaky' and nextval('flaky_calls') <= 2) then
             raise 'out of stock';
         end if;

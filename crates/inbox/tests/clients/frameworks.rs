@@ -89,5 +89,8 @@ async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Mess
     env.wait_until(&format!("select counter >= {BACKLOG} from report")).await?;
     assert_eq!(env.text("select counter from report").await?, BACKLOG.to_string());
     assert_eq!(env.parking.depth().await?, 0);
+    let overtaken = "select count(*) from (select completed_at < lag(completed_at)
+        over (order by substr(message_id, 3)::int) as early from postrider.inbox) as messages where early";
+    assert_eq!(env.text(overtaken).await?, "0");
     Ok(())
 }

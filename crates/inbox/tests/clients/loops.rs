@@ -2,13 +2,19 @@
 //!
 //! Each library has a *driver*: a consumer named `report-worker` that checks sequence numbers, allows three
 //! attempts and takes [`DriverSettings`] from environment variables. On SIGTERM it stops the loop and prints
-//! `driver stopped`. Its handler calls the SQL function `handle(id, type, tenant header, body)`, and misbehaves
-//! for these message types:
+//! `driver stopped`. Its handler calls the SQL function `handle(id, type, tenant header, body, correlation id)`,
+//! and misbehaves for these message types:
 //!
 //! - `poison`: gives up with the library's poison error and the text "unknown product".
 //! - `panic`: panics or throws, with a text that PostgreSQL cannot store.
 //! - `swallow`: ignores an SQL error.
 //! - `rollback`: rolls the transaction back and reports success.
+//! - `restart`: rolls the transaction back before it calls `handle`.
+//! - `commit`: commits, ignores the result, and fails.
+//! - `crash`: ends the process. The Rust driver is not a process and hangs instead.
+//! - `sleep`: waits for the milliseconds in the body, and fails if the loop is stopped meanwhile.
+//!
+//! Except in Rust, it prints `outcome ID OUTCOME` for each attempt at a type other than `placed`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -66,7 +72,8 @@ impl Loop {
             amqp_url: broker.through(env.queue.url()),
             prefetch: 1,
             early_wait: Duration::from_millis(200),
-            without_inbox: false,
+            workers: 1,
+            batch_size: 1,
         };
         adjust(&mut settings);
         Ok(Consumer { database, broker, driver: self.start_driver(settings).await? })
@@ -88,7 +95,8 @@ impl Loop {
             .env("AMQP_URL", settings.amqp_url)
             .env("PREFETCH", settings.prefetch.to_string())
             .env("EARLY_WAIT_MS", settings.early_wait.as_millis().to_string())
-            .envs(settings.without_inbox.then_some(("WITHOUT_INBOX", "1")));
+            .env("WORKERS", settings.workers.to_string())
+            .env("BATCH_SIZE", settings.batch_size.to_string());
         Ok(Driver::Process(Program(Worker::start(command)?)))
     }
 }
@@ -114,6 +122,14 @@ impl Consumer {
         env.send([typed("E-1", "poison")]).await?;
         timeout(LIMIT, returns.wait_for(|count| *count >= 2)).await.context("wait for two returns")??;
         Ok(())
+    }
+
+    /// The driver's process, unless it is the Rust driver.
+    pub(crate) fn process(&self) -> Option<&Worker> {
+        match &self.driver {
+            Driver::Process(program) => Some(&program.0),
+            Driver::Task(_) => None,
+        }
     }
 
     /// Asks the loop to stop and waits until it has returned.

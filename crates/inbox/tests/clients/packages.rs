@@ -12,9 +12,9 @@ use crate::project::{Example, LIBRARIES, Language, Project, run};
 async fn python() -> Result<()> {
     let project = Project::of_library(Language::Python).await?;
     let checks = r#". .venv/bin/activate
+        pip install --requirement "$CLIENTS/python/requirements-lint.txt"
         python -m unittest discover "$CLIENTS/python/tests"
         cd "$CLIENTS/python"
-        pip install --requirement requirements-lint.txt
         ruff check && ruff format --check && mypy"#;
     run_with_database(project.shell(checks)).await?;
 

@@ -16,6 +16,10 @@ foreach (var aggregateId in new object[] { "o-1", 42, 43L, Guid.NewGuid() })
     const string Row = "concat_ws(' ', aggregate_id, payload, headers ->> 'tenant', aggregate_seq)";
     Equal($"{aggregateId} [5] acme 7", db.Execute($"select {Row} from postrider.outbox where id = '{id}'"));
 }
+var reminder = await Outbox.EmitAsync(transaction,
+    new("order", 42, "due", "{}") { DueAt = DateTimeOffset.FromUnixTimeSeconds(5_000_000_000) });
+Equal("5000000000", db.Execute($"select extract(epoch from due_at)::bigint from postrider.outbox where id = '{reminder}'"));
+await Outbox.CancelAsync(transaction, reminder);
 transaction.Rollback();
 Equal("0", db.Execute("select count(*) from postrider.outbox"));
 

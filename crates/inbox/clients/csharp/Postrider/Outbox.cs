@@ -1,4 +1,5 @@
 using System.Data.Common;
+using System.Diagnostics;
 using System.Globalization;
 
 namespace Postrider;
@@ -12,22 +13,37 @@ public static class Outbox
             id => coalesce($5::uuid, gen_random_uuid()), event_version => $6::integer, headers => $7::jsonb,
             occurred_at => coalesce($8::timestamptz, now()), aggregate_seq => $9::bigint,
             correlation_id => $10::text, causation_id => $11::text, traceparent => $12::text,
-            routing_key => $13::text, exchange => $14::text, content_type => $15::text)::text
+            routing_key => $13::text, exchange => $14::text, content_type => $15::text
         """;
 
     /// <summary>Writes an event in the caller's transaction and returns its id.</summary>
     public static async Task<Guid> EmitAsync(
         DbTransaction transaction, OutboxEvent row, CancellationToken cancellation = default)
     {
+        var trace = Activity.Current is { IdFormat: ActivityIdFormat.W3C } activity ? activity.Id : null;
         object?[] values =
         [
             row.AggregateType, Text(row.AggregateId), row.EventType, row.PayloadJson, Text(row.Id),
             Text(row.EventVersion), row.HeadersJson, row.OccurredAt?.ToString("O"), Text(row.AggregateSeq),
-            row.CorrelationId, row.CausationId, row.Traceparent, row.RoutingKey, row.Exchange, row.ContentType,
+            row.CorrelationId, row.CausationId, row.Traceparent ?? trace, row.RoutingKey, row.Exchange,
+            row.ContentType,
         ];
-        var id = await Sql.ScalarAsync(transaction, Emit, values, cancellation).ConfigureAwait(false);
+        var sql = Emit;
+        // Older schemas do not have this argument.
+        if (row.DueAt is { } dueAt)
+        {
+            sql += ", due_at => $16::timestamptz";
+            values = [.. values, dueAt.ToString("O")];
+        }
+        var id = await Sql.ScalarAsync(transaction, sql + ")::text", values, cancellation).ConfigureAwait(false);
         return Guid.Parse((string)id!);
     }
+
+    /// <summary>
+    /// Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored.
+    /// </summary>
+    public static Task CancelAsync(DbTransaction transaction, Guid id, CancellationToken cancellation = default) =>
+        Sql.ScalarAsync(transaction, "select postrider.cancel($1::text)::text", [Text(id)], cancellation);
 
     private static string? Text(object? value) =>
         value is null ? null : Convert.ToString(value, CultureInfo.InvariantCulture);
@@ -49,4 +65,8 @@ public sealed record OutboxEvent(
     string? Traceparent = null,
     string? RoutingKey = null,
     string? Exchange = null,
-    string? ContentType = null);
+    string? ContentType = null)
+{
+    /// <summary>The event is not sent before this time.</summary>
+    public DateTimeOffset? DueAt { get; init; }
+}

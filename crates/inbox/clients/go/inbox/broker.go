@@ -5,17 +5,52 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	amqp "github.com/rabbitmq/amqp091-go"
 )
 
+// brokers are the addresses of one RabbitMQ cluster.
+type brokers struct {
+	urls []string
+	// The index of the URL to try first.
+	next atomic.Int32
+}
+
+var urlSeparator = regexp.MustCompile(`,\s*(amqps?://)`)
+
+func newBrokers(config Config) (*brokers, error) {
+	urls := strings.Split(urlSeparator.ReplaceAllString(config.AMQPURL, "\n$1"), "\n")
+	for _, url := range urls {
+		// The parser's own error could contain the password.
+		if _, err := amqp.ParseURI(url); err != nil || config.Queue == "" {
+			return nil, errors.New("AMQPURL must be a valid amqp:// or amqps:// URL, and Queue must not be empty")
+		}
+	}
+	return &brokers{urls: urls}, nil
+}
+
+// connect tries each broker, beginning with the one that worked last.
+func (b *brokers) connect() (connection *amqp.Connection, err error) {
+	first := int(b.next.Load())
+	for offset := range b.urls {
+		index := (first + offset) % len(b.urls)
+		// This heartbeat detects a silent broker within 24 seconds. The URL can override it.
+		config := amqp.Config{Heartbeat: 8 * time.Second, Dial: amqp.DefaultDial(10 * time.Second)}
+		if connection, err = amqp.DialConfig(b.urls[index], config); err == nil {
+			b.next.Store(int32(index))
+			break
+		}
+	}
+	return connection, err
+}
+
 // withChannel opens a connection with one channel, and closes it when use returns.
-func withChannel(url string, use func(*amqp.Channel) error) error {
-	// This heartbeat detects a silent broker within 24 seconds. The URL can override it.
-	config := amqp.Config{Heartbeat: 8 * time.Second, Dial: amqp.DefaultDial(10 * time.Second)}
-	connection, err := amqp.DialConfig(url, config)
+func (b *brokers) withChannel(use func(*amqp.Channel) error) error {
+	connection, err := b.connect()
 	if err != nil {
 		return err
 	}
@@ -29,11 +64,11 @@ func withChannel(url string, use func(*amqp.Channel) error) error {
 
 // park publishes to the parking queue and waits for the confirm. It uses a separate connection, so that a
 // refused publish does not requeue the original.
-func park(ctx context.Context, config Config, message amqp.Publishing) error {
+func (b *brokers) park(ctx context.Context, queue string, message amqp.Publishing) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	queue := config.Queue + ".parked"
-	return withChannel(config.AMQPURL, func(channel *amqp.Channel) error {
+	queue += ".parked"
+	return b.withChannel(func(channel *amqp.Channel) error {
 		closed := channel.NotifyClose(make(chan *amqp.Error, 1))
 		returned := channel.NotifyReturn(make(chan amqp.Return, 1))
 		if err := channel.Confirm(false); err != nil {

@@ -3,16 +3,19 @@ package inbox
 import (
 	"cmp"
 	"log/slog"
+	"math"
 	"time"
 )
 
-// Config configures a consumer. A [Processor] ignores AMQPURL, Queue and Prefetch.
+// Config configures a consumer. A [Processor] ignores the settings of the queue, the workers and the batches.
 type Config struct {
 	DatabaseURL string
-	AMQPURL     string
+	// AMQPURL is one URL, or several separated by commas, which are tried in turn.
+	AMQPURL string
 	// Queue is the queue to consume. Messages that cannot be handled go to Queue + ".parked".
 	Queue string
-	// Prefetch is how many unacknowledged messages RabbitMQ may deliver. The default is 1.
+	// Prefetch is how many unacknowledged messages RabbitMQ may deliver. The default is 1, or enough for the
+	// workers and batches.
 	Prefetch uint16
 	// Attempts is how often the handler may fail. Outages do not count. The default is 8.
 	Attempts int
@@ -22,10 +25,25 @@ type Config struct {
 	StatementTimeout time.Duration
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
+	// Workers is how many aggregates are handled concurrently, each on its own connection. The default is 1.
+	Workers int
+	// BatchSize is how many messages may share a transaction. The default is 1.
+	BatchSize int
+	// BatchWait is how long a message waits for its batch to fill. The default is 10 milliseconds, and a
+	// negative value disables it.
+	BatchWait time.Duration
+	// OnOutcome receives the outcome and the duration of each attempt, for metrics. The outcome is a [Verdict],
+	// "retry", or the Reason of a [RejectedError]. Several workers can call it at once.
+	OnOutcome func(m Message, outcome string, duration time.Duration)
 }
 
 func (c Config) withDefaults() Config {
+	c.Workers, c.BatchSize = min(max(c.Workers, 1), math.MaxUint16), min(max(c.BatchSize, 1), math.MaxUint16)
+	if c.Workers > 1 || c.BatchSize > 1 {
+		c.Prefetch = cmp.Or(c.Prefetch, uint16(min(c.Workers*max(8, 2*c.BatchSize), math.MaxUint16)))
+	}
 	c.Prefetch = cmp.Or(c.Prefetch, 1)
+	c.BatchWait = cmp.Or(c.BatchWait, 10*time.Millisecond)
 	c.Attempts = cmp.Or(c.Attempts, 8)
 	c.EarlyWait = cmp.Or(c.EarlyWait, 5*time.Second)
 	c.StatementTimeout = max(0, cmp.Or(c.StatementTimeout, 30*time.Second))

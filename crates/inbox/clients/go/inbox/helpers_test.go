@@ -62,6 +62,22 @@ func TestEmitJoinsTheTransaction(t *testing.T) {
 	equal(t, db.QueryRow(ctx, query, id).Scan(&row), pgx.ErrNoRows)
 }
 
+func TestEmitTakesADueTimeAndCanBeCancelled(t *testing.T) {
+	db := connect(t)
+	tx := must(db.Begin(ctx))
+	event := outbox.Event{AggregateType: "o", AggregateID: "1", EventType: "due", Payload: 1, DueAt: time.Unix(5e9, 0)}
+	id := must(outbox.Emit(ctx, tx, event))
+	var dueAt time.Time
+	equal(t, tx.QueryRow(ctx, "select due_at from postrider.outbox where id = $1", id).Scan(&dueAt), nil)
+	equal(t, dueAt.Unix(), 5e9)
+	equal(t, tx.Commit(ctx), nil)
+	tx = must(db.Begin(ctx))
+	equal(t, outbox.Cancel(ctx, tx, id), nil)
+	var wrote bool
+	equal(t, tx.QueryRow(ctx, "select pg_current_xact_id_if_assigned() is not null").Scan(&wrote), nil)
+	equal(t, wrote, true)
+}
+
 func TestClaim(t *testing.T) {
 	tx := must(connect(t).Begin(ctx))
 	equal(t, must(inbox.New("c").Claim(ctx, tx, message)), true)

@@ -1,16 +1,21 @@
 // Package inbox handles each message once, by recording it in the transaction that does its work.
 //
-// [Inbox.Consume] is a complete consumer. Inside a framework's handler, use a [Processor], or [Inbox.Claim]
+// [Inbox.Consume] is a complete consumer, and [ConsumeIn] is one for database/sql or an ORM.
+//
+// Inside a framework's handler, use a [Processor], or [Inbox.Claim]
 // if you manage the transaction. [Inbox.Begin] is for side effects outside the database.
 package inbox
 
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
 	"strings"
+	"time"
 	"unicode/utf8"
 
 	"github.com/jackc/pgx/v5"
@@ -22,6 +27,21 @@ type Message struct {
 	Type    string
 	Headers map[string]any
 	Body    []byte
+
+	// Redelivered is whether RabbitMQ has delivered it before. Only then does a crash count as an attempt.
+	Redelivered     bool
+	Exchange        string
+	RoutingKey      string
+	CorrelationID   string
+	ReplyTo         string
+	ContentType     string
+	ContentEncoding string
+	DeliveryMode    uint8
+	Priority        uint8
+	Expiration      string
+	Timestamp       time.Time
+	UserID          string
+	AppID           string
 }
 
 // Inbox is a consumer name with options.
@@ -63,50 +83,78 @@ func New(consumer string) Inbox {
 // Claim claims a message. Call it first in the transaction that handles the message. It returns false and
 // no error if the message was already handled.
 func (i Inbox) Claim(ctx context.Context, tx pgx.Tx, m Message) (bool, error) {
-	verdict, err := i.claim(m, func(query string, arguments []any, columns ...any) error {
-		return tx.QueryRow(ctx, query, arguments...).Scan(columns...)
-	})
-	return verdict == Process, err
+	return i.claimWith(m, func(query statement) row { return tx.QueryRow(ctx, query.text, query.arguments...) })
 }
 
-// fetchRow runs a query that returns one row, and stores its columns.
-type fetchRow func(query string, arguments []any, columns ...any) error
+// ClaimSQL is like [Inbox.Claim], for database/sql and the ORMs that are built on it.
+func (i Inbox) ClaimSQL(ctx context.Context, tx SQLTx, m Message) (bool, error) {
+	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
+		return false, errors.New("a claim must commit with the handler's work: call it in a transaction")
+	}
+	return i.claimWith(m, func(query statement) row { return tx.QueryRowContext(ctx, query.text, query.arguments...) })
+}
 
-func (i Inbox) claim(m Message, fetch fetchRow) (verdict Verdict, err error) {
-	if m.ID == "" || !utf8.ValidString(m.ID) {
-		return "", fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
-	}
-	aggregate, seq, err := i.sequence(m)
+type row interface{ Scan(...any) error }
+
+func (i Inbox) claimWith(m Message, query func(statement) row) (bool, error) {
+	identity, err := i.claimRow(m)
 	if err != nil {
-		return "", err
+		return false, err
 	}
-	const query = `select postrider.inbox_claim($1, $2, source => $3, content_sha256 => $4,
-		aggregate => $5, seq => $6, start_at_one => $7)`
-	arguments := []any{i.Consumer, m.ID, i.Source, m.hash(), aggregate, seq, i.StartAtOne}
-	if err := fetch(query, arguments, &verdict); err != nil {
-		return "", err
+	var verdict string
+	if err := query(i.claim(identity)).Scan(&verdict); err != nil {
+		return false, err
 	}
-	return verdict, verdict.err()
+	return Verdict(verdict) == Process, Verdict(verdict).err()
+}
+
+// claimRow is a message's part of a claim.
+type claimRow struct {
+	ID        string `json:"id"`
+	Hash      string `json:"hash"`
+	Aggregate any    `json:"aggregate"`
+	Seq       any    `json:"seq"`
+}
+
+func (i Inbox) claimRow(m Message) (claimRow, error) {
+	identity := claimRow{ID: m.ID, Hash: m.hash()}
+	if m.ID == "" || !utf8.ValidString(m.ID) || strings.Contains(m.ID, "\x00") {
+		return identity, fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
+	}
+	kind, id, seq := m.Headers["aggregate_type"], m.Headers["aggregate_id"], m.Headers["aggregate_seq"]
+	if !i.CheckSequence || kind == nil || id == nil || seq == nil {
+		return identity, nil
+	}
+	if number := reflect.ValueOf(seq); !number.CanInt() && !number.CanUint() {
+		return identity, fmt.Errorf("%w: its aggregate_seq header is not an integer", ErrPoison)
+	}
+	aggregate := aggregateName(kind, id)
+	if !utf8.ValidString(aggregate) {
+		return identity, fmt.Errorf("%w: its aggregate is not valid text", ErrPoison)
+	}
+	identity.Aggregate, identity.Seq = aggregate, seq
+	return identity, nil
+}
+
+// claim claims messages in order, and returns their verdicts separated by spaces.
+func (i Inbox) claim(rows ...claimRow) statement {
+	const query = `select string_agg(postrider.inbox_claim($1, id, $2, content_sha256 => decode(hash, 'hex'),
+			aggregate => aggregate, seq => seq, start_at_one => $3), ' ')
+		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)`
+	encoded, _ := json.Marshal(rows) // Strings and integers always have an encoding.
+	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded)}}
 }
 
 // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
 var escapeAggregateType = strings.NewReplacer(`\`, `\\`, `/`, `\/`)
 
-// sequence returns nils for a message whose order is not checked.
-func (i Inbox) sequence(m Message) (aggregate, seq any, err error) {
-	kind, id, seq := m.Headers["aggregate_type"], m.Headers["aggregate_id"], m.Headers["aggregate_seq"]
-	if !i.CheckSequence || kind == nil || id == nil || seq == nil {
-		return nil, nil, nil
-	}
-	if number := reflect.ValueOf(seq); !number.CanInt() && !number.CanUint() {
-		return nil, nil, fmt.Errorf("%w: its aggregate_seq header is not an integer", ErrPoison)
-	}
-	return fmt.Sprintf("%s/%v", escapeAggregateType.Replace(fmt.Sprint(kind)), id), seq, nil
+func aggregateName(kind, id any) string {
+	return fmt.Sprintf("%s/%v", escapeAggregateType.Replace(fmt.Sprint(kind)), id)
 }
 
-func (m Message) hash() []byte {
+func (m Message) hash() string {
 	sum := sha256.Sum256(m.Body)
-	return sum[:]
+	return hex.EncodeToString(sum[:])
 }
 
 func (v Verdict) err() error {

@@ -29,7 +29,7 @@ func (i Inbox) Begin(ctx context.Context, db Querier, m Message, duration time.D
 		return Lease{}, errors.New("a lease must be committed before the side effect: pass a connection or pool")
 	}
 	const query = `select verdict, coalesce(fence, 0)
-		from postrider.inbox_begin($1, $2, source => $3, content_sha256 => $4, lease => $5)`
+		from postrider.inbox_begin($1, $2, source => $3, content_sha256 => decode($4, 'hex'), lease => $5)`
 	lease := Lease{inbox: i, messageID: m.ID}
 	row := db.QueryRow(ctx, query, i.Consumer, m.ID, i.Source, m.hash(), duration)
 	if err := row.Scan(&lease.Verdict, &lease.Fence); err != nil {

@@ -2,31 +2,20 @@ package inbox
 
 import (
 	"context"
-	"log/slog"
 	"math/rand/v2"
 	"time"
 )
 
-// backoff sleeps for an exponentially growing time, or until ctx ends.
-func backoff(ctx context.Context, failures int, longest time.Duration) {
+// backoff returns a delay that grows exponentially with the number of failures.
+func backoff(failures int, longest time.Duration) time.Duration {
 	delay := min(longest, 100*time.Millisecond<<min(failures-1, 20))
+	return delay*4/5 + rand.N(delay*2/5)
+}
+
+// sleep waits for the delay, or until ctx ends.
+func sleep(ctx context.Context, delay time.Duration) {
 	select {
-	case <-time.After(delay*4/5 + rand.N(delay*2/5)):
+	case <-time.After(delay):
 	case <-ctx.Done():
-	}
-}
-
-// outage logs and paces the retries of an operation that is never given up.
-type outage struct {
-	what     string
-	logger   *slog.Logger
-	failures int
-}
-
-func (o *outage) waitAfter(ctx context.Context, err error) {
-	if ctx.Err() == nil {
-		o.failures++
-		o.logger.Warn(o.what+", retrying", "error", err)
-		backoff(ctx, o.failures, 5*time.Second)
 	}
 }

@@ -4,11 +4,14 @@ package outbox
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"go.opentelemetry.io/otel/propagation"
 )
 
 // Event is a row of postrider.outbox. Fields with their zero value take the table's defaults.
@@ -26,19 +29,51 @@ type Event struct {
 	AggregateSeq  int64
 	CorrelationID string
 	CausationID   string
-	Traceparent   string
-	RoutingKey    string
-	Exchange      string
-	ContentType   string
+	// Traceparent defaults to the OpenTelemetry span in the context.
+	Traceparent string
+	RoutingKey  string
+	Exchange    string
+	ContentType string
+	// DueAt is the time before which the event is not sent.
+	DueAt time.Time
 }
 
 const emit = `select postrider.emit($1, $2, $3, nullif($4, 'null')::json,
 	id => coalesce($5::uuid, gen_random_uuid()), event_version => $6, headers => nullif($7, 'null')::jsonb,
 	occurred_at => coalesce($8, now()), aggregate_seq => $9, correlation_id => $10, causation_id => $11,
-	traceparent => $12, routing_key => $13, exchange => $14, content_type => $15)::text`
+	traceparent => $12, routing_key => $13, exchange => $14, content_type => $15`
+
+const cancel = "select postrider.cancel($1::text)::text"
+
+// SQLTx is a transaction of database/sql: a [*sql.Tx], or the Statement.ConnPool of a GORM transaction.
+type SQLTx interface {
+	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
+}
 
 // Emit writes an event in the caller's transaction and returns its id.
 func Emit(ctx context.Context, tx pgx.Tx, e Event) (string, error) {
+	return e.write(ctx, func(query string, arguments ...any) pgx.Row { return tx.QueryRow(ctx, query, arguments...) })
+}
+
+// EmitSQL is like [Emit], for database/sql and the ORMs that are built on it.
+func EmitSQL(ctx context.Context, tx SQLTx, e Event) (string, error) {
+	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
+		slog.WarnContext(ctx, "EmitSQL was called outside a transaction, so it commits even if your other writes do not")
+	}
+	return e.write(ctx, func(query string, arguments ...any) pgx.Row { return tx.QueryRowContext(ctx, query, arguments...) })
+}
+
+// Cancel cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored.
+func Cancel(ctx context.Context, tx pgx.Tx, id string) error {
+	return tx.QueryRow(ctx, cancel, id).Scan(new(any))
+}
+
+// CancelSQL is like [Cancel], for database/sql and the ORMs that are built on it.
+func CancelSQL(ctx context.Context, tx SQLTx, id string) error {
+	return tx.QueryRowContext(ctx, cancel, id).Scan(new(any))
+}
+
+func (e Event) write(ctx context.Context, queryRow func(string, ...any) pgx.Row) (string, error) {
 	payload, err := json.Marshal(e.Payload)
 	if err != nil {
 		return "", fmt.Errorf("encode the payload: %w", err)
@@ -47,11 +82,18 @@ func Emit(ctx context.Context, tx pgx.Tx, e Event) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("encode the headers: %w", err)
 	}
-	var id string
-	err = tx.QueryRow(ctx, emit, orNull(e.AggregateType), orNull(e.AggregateID), orNull(e.EventType),
+	trace := propagation.MapCarrier{}
+	propagation.TraceContext{}.Inject(ctx, trace)
+	e.Traceparent = cmp.Or(e.Traceparent, trace["traceparent"])
+	query, arguments := emit, []any{orNull(e.AggregateType), orNull(e.AggregateID), orNull(e.EventType),
 		string(payload), orNull(e.ID), cmp.Or(e.EventVersion, 1), string(headers), orNull(e.OccurredAt),
 		orNull(e.AggregateSeq), orNull(e.CorrelationID), orNull(e.CausationID), orNull(e.Traceparent),
-		orNull(e.RoutingKey), orNull(e.Exchange), orNull(e.ContentType)).Scan(&id)
+		orNull(e.RoutingKey), orNull(e.Exchange), orNull(e.ContentType)}
+	if !e.DueAt.IsZero() { // Older schemas do not have this argument.
+		query, arguments = query+", due_at => $16", append(arguments, e.DueAt)
+	}
+	var id string
+	err = queryRow(query+")::text", arguments...).Scan(&id)
 	return id, err
 }
 

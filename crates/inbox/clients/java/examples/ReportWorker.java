@@ -16,8 +16,9 @@ public final class ReportWorker {
     public static void main(String[] arguments) throws InterruptedException {
         var processor = new Processor(new Inbox("report-worker"), System.getenv("DATABASE_URL"))
                 .attempts(Integer.parseInt(System.getenv().getOrDefault("ATTEMPTS", "8")));
-        new Consumer(processor, System.getenv("AMQP_URL"), arguments[0])
-                .onSettled((message, outcome) -> System.out.println(message.id() + ": " + outcome))
-                .run(ReportWorker::work);
+        var consumer = new Consumer(processor, System.getenv("AMQP_URL"), arguments[0])
+                .onSettled((message, outcome) -> System.out.println(message.id() + ": " + outcome));
+        Runtime.getRuntime().addShutdownHook(new Thread(consumer::stop));
+        consumer.run(ReportWorker::work);
     }
 }

@@ -1,46 +1,60 @@
 /** The RabbitMQ side of the consumer loop: receiving and parking. */
 
-import { EventEmitter, on } from 'node:events';
 import { type ChannelModel, type ConsumeMessage, connect } from 'amqplib';
 import { describe, type RejectedError } from './errors';
 import { within } from './retry';
 
+/** One year in milliseconds. */
+const NO_TIMEOUT = { '!': 'long', value: 365 * 24 * 3600 * 1000 };
+
 /** A queue and its parking queue. */
 export class Queue {
-  private readonly url: URL;
+  private urls: string[];
 
   constructor(
-    url: string,
+    urls: string,
     private readonly name: string,
     private readonly prefetch: number,
   ) {
-    if (!/^amqps?:\/\//.test(url)) throw new TypeError('amqpUrl must start with amqp:// or amqps://');
+    if (!/^amqps?:\/\//.test(urls)) throw new TypeError('amqpUrl must start with amqp:// or amqps://');
     if (!name || !(prefetch >= 1 && prefetch <= 65535)) {
       throw new TypeError('queue must not be empty, and prefetch must be between 1 and 65535');
     }
-    this.url = new URL(url);
-    // amqplib then detects a silent broker within 24 seconds.
-    if (!this.url.searchParams.has('heartbeat')) this.url.searchParams.set('heartbeat', '8');
+    this.urls = String(urls)
+      .split(/,\s*(?=amqps?:\/\/)/)
+      .map((text) => {
+        const url = new URL(text);
+        // amqplib then detects a silent broker within 24 seconds.
+        if (!url.searchParams.has('heartbeat')) url.searchParams.set('heartbeat', '8');
+        return url.href;
+      });
   }
 
-  /** Acknowledges each delivery once `settle` has resolved. Rejects when the subscription ends. */
-  subscribe(settle: (delivery: ConsumeMessage) => Promise<void>, signal?: AbortSignal): Promise<void> {
+  /** Subscribes until `use` ends. `receive` gets each delivery, and the errors that end the subscription. */
+  subscribe(
+    receive: (item: ConsumeMessage | Error) => void,
+    use: (acknowledge: (delivery: ConsumeMessage) => void) => Promise<void>,
+  ): Promise<void> {
     return this.connected(async (connection) => {
       const channel = await connection.createChannel();
-      const events = new EventEmitter().on('error', () => {}); // Only the first error is of interest.
-      const deliveries = on(events, 'delivery', { signal });
-      const fail = (error?: Error) => events.emit('error', error ?? new Error('the connection was closed'));
-      connection.on('close', fail);
-      channel.on('error', fail);
+      let isOpen = true;
+      channel
+        .on('close', () => {
+          isOpen = false;
+        })
+        .on('error', receive);
+      connection.on('close', (error) => receive(error ?? new Error('the connection was closed')));
       await channel.prefetch(this.prefetch);
-      await channel.consume(this.name, (delivery) => events.emit('delivery', delivery));
+      // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
+      // which then overtakes the others.
+      const options = { arguments: this.prefetch > 1 ? { 'x-consumer-timeout': NO_TIMEOUT } : {} };
+      await channel.consume(
+        this.name,
+        (item) => receive(item ?? new Error('RabbitMQ cancelled the consumer')),
+        options,
+      );
       try {
-        for await (const [delivery] of deliveries) {
-          signal?.throwIfAborted();
-          if (!delivery) throw new Error('RabbitMQ cancelled the consumer');
-          await settle(delivery);
-          channel.ack(delivery);
-        }
+        await use((delivery) => isOpen && channel.ack(delivery));
       } finally {
         // Flushes the last acknowledgement, which a connection close could overtake.
         await within(5000, channel.close()).catch(() => {});
@@ -92,12 +106,28 @@ export class Queue {
     // amqplib passes the signal to the socket. A silent broker would otherwise keep the socket open.
     const socket = new AbortController();
     const options = { timeout: 10_000, noDelay: true, signal: socket.signal };
-    const connection = await connect(this.url.href, options);
+    const connection = await this.connect(options);
     connection.on('error', () => {}); // The close event carries the same error.
     try {
       await use(connection);
     } finally {
       await within(5000, connection.close()).catch(() => socket.abort());
     }
+  }
+
+  /** Tries each broker, beginning with the one that worked last. */
+  private async connect(options: object): Promise<ChannelModel> {
+    const urls = this.urls;
+    let failure: unknown;
+    for (const [index, url] of urls.entries()) {
+      try {
+        const connection = await connect(url, options);
+        this.urls = [...urls.slice(index), ...urls.slice(0, index)];
+        return connection;
+      } catch (error) {
+        failure = error;
+      }
+    }
+    throw failure;
   }
 }

@@ -25,6 +25,9 @@ export class PoisonError extends RejectedError {
 
 /** The text of any thrown value, without the NULs that PostgreSQL cannot store. */
 export function describe(error: unknown): string {
-  const text = (error instanceof Error && error.message) || error;
+  // Drizzle's message is the query, and its cause is the database's error.
+  const cause = error instanceof Error && error.cause instanceof Error ? error.cause.message : '';
+  const own = (error instanceof Error && error.message) || error;
+  const text = typeof own === 'string' && !own.includes(cause) ? `${own}: ${cause}` : own;
   return (typeof text === 'string' ? text : inspect(text)).replaceAll('\0', ' ');
 }

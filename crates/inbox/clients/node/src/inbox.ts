@@ -1,8 +1,10 @@
 /** Inbox calls on the caller's own connection. */
 
 import { createHash } from 'node:crypto';
-import { type ClientBase, escapeLiteral, type Pool } from 'pg';
+import type { ClientBase, Pool } from 'pg';
+import { fetch, type Statement } from './database';
 import { describe, EarlyError, MismatchError, PoisonError } from './errors';
+import { asQueryable, autocommits, type Transaction } from './orms';
 
 /** A delivered message. The inbox identifies it by `id` and compares copies by `body`. */
 export interface Message {
@@ -11,6 +13,27 @@ export interface Message {
   type?: string;
   headers?: Record<string, unknown>;
 }
+
+/** The other AMQP properties and delivery details of a message. */
+export interface Properties {
+  /** Whether RabbitMQ has delivered it before. Only then does a crash count as an attempt. */
+  redelivered?: boolean;
+  exchange?: string;
+  routingKey?: string;
+  correlationId?: string;
+  replyTo?: string;
+  contentType?: string;
+  contentEncoding?: string;
+  deliveryMode?: number;
+  priority?: number;
+  expiration?: string;
+  /** Seconds since the epoch. */
+  timestamp?: number;
+  userId?: string;
+  appId?: string;
+}
+
+export type Outcome = 'process' | 'duplicate' | 'stale';
 
 /** A consumer name with options. Functions that take an `Inbox` also accept the bare name. */
 export interface Inbox {
@@ -44,12 +67,11 @@ export interface Lease {
  * @returns false if the message was already handled.
  * @throws RejectedError if it must not be acknowledged.
  */
-export async function claim(client: ClientBase, inbox: Inbox | string, message: Message): Promise<boolean> {
-  // A pool runs each query on its own. Clients of older pg versions do not report their status.
-  if ('idleCount' in client || client.getTransactionStatus?.() === 'I') {
-    throw new Error("a claim must commit with the handler's work: call it on a client after BEGIN");
-  }
-  return shouldProcess((await client.query(claimQuery(asInbox(inbox), message))).rows[0].verdict);
+export async function claim(client: Transaction, name: Inbox | string, message: Message): Promise<boolean> {
+  if (autocommits(client))
+    throw new Error("a claim must commit with the handler's work: call it in a transaction");
+  const inbox = asInbox(name);
+  return shouldProcess(await fetch(asQueryable(client), claimStatement(inbox, [claimRow(inbox, message)])));
 }
 
 /**
@@ -66,12 +88,15 @@ export async function begin(
   if ('getTransactionStatus' in client && client.getTransactionStatus() === 'T') {
     throw new Error('a lease must be committed before the side effect: end the open transaction first');
   }
-  const key = keyArguments(asInbox(inbox), message);
-  const query = `select verdict, fence::int from postrider.inbox_begin(${key}, ${hashArgument(message)}, lease => $1)`;
-  const { verdict, fence } = (await client.query(query, [`${leaseMs} ms`])).rows[0];
+  const { consumer, source = '' } = asInbox(inbox);
+  const key = [consumer, validId(message), source];
+  const query = `select verdict, fence::int
+    from postrider.inbox_begin($1, $2, $3, content_sha256 => decode($4, 'hex'), lease => $5)`;
+  const { verdict, fence } = (await client.query(query, [...key, hash(message), `${leaseMs} ms`])).rows[0];
   shouldProcess(verdict);
   const update = async (on: ClientBase | Pool, call: string, argument: string, value?: string) => {
-    await on.query(`select postrider.${call}(${key}, fence => $1, ${argument} => $2)`, [fence, value]);
+    const text = `select postrider.${call}($1, $2, source => $3, fence => $4, ${argument} => $5)`;
+    await on.query(text, [...key, fence, value]);
   };
   return {
     verdict,
@@ -103,35 +128,34 @@ export function shouldProcess(verdict: string): boolean {
   return verdict === 'process';
 }
 
-export function claimQuery(inbox: Inbox, message: Message): string {
-  const values = [keyArguments(inbox, message), hashArgument(message)];
+/** A message's part of `claimStatement`. Throws `PoisonError` if it cannot be claimed. */
+export function claimRow(inbox: Inbox, message: Message): object {
+  const row = { id: validId(message), hash: hash(message) };
   const { aggregate_type: type, aggregate_id: id, aggregate_seq: seq } = message.headers ?? {};
-  if (inbox.checkSequence && type != null && id != null && seq != null) {
-    if (!Number.isSafeInteger(seq)) throw new PoisonError('the aggregate_seq header is not a safe integer');
-    // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
-    const aggregate = literal(`${String(type).replace(/[\\/]/g, '\\$&')}/${id}`);
-    values.push(`aggregate => ${aggregate}, seq => ${seq}, start_at_one => ${Boolean(inbox.startAtOne)}`);
-  }
-  return `select postrider.inbox_claim(${values.join(', ')}) as verdict`;
+  if (!inbox.checkSequence || type == null || id == null || seq == null) return row;
+  if (!Number.isSafeInteger(seq)) throw new PoisonError('the aggregate_seq header is not a safe integer');
+  // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
+  return { ...row, aggregate: `${String(type).replace(/[\\/]/g, '\\$&')}/${id}`, seq };
 }
 
-export function recordFailureQuery(inbox: Inbox, message: Message, error: unknown): string {
-  const values = `${keyArguments(inbox, message)}, error => ${literal(describe(error))}`;
-  return `select attempts, first_failed_at from postrider.inbox_record_failure(${values})`;
+/** Claims messages in order, and returns their verdicts separated by spaces. */
+export function claimStatement(inbox: Inbox, rows: object[]): Statement {
+  return [
+    `select string_agg(postrider.inbox_claim($1::text, id, $2::text, content_sha256 => decode(hash, 'hex'),
+       aggregate => aggregate, seq => seq, start_at_one => ${Boolean(inbox.startAtOne)}), ' ')
+     from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)`,
+    [inbox.consumer, inbox.source ?? '', JSON.stringify(rows)],
+  ];
 }
 
-function keyArguments(inbox: Inbox, { id }: Message): string {
+function validId({ id }: Message): string {
   // amqplib replaces invalid UTF-8 with U+FFFD, which could make different ids equal.
-  if (!id || id.includes('\uFFFD')) throw new PoisonError('the message id is missing or is not valid text');
-  return `${literal(inbox.consumer)}, ${literal(id)}, source => ${literal(inbox.source ?? '')}`;
+  if (!id || id.includes('\uFFFD') || id.includes('\0')) {
+    throw new PoisonError('the message id is missing or is not valid text');
+  }
+  return id;
 }
 
-function hashArgument({ body }: Message): string {
-  return `content_sha256 => decode('${createHash('sha256').update(body).digest('hex')}', 'hex')`;
-}
-
-/** Only a statement without parameters can share a round trip with BEGIN. */
-function literal(text: string): string {
-  if (text.includes('\0')) throw new PoisonError('the message id or the aggregate contains a NUL');
-  return escapeLiteral(text);
+function hash({ body }: Message): string {
+  return createHash('sha256').update(body).digest('hex');
 }

@@ -1,8 +1,10 @@
 /** Write outbox events and consume messages idempotently with Postrider. */
 
-export { type ConsumeOptions, consume } from './consumer';
+export { type ConsumeOptions, consume, type QueueOptions } from './consumer';
+export type { Database, Queryable } from './database';
 export { EarlyError, MismatchError, PoisonError, RejectedError } from './errors';
-export { begin, claim, type Inbox, type Lease, type Message } from './inbox';
-export { emit, type OutboxEvent } from './outbox';
-export { type Handler, type Outcome, Processor, type ProcessorOptions } from './processor';
+export { begin, claim, type Inbox, type Lease, type Message, type Outcome, type Properties } from './inbox';
+export { type Transaction, withDrizzle, withPrisma } from './orms';
+export { cancel, emit, type OutboxEvent } from './outbox';
+export { type DatabaseOptions, type Handler, Processor, type ProcessorOptions } from './processor';
 export type { Logger } from './retry';

@@ -1,4 +1,7 @@
-import { type ClientBase, escapeIdentifier } from 'pg';
+import { escapeIdentifier } from 'pg';
+import { fetch } from './database';
+import { asQueryable, autocommits, type Transaction } from './orms';
+import { traceparent } from './tracing';
 
 /** A row of `postrider.outbox`. Omitted fields take the table's defaults. */
 export interface OutboxEvent {
@@ -14,20 +17,57 @@ export interface OutboxEvent {
   aggregateSeq?: number | bigint;
   correlationId?: string;
   causationId?: string;
+  /** By default, the current span of OpenTelemetry. */
   traceparent?: string;
   routingKey?: string;
   exchange?: string;
   contentType?: string;
+  /** The event is not sent before this time. */
+  dueAt?: Date;
 }
 
+/** The columns that are not text. */
+const TYPES: Record<string, string> = {
+  payload: 'json',
+  id: 'uuid',
+  eventVersion: 'integer',
+  headers: 'jsonb',
+  occurredAt: 'timestamptz',
+  aggregateSeq: 'bigint',
+  dueAt: 'timestamptz',
+};
+
 /** Writes an event in the caller's transaction and returns its id. */
-export async function emit(client: ClientBase, event: OutboxEvent): Promise<string> {
+export async function emit(client: Transaction, event: OutboxEvent): Promise<string> {
+  if (autocommits(client)) {
+    process.emitWarning(
+      'emit was called outside a transaction, so it commits even if your other writes do not',
+    );
+  }
   const payload = event.payload == null ? null : JSON.stringify(event.payload);
-  const fields = Object.entries({ ...event, payload }).filter(([, value]) => value !== undefined);
+  // Older schemas do not have the argument due_at.
+  const complete = {
+    ...event,
+    payload,
+    dueAt: event.dueAt ?? undefined,
+    traceparent: event.traceparent ?? traceparent(),
+  };
+  const fields = Object.entries(complete).filter(([, value]) => value !== undefined);
   const named = fields.map(([field], index) => {
     const column = field.replace(/[A-Z]/g, '_$&').toLowerCase();
-    return `${escapeIdentifier(column)} => $${index + 1}`;
+    return `${escapeIdentifier(column)} => $${index + 1}::text::${TYPES[field] ?? 'text'}`;
   });
-  const values = fields.map(([, value]) => value);
-  return (await client.query(`select postrider.emit(${named.join(', ')}) as id`, values)).rows[0].id;
+  const values = fields.map(([, value]) => asText(value));
+  return fetch(asQueryable(client), [`select postrider.emit(${named.join(', ')})::text`, values]);
+}
+
+/** Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored. */
+export async function cancel(client: Transaction, id: string): Promise<void> {
+  await fetch(asQueryable(client), ['select postrider.cancel($1::text)::text', [id]]);
+}
+
+function asText(value: unknown): string | null {
+  if (value === null) return null;
+  if (value instanceof Date) return value.toISOString();
+  return typeof value === 'object' ? JSON.stringify(value) : String(value);
 }

@@ -20,9 +20,8 @@ export function warn({ logger = console }: RetryOptions, line: string): void {
   logger.warn(line);
 }
 
-export function backoff(failures: number, longestMs: number, { signal }: RetryOptions): Promise<void> {
-  const delay = Math.min(longestMs, 100 * 2 ** (failures - 1)) * (0.8 + 0.4 * Math.random());
-  return sleep(delay, undefined, { signal });
+export function backoffMs(failures: number, longestMs: number): number {
+  return Math.min(longestMs, 100 * 2 ** (failures - 1)) * (0.8 + 0.4 * Math.random());
 }
 
 /** Logs and paces the retries of an operation that is never given up. */
@@ -37,7 +36,7 @@ export class Outage {
   async waitAfter(error: unknown): Promise<void> {
     this.options.signal?.throwIfAborted();
     warn(this.options, `${this.what}, retrying: ${describe(error)}`);
-    await backoff(++this.failures, 5000, this.options);
+    await sleep(backoffMs(++this.failures, 5000), undefined, { signal: this.options.signal });
   }
 }
 

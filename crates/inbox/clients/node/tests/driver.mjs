@@ -1,26 +1,27 @@
 // The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour.
 
-import { consume, PoisonError, Processor } from 'postrider';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { consume, PoisonError } from 'postrider';
 
 const { env } = process;
+const stop = new AbortController();
 
-async function handle({ id, type, headers, body }, database) {
+/** @type {import('postrider').Handler} */
+async function handle({ id, type, headers, body, correlationId }, database) {
   if (type === 'poison') throw new PoisonError('unknown product');
   if (type === 'panic') throw 'not storable: \0 \udcff';
-  await database.query('select handle($1, $2, $3, $4)', [id, type, headers.tenant, body]);
+  if (type === 'restart') await database.query('rollback');
+  await database.query('select handle($1, $2, $3, $4, $5)', [id, type, headers.tenant, body, correlationId]);
   if (type === 'swallow') await database.query('select 1 / 0').catch(() => {});
   if (type === 'rollback') await database.query('rollback');
+  if (type === 'crash') process.exit(1);
+  if (type === 'sleep') await sleep(Number(body), undefined, { signal: stop.signal });
+  if (type === 'commit') {
+    await database.query('commit').catch(() => {});
+    throw new Error('the second half failed');
+  }
 }
 
-if (env.WITHOUT_INBOX) {
-  Processor.prototype.process = async function (message, handler) {
-    await this.client.query('begin');
-    await handler(message, this.client);
-    await this.client.query('commit');
-  };
-}
-
-const stop = new AbortController();
 process.on('SIGTERM', () => stop.abort());
 process.once('beforeExit', () => console.log('driver stopped'));
 await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
@@ -28,7 +29,10 @@ await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
   databaseUrl: env.DATABASE_URL,
   amqpUrl: env.AMQP_URL,
   prefetch: Number(env.PREFETCH),
+  workers: Number(env.WORKERS),
+  batchSize: Number(env.BATCH_SIZE),
   attempts: 3,
   earlyWaitMs: Number(env.EARLY_WAIT_MS),
   signal: stop.signal,
+  onOutcome: ({ id, type }, outcome) => type === 'placed' || console.log('outcome', id, outcome),
 });

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import pg from 'pg';
-import { begin, claim, consume, EarlyError, emit, MismatchError } from 'postrider';
+import { begin, cancel, claim, consume, EarlyError, emit, MismatchError } from 'postrider';
 
 const databaseUrl = process.env.DATABASE_URL;
 const message = { id: 'E-1', body: Buffer.from('one') };
@@ -33,6 +33,17 @@ test('emit joins the transaction', async (t) => {
   ]);
   await db.query('rollback');
   assert.equal((await db.query(query, [id])).rowCount, 0);
+});
+
+test('emit takes a due time and can be cancelled', async (t) => {
+  const db = await connect(t);
+  const dueAt = new Date('2100-01-01T00:00:00Z');
+  const id = await emit(db, { aggregateType: 'o', aggregateId: 1, eventType: 'due', payload: {}, dueAt });
+  const { rows } = await db.query('select due_at from postrider.outbox where id = $1', [id]);
+  assert.deepEqual(rows, [{ due_at: dueAt }]);
+  await db.query('begin');
+  await cancel(db, id);
+  assert.ok((await db.query('select pg_current_xact_id_if_assigned() as id')).rows[0].id);
 });
 
 test('claim', async (t) => {

@@ -1,8 +1,10 @@
 """The RabbitMQ side of the consumer loops: receiving, acknowledging and parking."""
 
 import copy
+import re
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -13,36 +15,65 @@ from pika.exceptions import AMQPError, UnroutableError
 from pika.spec import Basic, BasicProperties
 
 from ._model import Message, RejectedError, describe
-from ._retry import log
+from ._retry import Outage, log
+from ._scheduler import Job
+
+#: One year in milliseconds.
+_NO_TIMEOUT = 365 * 24 * 3600 * 1000
+
+_PROPERTIES = (
+    "correlation_id reply_to content_type content_encoding delivery_mode priority expiration timestamp"
+    " user_id app_id"
+)
 
 
 @dataclass(frozen=True)
 class Delivery:
     method: Basic.Deliver
     properties: BasicProperties
-    message: Message
-    #: Thread-safe. Raises if the connection has been lost.
-    acknowledge: Callable[[], None]
 
 
 class Queue:
     """A queue and its parking queue."""
 
-    def __init__(self, url: str, name: str, prefetch: int) -> None:
-        if not url.startswith(("amqp://", "amqps://")):
+    def __init__(self, urls: str | Sequence[str], name: str, prefetch: int) -> None:
+        urls = re.split(r",\s*(?=amqps?://)", urls) if isinstance(urls, str) else urls
+        if not urls or not all(url.startswith(("amqp://", "amqps://")) for url in urls):
             raise ValueError("amqp_url must start with amqp:// or amqps://")
         if not name or not 1 <= prefetch <= 65535:
             raise ValueError("queue must not be empty, and prefetch must be between 1 and 65535")
         self.name = name
         self.prefetch = prefetch
-        self.parameters = pika.URLParameters(url)
-        if self.parameters.heartbeat is None:
-            # pika then detects a silent broker within 22 seconds.
-            self.parameters.heartbeat = 6
-        if self.parameters.blocked_connection_timeout is None:
-            self.parameters.blocked_connection_timeout = 60
+        self._brokers = [pika.URLParameters(url) for url in urls]
+        for parameters in self._brokers:
+            if parameters.heartbeat is None:
+                # pika then detects a silent broker within 22 seconds.
+                parameters.heartbeat = 6
+            if parameters.blocked_connection_timeout is None:
+                parameters.blocked_connection_timeout = 60
 
-    def park(self, delivery: Delivery, consumer: str, rejection: RejectedError) -> None:
+    def connect(self) -> pika.BlockingConnection:
+        """Tries each broker, beginning with the one that worked last."""
+        brokers = self._brokers
+        for index, parameters in enumerate(brokers[:-1]):
+            try:
+                return pika.BlockingConnection(parameters)
+            except Exception as error:
+                log.warning("cannot connect to %s, trying the next broker: %r", parameters.host, error)
+                self._brokers = brokers[index + 1 :] + brokers[: index + 1]
+        return pika.BlockingConnection(brokers[-1])
+
+    def try_to_park(self, job: Job, consumer: str) -> None:
+        """Parks a job that was rejected, or sets the time of the next try."""
+        try:
+            if job.rejection:
+                self._park(job.delivery, job.message, consumer, job.rejection)
+                job.parked = True
+        except Exception as error:
+            outage = Outage(f"cannot park message {job.message.id}", job.outages)
+            job.due, job.outages = time.monotonic() + outage.delay_after(error), outage.failures
+
+    def _park(self, delivery: Delivery, message: Message, consumer: str, rejection: RejectedError) -> None:
         """Publishes a copy to the parking queue and waits for the confirm.
 
         It uses a separate connection, so that a refused publish does not requeue the original.
@@ -63,14 +94,14 @@ class Queue:
         properties.headers, properties.expiration, properties.user_id = headers, None, None
         properties.delivery_mode = 2
         parking = f"{self.name}.parked"
-        with pika.BlockingConnection(self.parameters) as connection:
+        with self.connect() as connection:
             channel = connection.channel()
             channel.confirm_delivery()
             try:
-                channel.basic_publish("", parking, delivery.message.body, properties, mandatory=True)
+                channel.basic_publish("", parking, message.body, properties, mandatory=True)
             except UnroutableError:
                 raise LookupError(f"queue {parking} is missing: run `postrider queue declare`") from None
-        log.error("%s: %s, parked: %s", delivery.message.id, rejection.reason, rejection)
+        log.error("%s: %s, parked: %s", message.id, rejection.reason, rejection)
 
 
 class Subscription:
@@ -79,12 +110,27 @@ class Subscription:
     The thread passes each delivery to `receive`, and finally the error that ended the subscription.
     """
 
-    def __init__(self, queue: Queue, receive: Callable[[Delivery | Exception], object]) -> None:
+    def __init__(self, queue: Queue, receive: Callable[[Job | Exception], object]) -> None:
         self._queue = queue
         self._receive = receive
         self._closing = threading.Event()
+        self._channel: Any = None
         self._thread = threading.Thread(target=self._run, name="postrider-amqp", daemon=True)
         self._thread.start()
+
+    def acknowledge(self, jobs: list[Job]) -> None:
+        """Thread-safe. If the connection has been lost, RabbitMQ delivers the messages again."""
+
+        def send() -> None:
+            for job in jobs:
+                self._channel.basic_ack(job.delivery.method.delivery_tag)
+
+        for job in jobs:
+            if job.outcome:
+                log.debug("%s: %s", job.message.id, job.outcome)
+        if jobs:
+            with suppress(AMQPError):
+                self._channel.connection.add_callback_threadsafe(send)
 
     def close(self) -> None:
         self._closing.set()
@@ -92,7 +138,7 @@ class Subscription:
 
     def _run(self) -> None:
         try:
-            connection = pika.BlockingConnection(self._queue.parameters)
+            connection = self._queue.connect()
             try:
                 self._consume(connection)
             finally:
@@ -103,16 +149,24 @@ class Subscription:
 
     def _consume(self, connection: pika.BlockingConnection) -> None:
         def on_message(_: object, method: Any, properties: BasicProperties, body: bytes) -> None:
-            def acknowledge() -> None:
-                connection.add_callback_threadsafe(lambda: channel.basic_ack(method.delivery_tag))
+            message = Message(
+                _text(properties.message_id),
+                body,
+                _text(properties.type),
+                dict[Any, Any](properties.headers or {}),
+                method.redelivered,
+                method.exchange,
+                method.routing_key,
+                **{name: getattr(properties, name) for name in _PROPERTIES.split()},
+            )
+            self._receive(Job(message, Delivery(method, properties)))
 
-            headers: dict[Any, Any] = dict(properties.headers or {})
-            message = Message(_text(properties.message_id), body, _text(properties.type), headers)
-            self._receive(Delivery(method, properties, message, acknowledge))
-
-        channel = connection.channel()
+        self._channel = channel = connection.channel()
         channel.basic_qos(prefetch_count=self._queue.prefetch)
-        channel.basic_consume(self._queue.name, on_message)
+        # When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
+        # which then overtakes the others.
+        arguments = {"x-consumer-timeout": _NO_TIMEOUT} if self._queue.prefetch > 1 else None
+        channel.basic_consume(self._queue.name, on_message, arguments=arguments)
         while not self._closing.is_set():
             connection.process_data_events(time_limit=0.2)
             if not channel.is_open or not channel.consumer_tags:

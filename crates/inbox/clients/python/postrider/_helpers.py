@@ -1,41 +1,53 @@
 """Outbox and inbox calls on the caller's own connection."""
 
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Any, cast
+from datetime import datetime, timedelta
+from typing import Any
 from uuid import UUID
 
 from psycopg import Connection
 from psycopg.rows import tuple_row
 
 from . import _sql
+from ._database import as_transaction
 from ._model import Inbox, LeaseVerdict, Message, as_inbox, describe
 
 
 def emit(
-    connection: Connection[Any],
+    connection: Any,
     aggregate_type: str,
     aggregate_id: str | int | UUID,
     event_type: str,
     payload: object,
+    *,
+    due_at: datetime | None = None,
     **columns: object,
 ) -> UUID:
     """Writes an event in the caller's transaction and returns its id.
 
-    The payload is encoded as JSON. Keywords set other outbox columns, such as `headers` or `aggregate_seq`.
+    `connection` is a psycopg connection, a Django connection, an SQLAlchemy session or connection,
+    or a `Transaction`. The payload is encoded as JSON. With `due_at`, the event is not sent before that time.
+    Other keywords set outbox columns, such as `headers` or `aggregate_seq`.
     """
-    row = _fetch(connection, _sql.emit(aggregate_type, aggregate_id, event_type, payload, columns))
-    return cast(UUID, row[0])
+    statement = _sql.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
+    transaction = as_transaction(connection)
+    _sql.warn_outside_transaction(transaction.autocommits(), "emit")
+    return UUID(transaction.fetch(*statement))
 
 
-def claim(connection: Connection[Any], inbox: Inbox | str, message: Message) -> bool:
-    """Claims a message. Call this first in the transaction that handles it.
+def cancel(connection: Any, event_id: UUID | str) -> None:
+    """Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored."""
+    as_transaction(connection).fetch(*_sql.cancel(event_id))
+
+
+def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
+    """Claims a message. Call this first in the transaction that handles it. `connection` is as for `emit`.
 
     Returns False if it was already handled. Raises `RejectedError` if it must not be acknowledged.
     """
-    _sql.require_transaction(connection)
-    (verdict,) = _fetch(connection, _sql.claim(as_inbox(inbox), message))
-    return _sql.should_process(verdict)
+    inbox, transaction = as_inbox(inbox), as_transaction(connection)
+    _sql.require_transaction(transaction.autocommits())
+    return _sql.should_process(transaction.fetch(*_sql.claim(inbox, [_sql.claim_row(inbox, message)])))
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Messages, settings and errors."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, Literal
@@ -17,6 +17,26 @@ class Message:
     body: bytes
     type: str = ""
     headers: Mapping[str, Any] = field(default_factory=dict)
+    #: Whether RabbitMQ has delivered it before. Only then does a crash count as an attempt.
+    redelivered: bool = False
+    exchange: str = ""
+    routing_key: str = ""
+    correlation_id: str | None = None
+    reply_to: str | None = None
+    content_type: str | None = None
+    content_encoding: str | None = None
+    delivery_mode: int | None = None
+    priority: int | None = None
+    expiration: str | None = None
+    #: Seconds since the epoch.
+    timestamp: int | None = None
+    user_id: str | None = None
+    app_id: str | None = None
+
+
+#: Receives the message, the outcome and the seconds of each attempt. The outcome is an `Outcome`, "retry",
+#: or the reason of a `RejectedError`.
+OnOutcome = Callable[[Message, str, float], object]
 
 
 @dataclass(frozen=True)

@@ -2,26 +2,23 @@
 
 import inspect
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, cast
-from uuid import uuid4
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
 
-import psycopg
-from psycopg import ClientCursor, Connection
-from psycopg.pq import TransactionStatus
-from psycopg.rows import tuple_row
+from ._attempts import HEARTBEAT, Attempts
+from ._database import Database, Pool, Transaction
+from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
+from ._scheduler import Job
 
-from . import _sql
-from ._model import EarlyError, Inbox, Limits, Message, Outcome, as_inbox
-from ._retry import HandlerError, Retries
-
-#: Writes through the given connection, and neither commits nor rolls back.
-Handler = Callable[[Message, Connection[Any]], object]
+#: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
+#: It neither commits nor rolls back.
+Handler = Callable[[Message, Any], object]
 
 
 class Processor:
-    """Handles one message at a time on its own connection, which it opens on first use.
+    """Handles one message at a time, on its own connection or in the transactions of `database`.
 
     Once `stop` is set, `process` raises `InterruptedError` instead of waiting for a retry.
     """
@@ -29,90 +26,120 @@ class Processor:
     def __init__(
         self,
         inbox: Inbox | str,
-        database_url: str,
+        database_url: str | None = None,
         limits: Limits | None = None,
         stop: threading.Event | None = None,
+        *,
+        database: Database | None = None,
+        on_outcome: OnOutcome | None = None,
     ) -> None:
+        if (database is None) == (database_url is None):
+            raise TypeError("pass either database_url or database")
         self.inbox = as_inbox(inbox)
-        self._conninfo = _sql.conninfo(database_url)
-        self._limits = limits or Limits()
+        self._database = database or Pool(database_url or "")
+        self._attempts = Attempts(self.inbox, _Awaitable(self._database), limits or Limits(), on_outcome)
         self._stop = stop or threading.Event()
+        self._attempts.is_stopping = self._stop.is_set
         self._lock = threading.Lock()
-        self._connection: Connection[Any] | None = None
+        self._watching = threading.Lock()
 
     def process(self, message: Message, handler: Handler) -> Outcome:
         """Returns when the message may be acknowledged, or raises `RejectedError`.
 
         Waits for as long as the database is unusable, because a requeue would use up a delivery.
         """
-        retries = Retries(message, self._limits)
+        job = Job(message)
         with self._lock:
             while True:
-                try:
-                    return self._attempt(message, handler)
-                except (HandlerError, EarlyError, psycopg.Error) as error:
-                    delay = retries.delay_after(error)
-                if self._stop.wait(delay):
+                self._attempt([job], handler)
+                if job.rejection:
+                    raise job.rejection
+                if job.outcome:
+                    return job.outcome
+                if self._stop.wait(job.due - time.monotonic()):
+                    self._abandon([job])
                     raise InterruptedError("the processor was stopped")
 
     def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
-        with self._lock, self._connected() as connection:
-            self._begin(connection, _sql.claim(self.inbox, Message(str(uuid4()), b"")))
-            connection.rollback()
+        with self._lock:
+            _complete(self._attempts.check())
 
     def close(self) -> None:
-        """Closes the connection, which rolls back an open transaction."""
-        connection, self._connection = self._connection, None
-        if connection:
-            connection.close()
+        """Closes the processor's own connections, which rolls back an open transaction."""
+        if isinstance(self._database, Pool):
+            self._database.close()
 
-    def _attempt(self, message: Message, handler: Handler) -> Outcome:
-        with self._connected() as connection:
-            (verdict,) = self._begin(connection, _sql.claim(self.inbox, message))
-            if verdict != "process":
-                connection.rollback()
-            if not _sql.should_process(verdict):
-                return cast(Outcome, verdict)
-            try:
-                result = handler(message, connection)
-                if inspect.isawaitable(result):
-                    raise TypeError("the handler is asynchronous and did not run: use postrider.aio")
-                if inspect.isgenerator(result) or inspect.isasyncgen(result):
-                    raise TypeError("the handler returned a generator, which did not run: remove the yield")
-                connection.execute(_sql.COMMIT)
-                return "process"
-            except Exception as error:
-                # If the connection was lost, this raises too, and the attempt is not counted.
-                connection.rollback()
-                attempts, since = self._begin(connection, _sql.record_failure(self.inbox, message, error))
-                connection.commit()
-                if attempts is None:  # Another copy was completed in the meantime.
-                    return "duplicate"
-                raise HandlerError(error, attempts, since) from error
+    def _attempt(self, jobs: list[Job], handler: Handler) -> None:
+        async def call(message: Message, argument: object) -> None:
+            result = handler(message, argument)
+            if inspect.isawaitable(result):
+                raise TypeError("the handler is asynchronous and did not run: use postrider.aio")
+            if inspect.isgenerator(result) or inspect.isasyncgen(result):
+                raise TypeError("the handler returned a generator, which did not run: remove the yield")
 
-    def _begin(self, connection: Connection[Any], statement: _sql.Statement) -> tuple[Any, ...]:
-        """Sends BEGIN and the first statement in one round trip, which needs client-side binding."""
-        cursor = ClientCursor(connection, row_factory=tuple_row)
-        cursor.execute(*_sql.in_new_transaction(statement, self._limits))
-        while cursor.nextset():
-            pass
-        (row,) = cursor.fetchall()
-        return row
-
-    @contextmanager
-    def _connected(self) -> Iterator[Connection[Any]]:
-        """Yields the connection, and closes it after a database error or an interrupted transaction."""
-        # Prepared statements do not survive a transaction pooler.
-        connection = self._connection or Connection.connect(
-            self._conninfo, autocommit=True, prepare_threshold=None
-        )
-        self._connection = connection
+        self._attempts.running[jobs[0]] = time.monotonic()
+        self._start_watching()
         try:
-            yield connection
-        except psycopg.Error:
-            self.close()  # After a failover, the same address may lead to another server.
-            raise
+            _complete(self._attempts.run(jobs, call))
         finally:
-            if connection.info.transaction_status != TransactionStatus.IDLE:
-                self.close()
+            del self._attempts.running[jobs[0]]
+
+    def _abandon(self, jobs: list[Job]) -> None:
+        _complete(self._attempts.abandon(jobs))
+
+    def _start_watching(self) -> None:
+        if self._watching.acquire(blocking=False):
+            threading.Thread(target=self._watch, name="postrider-heartbeat", daemon=True).start()
+
+    def _watch(self) -> None:
+        """Sends heartbeats during slow attempts. The thread ends when the processor is idle."""
+        try:
+            while True:
+                time.sleep(HEARTBEAT)
+                if not self._attempts.running:
+                    break
+                if self._attempts.is_slow():
+                    _complete(self._attempts.heartbeat())
+            self._database.release()
+        finally:
+            self._watching.release()
+        if self._attempts.running:
+            self._start_watching()
+
+
+def _complete(coroutine: Coroutine[Any, Any, None]) -> None:
+    """Runs a coroutine that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration:
+        return
+    raise AssertionError("a blocking call was suspended")
+
+
+class _Awaitable:
+    """Presents a blocking database as an asynchronous one."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator["_AwaitableTransaction"]:
+        with self._database.transaction() as transaction:
+            yield _AwaitableTransaction(transaction)
+
+
+class _AwaitableTransaction:
+    def __init__(self, transaction: Transaction) -> None:
+        self._transaction = transaction
+
+    async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        return self._transaction.fetch(query, parameters, setup)
+
+    async def autocommits(self) -> bool:
+        return self._transaction.autocommits()
+
+    @asynccontextmanager
+    async def for_handler(self) -> AsyncIterator[Any]:
+        with self._transaction.for_handler() as argument:
+            yield argument

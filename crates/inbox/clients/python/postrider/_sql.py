@@ -3,20 +3,31 @@
 import hashlib
 import json
 import math
+import re
+import warnings
 from collections.abc import Mapping, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from psycopg import AsyncConnection, Connection
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 
-from ._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe
+from . import _tracing
+from ._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError
 
 Statement = tuple[str, Sequence[object]]
 
-# COMMIT reports no error if the handler swallowed an SQL error or rolled back. SAVEPOINT does.
-COMMIT = "savepoint postrider; commit"
+# A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
+# library's transaction, so they also reveal that a handler has replaced it.
+GUARD = [
+    "declare postrider_guard cursor with hold"
+    " for select current_setting('postrider: a handler must not commit')",
+    "savepoint postrider_guard",
+]
+CHECK_GUARD = "move 0 in postrider_guard"
+RELEASE_GUARD = "close postrider_guard"
+EXAMINE = "rollback to savepoint postrider_guard"
 
 COMPLETE = "select postrider.inbox_complete(%s, %s, %s, %s, source => %s)"
 FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
@@ -34,15 +45,15 @@ def conninfo(url: str) -> str:
     return make_conninfo(**{**defaults, **conninfo_to_dict(url)})
 
 
-def in_new_transaction(statement: Statement, limits: Limits) -> Statement:
-    """Prefixes BEGIN and overrides the role's defaults, with SET LOCAL so that a pooler can be used."""
-    query, parameters = statement
-    return (
-        "begin isolation level read committed read write;"
-        f"set local statement_timeout = {math.ceil(limits.statement_timeout * 1000)};"
-        f"set local lock_timeout = 0; set local idle_in_transaction_session_timeout = 0; {query}",
-        parameters,
-    )
+def setup(limits: Limits, process: int) -> list[str]:
+    """Overrides the role's defaults, locally so that a pooler can be used, and names the process."""
+    return [
+        "set transaction isolation level read committed read write",
+        f"select set_config('statement_timeout', '{math.ceil(limits.statement_timeout * 1000)}', true),"
+        " set_config('lock_timeout', '0', true),"
+        " set_config('idle_in_transaction_session_timeout', '0', true),"
+        f" pg_advisory_xact_lock_shared(1886352244, {process})::text",
+    ]
 
 
 def emit(
@@ -51,23 +62,39 @@ def emit(
     named = {name: value for name, value in columns.items() if value is not None}
     if not all(name.isidentifier() for name in named):
         raise ValueError(f"expected names of outbox columns, got {list(named)}")
+    if isinstance(due_at := named.get("due_at"), datetime) and due_at.tzinfo is None:
+        raise ValueError("due_at needs a time zone: use datetime.now(timezone.utc), for example")
+    if "traceparent" not in named and (current := _tracing.traceparent()):
+        named["traceparent"] = current
     if "headers" in named:
         named["headers"] = json.dumps(named["headers"])
     arguments = "".join(f", {name} => %s" for name in named)
     key = None if aggregate_id is None else str(aggregate_id)
     body = None if payload is None else json.dumps(payload)
     return (
-        f"select postrider.emit(%s, %s, %s, %s{arguments})",
+        f"select postrider.emit(%s, %s, %s, %s{arguments})::text",
         [aggregate_type, key, event_type, body, *named.values()],
     )
 
 
-def claim(inbox: Inbox, message: Message) -> Statement:
+def cancel(event_id: object) -> Statement:
+    return "select postrider.cancel(%s::text)::text", [None if event_id is None else str(event_id)]
+
+
+def claim_row(inbox: Inbox, message: Message) -> object:
+    """A message's part of `claim`. Raises `PoisonError` if it cannot be claimed."""
     aggregate, seq = _sequence(message) if inbox.check_sequence else (None, None)
+    digest = hashlib.sha256(message.body).hexdigest()
+    return {"id": _valid_id(message), "hash": digest, "aggregate": aggregate, "seq": seq}
+
+
+def claim(inbox: Inbox, rows: Sequence[object]) -> Statement:
+    """Claims messages in order, and returns their verdicts separated by spaces."""
     return (
-        "select postrider.inbox_claim(%s, %s, source => %s, content_sha256 => %s,"
-        " aggregate => %s, seq => %s, start_at_one => %s)",
-        [*_identity(inbox, message), aggregate, seq, inbox.start_at_one],
+        "select string_agg(postrider.inbox_claim(%s, id, source => %s, content_sha256 => decode(hash, 'hex'),"
+        " aggregate => aggregate, seq => seq, start_at_one => %s), ' ')"
+        " from json_to_recordset(%s::text::json) as message (id text, hash text, aggregate text, seq bigint)",
+        [inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
     )
 
 
@@ -75,15 +102,54 @@ def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
     return (
         "select verdict, fence from postrider.inbox_begin(%s, %s, source => %s, content_sha256 => %s,"
         " lease => %s)",
-        [*_identity(inbox, message), lease],
+        [inbox.consumer, _valid_id(message), inbox.source, hashlib.sha256(message.body).digest(), lease],
     )
 
 
-def record_failure(inbox: Inbox, message: Message, error: Exception) -> Statement:
+def record_failure(inbox: Inbox, message: Message, error: str) -> Statement:
     return (
-        "select attempts, first_failed_at from postrider.inbox_record_failure(%s, %s, %s, source => %s)",
-        [inbox.consumer, message.id, describe(error), inbox.source],
+        "select attempts || ' ' || extract(epoch from first_failed_at)::bigint"
+        " from postrider.inbox_record_failure(%s, %s, %s, source => %s)",
+        [inbox.consumer, message.id, error, inbox.source],
     )
+
+
+def start_attempt(inbox: Inbox, message: Message, limits: Limits, alone: bool) -> Statement:
+    return (
+        "select concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
+        " from postrider.inbox_start_attempt(%s, %s, %s, %s, source => %s)",
+        [inbox.consumer, message.id, int(min(limits.attempts, 2**31 - 1)), alone, inbox.source],
+    )
+
+
+def cancel_attempt(inbox: Inbox, message: Message) -> Statement:
+    return "select postrider.inbox_cancel_attempt(%s, %s, %s)::text", [
+        inbox.consumer,
+        message.id,
+        inbox.source,
+    ]
+
+
+def heartbeat(process: int) -> Statement:
+    return "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat(%s) as pid", [process]
+
+
+def sqlstate(error: BaseException | None) -> str:
+    """The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none."""
+    while error:
+        if code := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+            return str(code)
+        error = error.__cause__
+    return ""
+
+
+def is_connection_error(error: BaseException) -> bool:
+    return not (code := sqlstate(error)) or code.startswith(("08", "57P"))
+
+
+def is_about_the_message(error: BaseException) -> bool:
+    """Whether the database refused a message's own id or sequence number, so that waiting does not help."""
+    return sqlstate(error).startswith(("22P05", "22021", "22P02", "22003", "PR004", "PR005"))
 
 
 def should_process(verdict: str) -> bool:
@@ -95,9 +161,19 @@ def should_process(verdict: str) -> bool:
     return verdict == "process"
 
 
-def require_transaction(connection: Connection[Any] | AsyncConnection[Any]) -> None:
-    if connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE:
-        raise RuntimeError("a claim must commit with the handler's work: call it in connection.transaction()")
+def autocommits(connection: Connection[Any] | AsyncConnection[Any]) -> bool:
+    return connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE
+
+
+def require_transaction(autocommits: bool) -> None:
+    if autocommits:
+        raise RuntimeError("a claim must commit with the handler's work: call it in a transaction")
+
+
+def warn_outside_transaction(autocommits: bool, function: str) -> None:
+    if autocommits:
+        text = f"{function} was called outside a transaction, so it commits even if your other writes do not"
+        warnings.warn(text, RuntimeWarning, stacklevel=3)
 
 
 def require_no_transaction(connection: Connection[Any] | AsyncConnection[Any]) -> None:
@@ -105,10 +181,10 @@ def require_no_transaction(connection: Connection[Any] | AsyncConnection[Any]) -
         raise RuntimeError("a lease must be committed before the side effect: end the open transaction first")
 
 
-def _identity(inbox: Inbox, message: Message) -> list[object]:
-    if not message.id or "\0" in message.id:
+def _valid_id(message: Message) -> str:
+    if not message.id or re.search("[\0\ud800-\udfff]", message.id):
         raise PoisonError("the message id is missing or is not valid text")
-    return [inbox.consumer, message.id, inbox.source, hashlib.sha256(message.body).digest()]
+    return message.id
 
 
 def _sequence(message: Message) -> tuple[str | None, int | None]:

@@ -1,74 +1,91 @@
 """The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour."""
 
 import asyncio
+import os
 import signal
 import sys
 import threading
 from contextlib import suppress
 from os import environ
+from typing import Any
 
 import psycopg
 
 import postrider
-from postrider import aio
+from postrider import Message, aio
 
-HANDLE = "select handle(%s, %s, %s, %s)"
-SABOTAGE = {"swallow": "select 1 / 0", "rollback": "rollback"}
+HANDLE = "select handle(%s, %s, %s, %s, %s)"
+SABOTAGE = {"swallow": "select 1 / 0", "rollback": "rollback", "commit": "commit"}
 INBOX = postrider.Inbox("report-worker", check_sequence=True)
-OPTIONS = {
+STOP = threading.Event()
+
+
+def on_outcome(message: Message, outcome: str, seconds: float) -> None:
+    if message.type != "placed":
+        os.write(1, f"outcome {message.id} {outcome}\n".encode())
+
+
+OPTIONS: dict[str, Any] = {
     "queue": environ["QUEUE"],
     "database_url": environ["DATABASE_URL"],
     "amqp_url": environ["AMQP_URL"],
     "prefetch": int(environ["PREFETCH"]),
+    "workers": int(environ["WORKERS"]),
+    "batch_size": int(environ["BATCH_SIZE"]),
     "limits": postrider.Limits(attempts=3, early_wait=int(environ["EARLY_WAIT_MS"]) / 1000),
+    "on_outcome": on_outcome,
 }
 
 
-def arguments(message):
+def arguments(message: Message) -> tuple[object, ...]:
+    return message.id, message.type, message.headers.get("tenant"), message.body, message.correlation_id
+
+
+def fail(message: Message) -> None:
     if message.type == "poison":
         raise postrider.PoisonError("unknown product")
     if message.type == "panic":
         raise RuntimeError("not storable: \0 \udcff")
-    return message.id, message.type, message.headers.get("tenant"), message.body
+    if message.type == "commit":
+        raise RuntimeError("the second half failed")
+    if message.type == "crash":
+        os._exit(1)
 
 
-def handle(message, database):
+def handle(message: Message, database: psycopg.Connection[Any]) -> None:
+    if message.type == "restart":
+        database.rollback()
     database.execute(HANDLE, arguments(message))
     if message.type in SABOTAGE:
         with suppress(psycopg.Error):
             database.execute(SABOTAGE[message.type])
+    if message.type == "sleep" and STOP.wait(int(message.body) / 1000):
+        raise InterruptedError("gave up")
+    fail(message)
 
 
-async def handle_async(message, database):
+async def handle_async(message: Message, database: psycopg.AsyncConnection[Any]) -> None:
+    if message.type == "restart":
+        await database.rollback()
     await database.execute(HANDLE, arguments(message))
     if message.type in SABOTAGE:
         with suppress(psycopg.Error):
             await database.execute(SABOTAGE[message.type])
+    if message.type == "sleep":
+        await asyncio.sleep(int(message.body) / 1000)
+    fail(message)
 
 
-def without_inbox(self, message, handler):
-    with self._connection.transaction():
-        handler(message, self._connection)
-
-
-async def without_inbox_async(self, message, handler):
-    async with self._connection.transaction():
-        await handler(message, self._connection)
-
-
-async def main():
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+async def main() -> None:
+    task = asyncio.create_task(aio.consume(INBOX, handle_async, **OPTIONS))
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     with suppress(asyncio.CancelledError):
-        await aio.consume(INBOX, handle_async, **OPTIONS)
+        await task
 
 
-if "WITHOUT_INBOX" in environ:
-    postrider.Processor.process = without_inbox
-    aio.Processor.process = without_inbox_async
 if "asyncio" in sys.argv:
     asyncio.run(main())
 else:
-    stop = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    postrider.consume(INBOX, handle, stop=stop, **OPTIONS)
+    signal.signal(signal.SIGTERM, lambda *_: STOP.set())
+    postrider.consume(INBOX, handle, stop=STOP, **OPTIONS)
 print("driver stopped", flush=True)

@@ -4,10 +4,11 @@ import asyncio
 import inspect
 import os
 import unittest
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 from uuid import uuid4
 
 import psycopg
+from opentelemetry import trace
 from psycopg.rows import dict_row
 
 import postrider
@@ -50,6 +51,32 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         await self.sql("begin")
         with self.assertRaises(psycopg.errors.NotNullViolation):
             await result(self.api.emit(self.db, "order", None, "placed", {}))
+
+    async def test_emit_takes_a_due_time_and_can_be_cancelled(self) -> None:
+        due_at = datetime(2100, 1, 1, tzinfo=timezone.utc)
+        with self.assertWarnsRegex(RuntimeWarning, "outside a transaction"):
+            event = await result(self.api.emit(self.db, "order", 42, "reminder", {}, due_at=due_at))
+        rows = await self.sql("select due_at from postrider.outbox where id = %s", event)
+        self.assertEqual(rows, [{"due_at": due_at}])
+        await self.sql("begin")
+        await result(self.api.cancel(self.db, event))
+        self.assertIsNotNone((await self.sql("select pg_current_xact_id_if_assigned() as id"))[0]["id"])
+
+    async def test_the_trace_goes_from_emit_to_the_handler(self) -> None:
+        await self.sql("begin")
+        with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 8, is_remote=False))):
+            event = await result(self.api.emit(self.db, "order", 42, "placed", {}))
+        (headers,) = await self.sql("select traceparent from postrider.outbox where id = %s", event)
+        seen = []
+
+        def handler(*_: object) -> object:
+            seen.append(trace.get_current_span().get_span_context().trace_id)
+            return asyncio.sleep(0) if self.api is aio else None
+
+        processor = self.api.Processor("c", URL)
+        await result(processor.process(Message(str(event), b"", headers=headers), handler))
+        await result(processor.close())
+        self.assertEqual(seen, [7])
 
     async def test_claim(self):
         with self.assertRaisesRegex(RuntimeError, "must commit with"):

@@ -28,7 +28,7 @@ pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: L
 pub(super) async fn a_misbehaving_handler_has_failed(subject: Loop) -> Result<()> {
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
-    let behaviours = ["panic", "swallow", "rollback"];
+    let behaviours = ["panic", "swallow", "disconnect"];
     env.send(behaviours.map(|name| typed(name, name))).await?;
     env.send([message("next")]).await?;
     env.wait_handled(1).await?;

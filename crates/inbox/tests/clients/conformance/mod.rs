@@ -2,11 +2,14 @@
 
 mod crashes;
 mod failures;
+mod handlers;
+mod orms;
 mod outages;
 mod sessions;
 mod verdicts;
+mod workers;
 
-/// Declares the tests `conformance::LOOP::SCENARIO`. The tests in `outages` run all loops side by side instead.
+/// Declares the tests `conformance::LOOP::SCENARIO`. The other tests run all loops side by side.
 macro_rules! suite {
     ($($group:ident::$scenario:ident,)*) => {
         suite!(python, Python, $($group::$scenario)*);

@@ -167,6 +167,11 @@ async fn for_each_loop(
         let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(delivery_limit))]).await?;
         scenario(&env, start_and_handle_first(subject, &env).await?).await
     };
+    side_by_side(run).await
+}
+
+/// Runs a test for every loop at once, and names all loops that fail.
+pub(super) async fn side_by_side(run: impl AsyncFn(Loop) -> Result<()>) -> Result<()> {
     let results =
         join_all(Loop::ALL.map(async |subject| match AssertUnwindSafe(run(subject)).catch_unwind().await {
             Ok(result) => result.err().map(|error| format!("{subject:?}: {error:#}")),

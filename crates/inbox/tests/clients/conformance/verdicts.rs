@@ -10,15 +10,17 @@ use crate::env::{TestEnv, message, text_header};
 use crate::loops::Loop;
 
 pub(super) async fn a_duplicate_is_handled_once(subject: Loop) -> Result<()> {
-    const ID: &str = r"it's-\-%s-?-$1-é";
+    const ID: &str = r#"it's-"-\-%s-?-$1-é"#;
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
-    let sent = Message { headers: vec![text_header("tenant", "acme")], body: vec![0, 255], ..message(ID) };
+    let mut sent =
+        Message { headers: vec![text_header("tenant", "acme")], body: vec![0, 255], ..message(ID) };
+    sent.properties.correlation_id = Some("C-1".to_owned());
     env.send([sent.clone(), sent]).await?;
     env.expect_handled(ID).await?;
-    let received = "select concat_ws(' ', type, tenant, body, content_sha256 = sha256(body))
+    let received = "select concat_ws(' ', type, tenant, correlation, body, content_sha256 = sha256(body))
         from handled join postrider.inbox on message_id = id where id <> 'marker'";
-    assert_eq!(env.text(received).await?, r"placed acme \x00ff t");
+    assert_eq!(env.text(received).await?, r"placed acme C-1 \x00ff t");
     Ok(())
 }
 

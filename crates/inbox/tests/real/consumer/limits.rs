@@ -209,13 +209,14 @@ impl Handle for EndsTransaction {
 }
 
 #[tokio::test]
-async fn rollback_in_the_handler_counts_as_a_failure() -> Result<()> {
+async fn handler_that_rolls_back_and_continues_is_not_repeated() -> Result<()> {
     let mut env = TestEnv::new("loop own rollback").await?;
     env.settings.attempts = 2;
     env.publish(vec![message("E-1", "good")]).await?;
     let running = env.run(EndsTransaction("rollback"));
     let parked = env.parked().await?;
-    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
+    assert_eq!(parked.text("inbox_parked_reason"), Some("poison"));
+    assert_eq!(env.number("select count(*) from handled").await?, 1);
     assert_eq!(running.stop().await?.handled, 0);
     assert_eq!(env.queue.left().await?, 0);
     Ok(())

@@ -3,6 +3,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/signal"
@@ -11,13 +12,22 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	amqp "github.com/rabbitmq/amqp091-go"
 
 	"postrider/inbox"
 )
 
 func handle(ctx context.Context, m inbox.Message, tx pgx.Tx) error {
-	_, err := tx.Exec(ctx, "select handle($1, $2, $3, $4)", m.ID, m.Type, m.Headers["tenant"], m.Body)
+	write := func() error {
+		_, err := tx.Exec(ctx, "select handle($1, $2, $3, $4, $5)", m.ID, m.Type, m.Headers["tenant"], m.Body, m.CorrelationID)
+		return err
+	}
+	if m.Type == "restart" {
+		_, _ = tx.Exec(ctx, "rollback")
+		return write()
+	}
+	if err := write(); err != nil {
+		return err
+	}
 	switch m.Type {
 	case "poison":
 		return fmt.Errorf("%w: unknown product", inbox.ErrPoison)
@@ -27,37 +37,41 @@ func handle(ctx context.Context, m inbox.Message, tx pgx.Tx) error {
 		_, _ = tx.Exec(ctx, "select 1 / 0")
 	case "rollback":
 		_ = tx.Rollback(ctx)
+	case "commit":
+		_ = tx.Commit(ctx)
+		return errors.New("the second half failed")
+	case "crash":
+		os.Exit(1)
+	case "sleep":
+		select {
+		case <-time.After(time.Duration(must(strconv.Atoi(string(m.Body)))) * time.Millisecond):
+		case <-ctx.Done():
+			return errors.New("gave up")
+		}
 	}
-	return err
-}
-
-func withoutInbox(ctx context.Context, config inbox.Config) {
-	db := must(pgx.Connect(ctx, config.DatabaseURL+"?default_query_exec_mode=cache_describe"))
-	channel := must(must(amqp.Dial(config.AMQPURL)).Channel())
-	check(channel.Qos(int(config.Prefetch), 0, false))
-	for d := range must(channel.Consume(config.Queue, "", false, false, false, false, nil)) {
-		m := inbox.Message{ID: d.MessageId, Type: d.Type, Headers: d.Headers, Body: d.Body}
-		check(pgx.BeginFunc(ctx, db, func(tx pgx.Tx) error { return handle(ctx, m, tx) }))
-		check(d.Ack(false))
-	}
+	return nil
 }
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
+	number := func(name string) int { return must(strconv.Atoi(os.Getenv(name))) }
 	config := inbox.Config{
 		Queue:       os.Getenv("QUEUE"),
 		DatabaseURL: os.Getenv("DATABASE_URL"),
 		AMQPURL:     os.Getenv("AMQP_URL"),
-		Prefetch:    uint16(must(strconv.Atoi(os.Getenv("PREFETCH")))),
+		Prefetch:    uint16(number("PREFETCH")),
+		Workers:     number("WORKERS"),
+		BatchSize:   number("BATCH_SIZE"),
 		Attempts:    3,
-		EarlyWait:   must(time.ParseDuration(os.Getenv("EARLY_WAIT_MS") + "ms")),
+		EarlyWait:   time.Duration(number("EARLY_WAIT_MS")) * time.Millisecond,
+		OnOutcome: func(m inbox.Message, outcome string, _ time.Duration) {
+			if m.Type != "placed" {
+				fmt.Println("outcome", m.ID, outcome)
+			}
+		},
 	}
-	if os.Getenv("WITHOUT_INBOX") != "" {
-		withoutInbox(ctx, config)
-	} else {
-		check(inbox.Inbox{Consumer: "report-worker", CheckSequence: true}.Consume(ctx, handle, config))
-	}
+	check(inbox.Inbox{Consumer: "report-worker", CheckSequence: true}.Consume(ctx, handle, config))
 	fmt.Println("driver stopped")
 }
 

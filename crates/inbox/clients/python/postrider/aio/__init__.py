@@ -1,7 +1,20 @@
 """The API of `postrider` for asyncio. Messages, settings and errors are those of `postrider`."""
 
+from .._database import AsyncDatabase as Database
+from .._database import AsyncTransaction as Transaction
 from ._consumer import consume
-from ._helpers import Lease, begin, claim, emit
+from ._helpers import Lease, begin, cancel, claim, emit
 from ._processor import Handler, Processor
 
-__all__ = ["Handler", "Lease", "Processor", "begin", "claim", "consume", "emit"]
+__all__ = [
+    "Database",
+    "Handler",
+    "Lease",
+    "Processor",
+    "Transaction",
+    "begin",
+    "cancel",
+    "claim",
+    "consume",
+    "emit",
+]

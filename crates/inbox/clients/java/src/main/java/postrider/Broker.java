@@ -8,22 +8,31 @@ import java.net.URISyntaxException;
 import java.security.GeneralSecurityException;
 import java.util.Date;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
 /** Connects to RabbitMQ and parks messages. */
 final class Broker {
     static final int CLOSE_TIMEOUT_MILLIS = 5000;
 
-    private final ConnectionFactory factory;
+    private final List<ConnectionFactory> factories;
+    /** The index of the factory to try first. */
+    private volatile int next;
 
-    Broker(ConnectionFactory factory) {
-        this.factory = factory.clone();
+    Broker(List<ConnectionFactory> factories) {
+        this.factories = factories.stream().map(ConnectionFactory::clone).toList();
         // The consumer decides when to subscribe again.
-        this.factory.setAutomaticRecoveryEnabled(false);
+        this.factories.forEach(factory -> factory.setAutomaticRecoveryEnabled(false));
+    }
+
+    /** Takes one URL, or several separated by commas. */
+    static List<ConnectionFactory> factories(String urls) {
+        return Stream.of(String.valueOf(urls).split(",\\s*(?=amqps?://)")).map(Broker::factory).toList();
     }
 
     static ConnectionFactory factory(String url) {
@@ -49,8 +58,21 @@ final class Broker {
         return factory;
     }
 
+    /** Tries each broker, beginning with the one that worked last. */
     Connection connect() throws IOException, TimeoutException {
-        return factory.newConnection("postrider-inbox");
+        int first = next;
+        for (int tried = 1; ; tried++) {
+            int index = (first + tried - 1) % factories.size();
+            try {
+                var connection = factories.get(index).newConnection("postrider-inbox");
+                next = index;
+                return connection;
+            } catch (IOException | TimeoutException error) {
+                if (tried == factories.size()) {
+                    throw error;
+                }
+            }
+        }
     }
 
     /**

@@ -4,6 +4,8 @@ import java.nio.charset.StandardCharsets;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.HexFormat;
+import java.util.List;
 
 /**
  * A consumer's inbox, called on the caller's own connection.
@@ -37,7 +39,7 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         if (database.getAutoCommit()) {
             throw new IllegalStateException("a claim must commit with the handler's work: turn auto-commit off");
         }
-        return Verdict.parse(claimQuery(message).fetch(database)[0]) == Verdict.PROCESS;
+        return Verdict.parse(claimQuery(List.of(claimRow(message))).fetch(database)[0]) == Verdict.PROCESS;
     }
 
     /**
@@ -55,7 +57,8 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         return new Lease(Verdict.parse(row[0]), Long.parseLong(row[1]), consumer, source, message.id());
     }
 
-    Query claimQuery(Message message) {
+    /** A message's part of a claim, as a JSON object. */
+    String claimRow(Message message) {
         var type = message.headers().get("aggregate_type");
         var id = message.headers().get("aggregate_id");
         var seq = checkSequence && type != null && id != null ? message.headers().get("aggregate_seq") : null;
@@ -66,8 +69,30 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         } else if (seq != null) {
             throw RejectedException.poison("the aggregate_seq header is not an integer");
         }
-        return new Query("select postrider.inbox_claim(?, ?, source => ?, content_sha256 => ?,"
-                + " aggregate => ?, seq => ?, start_at_one => ?)",
-                consumer, message.validId(), source, message.hash(), aggregate, seq, startAtOne);
+        return "{\"id\":" + json(message.validId()) + ",\"hash\":" + json(HexFormat.of().formatHex(message.hash()))
+                + ",\"aggregate\":" + json(aggregate) + ",\"seq\":" + seq + "}";
+    }
+
+    /** Claims messages in order, and returns their verdicts separated by spaces. */
+    Query claimQuery(List<String> rows) {
+        return new Query("select string_agg(postrider.inbox_claim(?, id, ?, content_sha256 => decode(hash, 'hex'),"
+                + " aggregate => aggregate, seq => seq, start_at_one => ?), ' ')"
+                + " from json_to_recordset(?) as message (id text, hash text, aggregate text, seq bigint)",
+                consumer, source, startAtOne, rows.toString());
+    }
+
+    private static String json(String text) {
+        if (text == null) {
+            return "null";
+        }
+        var quoted = new StringBuilder("\"");
+        for (char c : text.toCharArray()) {
+            if (c < ' ' || c == '"' || c == '\\') {
+                quoted.append("\\u").append(HexFormat.of().toHexDigits(c));
+            } else {
+                quoted.append(c);
+            }
+        }
+        return quoted.append('"').toString();
     }
 }

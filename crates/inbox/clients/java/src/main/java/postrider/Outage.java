@@ -15,19 +15,24 @@ final class Outage {
         this.what = what;
     }
 
-    void waitAfter(Exception error) throws InterruptedException {
-        // The AMQP client wraps the broker's reason in an exception without a message.
-        var reason = error.getMessage() == null && error.getCause() != null ? error.getCause() : error;
-        LOG.log(Level.WARNING, what + ", retrying: " + reason);
-        backoff(++failures, 5000);
+    /** Logs the error and returns the milliseconds until the next try. */
+    synchronized long delayAfter(Exception error) {
+        log(what, error);
+        return backoffMillis(++failures, 5000);
     }
 
-    void reset() {
+    synchronized void reset() {
         failures = 0;
     }
 
-    static void backoff(int failures, long longestMillis) throws InterruptedException {
+    static void log(String what, Exception error) {
+        // The AMQP client wraps the broker's reason in an exception without a message.
+        var reason = error.getMessage() == null && error.getCause() != null ? error.getCause() : error;
+        LOG.log(Level.WARNING, what + ", retrying: " + reason);
+    }
+
+    static long backoffMillis(int failures, long longestMillis) {
         var delay = Math.min(longestMillis, 100 * Math.pow(2, failures - 1));
-        Thread.sleep((long) (delay * ThreadLocalRandom.current().nextDouble(0.8, 1.2)));
+        return (long) (delay * ThreadLocalRandom.current().nextDouble(0.8, 1.2));
     }
 }

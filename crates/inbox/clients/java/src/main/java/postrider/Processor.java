@@ -1,40 +1,41 @@
 package postrider;
 
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
-import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.time.Instant;
+import java.util.List;
 import java.util.Objects;
-import java.util.UUID;
+import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
-import org.postgresql.core.BaseConnection;
-import org.postgresql.core.TransactionState;
 
 /**
- * Runs handlers in inbox transactions, through failures and database outages. It handles one message at a time on
- * one connection, which it opens on first use. It is thread-safe once configured.
+ * Runs handlers in inbox transactions, through failures and database outages. It handles one message at a time, and
+ * connects on first use. It is thread-safe once configured.
  */
 public final class Processor implements AutoCloseable {
-    private static final Logger LOG = System.getLogger("postrider");
-
+    final Attempts attempts;
     private final Inbox inbox;
-    private final DataSource dataSource;
-    private int attempts = 8;
-    private Duration earlyWait = Duration.ofSeconds(5);
-    private int statementTimeoutMillis = 30_000;
-    private Connection connection;
 
     /** Takes a postgres:// or jdbc:postgresql:// URL. */
     public Processor(Inbox inbox, String databaseUrl) {
         this(inbox, DatabaseUrl.dataSource(databaseUrl));
     }
 
-    /** Keeps one connection of the data source until it is closed. */
+    /** Keeps one connection of the data source per worker, and one for heartbeats, until it is closed. */
     public Processor(Inbox inbox, DataSource dataSource) {
+        this(inbox);
+        Objects.requireNonNull(dataSource, "dataSource");
+        attempts.transactions = new Pool(dataSource, () -> attempts.statementTimeoutMillis);
+    }
+
+    private Processor(Inbox inbox) {
         this.inbox = Objects.requireNonNull(inbox, "inbox");
-        this.dataSource = Objects.requireNonNull(dataSource, "dataSource");
+        this.attempts = new Attempts(inbox);
+    }
+
+    /** Uses the application's transactions, such as {@link SpringTransactions}. */
+    public Processor(Inbox inbox, Transactions transactions) {
+        this(inbox);
+        attempts.transactions = Objects.requireNonNull(transactions, "transactions");
     }
 
     /** Sets how often the handler may fail. Outages do not count. The default is 8. */
@@ -42,13 +43,13 @@ public final class Processor implements AutoCloseable {
         if (limit < 1) {
             throw new IllegalArgumentException("attempts must be at least 1");
         }
-        attempts = limit;
+        attempts.limit = limit;
         return this;
     }
 
     /** Sets how long a message waits for a missing predecessor. The default is 5 seconds. */
     public Processor earlyWait(Duration limit) {
-        earlyWait = Objects.requireNonNull(limit, "earlyWait");
+        attempts.earlyWait = Objects.requireNonNull(limit, "earlyWait");
         return this;
     }
 
@@ -57,7 +58,13 @@ public final class Processor implements AutoCloseable {
         if (limit.isNegative() || limit.toDays() >= 24) {
             throw new IllegalArgumentException("statementTimeout must be between 0 and 24 days");
         }
-        statementTimeoutMillis = (int) limit.toMillis();
+        attempts.statementTimeoutMillis = (int) limit.toMillis();
+        return this;
+    }
+
+    /** Reports the outcome and the duration of each attempt. */
+    public Processor onOutcome(OutcomeListener listener) {
+        attempts.listener = Objects.requireNonNull(listener, "listener");
         return this;
     }
 
@@ -72,113 +79,32 @@ public final class Processor implements AutoCloseable {
      * @throws RejectedException if the message must be parked or dead-lettered
      */
     public synchronized Verdict process(Message message, Handler handler) throws InterruptedException {
-        var outage = new Outage("cannot use the database");
-        Instant earlyDeadline = null;
-        while (true) {
-            try {
-                return attempt(message, handler);
-            } catch (RejectedException rejection) {
-                earlyDeadline = Objects.requireNonNullElse(earlyDeadline, Instant.now().plus(earlyWait));
-                waitOrRethrow(message, rejection, earlyDeadline);
-            } catch (SQLException error) {
-                // These errors concern the message's own id or sequence number, so waiting does not help.
-                boolean isPoison = connection != null && String.valueOf(error.getSQLState()).matches("22...|PR00[45]");
-                close(); // After a failover, the same address may lead to another server.
-                if (isPoison) {
-                    throw RejectedException.poison(Query.describe(error));
+        var job = new Job(message, null);
+        try {
+            while (job.outcome == null) {
+                TimeUnit.NANOSECONDS.sleep(job.due - System.nanoTime());
+                attempts.run(List.of(job), handler);
+                if (job.rejection != null) {
+                    throw job.rejection;
                 }
-                outage.waitAfter(error);
             }
+        } catch (InterruptedException stop) {
+            attempts.abandon(List.of(job));
+            throw stop;
         }
+        return job.outcome;
     }
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
     public synchronized void check() throws SQLException {
-        try {
-            begin(inbox.claimQuery(new Message(UUID.randomUUID().toString(), new byte[0])));
-            connection.rollback();
-        } catch (SQLException error) {
-            close();
-            throw error;
-        }
+        attempts.check();
     }
 
-    /** Waits for a running call and closes the connection. */
+    /** Waits for a running call and closes the processor's own connections. */
     @Override
     public synchronized void close() {
-        try (var closing = connection) {
-            connection = null;
-            if (closing != null) {
-                closing.rollback();
-            }
-        } catch (SQLException error) {
-            LOG.log(Level.DEBUG, "the connection was already broken", error);
+        if (attempts.transactions instanceof Pool pool) {
+            pool.close();
         }
-    }
-
-    private void waitOrRethrow(Message message, RejectedException rejection, Instant earlyDeadline)
-            throws InterruptedException {
-        if (rejection.reason() == RejectedException.Reason.EXHAUSTED && rejection.attempts() < attempts) {
-            var line = message.id() + ": failure " + rejection.attempts() + ": " + rejection.getMessage();
-            LOG.log(Level.WARNING, line, rejection.getCause());
-            Outage.backoff(rejection.attempts(), 30_000);
-        } else if (rejection.reason() == RejectedException.Reason.EARLY && Instant.now().isBefore(earlyDeadline)) {
-            Thread.sleep(100);
-        } else {
-            throw rejection;
-        }
-    }
-
-    /** Reports every handler failure as a rejection. The caller decides whether it is the last one. */
-    private Verdict attempt(Message message, Handler handler) throws SQLException, InterruptedException {
-        var verdict = begin(inbox.claimQuery(message))[0];
-        if (!verdict.equals("process")) {
-            connection.rollback();
-            return Verdict.parse(verdict);
-        }
-        try {
-            handler.handle(message, connection);
-            // COMMIT would report no error in either case.
-            if (connection.unwrap(BaseConnection.class).getTransactionState() != TransactionState.OPEN) {
-                throw new IllegalStateException("the handler ignored an SQL error or ended the transaction");
-            }
-            connection.commit();
-            return Verdict.PROCESS;
-        } catch (InterruptedException stop) {
-            close();
-            throw stop;
-        } catch (Exception | Error cause) {
-            // If the connection was lost, this throws too, and the attempt is not counted.
-            connection.rollback();
-            return recordFailure(message, cause);
-        }
-    }
-
-    private Verdict recordFailure(Message message, Throwable cause) throws SQLException {
-        var text = Query.describe(cause);
-        var row = begin(new Query("select attempts, extract(epoch from first_failed_at)::bigint"
-                + " from postrider.inbox_record_failure(?, ?, ?, source => ?)",
-                inbox.consumer(), message.id(), text, inbox.source()));
-        connection.commit();
-        if (row[0] == null) {
-            return Verdict.DUPLICATE; // Another copy was completed in the meantime.
-        }
-        var reason = cause instanceof RejectedException own ? own.reason() : RejectedException.Reason.EXHAUSTED;
-        var since = Instant.ofEpochSecond(Long.parseLong(row[1]));
-        throw new RejectedException(reason, text, cause, Integer.parseInt(row[0]), since);
-    }
-
-    /** Starts a transaction with the query. SET LOCAL overrides the role's defaults and works through a pooler. */
-    private String[] begin(Query query) throws SQLException {
-        if (connection == null) {
-            connection = dataSource.getConnection();
-            // Detects a server that no longer answers at all.
-            int networkTimeout = statementTimeoutMillis == 0 ? 0 : statementTimeoutMillis + 30_000;
-            connection.setNetworkTimeout(Runnable::run, networkTimeout);
-        }
-        connection.setAutoCommit(false);
-        return query.after("set transaction isolation level read committed read write;"
-                + " set local statement_timeout = " + statementTimeoutMillis + "; set local lock_timeout = 0;"
-                + " set local idle_in_transaction_session_timeout = 0;").fetch(connection);
     }
 }

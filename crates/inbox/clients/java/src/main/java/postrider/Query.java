@@ -1,13 +1,14 @@
 package postrider;
 
 import java.sql.Connection;
+import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Types;
 import java.util.Objects;
 
 /** An SQL statement that returns one row, with its parameters. */
 record Query(String sql, Object... parameters) {
-    /** Prepends statements that return no rows. They are sent in the same round trip. */
+    /** Prepends statements whose results are ignored. They are sent in the same round trip. */
     Query after(String statements) {
         return new Query(statements + sql, parameters);
     }
@@ -23,18 +24,24 @@ record Query(String sql, Object... parameters) {
                     statement.setObject(i + 1, Objects.toString(parameters[i], null), Types.OTHER);
                 }
             }
-            boolean hasRows = statement.execute();
-            while (!hasRows && statement.getUpdateCount() != -1) {
-                hasRows = statement.getMoreResults();
-            }
-            var rows = statement.getResultSet();
-            rows.next();
-            var columns = new String[rows.getMetaData().getColumnCount()];
-            for (int i = 0; i < columns.length; i++) {
-                columns[i] = rows.getString(i + 1);
+            String[] columns = null;
+            for (boolean hasRows = statement.execute(); hasRows || statement.getUpdateCount() != -1;
+                    hasRows = statement.getMoreResults()) {
+                if (hasRows) {
+                    columns = firstRow(statement.getResultSet());
+                }
             }
             return columns;
         }
+    }
+
+    private static String[] firstRow(ResultSet rows) throws SQLException {
+        rows.next();
+        var columns = new String[rows.getMetaData().getColumnCount()];
+        for (int i = 0; i < columns.length; i++) {
+            columns[i] = rows.getString(i + 1);
+        }
+        return columns;
     }
 
     /** The error's text without NULs, which PostgreSQL cannot store. */

@@ -45,6 +45,16 @@ class HelpersTest {
     }
 
     @Test
+    void emitTakesADueTimeAndCanBeCancelled() throws SQLException {
+        var id = Outbox.emit(db, "order", 42, "due", "{}", Instant.ofEpochSecond(5_000_000_000L));
+        var dueAt = new Query("select extract(epoch from due_at)::bigint from postrider.outbox where id = ?", id);
+        assertEquals("5000000000", dueAt.fetch(db)[0]);
+        db.setAutoCommit(false);
+        Outbox.cancel(db, id);
+        assertEquals("t", new Query("select pg_current_xact_id_if_assigned() is not null").fetch(db)[0]);
+    }
+
+    @Test
     void claim() throws SQLException {
         var inbox = new Inbox("c");
         assertThrows(IllegalStateException.class, () -> inbox.claim(db, message));

@@ -1,0 +1,113 @@
+package inbox
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+)
+
+// job is an unacknowledged message and its retry state.
+type job struct {
+	message  Message
+	delivery amqp.Delivery
+
+	// These fields belong to the scheduler.
+	key      string // Jobs with equal keys are handled in order.
+	received time.Time
+	running  bool
+	tried    bool // A worker has taken the job before, so it does not join a batch.
+
+	// These belong to the worker while the job is running.
+	due        time.Time // The earliest time of the next attempt.
+	alone      bool      // The message may have crashed a process, so no other handler may run beside it.
+	noted      bool      // The inbox has a note that an attempt has started.
+	lost       bool      // The last attempt lost its database connection.
+	outages    int       // How many tries in a row have failed because of an outage.
+	earlySince time.Time
+	outcome    Verdict        // Set when the message may be acknowledged.
+	rejection  *RejectedError // Set when the message must be parked.
+	parked     bool
+}
+
+// scheduler chooses the messages to handle next, keeping each aggregate in order. It performs no I/O.
+type scheduler struct {
+	config    Config
+	jobs      []*job // In delivery order.
+	running   int    // How many workers are busy.
+	exclusive bool
+}
+
+func (s *scheduler) add(j *job) {
+	kind, id := j.message.Headers["aggregate_type"], j.message.Headers["aggregate_id"]
+	if kind != nil && id != nil {
+		j.key = aggregateName(kind, id)
+	} else if s.config.Workers > 1 {
+		j.key = fmt.Sprint(j.delivery.DeliveryTag)
+	}
+	j.received = time.Now()
+	s.jobs = append(s.jobs, j)
+}
+
+// dropUntried is for the end of a subscription, after which RabbitMQ delivers everything again. Finishing the
+// jobs that have begun keeps an outage from using up their deliveries.
+func (s *scheduler) dropUntried() {
+	s.jobs = slices.DeleteFunc(s.jobs, func(j *job) bool { return !j.tried && !j.running })
+}
+
+// take returns the jobs for one transaction, or else how long to wait before asking again.
+func (s *scheduler) take() (batch []*job, wait time.Duration) {
+	now, wait := time.Now(), time.Hour
+	if s.exclusive || s.running >= s.config.Workers {
+		return nil, wait
+	}
+	blocked := map[string]bool{}
+	for _, j := range s.jobs {
+		switch {
+		case blocked[j.key]:
+		case j.running:
+			blocked[j.key] = true
+		case j.due.After(now):
+			blocked[j.key], wait = true, min(wait, j.due.Sub(now))
+		case j.alone && s.running > 0:
+			return nil, wait
+		case j.tried || j.message.Redelivered:
+			if len(batch) == 0 {
+				batch = append(batch, j)
+			}
+			return s.start(batch), 0
+		default:
+			if batch = append(batch, j); len(batch) == s.config.BatchSize {
+				return s.start(batch), 0
+			}
+		}
+	}
+	if len(batch) > 0 {
+		left := s.config.BatchWait - now.Sub(batch[0].received)
+		if left <= 0 || len(s.jobs) >= int(s.config.Prefetch) {
+			return s.start(batch), 0
+		}
+		wait = min(wait, left)
+	}
+	return nil, wait
+}
+
+func (s *scheduler) start(jobs []*job) []*job {
+	s.running++
+	for _, j := range jobs {
+		j.running, s.exclusive = true, j.alone
+	}
+	return jobs
+}
+
+// giveBack ends a turn that take began. It removes and returns the jobs to acknowledge.
+func (s *scheduler) giveBack(jobs []*job) []*job {
+	s.running, s.exclusive = s.running-1, false
+	for _, j := range jobs {
+		j.running, j.tried = false, true
+	}
+	settled := func(j *job) bool { return !j.running && (j.outcome != "" || j.parked) }
+	s.jobs = slices.DeleteFunc(s.jobs, settled)
+	return slices.DeleteFunc(jobs, func(j *job) bool { return !settled(j) })
+}

@@ -1,0 +1,75 @@
+package postrider;
+
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.Deque;
+import java.util.concurrent.ConcurrentLinkedDeque;
+import java.util.function.IntSupplier;
+import javax.sql.DataSource;
+
+/** Takes connections from a data source as they are needed, and keeps them. */
+final class Pool implements Transactions {
+    private final Deque<Connection> idle = new ConcurrentLinkedDeque<>();
+    private final DataSource dataSource;
+    private final IntSupplier statementTimeoutMillis;
+
+    Pool(DataSource dataSource, IntSupplier statementTimeoutMillis) {
+        this.dataSource = dataSource;
+        this.statementTimeoutMillis = statementTimeoutMillis;
+    }
+
+    @Override
+    public void run(Work work) throws Exception {
+        var connection = idle.poll();
+        boolean isNew = connection == null;
+        boolean isReusable = false;
+        try {
+            if (isNew) {
+                connection = dataSource.getConnection();
+                // Detects a server that no longer answers at all.
+                int limit = statementTimeoutMillis.getAsInt();
+                connection.setNetworkTimeout(Runnable::run, limit == 0 ? 0 : limit + 30_000);
+            }
+            connection.setAutoCommit(false);
+            work.run(connection);
+            connection.commit();
+            isReusable = true;
+        } catch (RuntimeException error) {
+            // A connection is not kept after an SQLException, because there may have been a failover.
+            isReusable = rollBack(connection);
+            throw error;
+        } finally {
+            if (isReusable) {
+                idle.push(connection);
+            } else {
+                disconnect(connection);
+            }
+        }
+    }
+
+    void close() {
+        for (var connection = idle.poll(); connection != null; connection = idle.poll()) {
+            disconnect(connection);
+        }
+    }
+
+    private static boolean rollBack(Connection connection) {
+        try {
+            if (connection != null) {
+                connection.rollback();
+            }
+            return connection != null;
+        } catch (SQLException error) {
+            return false;
+        }
+    }
+
+    private static void disconnect(Connection connection) {
+        try (connection) {
+            rollBack(connection);
+        } catch (SQLException error) {
+            System.getLogger("postrider").log(Level.DEBUG, "the connection was already broken", error);
+        }
+    }
+}

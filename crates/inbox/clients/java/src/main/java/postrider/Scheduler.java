@@ -1,0 +1,121 @@
+package postrider;
+
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.TimeUnit;
+
+/** Hands the messages of one subscription to its workers, keeping each aggregate in order. */
+final class Scheduler {
+    private final Set<Job> jobs = new LinkedHashSet<>();
+    private final int workers;
+    private final int batchSize;
+    private final long batchWaitNanos;
+    private final int prefetch;
+    private int running;
+    private boolean exclusive;
+    private boolean ended;
+    private boolean stopped;
+
+    Scheduler(int workers, int batchSize, Duration batchWait, int prefetch) {
+        this.workers = workers;
+        this.batchSize = batchSize;
+        this.batchWaitNanos = batchWait.toNanos();
+        this.prefetch = prefetch;
+    }
+
+    synchronized void add(Job job) {
+        var type = job.message.headers().get("aggregate_type");
+        var id = job.message.headers().get("aggregate_id");
+        job.key = type != null && id != null ? List.of(type.toString(), id.toString()) : workers > 1 ? job : null;
+        if (!ended) {
+            jobs.add(job);
+            notify();
+        }
+    }
+
+    /**
+     * After the subscription has ended, RabbitMQ delivers everything again. Finishing the jobs that have begun keeps
+     * an outage from using up their deliveries.
+     */
+    synchronized void end() {
+        ended = true;
+        jobs.removeIf(job -> !job.tried && !job.running);
+        notifyAll();
+    }
+
+    synchronized void stop() {
+        stopped = true;
+        notifyAll();
+    }
+
+    synchronized List<Job> remaining() {
+        return List.copyOf(jobs);
+    }
+
+    /** Waits for the jobs of one transaction. Returns none when the worker should end. */
+    synchronized List<Job> take() throws InterruptedException {
+        while (!stopped && !(ended && jobs.isEmpty())) {
+            if (Thread.interrupted()) {
+                throw new InterruptedException();
+            }
+            var batch = new ArrayList<Job>();
+            long wait = exclusive ? Long.MAX_VALUE : choose(batch);
+            if (wait <= 0) {
+                running++;
+                exclusive = batch.get(0).alone;
+                batch.forEach(job -> job.running = true);
+                notify(); // There may be work for the next worker too.
+                return batch;
+            }
+            TimeUnit.NANOSECONDS.timedWait(this, wait);
+        }
+        notifyAll();
+        return List.of();
+    }
+
+    /** Ends a turn that take began. Removes and returns the jobs to acknowledge. */
+    synchronized List<Job> giveBack(List<Job> batch) {
+        running--;
+        exclusive = false;
+        for (var job : batch) {
+            job.running = false;
+            job.tried = true;
+        }
+        var settled = batch.stream().filter(job -> job.outcome != null || job.parked).toList();
+        settled.forEach(jobs::remove);
+        return settled;
+    }
+
+    /** Fills the batch. Returns 0 if it can start, or else the nanoseconds to wait before asking again. */
+    private long choose(List<Job> batch) {
+        long now = System.nanoTime();
+        long wait = Long.MAX_VALUE;
+        var blocked = new HashSet<>();
+        for (var job : jobs) {
+            if (blocked.contains(job.key)) {
+                continue;
+            }
+            if (job.running || job.due - now > 0) {
+                blocked.add(job.key);
+                wait = job.running ? wait : Math.min(wait, job.due - now);
+            } else if (job.alone && running > 0) {
+                return Long.MAX_VALUE;
+            } else if (job.tried || job.message.redelivered()) {
+                if (batch.isEmpty()) {
+                    batch.add(job);
+                }
+                return 0;
+            } else if (batch.add(job) && batch.size() == batchSize) {
+                return 0;
+            }
+        }
+        if (batch.isEmpty()) {
+            return wait;
+        }
+        return jobs.size() >= prefetch ? 0 : Math.min(wait, batch.get(0).received + batchWaitNanos - now);
+    }
+}

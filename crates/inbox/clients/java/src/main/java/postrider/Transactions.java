@@ -1,0 +1,16 @@
+package postrider;
+
+import java.sql.Connection;
+
+/** Opens the transactions in which messages are handled. Several threads use it at once. */
+@FunctionalInterface
+public interface Transactions {
+    /** Calls the work with the connection of a new transaction, and commits unless it throws. */
+    void run(Work work) throws Exception;
+
+    /** The claim and the handler. */
+    @FunctionalInterface
+    interface Work {
+        void run(Connection database) throws Exception;
+    }
+}

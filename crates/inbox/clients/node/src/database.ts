@@ -1,0 +1,123 @@
+/** The interface through which the library reaches a driver or an ORM, and its implementation for pg. */
+
+import { Client, type ClientBase, DatabaseError, escapeLiteral, type QueryResult } from 'pg';
+import { describe } from './errors';
+import { within } from './retry';
+
+/** Runs one statement with `$1` placeholders. A pg client has this shape. */
+export interface Queryable {
+  query(text: string, values: unknown[]): Promise<{ rows: unknown[] }>;
+}
+
+/**
+ * Calls `work` in a new transaction, and commits unless it rejects. `work` takes the handler's second
+ * argument and a way to run the library's SQL. Several calls can be in progress at once.
+ */
+export type Database<T> = (work: (transaction: T, sql: Queryable) => Promise<void>) => Promise<unknown>;
+
+/** A query for at most one value. Its parameters are text, which every driver can send. */
+export type Statement = [text: string, values?: (string | null)[]];
+
+/** Runs `setup` and then the statement, and returns its value as text. */
+export async function fetch(
+  sql: Queryable,
+  [text, values = []]: Statement,
+  setup: string[] = [],
+): Promise<string> {
+  let rows: unknown[];
+  if (sql instanceof Pipelined) {
+    rows = await sql.send(setup, text, values);
+  } else {
+    for (const statement of setup) await sql.query(statement, []);
+    ({ rows } = await sql.query(text, values));
+  }
+  return String(Object.values(rows[0] ?? {})[0] ?? '');
+}
+
+/** The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none. */
+export function sqlstate(error: unknown, depth = 0): string {
+  if (!error || typeof error !== 'object' || depth > 5) return '';
+  const { code, originalCode, severity, meta, driverAdapterError, cause } = error as Record<string, unknown>;
+  // Node.js and Prisma use `code` for their own errors too. Prisma 6 has the SQLSTATE in `meta.code`.
+  const own = originalCode ?? (severity ? code : (meta as { code?: unknown } | undefined)?.code);
+  return typeof own === 'string' ? own : sqlstate(meta ?? driverAdapterError ?? cause, depth + 1);
+}
+
+/** A connection of the pool, which sends BEGIN, the setup and the first query in one round trip. */
+class Pipelined implements Queryable {
+  constructor(private readonly client: Client) {}
+
+  query(text: string, values: unknown[]): Promise<QueryResult> {
+    return this.client.query(text, values);
+  }
+
+  async send(setup: string[], text: string, values: (string | null)[]): Promise<unknown[]> {
+    if (setup.length === 0) return (await this.query(text, values)).rows;
+    // Only a query without parameters can have several statements.
+    const query = text.replace(/\$(\d+)/g, (_, number) => {
+      const value = values[number - 1];
+      return value == null ? 'null' : escapeLiteral(value);
+    });
+    const results: QueryResult | QueryResult[] = await this.client.query(
+      ['begin', ...setup, query].join(';'),
+    );
+    return [results].flat().at(-1)?.rows ?? [];
+  }
+}
+
+/** Opens pg connections as they are needed, and keeps them. */
+export class Pool {
+  private readonly open = new Set<Client>();
+  private idle: Client[] = [];
+
+  constructor(
+    private readonly url: string,
+    private readonly statementTimeoutMs: number,
+  ) {}
+
+  readonly transaction: Database<ClientBase> = async (work) => {
+    const client = this.idle.pop() ?? (await this.connect());
+    try {
+      await work(client, new Pipelined(client));
+      await client.query('commit');
+    } catch (error) {
+      // After a failover, the same address may lead to another server.
+      const reusable =
+        !(error instanceof DatabaseError) && (await client.query('rollback').catch(() => false));
+      if (reusable) this.idle.push(client);
+      else await this.disconnect(client);
+      throw error;
+    }
+    this.idle.push(client);
+  };
+
+  async close(): Promise<void> {
+    this.idle = [];
+    await Promise.all([...this.open].map((client) => this.disconnect(client)));
+  }
+
+  private async connect(): Promise<Client> {
+    const client = new Client({
+      connectionString: this.url,
+      connectionTimeoutMillis: 10_000,
+      // Detects a server that no longer answers at all.
+      query_timeout: this.statementTimeoutMs && this.statementTimeoutMs + 30_000,
+      keepAlive: true,
+    });
+    this.open.add(client);
+    client.on('error', () => {}); // The next query reports a lost connection.
+    try {
+      await client.connect();
+    } catch (error) {
+      await this.disconnect(client);
+      // Hides the SQLSTATE, so that a refused login is never blamed on the message.
+      throw new Error(describe(error));
+    }
+    return client;
+  }
+
+  private async disconnect(client: Client): Promise<void> {
+    this.open.delete(client);
+    await within(5000, client.end()).catch(() => client.connection.stream.destroy());
+  }
+}

@@ -1,0 +1,70 @@
+/** Adapters for Prisma and Drizzle. Neither is a dependency, so the types name only what is used here. */
+
+import { EventEmitter } from 'node:events';
+import type { Database, Queryable } from './database';
+
+interface PrismaTransaction {
+  $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
+}
+
+interface DrizzleTransaction {
+  execute(query: never): PromiseLike<unknown>;
+}
+
+/** A pg client, the transaction of Prisma or Drizzle, or a `Queryable` around that of another ORM. */
+export type Transaction = Queryable | PrismaTransaction | DrizzleTransaction;
+
+/** Prisma limits a transaction to 5 seconds by default. This is the longest time that a timer accepts. */
+const NO_TIMEOUT = 2 ** 31 - 1;
+
+/** Runs handlers in Prisma's interactive transactions, without a time limit unless `timeout` sets one. */
+export function withPrisma<T extends PrismaTransaction>(
+  client: { $transaction(work: (transaction: T) => Promise<void>, options: object): Promise<unknown> },
+  { timeout = NO_TIMEOUT, maxWait = 10_000 } = {},
+): Database<T> {
+  return (work) => client.$transaction((tx) => work(tx, asQueryable(tx)), { timeout, maxWait });
+}
+
+/** Runs handlers in Drizzle's transactions. The database must use a pool of connections. */
+export function withDrizzle<T extends DrizzleTransaction>(database: {
+  transaction(work: (transaction: T) => Promise<void>): Promise<unknown>;
+  $client?: unknown;
+}): Database<T> {
+  const pool = database.$client;
+  if (pool instanceof EventEmitter) {
+    if (!('idleCount' in pool)) throw new TypeError('give Drizzle a Pool or a URL, not a single Client');
+    // pg ends the process if a lost connection has no listener. The next query reports the error instead.
+    const ignore = () => {};
+    pool.on('error', ignore).on('acquire', (client) => client.off('error', ignore).on('error', ignore));
+  }
+  return (work) => database.transaction((tx) => work(tx, asQueryable(tx)));
+}
+
+export function asQueryable(transaction: Transaction): Queryable {
+  if ('$queryRawUnsafe' in transaction) {
+    return {
+      query: async (text, values) => ({
+        rows: (await transaction.$queryRawUnsafe(text, ...values)) as unknown[],
+      }),
+    };
+  }
+  if (!('execute' in transaction)) return transaction;
+  const { sql } = require('drizzle-orm');
+  return {
+    async query(text, values) {
+      const parts = text
+        .split(/\$(\d+)/)
+        .map((part, index) => (index % 2 ? sql.param(values[+part - 1]) : sql.raw(part)));
+      const result = await transaction.execute(sql.join(parts) as never);
+      return Array.isArray(result) ? { rows: result } : (result as { rows: unknown[] });
+    },
+  };
+}
+
+/** Whether each statement commits at once. Clients of older pg versions do not report their status. */
+export function autocommits(transaction: Transaction): boolean {
+  const has = transaction as { $connect?: unknown; rollback?: unknown; getTransactionStatus?(): unknown };
+  if ('$queryRawUnsafe' in transaction) return has.$connect !== undefined;
+  if ('execute' in transaction) return has.rollback === undefined;
+  return 'idleCount' in transaction || has.getTransactionStatus?.() === 'I';
+}

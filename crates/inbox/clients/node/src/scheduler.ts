@@ -1,0 +1,120 @@
+/** Chooses the messages to handle next, keeping each aggregate in order. It performs no I/O. */
+
+import type { RejectedError } from './errors';
+import type { Message, Outcome, Properties } from './inbox';
+
+/** An unacknowledged message and its retry state. Times are those of `performance.now`. */
+export class Job {
+  readonly received = performance.now();
+  /** Jobs with equal keys are handled in order. */
+  key: unknown;
+  /** The earliest time of the next attempt. */
+  due = 0;
+  running = false;
+  /** A worker has taken the job before, so it does not join a batch. */
+  tried = false;
+  /** The message may have crashed a process, so no other handler may run beside it. */
+  alone = false;
+  /** The inbox has a note that an attempt has started. */
+  noted = false;
+  /** The last attempt lost its database connection. */
+  lost = false;
+  /** How many tries in a row have failed because of an outage. */
+  outages = 0;
+  earlySince?: number;
+  /** Set when the message may be acknowledged. */
+  outcome?: Outcome;
+  /** Set when the message must be parked. */
+  rejection?: RejectedError;
+  parked = false;
+
+  constructor(readonly message: Required<Message> & Properties) {}
+}
+
+export interface SchedulerOptions {
+  /** How many aggregates are handled concurrently, each on its own connection. Default: 1. */
+  workers?: number;
+  /** How many messages may share a transaction. Default: 1. */
+  batchSize?: number;
+  /** How long a message waits for its batch to fill. Default: 10. */
+  batchWaitMs?: number;
+  /** How many unacknowledged messages RabbitMQ may deliver. Default: 1, or enough for workers and batches. */
+  prefetch?: number;
+}
+
+/** The jobs of one subscription, in delivery order. */
+export class Scheduler<J extends Job> {
+  readonly jobs = new Set<J>();
+  readonly prefetch: number;
+  /** How many workers are busy. */
+  running = 0;
+  private readonly workers: number;
+  private readonly batchSize: number;
+  private readonly batchWaitMs: number;
+  private exclusive = false;
+
+  constructor({ workers = 1, batchSize = 1, batchWaitMs = 10, prefetch }: SchedulerOptions) {
+    if (!(workers >= 1 && batchSize >= 1 && batchWaitMs >= 0 && batchWaitMs <= 3_600_000)) {
+      throw new TypeError('workers and batchSize must be at least 1, and batchWaitMs between 0 and an hour');
+    }
+    const enough = Math.min(65535, Math.ceil(workers * Math.max(8, 2 * batchSize)));
+    this.prefetch = prefetch ?? (workers * batchSize === 1 ? 1 : enough);
+    [this.workers, this.batchSize, this.batchWaitMs] = [workers, batchSize, batchWaitMs];
+  }
+
+  add(job: J): void {
+    const { aggregate_type: type, aggregate_id: id } = job.message.headers;
+    if (type != null && id != null) job.key = JSON.stringify([`${type}`, `${id}`]);
+    else if (this.workers > 1) job.key = job;
+    this.jobs.add(job);
+  }
+
+  /**
+   * After the subscription has ended, RabbitMQ delivers everything again. Finishing the jobs that have begun
+   * keeps an outage from using up their deliveries.
+   */
+  dropUntried(): void {
+    for (const job of this.jobs) if (!job.tried && !job.running) this.jobs.delete(job);
+  }
+
+  /** Returns the jobs for one transaction, or the milliseconds after which there may be some. */
+  take(): J[] | number {
+    if (this.exclusive || this.running + 1 > this.workers) return Infinity;
+    const now = performance.now();
+    const batch: J[] = [];
+    const blocked = new Set();
+    let wake = Infinity;
+    for (const job of this.jobs) {
+      if (blocked.has(job.key)) continue;
+      if (job.running || job.due > now) {
+        blocked.add(job.key);
+        if (!job.running) wake = Math.min(wake, job.due);
+      } else if (job.tried || job.message.redelivered) {
+        if (job.alone && this.running > 0) return Infinity;
+        return this.start(batch.length > 0 ? batch : [job]);
+      } else if (batch.push(job) >= this.batchSize) {
+        return this.start(batch);
+      }
+    }
+    if (batch[0]) {
+      const fullAt = batch[0].received + this.batchWaitMs;
+      if (fullAt <= now || this.jobs.size >= this.prefetch) return this.start(batch);
+      wake = Math.min(wake, fullAt);
+    }
+    return wake - now;
+  }
+
+  /** Ends a turn that `take` began. Removes and returns the jobs to acknowledge. */
+  giveBack(jobs: J[]): J[] {
+    this.running--;
+    this.exclusive = false;
+    for (const job of jobs) [job.running, job.tried] = [false, true];
+    return jobs.filter((job) => (job.outcome || job.parked) && this.jobs.delete(job));
+  }
+
+  private start(jobs: J[]): J[] {
+    this.running++;
+    for (const job of jobs) [job.running, this.exclusive] = [true, job.alone];
+    return jobs;
+  }
+}

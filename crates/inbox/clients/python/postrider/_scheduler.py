@@ -1,0 +1,120 @@
+"""Chooses the messages to handle next, keeping each aggregate in order. It performs no I/O."""
+
+import math
+import time
+from dataclasses import dataclass, field
+from typing import Any
+
+from ._model import Message, Outcome, RejectedError
+
+
+@dataclass(eq=False)
+class Job:
+    """An unacknowledged message and its retry state. Times are those of `time.monotonic`."""
+
+    message: Message
+    delivery: Any = None
+    #: Jobs with equal keys are handled in order.
+    key: object = None
+    received: float = field(default_factory=time.monotonic)
+    #: The earliest time of the next attempt.
+    due: float = 0
+    running: bool = False
+    #: A worker has taken the job before, so it does not join a batch.
+    tried: bool = False
+    #: The message may have crashed a process, so no other handler may run beside it.
+    alone: bool = False
+    #: The inbox has a note that an attempt has started.
+    noted: bool = False
+    #: The last attempt lost its database connection.
+    lost: bool = False
+    #: How many tries in a row have failed because of an outage.
+    outages: int = 0
+    early_since: float | None = None
+    #: Set when the message may be acknowledged.
+    outcome: Outcome | None = None
+    #: Set when the message must be parked.
+    rejection: RejectedError | None = None
+    parked: bool = False
+
+
+class Scheduler:
+    """The jobs of one subscription, in delivery order."""
+
+    def __init__(self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None) -> None:
+        if workers < 1 or batch_size < 1 or not 0 <= batch_wait <= 3600:
+            raise ValueError("workers and batch_size must be at least 1, and batch_wait 0 to 3600 seconds")
+        if prefetch is None:
+            prefetch = 1 if workers == batch_size == 1 else min(65535, workers * max(8, 2 * batch_size))
+        self.workers = workers
+        self.prefetch = prefetch
+        self.jobs: list[Job] = []
+        #: Why the subscription ended.
+        self.error: Exception | None = None
+        self._batch_size = min(batch_size, prefetch)
+        self._batch_wait = batch_wait
+        self._running = 0
+        self._exclusive = False
+
+    def receive(self, item: Job | Exception) -> None:
+        if isinstance(item, Exception):
+            # RabbitMQ delivers everything again. Finishing the jobs that have begun keeps an outage from
+            # using up their deliveries.
+            self.error, self.jobs = item, [job for job in self.jobs if job.tried or job.running]
+            return
+        kind, key = (item.message.headers.get(name) for name in ("aggregate_type", "aggregate_id"))
+        if kind is not None and key is not None:
+            item.key = (str(kind), str(key))
+        elif self.workers > 1:
+            item.key = object()
+        self.jobs.append(item)
+
+    @property
+    def finished(self) -> bool:
+        return self.error is not None and not self.jobs
+
+    def take(self) -> list[Job] | float:
+        """Returns the jobs for one transaction, or the seconds after which there may be some."""
+        if self._exclusive:
+            return math.inf
+        now, wake = time.monotonic(), math.inf
+        batch: list[Job] = []
+        blocked: set[object] = set()
+        for job in self.jobs:
+            if job.key in blocked:
+                continue
+            if job.running or job.due > now:
+                blocked.add(job.key)
+                wake = wake if job.running else min(wake, job.due)
+            elif job.tried or job.message.redelivered:
+                if job.alone and self._running:
+                    return math.inf
+                return self._start(batch or [job])
+            else:
+                batch.append(job)
+                if len(batch) == self._batch_size:
+                    return self._start(batch)
+        if batch:
+            full_at = batch[0].received + self._batch_wait
+            if full_at <= now or len(self.jobs) >= self.prefetch:
+                return self._start(batch)
+            wake = min(wake, full_at)
+        return wake - now
+
+    def give_back(self, jobs: list[Job]) -> list[Job]:
+        """Ends a turn that `take` began. Removes and returns the jobs to acknowledge."""
+        self._running -= 1
+        self._exclusive = False
+        for job in jobs:
+            job.running, job.tried = False, True
+        settled = [job for job in jobs if job.outcome or job.parked]
+        for job in settled:
+            self.jobs.remove(job)
+        return settled
+
+    def _start(self, jobs: list[Job]) -> list[Job]:
+        self._running += 1
+        self._exclusive = jobs[0].alone
+        for job in jobs:
+            job.running = True
+        return jobs

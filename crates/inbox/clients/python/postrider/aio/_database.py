@@ -1,0 +1,89 @@
+"""The implementation of `postrider.aio.Database` for psycopg."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from importlib import import_module
+from typing import Any
+
+import psycopg
+from psycopg import AsyncClientCursor, AsyncConnection
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+
+from .. import _sql
+from .._database import AsyncTransaction, packages_of
+
+
+def as_transaction(connection: Any) -> AsyncTransaction:
+    if "sqlalchemy" in packages_of(connection):
+        connection = import_module("postrider.aio.sqlalchemy").Transaction(connection)
+    return connection if isinstance(connection, AsyncTransaction) else _Borrowed(connection)
+
+
+class _Borrowed:
+    """The caller's own psycopg connection."""
+
+    def __init__(self, connection: AsyncConnection[Any]) -> None:
+        self._connection = connection
+
+    async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        async with self._connection.cursor(row_factory=tuple_row) as cursor:
+            await cursor.execute(query, parameters)
+            return (await cursor.fetchall())[0][0]
+
+    async def autocommits(self) -> bool:
+        return _sql.autocommits(self._connection)
+
+    def for_handler(self) -> AbstractAsyncContextManager[Any]:
+        return nullcontext(self._connection)
+
+
+class _Pipelined(_Borrowed):
+    """Sends BEGIN, the setup and the first query in one round trip, which needs client-side binding."""
+
+    async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        cursor = AsyncClientCursor(self._connection, row_factory=tuple_row)
+        await cursor.execute(";".join(("begin", *setup, query)) if setup else query, parameters or None)
+        while cursor.nextset():
+            pass
+        return (await cursor.fetchall())[0][0] if cursor.description else None
+
+
+class Pool:
+    """Opens psycopg connections as they are needed, and keeps them."""
+
+    def __init__(self, url: str) -> None:
+        self._conninfo = _sql.conninfo(url)
+        self._open: set[AsyncConnection[Any]] = set()
+        self._idle: list[AsyncConnection[Any]] = []
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[AsyncTransaction]:
+        if self._idle:
+            connection = self._idle.pop()
+        else:
+            # Prepared statements do not survive a transaction pooler.
+            connection = await AsyncConnection.connect(
+                self._conninfo, autocommit=True, prepare_threshold=None
+            )
+            self._open.add(connection)
+        try:
+            yield _Pipelined(connection)
+            await connection.commit()
+        except psycopg.Error:
+            await connection.close()  # After a failover, the same address may lead to another server.
+            raise
+        except Exception:
+            await connection.rollback()
+            raise
+        finally:
+            if connection.info.transaction_status == TransactionStatus.IDLE:
+                self._idle.append(connection)
+            else:
+                self._open.discard(connection)
+                await connection.close()
+
+    async def close(self) -> None:
+        connections, self._open, self._idle = self._open, set(), []
+        for connection in connections:
+            await connection.close()

@@ -1,0 +1,159 @@
+//! Deals with processes that crash or freeze while a handler runs. The rules are in `sql/inbox.sql`.
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::connect::{BoxError, Connect, Database, describe};
+use super::parking::{Parking, Reason};
+use super::{REQUEST_TIMEOUT, Shared};
+use crate::error::Error;
+use crate::inbox::Parameters;
+
+/// An attempt that takes longer than this sends heartbeats.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// `postrider.inbox_heartbeat` allows 20 seconds.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long the end of a session may be delayed in order to remove notes.
+const CANCEL_LIMIT: Duration = Duration::from_secs(5);
+
+pub(super) struct Liveness {
+    /// The number that identifies this consumer's transactions.
+    pub(super) process: i32,
+    /// The ids for which the inbox has a note that this consumer has started an attempt.
+    noted: Mutex<HashSet<String>>,
+    warned: AtomicBool,
+}
+
+/// The verdict of `postrider.inbox_start_attempt`.
+pub(super) enum Start {
+    Now,
+    Alone,
+    Exhausted(Parking),
+}
+
+impl Liveness {
+    pub(super) fn new() -> Self {
+        Self { process: fastrand::i32(0..), noted: Mutex::default(), warned: AtomicBool::new(false) }
+    }
+
+    pub(super) fn noted(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<C: Connect, H> Shared<C, H> {
+    /// Makes the attempt count even if the process dies.
+    pub(super) async fn note_start(
+        &self,
+        database: &mut Database,
+        id: &str,
+        alone: bool,
+    ) -> Result<Start, Error> {
+        if self.liveness.noted().contains(id) {
+            return Ok(Start::Now);
+        }
+        let limit = i32::try_from(self.settings.attempts.max(1)).unwrap_or(i32::MAX);
+        let call = "select * from postrider.inbox_start_attempt($1, $2, $3, $4)";
+        let consumer = self.inbox.consumer();
+        let parameters: &Parameters<'_> =
+            &[(&consumer, Type::TEXT), (&id, Type::TEXT), (&limit, Type::INT4), (&alone, Type::BOOL)];
+        let Some(row) = self.call(database, call, parameters).await? else { return Ok(Start::Now) };
+        Ok(match row.try_get("verdict")? {
+            "alone" => Start::Alone,
+            "exhausted" => Start::Exhausted(Parking {
+                reason: Reason::Exhausted,
+                error: row.try_get("last_error")?,
+                attempts: row.try_get("attempts")?,
+                first_failed_at: row.try_get("first_failed_at")?,
+            }),
+            _ => {
+                self.liveness.noted().insert(id.to_owned());
+                Start::Now
+            }
+        })
+    }
+
+    pub(super) async fn cancel_note(&self, database: &mut Database, id: &str) -> Result<(), Error> {
+        if self.liveness.noted().contains(id) {
+            let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
+            self.call(database, call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await?;
+            self.liveness.noted().remove(id);
+        }
+        Ok(())
+    }
+
+    /// Keeps the handlers that a session has aborted from being counted as crashes.
+    pub(super) async fn cancel_notes(&self) {
+        let ids = self.liveness.noted().clone();
+        if ids.is_empty() {
+            return;
+        }
+        let cancel = async {
+            let mut database = self.database().await?;
+            for id in &ids {
+                self.cancel_note(&mut database, id).await?;
+            }
+            Ok::<_, BoxError>(())
+        };
+        if let Err(error) = timeout(CANCEL_LIMIT, cancel).await.unwrap_or_else(|late| Err(late.into())) {
+            tracing::warn!("an interrupted handler may count as an attempt: {}", describe(&*error));
+        }
+    }
+
+    /// Runs beside an attempt. Shows that this process is alive, and ends the sessions of a frozen one that
+    /// blocks it.
+    pub(super) async fn send_heartbeats(&self) -> Infallible {
+        sleep(SLOW).await;
+        let mut idle = None;
+        loop {
+            let beat = timeout(REQUEST_TIMEOUT, Box::pin(self.heartbeat(&mut idle))).await;
+            if let Err(error) = beat.unwrap_or_else(|late| Err(late.into())) {
+                tracing::warn!("cannot check for frozen consumers: {}", describe(&*error));
+            }
+            sleep(HEARTBEAT_INTERVAL).await;
+        }
+    }
+
+    async fn heartbeat(&self, idle: &mut Option<Database>) -> Result<(), BoxError> {
+        let mut database = match idle.take() {
+            Some(database) => database,
+            None => self.database().await?,
+        };
+        let call = "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat($1) as pid";
+        let row = self.call(&mut database, call, &[(&self.liveness.process, Type::INT4)]).await?;
+        if let Some(sessions @ 1..) = row.map(|row| row.try_get::<_, i64>(0)).transpose()? {
+            tracing::warn!(sessions, "terminated the database sessions of a frozen consumer");
+        }
+        *idle = Some(database);
+        Ok(())
+    }
+
+    /// Calls a function in a transaction of its own. Returns `None` if the inbox is too old to have it.
+    async fn call(
+        &self,
+        database: &mut Database,
+        call: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Option<Row>, Error> {
+        let transaction = database.begin().await?;
+        match transaction.query_typed_one(call, parameters).await {
+            Ok(row) => Ok(transaction.commit().await.map(|()| Some(row))?),
+            Err(error) if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_FUNCTION) => {
+                if !self.liveness.warned.swap(true, Ordering::Relaxed) {
+                    tracing::warn!("crashes and freezes are not detected: run `postrider init --inbox`");
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
