@@ -6,10 +6,6 @@
 
 create schema if not exists postrider;
 
--- Numbers outbox rows as they are inserted. Every role may use it, so that INSERT on the outbox is all that a writer needs.
-create sequence if not exists postrider.outbox_order_seq;
-grant usage on postrider.outbox_order_seq to public;
-
 -- The columns of postrider.outbox in schema.sql.
 create table if not exists postrider.outbox (
     id             uuid not null default gen_random_uuid(),
@@ -28,7 +24,7 @@ create table if not exists postrider.outbox (
     exchange       text,
     content_type   text,
     due_at         timestamptz check (due_at is null or aggregate_seq is null),  -- the event is not sent earlier
-    insert_order   bigint default nextval('postrider.outbox_order_seq'),  -- orders the rows for recover and replay
+    insert_order   bigint default extract(epoch from clock_timestamp()) * 1000000,  -- orders the rows for recover and replay
     primary key (id, occurred_at)        -- a partitioned table is unique only with what it is partitioned by
 ) partition by range (occurred_at);
 

@@ -3,10 +3,6 @@
 
 create schema if not exists postrider;
 
--- Numbers outbox rows as they are inserted. Every role may use it, so that INSERT on the outbox is all that a writer needs.
-create sequence if not exists postrider.outbox_order_seq;
-grant usage on postrider.outbox_order_seq to public;
-
 -- Where applications write their events, in the transaction that makes them true. A row is an
 -- event once its transaction commits; it may be deleted at once.
 create table if not exists postrider.outbox (
@@ -26,7 +22,7 @@ create table if not exists postrider.outbox (
     exchange       text,
     content_type   text,
     due_at         timestamptz check (due_at is null or aggregate_seq is null),  -- the event is not sent earlier
-    insert_order   bigint default nextval('postrider.outbox_order_seq')  -- orders the rows for recover and replay
+    insert_order   bigint default extract(epoch from clock_timestamp()) * 1000000  -- orders the rows for recover and replay
 );
 
 -- What operators ask of the relay. It reads the requests from its own slot, between the events, so

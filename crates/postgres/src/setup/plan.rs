@@ -127,7 +127,6 @@ impl Catalog {
         let object = match &kind {
             Kind::Schema => format!("schema {name}"),
             Kind::Table => format!("table postrider.{name}"),
-            Kind::Sequence => format!("sequence postrider.{name}"),
             Kind::Index => format!("index postrider.{name}"),
             Kind::Function if exists && !present => format!("new version of the function postrider.{name}"),
             Kind::Function => format!("function postrider.{name}"),

@@ -11,7 +11,6 @@ pub(super) enum Kind {
     Schema,
     Table,
     Index,
-    Sequence,
     /// Columns added to a table after its first release.
     Columns,
     Function,
@@ -65,7 +64,6 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         ("create schema if not exists ", Kind::Schema),
         ("create table if not exists ", Kind::Table),
         ("create unlogged table if not exists ", Kind::Table),
-        ("create sequence if not exists ", Kind::Sequence),
         ("create index if not exists ", Kind::Index),
         ("create unique index if not exists ", Kind::Index),
     ];

@@ -115,7 +115,7 @@ mod tests {
     fn an_outbox_of_another_name_is_one_line() {
         let statement = create_outbox(&"shop.\"Events\"".parse().expect("a table name"));
         assert!(statement.starts_with("create table shop.\"Events\" ( id uuid primary key"), "{statement}");
-        assert!(statement.ends_with("_seq') )") && !statement.contains('\n'), "{statement}");
+        assert!(statement.ends_with("* 1000000 )") && !statement.contains('\n'), "{statement}");
         assert!(!statement.contains("due_at"), "{statement}");
     }
 }

@@ -5,8 +5,8 @@
 //!
 //! 1. `aggregate_seq`.
 //! 2. The commit timestamp, if the server records it and the table has not been updated.
-//! 3. A column that a sequence fills, or else a numeric id. It follows commit order if the writers lock the aggregate
-//!    before they insert.
+//! 3. `insert_order`, a column that a sequence fills, or else a numeric id. It follows commit order if the writers lock
+//!    the aggregate before they insert.
 //! 4. The event time, the transaction id and the physical location. These only approximate commit order, because a
 //!    transaction can take its timestamp and its id before it waits for a lock.
 
@@ -19,15 +19,16 @@ use crate::error::Error;
 use crate::preflight::coverage::full_xid;
 use crate::sql::quote::double_quoted;
 
-/// The column that the standard outbox has for this purpose. Commit timestamps are not used beside it, because they
-/// depend on the clock and a restore replaces them.
+/// The column that the standard outbox has for this purpose. It holds the time of the insert in microseconds, because a
+/// sequence would change the writer's `lastval()`. Commit timestamps are not used beside it, because a restore replaces
+/// them.
 const INSERT_ORDER: &str = "insert_order";
 
 /// What a table offers to order its rows, besides the mapped columns.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evidence {
     has_commit_times: bool,
-    /// A column that a sequence fills, and the OID of that sequence.
+    /// A column that rises with each insert, and the OID of its sequence, or 1 for [`INSERT_ORDER`].
     serial: Option<(String, u32)>,
 }
 
@@ -39,7 +40,10 @@ select current_setting('track_commit_timestamp')::boolean and not exists (
     where pg_stat_get_tuples_updated(t.oid) > 0),
   serial.attname::text, serial.seqrelid
 from pg_class c left join lateral (
-  select a.attname, s.seqrelid
+  select a.attname, 1::oid as seqrelid, 0 as attnum
+  from pg_attribute a where a.attrelid = c.oid and a.attname = $2 and a.atttypid = 20
+  union all
+  select a.attname, s.seqrelid, a.attnum
   from pg_attribute a, pg_sequence s
   where a.attrelid = c.oid and a.atttypid in (20, 21, 23) and s.seqcache = 1 and s.seqincrement = 1 and not s.seqcycle
     and s.seqrelid in (
@@ -48,7 +52,7 @@ from pg_class c left join lateral (
       union all
       select d.objid from pg_depend d
       where d.refclassid = 'pg_class'::regclass and d.refobjid = c.oid and d.refobjsubid = a.attnum and d.deptype = 'i')
-  order by a.attname <> $2, a.attnum limit 1) serial on true
+  order by attnum limit 1) serial on true
 where c.oid = $1::text::oid";
 
 impl Admin {

@@ -30,7 +30,7 @@ async fn definitions(env: &TestEnv) -> Result<BTreeSet<String>> {
 /// `init` does not alter an existing outbox, so the manual has statements that add its newer columns.
 const ALTER_OUTBOX: &str = "
 alter table postrider.outbox add column if not exists insert_order bigint;
-alter table postrider.outbox alter column insert_order set default nextval('postrider.outbox_order_seq')";
+alter table postrider.outbox alter column insert_order set default extract(epoch from clock_timestamp()) * 1000000";
 
 async fn expect_same_definitions(left: &TestEnv, right: &TestEnv) -> Result<()> {
     let differences = &definitions(left).await? ^ &definitions(right).await?;

@@ -33,7 +33,12 @@ async fn rows_are_sent_in_commit_order() -> Result<()> {
     for (change, bodies, approximate) in [
         // A sequence number on only some rows must not move them.
         ("update postrider.outbox set aggregate_seq = 1 where event_type = 'placed'", "12", false),
-        ("alter table postrider.outbox rename insert_order to serial_number", "12", false),
+        (
+            "alter table postrider.outbox rename insert_order to serial_number; create sequence numbers;
+             alter table postrider.outbox alter serial_number set default nextval('numbers')",
+            "12",
+            false,
+        ),
         ("update postrider.outbox set aggregate_seq = 0 where event_type = 'paid'", "21", false),
         ("alter table postrider.outbox drop serial_number, drop aggregate_seq", "21", true),
     ] {
@@ -41,6 +46,15 @@ async fn rows_are_sent_in_commit_order() -> Result<()> {
         assert_eq!(resend(&env, "replay --all").await?, (bodies.to_owned(), approximate), "{change}");
     }
     relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn writing_an_event_leaves_lastval_alone() -> Result<()> {
+    let env = TestEnv::new("lastval").await?;
+    env.execute("create sequence orders start 5000; begin; select nextval('orders')").await?;
+    env.write_event().await?;
+    assert_eq!(env.text("select lastval()::text").await?, "5000");
+    env.execute("rollback").await
 }
 
 #[tokio::test]
