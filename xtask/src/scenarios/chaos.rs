@@ -2,7 +2,8 @@
 //! constant load.
 //!
 //! Afterwards the quarantine is retried and the queue is drained. The oracle then checks for lost,
-//! uncommitted, reordered, altered and wrongly duplicated events.
+//! uncommitted, reordered, altered and wrongly duplicated events, and for scheduled events that were early or
+//! cancelled.
 //!
 //! A second phase runs [`testenv::maintenance`] in its own database, because gaps do not preserve order.
 
@@ -17,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use testenv::Source;
-use testenv::oracle::judge;
-use testenv::writer::{Load, Writer};
+use testenv::oracle::{Quarantine, judge};
+use testenv::writer::{Load, Reminders, Writer};
 use tokio::time::sleep;
 
 use fault::{Fault, Sequence};
@@ -41,6 +42,9 @@ pub(crate) struct Arguments {
     /// Where the relay reads events from: `wal` or `polling`
     #[arg(long, default_value_t)]
     source: Source,
+    /// The relay's `limits.spill_bytes`; 0 turns spilling off
+    #[arg(long, default_value_t = 1 << 30, value_name = "N")]
+    spill_bytes: u64,
     /// Test this `postrider` binary instead of building one
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
@@ -58,7 +62,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
     let source = arguments.source;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("chaos: source {source}, seed {seed}, {} minutes of faults", arguments.minutes);
-    let mut fixture = Fixture::new(&binary, source).await?;
+    let mut fixture = Fixture::new(&binary, source, arguments.spill_bytes).await?;
     let result = run_faults(&mut fixture, seed, &arguments).await;
     if let Err(error) = result {
         let logs = fixture.save_logs(seed)?;
@@ -88,6 +92,7 @@ async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &Arguments) -> 
     };
     Load::create_constraints(&*fixture.env.sql().await?).await?;
     let mut writer = fixture.env.write(&load);
+    let reminders = Reminders::start(&fixture.env.scope.admin_url(), seed).await?;
     fixture.consume().await?;
     let began = Instant::now();
     let end = Duration::from_secs(60 * arguments.minutes);
@@ -109,6 +114,7 @@ async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &Arguments) -> 
         }
     }
     println!("{:7.1} s       no more faults", began.elapsed().as_secs_f64());
+    reminders.stop().await?;
     settle(fixture, &mut writer, &faults).await
 }
 
@@ -123,7 +129,9 @@ async fn settle(fixture: &mut Fixture, writer: &mut Writer, faults: &[Fault]) ->
     let truth = fixture.env.truth().await?;
     let deliveries = fixture.empty().await?;
     let mut verdict = judge(&truth, &deliveries, &[]);
-    let ids = quarantine::ids(&fixture.env).await?;
+    let mut ids = quarantine::ids(&fixture.env).await?;
+    let stored = Quarantine::read(&*fixture.env.sql().await?, fixture.env.name()).await?;
+    ids.extend(stored.ever_spilled().iter().cloned());
     let (again, forbidden) = verdict.forbidden.into_iter().partition(|copy| ids.contains(&copy.message_id));
     verdict.forbidden = forbidden;
     let again: Vec<_> = again;
@@ -132,7 +140,11 @@ async fn settle(fixture: &mut Fixture, writer: &mut Writer, faults: &[Fault]) ->
     for (kind, cost) in duplicates::by_kind(faults, &deliveries) {
         println!("{:>7}  after {:>2} x {kind} (at most {})", cost.duplicates, cost.faults, cost.most);
     }
-    println!("{parked} events were quarantined; their retries caused {} duplicates", again.len());
+    let spilled = stored.ever_spilled().len();
+    println!(
+        "{parked} events were quarantined and {spilled} spilled; they caused {} duplicates",
+        again.len()
+    );
     println!("peak memory of the relay: {} MiB", fixture.peak_bytes() >> 20);
     verdict.expect_clean()?;
     fixture.relay().wait_ready(LIMIT).await?;

@@ -26,6 +26,8 @@ pub(super) enum Kind {
     PostgresLinkCutInFrame,
     PostgresLinkSilent,
     RelayKilled,
+    KilledWhileSpilling,
+    KilledWhileDraining,
     RelayTerminated,
     StandbyTakesOver,
 }
@@ -59,7 +61,7 @@ pub(super) struct Sequence {
 }
 
 impl Kind {
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 25] = [
         Self::BrokerRestarts,
         Self::BrokerKilled,
         Self::BrokerFreezes,
@@ -81,6 +83,8 @@ impl Kind {
         Self::PostgresLinkCutInFrame,
         Self::PostgresLinkSilent,
         Self::RelayKilled,
+        Self::KilledWhileSpilling,
+        Self::KilledWhileDraining,
         Self::RelayTerminated,
         Self::StandbyTakesOver,
     ];
@@ -130,6 +134,8 @@ impl Kind {
             Self::PostgresLinkCutInFrame => "link to Postgres cut inside a frame",
             Self::PostgresLinkSilent => "link to Postgres silent",
             Self::RelayKilled => "relay killed",
+            Self::KilledWhileSpilling => "relay killed while it spills a busy aggregate",
+            Self::KilledWhileDraining => "relay killed while it sends spilled events",
             Self::RelayTerminated => "relay drained by SIGTERM, and started again",
             Self::StandbyTakesOver => "relay killed, standby takes over",
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::{Consumer, Delivery};
-use testenv::oracle::Slot;
+use testenv::oracle::{Quarantine, Slot};
 use testenv::relay::{Program, Relay};
 use testenv::{Link, Pair, PostgresOptions, Protocol, RabbitMqOptions, Source, TestEnv, eventually};
 use tokio::time::sleep;
@@ -32,9 +32,10 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    pub(super) async fn new(binary: &Path, source: Source) -> Result<Self> {
+    pub(super) async fn new(binary: &Path, source: Source, spill_bytes: u64) -> Result<Self> {
         let pair = Pair::start(PostgresOptions::for_source(source), RabbitMqOptions::default()).await?;
         let env = TestEnv::with_source(pair.scope("chaos").await?, binary, source).await?;
+        Quarantine::watch_spilling(&*env.sql().await?).await?;
         pair.rabbitmq.remember_queues().await?;
         let postgres_link = Link::start(pair.postgres.port(), Protocol::Postgres)?;
         let broker_link = Link::start(pair.rabbitmq.port(), Protocol::Amqp)?;
@@ -48,6 +49,8 @@ impl Fixture {
             // Short timeouts let faults of a few seconds trigger every recovery path.
             .set("rabbitmq.heartbeat_s", "2")
             .set("rabbitmq.confirm_timeout_ms", "4000")
+            .set("limits.in_flight_events", "1000")
+            .set("limits.spill_bytes", spill_bytes.to_string())
             .set("retry.max_ms", "1000")
             .set("retry.attempts", "5");
         let program =

@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use testenv::{ArmedCut, Direction, Frame, Link, Source, Stop};
+use testenv::writer::Backlog;
+use testenv::{ArmedCut, Direction, Frame, Link, Source, Stop, eventually};
 
 use super::fault::{Fault, Kind};
 use super::fixture::Fixture;
@@ -63,6 +64,10 @@ pub(super) async fn inject(fixture: &mut Fixture, number: usize, fault: &Fault) 
         | Kind::PostgresLinkSilent => {
             fixture.mark().await?;
             break_postgres(fixture, fault).await?;
+        }
+        Kind::KilledWhileSpilling | Kind::KilledWhileDraining => {
+            fixture.mark().await?;
+            kill_behind_busy_aggregate(fixture, fault.kind).await?;
         }
         Kind::RelayKilled | Kind::RelayTerminated | Kind::StandbyTakesOver => {
             break_relay(fixture, fault.kind).await?;
@@ -185,6 +190,24 @@ async fn fire(cut: ArmedCut) {
 async fn disconnect(link: &Link) -> Result<()> {
     link.refuse().await?;
     link.cut().await.map(drop)
+}
+
+/// Commits more events of one aggregate than the buffer holds, and kills the relay when their rows begin to
+/// appear or to disappear. It is also killed if neither happens, as with spilling off.
+async fn kill_behind_busy_aggregate(fixture: &mut Fixture, kind: Kind) -> Result<()> {
+    let backlog = Backlog { transactions: 1, events: 3000, orders: 1, ..Backlog::default() };
+    let mut before = quarantine::count(&fixture.env, "'waiting'").await?;
+    fixture.env.write_backlog(&backlog).await?;
+    let reached = eventually("spilled rows to change", FRAME_LIMIT, async || {
+        let now = quarantine::count(&fixture.env, "'waiting'").await?;
+        let before = std::mem::replace(&mut before, now);
+        Ok(if kind == Kind::KilledWhileSpilling { now > before } else { now < before }.then_some(()))
+    });
+    if let Err(error) = reached.await {
+        println!("{:16}{error}", "");
+    }
+    fixture.kill().await?;
+    fixture.start()
 }
 
 async fn break_relay(fixture: &mut Fixture, kind: Kind) -> Result<()> {

@@ -37,16 +37,16 @@ pub(super) async fn retry(env: &TestEnv) -> Result<()> {
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How many rows are in these states.
-async fn count(env: &TestEnv, states: &str) -> Result<i64> {
+pub(super) async fn count(env: &TestEnv, states: &str) -> Result<i64> {
     let query = format!("select count(*) from postrider.quarantine where state in ({states})");
     Ok(env.sql().await?.query_one(&query, &[]).await.context("count what is in quarantine")?.get(0))
 }
 
-/// Retries until the quarantine is empty. Returns the number of events that were ever quarantined.
+/// Retries until no row is parked or waiting. Returns the number of events that were ever quarantined.
 pub(super) async fn release(env: &TestEnv, limit: Duration) -> Result<i64> {
     let mut asked = None;
     eventually("everything to leave the quarantine", limit, async || {
-        if count(env, "'parked', 'released'").await? == 0 {
+        if count(env, "'parked', 'released', 'waiting', 'scheduled'").await? == 0 {
             return Ok(Some(()));
         }
         if asked.is_none_or(|asked: Instant| asked.elapsed() > RETRY_INTERVAL) {

@@ -5,4 +5,5 @@ mod crash_loop;
 mod memory;
 mod sigkill;
 mod sigterm;
+mod spilling;
 mod standby;
