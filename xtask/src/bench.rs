@@ -14,6 +14,7 @@ mod quantile;
 mod steady;
 mod table;
 mod throughput;
+mod waiting;
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -46,7 +47,10 @@ pub(crate) struct Arguments {
     /// Compare the polling source with the WAL source instead; memory is measured with ten times the events
     #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "against"])]
     polling: bool,
-    /// Events per second for the latency runs; --polling uses the last
+    /// Measure other events behind this many spilled or scheduled ones instead, such as 100000,1000000
+    #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["all", "skew", "polling", "against"], value_parser = clap::value_parser!(u32).range(1000..))]
+    waiting: Vec<u32>,
+    /// Events per second for the latency runs; --polling and --waiting use the last
     #[arg(long, default_value = "200,1000", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: Vec<u32>,
     /// Duration of a latency run [default: 20, or 5 with --quick]
@@ -122,6 +126,11 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         let steady = arguments.steady().last().context("choose a rate")?;
         return polling::compare(&env, Case::new(events), steady, runs, Some(events.saturating_mul(10)))
             .await;
+    }
+    if !arguments.waiting.is_empty() {
+        env.set_rtt_ms(arguments.rtt[0])?;
+        let steady = arguments.steady().last().context("choose a rate")?;
+        return waiting::measure(&env, &arguments.waiting, steady, |title| arguments.selects(title)).await;
     }
     let rows = drain_all(&mut env, &arguments).await?;
     if !rows.is_empty() {

@@ -76,7 +76,7 @@ pub(crate) async fn listen(
     let admission = Admission::new(config.http.token_file.as_deref())?;
     if let Some(listener) = bind(&config.http.listen, admission.has_token()).await? {
         let (slot, page) = (config.postgres.slot.as_str().into(), Arc::new(page));
-        let app = AppState { slot, health_state, metrics, page };
+        let app = AppState { slot, health_state, metrics, page, has_token: admission.has_token() };
         server.serve(listener, router(app), admission, Timeouts::default());
     }
     Ok(server)
@@ -110,6 +110,7 @@ struct AppState {
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     page: Arc<Page>,
+    has_token: bool,
 }
 
 fn router(app: AppState) -> Router {
@@ -147,6 +148,9 @@ struct Ready {
     ready: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
+    /// What pauses reading.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<String>,
 }
 
 /// 200 only while events are being delivered.
@@ -158,7 +162,9 @@ async fn readyz(State(app): State<AppState>, Query(query): Query<ReadyQuery>) ->
         Some(_) => false,
     };
     let code = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    json(code, &Ready { ready, reason: reason.map(NotReady::as_str) })
+    // This path needs no token, so it must not reveal names that the token protects.
+    let detail = app.health_state.paused().filter(|_| !app.has_token).map(|paused| paused.describe());
+    json(code, &Ready { ready, reason: reason.map(NotReady::as_str), detail })
 }
 
 async fn metrics(State(app): State<AppState>) -> Response {

@@ -1,6 +1,6 @@
 //! Measures latency at a constant rate well below capacity, for the relay and for the bare publisher.
 
-mod writer;
+pub(super) mod writer;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -6,6 +6,7 @@ mod definitions;
 mod finding;
 mod fix;
 mod list;
+mod paused;
 mod postgres;
 mod queues;
 mod rabbitmq;
@@ -24,8 +25,9 @@ pub(crate) use list::findings_reference;
 
 /// Checks PostgreSQL and RabbitMQ concurrently. Exits with 1 if any finding is an error.
 pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<ExitCode> {
-    let (mut findings, broker) = tokio::join!(postgres::check(config), rabbitmq::check(config));
-    findings.extend(broker);
+    let (mut findings, broker, paused) =
+        tokio::join!(postgres::check(config), rabbitmq::check(config), Box::pin(paused::check(config)));
+    findings.extend(broker.into_iter().chain(paused));
     if args.output.json {
         print_json(&findings)?;
     } else if args.fix {

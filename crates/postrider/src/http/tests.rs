@@ -19,6 +19,7 @@ async fn server(http: &Http, health_state: &Arc<HealthState>, timeouts: Timeouts
         health_state: Arc::clone(health_state),
         metrics: Arc::new(Metrics::new("mine")),
         page: Arc::new(page),
+        has_token: http.token_file.is_some(),
     };
     // This response is larger than any socket buffer.
     let large = Router::new().route("/large", get(|| async { vec![b'x'; 64 << 20] }));

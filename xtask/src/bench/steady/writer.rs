@@ -16,24 +16,24 @@ const INSERT: &str = "
     returning id::text";
 
 /// A group of writer tasks.
-pub(super) struct Writer {
+pub(in crate::bench) struct Writer {
     /// Once set, each connection stops when it has written this many events.
     stop: watch::Sender<Option<usize>>,
     tasks: JoinSet<Result<Vec<Written>>>,
 }
 
 /// One committed event.
-pub(super) struct Written {
-    pub(super) id: String,
+pub(in crate::bench) struct Written {
+    pub(in crate::bench) id: String,
     /// When the autocommit insert was sent.
-    pub(super) sent: Instant,
+    pub(in crate::bench) sent: Instant,
     /// When the response arrived.
-    pub(super) answered: Instant,
+    pub(in crate::bench) answered: Instant,
 }
 
 impl Writer {
     /// Starts writing `rate` events per second.
-    pub(super) fn start(url: &str, rate: u32) -> Self {
+    pub(in crate::bench) fn start(url: &str, rate: u32) -> Self {
         let (stop, stopped) = watch::channel(None);
         let mut tasks = JoinSet::new();
         for number in 0..CONNECTIONS {
@@ -43,7 +43,7 @@ impl Writer {
     }
 
     /// Stops once `least` events have been written and returns all written events.
-    pub(super) async fn stop(mut self, least: u32) -> Result<Vec<Written>> {
+    pub(in crate::bench) async fn stop(mut self, least: u32) -> Result<Vec<Written>> {
         self.stop.send_replace(Some(least.div_ceil(CONNECTIONS) as usize));
         let mut all = Vec::new();
         while let Some(ended) = self.tasks.join_next().await {

@@ -218,6 +218,13 @@ mod extended {
                 Ok(relay.get("/").await?.body.contains(&named).then_some(()))
             })
             .await?;
+            let ready = relay.get("/readyz").await?.body;
+            ensure!(ready.contains("full.placed"), "{ready}");
+            let address = relay.http_address().await?;
+            let doctor =
+                scenario.program.clone().set("http.listen", address).output(&["doctor"]).await?.stdout;
+            let names_queue = |line: &str| line.contains("PR-096") && line.contains(full.name());
+            ensure!(doctor.lines().any(names_queue), "{doctor}");
             drain_and_verify(scenario, full).await
         })
         .await

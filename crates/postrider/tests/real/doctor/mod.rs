@@ -30,6 +30,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("server.rs"),
     include_str!("../../faults/quarantine/auto_retry.rs"),
     include_str!("../../faults/rabbitmq/quorum_loss.rs"),
+    include_str!("../../faults/relay/spilling.rs"),
 ];
 
 /// The finding codes that appear in double quotes or backticks.
