@@ -92,13 +92,14 @@ impl Scheduler {
 
     /// Why the event or its route has failed, if it has.
     fn retry_reason(&self, event: &OutstandingEvent) -> Option<Reason> {
-        match (self.routes.status(event.message()?, Duration::ZERO), event) {
+        let message = event.message()?;
+        match (self.routes.status(message, Duration::ZERO), event) {
             (Some(RouteStatus::GivenUp(reason)), _) => Some(reason),
             (None, OutstandingEvent { failures: 0, .. }) => None,
             (None, OutstandingEvent { connections_closed: 1.., .. }) => Some(Reason::ConnectionClosed),
             (None, OutstandingEvent { attempts: 0, .. }) => Some(Reason::Nacked),
             (_, OutstandingEvent { send_alone: true, .. }) => Some(Reason::ChannelClosed),
-            _ if self.windows.detached() > 0 => Some(Reason::Unconfirmed),
+            (Some(_), _) if !self.routes.is_unrouted(message) => Some(Reason::Unconfirmed),
             _ => Some(Reason::Unrouted),
         }
     }

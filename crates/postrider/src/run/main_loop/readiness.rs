@@ -65,8 +65,19 @@ impl<S: EventSource> MainLoop<S> {
     }
 
     fn waiting(&self) -> Waiting {
-        let spilled = Spilled { limit_bytes: self.maintenance.monitor.spill_bytes, ..Spilled::default() };
-        Waiting { spilled, scheduled: Scheduled::default() }
+        let (stats, now_us) = (self.relay.waiting(), self.now().unix_us);
+        let age = |us| Duration::from_micros(u64::try_from(now_us.saturating_sub(us)).unwrap_or(0));
+        let spilled = Spilled {
+            events: stats.spilled_events,
+            bytes: stats.spilled_bytes,
+            aggregates: stats.spilled_aggregates,
+            oldest_s: stats.spilled_since_us.map(|us| age(us).as_secs_f64()),
+            limit_bytes: self.maintenance.monitor.spill_bytes,
+            at_limit: stats.is_at_limit,
+            needs_init: stats.has_old_schema,
+        };
+        let scheduled = Scheduled { events: stats.scheduled_events, late_s: stats.lateness.as_secs_f64() };
+        Waiting { spilled, scheduled }
     }
 
     /// The most important reason for not being ready, with an explanation.
