@@ -29,6 +29,8 @@ pub use publisher::Publisher;
 pub use publisher::event::{Event, State};
 pub use settings::{Backoff, Settings};
 pub use tools::canary::CanaryQueue;
+#[doc(hidden)]
+pub use tools::canary::missing_canary_permissions;
 pub use tools::certificates::{Certificates, certificates};
 pub use tools::inspect::{ExchangeFound, Inspection, WriteFound, inspect};
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};

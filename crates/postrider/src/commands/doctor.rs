@@ -3,6 +3,7 @@
 mod certificates;
 mod clock;
 mod definitions;
+mod features;
 mod finding;
 mod fix;
 mod list;

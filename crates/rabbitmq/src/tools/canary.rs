@@ -7,12 +7,14 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryFutureExt as _};
-use lapin::options::{BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptions};
+use lapin::options::{BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
 use lapin::{BasicProperties, Channel, Confirmation};
 
 use super::connection::LapinConnection;
+use super::inspect::{WriteFound, inspect};
 use super::lapin_error::{describe, reply_code};
+use crate::endpoint::Endpoint;
 use crate::outage::{Outage, OutageKind, with_timeout};
 use crate::settings::Settings;
 
@@ -71,6 +73,38 @@ impl CanaryQueue {
     pub async fn close(self) {
         self.broker.close(CLOSE_TIMEOUT).await;
     }
+}
+
+/// Lists the permissions that the canary lacks, without creating its queue or removing a message.
+pub async fn missing_canary_permissions(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    queue: &str,
+) -> Result<Vec<String>, Outage> {
+    let default_exchange = Settings { exchange: String::new(), ..settings.clone() };
+    let write = Box::pin(inspect(endpoint, &default_exchange)).await?.write;
+    let broker = Box::pin(LapinConnection::connect(endpoint, settings)).await?;
+    // RabbitMQ checks the permission before it finds that the argument is invalid or that the queue is missing.
+    let attempts = async {
+        let mut invalid = FieldTable::default();
+        invalid.insert("x-message-ttl".into(), AMQPValue::LongInt(-1));
+        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        let channel = broker.connection.create_channel().await?;
+        let configure = channel.queue_declare(queue.into(), durable, invalid).await.err();
+        let channel = broker.connection.create_channel().await?;
+        let read = channel.basic_get(queue.into(), BasicGetOptions { no_ack: false }).await.err();
+        Ok([configure, read].map(|error| error.as_ref().and_then(reply_code) == Some(403)))
+    };
+    let attempts = attempts.map_err(|error| broker.lost(&error));
+    let refused = with_timeout(endpoint.connect_timeout, "check the canary's permissions", attempts).await;
+    broker.close(CLOSE_TIMEOUT).await;
+    let [configure, read] = refused?;
+    let permissions = [
+        (configure, format!("configure on {queue}")),
+        (read, format!("read on {queue}")),
+        (matches!(write, Some(WriteFound::Refused(_))), "write on amq.default".to_owned()),
+    ];
+    Ok(permissions.into_iter().filter_map(|(is_missing, name)| is_missing.then_some(name)).collect())
 }
 
 async fn subscribe(broker: &LapinConnection, queue: &str) -> lapin::Result<(Channel, lapin::Consumer)> {

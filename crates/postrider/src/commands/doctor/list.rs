@@ -213,6 +213,10 @@ findings! {
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
     "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
     "set up slot synchronization, and drop a former primary's own slot"
+57 Feature "feature" "error"
+    "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work, because of a \
+     missing privilege, row-level security or an unsuitable table. As a warning: `outbox.only` disables `recover.auto`."
+    "The printed `grant`, `alter role … bypassrls` or `rabbitmqctl set_permissions`"
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
      quarantined."

@@ -44,6 +44,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
         }
         Err(error) => findings.push(from_error(error)),
     }
+    findings.extend(super::features::check_postgres(&admin, &target, config).await);
     // A missing table or privilege has been reported above.
     if let Ok(undelivered) = admin.undelivered(target.slot()).await {
         findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));

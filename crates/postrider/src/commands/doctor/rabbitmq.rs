@@ -60,6 +60,9 @@ async fn check_endpoints(settings: &Settings, config: &Config, findings: &mut Ve
                 for rabbitmq in others.into_values().take(ROUTES_MAX) {
                     findings.extend(check_route(endpoint, settings, rabbitmq).await);
                 }
+                findings.extend(
+                    super::features::check_broker(endpoint, settings, config, permissions(endpoint)).await,
+                );
                 findings.extend(match Box::pin(postrider_rabbitmq::certificates(endpoint)).await {
                     Ok(chains) => certificates::check(Side::Broker, &chains.server, &chains.client),
                     Err(outage) => vec![outage_finding(&outage, endpoint)],

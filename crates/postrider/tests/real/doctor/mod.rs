@@ -2,6 +2,7 @@
 
 mod broker;
 mod database;
+mod features;
 mod fixture;
 mod message_ids;
 mod new_brokers;
@@ -24,6 +25,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../messages/preview.rs"),
     include_str!("broker.rs"),
     include_str!("database.rs"),
+    include_str!("features.rs"),
     include_str!("message_ids.rs"),
     include_str!("new_brokers.rs"),
     include_str!("privileges.rs"),
