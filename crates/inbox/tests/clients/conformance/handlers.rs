@@ -105,7 +105,8 @@ async fn a_frozen_process_is_replaced_and_a_slow_one_is_not() -> Result<()> {
         let _second = subject.start(&env).await?;
         env.send([sleeping("E-1", 0)]).await?;
         if frozen {
-            env.wait_handled(1).await?;
+            // The second process runs the handler for the copy, or for the original if that is redelivered first.
+            env.wait_until("select last_value > 1 from handled_position_seq").await?;
         } else {
             env.wait_blocked(1).await?;
             // By this time, a frozen process would have been replaced.
