@@ -113,7 +113,7 @@ async fn login_detecting_pooler(server: &Server, endpoint: Endpoint) -> Result<A
 /// Connects, logs in, and checks that the server accepts writes.
 async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<Admin, LoginFailure> {
     let secrets = server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, e))?;
-    let (socket, hash) = match endpoint.open(server, secrets.tls.as_ref()).await {
+    let (socket, hash) = match endpoint.open(server.keepalive, secrets.tls.as_ref()).await {
         Ok(opened) => opened,
         Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, e)),
         Err(SocketError::Tls(e)) => {
@@ -235,7 +235,9 @@ async fn login_succeeds(
     endpoint: &Endpoint,
     config: &tokio_postgres::Config,
 ) -> bool {
-    let Ok((socket, hash)) = endpoint.open(server, secrets.tls.as_ref()).await else { return false };
+    let Ok((socket, hash)) = endpoint.open(server.keepalive, secrets.tls.as_ref()).await else {
+        return false;
+    };
     config.connect_raw(socket, Preconnected(hash)).await.is_ok()
 }
 

@@ -30,7 +30,7 @@ impl ReplicationConnection {
         let (server, endpoint) = (&admin.0.server, &admin.0.endpoint);
         let secrets = server.secrets(endpoint).await.map_err(WireError::connection)?;
         let (mut socket, hash) =
-            endpoint.open(server, secrets.tls.as_ref()).await.map_err(|error| match error {
+            endpoint.open(server.keepalive, secrets.tls.as_ref()).await.map_err(|error| match error {
                 SocketError::Unreachable(error) => WireError::connection(error),
                 SocketError::Tls(error) => WireError::connection(format!("encrypt the session: {error}")),
             })?;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use postrider_credentials::Keepalive;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -13,7 +14,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::connect::channel_binding;
-use crate::connect::server::Server;
 
 /// A bidirectional byte stream.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -44,7 +44,7 @@ impl Endpoint {
     /// Connects, and returns the socket with its channel binding hash, if any. The caller applies a timeout.
     pub(crate) async fn open(
         &self,
-        server: &Server,
+        keepalive: Keepalive,
         tls: Option<&Arc<ClientConfig>>,
     ) -> Result<(Socket, Option<Vec<u8>>), SocketError> {
         match self {
@@ -55,7 +55,7 @@ impl Endpoint {
             Endpoint::Tcp { address, name, encrypted } => {
                 let tcp = TcpStream::connect(address).await.map_err(SocketError::Unreachable)?;
                 tcp.set_nodelay(true).map_err(SocketError::Unreachable)?;
-                server.keepalive.apply(&tcp).map_err(SocketError::Unreachable)?;
+                keepalive.apply(&tcp).map_err(SocketError::Unreachable)?;
                 match tls.filter(|_| *encrypted) {
                     None => Ok((Box::new(tcp), None)),
                     Some(config) => handshake(tcp, name, config).await.map_err(SocketError::Tls),
