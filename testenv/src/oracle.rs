@@ -10,6 +10,7 @@ mod poller;
 mod position;
 mod quarantine;
 mod schedule;
+mod schedule_rules;
 mod slot;
 mod truth;
 mod verdict;

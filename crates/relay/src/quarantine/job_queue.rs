@@ -13,7 +13,6 @@ use super::index::{PAGE_POSITIONS, QuarantineIndex};
 use super::job::{FailedRetry, Job, JobId, NewRow, Scope};
 use super::retry::RetryBatch;
 use super::task::{RowCause, RowToStore, Task};
-use super::waiting::{EventToStore, Finished};
 use crate::ack::PendingAck;
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::outbox::{OperatorAction, Request};
@@ -22,7 +21,7 @@ use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
 
 /// A [`Task::Store`] batch ends at this many rows, or once it reaches this many bytes.
 const STORE_ROWS: usize = 500;
-pub(super) const STORE_BYTES: usize = 4 << 20;
+const STORE_BYTES: usize = 4 << 20;
 
 /// The interval between prune jobs. It needs no deadline, because the relay is polled far more often.
 const PRUNE_EVERY: Duration = Duration::from_secs(3600);
@@ -57,8 +56,6 @@ pub(super) enum OnFinish {
     CompleteEvents(Vec<EventToQuarantine>),
     CompleteRequest(Option<(PendingAck, usize)>),
     UnloadRows(Vec<RetriedRow>),
-    CompleteWaiting(Vec<EventToStore>),
-    UnloadWaiting(Finished),
 }
 
 #[derive(Debug)]
@@ -135,7 +132,7 @@ impl JobQueue {
         index: &QuarantineIndex,
         retries: &mut RetryBatch,
         preconditions: Preconditions,
-        waiting: impl FnMut() -> Option<(Task, OnFinish)>,
+        waiting: impl FnMut() -> Option<Task>,
     ) -> Option<(JobId, Arc<Task>)> {
         if let Some(running) = &mut self.running {
             self.retry_at.take_if(|retry_at| *retry_at <= now)?;
@@ -156,7 +153,7 @@ impl JobQueue {
         index: &QuarantineIndex,
         retries: &mut RetryBatch,
         preconditions: Preconditions,
-        mut waiting: impl FnMut() -> Option<(Task, OnFinish)>,
+        mut waiting: impl FnMut() -> Option<Task>,
     ) -> Option<(Task, OnFinish)> {
         let read = |job| (Task::Job(job), OnFinish::Nothing);
         let Preconditions { is_reading, can_publish, cancel_finished, retention } = preconditions;
@@ -175,7 +172,7 @@ impl JobQueue {
                 0 if can_publish && !front_cancels => retries.next_page().map(read),
                 0 => None,
                 1 => mark_delivered(retries.take_delivered()),
-                2 => waiting(),
+                2 => waiting().map(|task| (task, OnFinish::Nothing)),
                 _ if front_cancels && !(self.cancel_started && cancel_finished) => None,
                 _ => self.next_item(index, retries),
             };

@@ -35,8 +35,8 @@ impl Quarantine {
             (TaskOutput::Job(result), task, on_finish) => {
                 self.on_job_result(cx, scheduler, now, task, result, on_finish);
             }
-            (TaskOutput::Stored { now_us }, _, OnFinish::CompleteWaiting(events)) => {
-                self.waiting.on_stored(cx, now, now_us, events);
+            (TaskOutput::Stored { now_us }, ..) => {
+                self.waiting.on_stored(cx, now, now_us);
             }
             (TaskOutput::Read { rows, units: count }, Task::Read { units, .. }, _) => {
                 self.waiting.on_read(cx, scheduler, now, (units, count), rows);
@@ -44,8 +44,8 @@ impl Quarantine {
             (TaskOutput::Due { rows, last, wait }, ..) => {
                 self.waiting.on_due(cx, scheduler, now, (last, wait), rows);
             }
-            (TaskOutput::Finished, _, OnFinish::UnloadWaiting(finished)) => {
-                let (parked, followers) = self.waiting.on_finished(cx, now, finished);
+            (TaskOutput::Finished, ..) => {
+                let (parked, followers) = self.waiting.on_finished(cx, now);
                 for (key, first) in parked {
                     self.index.park(key, first);
                 }

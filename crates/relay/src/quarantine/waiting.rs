@@ -16,17 +16,14 @@ mod turns;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::job_queue::OnFinish;
 use super::task::{DueRow, RowCounts, Task, Unit};
 use crate::context::Context;
 use crate::message::AggregateHash;
 use crate::pgoutput::Position;
 
-pub(super) use read_back::Finished;
-pub(super) use store::EventToStore;
-
-use read_back::LoadedUnit;
+use read_back::{Finished, LoadedUnit};
 use spill::Pressure;
+use store::EventToStore;
 use survey::SurveyTimer;
 use turns::Turns;
 
@@ -43,13 +40,16 @@ pub(super) struct WaitingRows {
     unstored_exempt: VecDeque<EventToStore>,
     /// The number of each aggregate's events in those two queues and in the running task.
     unstored_by_key: BTreeMap<AggregateHash, usize>,
-    is_storing: bool,
+    /// The events of the running [`Task::Store`].
+    storing: Vec<EventToStore>,
     /// The units that have rows in the table and none in memory.
     turns: Turns,
     loaded: BTreeMap<Unit, LoadedUnit>,
     loaded_rows: usize,
     loaded_bytes: usize,
     finished: Finished,
+    /// What the running [`Task::Finish`] writes.
+    finishing: Option<Finished>,
     /// When `finished` is written at the latest.
     finish_at: Option<Duration>,
     /// Scheduled rows up to this one are delivered, loaded or in `turns`.
@@ -135,20 +135,19 @@ impl WaitingRows {
         now: Duration,
         is_reading: bool,
         can_publish: bool,
-    ) -> Option<(Task, OnFinish)> {
+    ) -> Option<Task> {
         self.limit?;
-        let read = |task: Option<Task>| task.map(|task| (task, OnFinish::Nothing));
         if !self.is_loaded() {
-            return read(is_reading.then(|| self.next_survey(cx, now)).flatten());
+            return is_reading.then(|| self.next_survey(cx, now)).flatten();
         }
         for _ in 0..5 {
             self.round_robin = (self.round_robin + 1) % 5;
             let next = match self.round_robin {
                 0 => self.next_store(),
                 1 => self.next_finish(cx, now, !is_reading),
-                2 if can_publish => read(self.next_read(now)),
-                3 if can_publish => read(self.next_due_read(now)),
-                4 if is_reading => read(self.next_survey(cx, now)),
+                2 if can_publish => self.next_read(now),
+                3 if can_publish => self.next_due_read(now),
+                4 if is_reading => self.next_survey(cx, now),
                 _ => None,
             };
             if next.is_some() {
@@ -163,10 +162,12 @@ impl WaitingRows {
         self.counts += change;
     }
 
-    /// Whether a write could start now, which a shutdown should wait for.
+    /// Whether a write is running or could start now, which a shutdown should wait for.
     pub(super) fn has_pending_writes(&self) -> bool {
         !self.unstored_exempt.is_empty()
+            || !self.storing.is_empty()
             || !self.finished.is_empty()
+            || self.finishing.is_some()
             || (!self.unstored.is_empty() && self.room() > 0)
     }
 

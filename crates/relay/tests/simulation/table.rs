@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use postrider_relay::quarantine::task::RequestRow;
 use postrider_relay::quarantine::{
     AggregateHash, Job, JobResult, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry, Scope,
     StoredMessage,
 };
 use postrider_relay::{Lsn, Position};
 
-use crate::waiting::Database;
 use crate::wal::{Event, event};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,14 @@ pub(crate) struct Row {
 pub(crate) struct Table {
     pub(crate) rows: BTreeMap<Position, Row>,
     pub(crate) database: Database,
+}
+
+/// What the tasks use apart from the quarantine's rows.
+#[derive(Debug, Default)]
+pub(crate) struct Database {
+    pub(crate) now_us: i64,
+    /// The rows of `postrider.command`.
+    pub(crate) requests: Vec<RequestRow>,
 }
 
 impl Row {

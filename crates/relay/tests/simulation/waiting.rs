@@ -14,14 +14,6 @@ use crate::table::{State, Table, released};
 /// The size of every row.
 pub(crate) const ROW_BYTES: u64 = 500;
 
-/// What the tasks use apart from the quarantine's rows.
-#[derive(Debug, Default)]
-pub(crate) struct Database {
-    pub(crate) now_us: i64,
-    /// The rows of `postrider.command`.
-    pub(crate) requests: Vec<RequestRow>,
-}
-
 impl Table {
     /// Runs a task. `slot` is the slot's current and its persisted position.
     pub(crate) fn perform_task(&mut self, task: &Task, slot: [Lsn; 2]) -> TaskResult {

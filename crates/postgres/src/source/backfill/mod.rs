@@ -10,6 +10,7 @@
 
 mod captured;
 pub(crate) mod delivered_before;
+mod evidence;
 pub(crate) mod frames;
 pub(crate) mod order;
 pub(crate) mod outbox_table;

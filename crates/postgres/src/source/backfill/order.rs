@@ -13,58 +13,8 @@
 use postrider_relay::Role;
 
 use super::outbox_table::Outbox;
-use crate::connect::admin::Admin;
-use crate::connect::sqlstate::Operation;
-use crate::error::Error;
 use crate::preflight::coverage::full_xid;
 use crate::sql::quote::double_quoted;
-
-/// The column that the standard outbox has for this purpose. It holds the time of the insert in microseconds, because a
-/// sequence would change the writer's `lastval()`. Commit timestamps are not used beside it, because a restore replaces
-/// them.
-const INSERT_ORDER: &str = "insert_order";
-
-/// What a table offers to order its rows, besides the mapped columns.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Evidence {
-    has_commit_times: bool,
-    /// A column that rises with each insert, and the OID of its sequence, or 1 for [`INSERT_ORDER`].
-    serial: Option<(String, u32)>,
-}
-
-/// Returns the [`Evidence`] of table $1, preferring the column $2. A sequence with a cache does not count, because each
-/// session takes its own range of numbers. Neither does one with larger steps, from which an application allocates ids.
-const EVIDENCE: &str = "
-select current_setting('track_commit_timestamp')::boolean and not exists (
-    select from (select c.oid union select relid from pg_partition_tree(c.oid)) t
-    where pg_stat_get_tuples_updated(t.oid) > 0),
-  serial.attname::text, serial.seqrelid
-from pg_class c left join lateral (
-  select a.attname, 1::oid as seqrelid, 0 as attnum
-  from pg_attribute a where a.attrelid = c.oid and a.attname = $2 and a.atttypid = 20
-  union all
-  select a.attname, s.seqrelid, a.attnum
-  from pg_attribute a, pg_sequence s
-  where a.attrelid = c.oid and a.atttypid in (20, 21, 23) and s.seqcache = 1 and s.seqincrement = 1 and not s.seqcycle
-    and s.seqrelid in (
-      select d.refobjid from pg_attrdef f join pg_depend d on d.classid = 'pg_attrdef'::regclass and d.objid = f.oid
-      where f.adrelid = c.oid and f.adnum = a.attnum
-      union all
-      select d.objid from pg_depend d
-      where d.refclassid = 'pg_class'::regclass and d.refobjid = c.oid and d.refobjsubid = a.attnum and d.deptype = 'i')
-  order by attnum limit 1) serial on true
-where c.oid = $1::text::oid";
-
-impl Admin {
-    pub(super) async fn order_evidence(&self, table: u32) -> Result<Evidence, Error> {
-        let parameters = [&table.to_string(), INSERT_ORDER];
-        let rows = self.query("inspect the outbox", Operation::Relay, EVIDENCE, &parameters).await?;
-        let Some(row) = rows.first() else { return Ok(Evidence::default()) };
-        let serial = row.get::<_, Option<String>>(1).zip(row.get(2));
-        let is_standard = serial.as_ref().is_some_and(|(column, _)| column == INSERT_ORDER);
-        Ok(Evidence { has_commit_times: row.get::<_, bool>(0) && !is_standard, serial })
-    }
-}
 
 /// A query that numbers the matching rows from 1 in sending order. Its columns are `outbox`, `relation` (the table or
 /// partition), `place` (the ctid), `xid`, `number`, and `approximate`, which marks a row whose place within its

@@ -3,7 +3,7 @@
 
 use postrider_relay::{Columns, EpochUnit, Role};
 
-use super::order::Evidence;
+use super::evidence::Evidence;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;

@@ -15,7 +15,6 @@ use crate::message::AggregateHash;
 use crate::pgoutput::Position;
 use crate::publish::{AckTarget, DeliveryFailure, OutstandingEvent, RetriedRow, Scheduler};
 use crate::quarantine::job::{FailedRetry, Scope};
-use crate::quarantine::job_queue::OnFinish;
 use crate::quarantine::retry::to_event;
 use crate::quarantine::task::{DueRow, RowCause, Task, Unit, WaitingRow};
 
@@ -42,7 +41,7 @@ pub(super) struct LoadedUnit {
 
 /// Rows and replayed events whose outcome is not recorded in the database yet.
 #[derive(Debug, Default)]
-pub(in crate::quarantine) struct Finished {
+pub(super) struct Finished {
     delivered: Vec<RetriedRow>,
     /// Each failed row. Under [`Scope::Key`], it comes with the rows that were loaded behind it.
     failed: Vec<(FailedRetry, RowCause, Scope, Vec<RetriedRow>)>,
@@ -243,12 +242,7 @@ impl WaitingRows {
     }
 
     /// With `at_once`, the task does not wait for more rows.
-    pub(super) fn next_finish(
-        &mut self,
-        cx: &mut Context,
-        now: Duration,
-        at_once: bool,
-    ) -> Option<(Task, OnFinish)> {
+    pub(super) fn next_finish(&mut self, cx: &mut Context, now: Duration, at_once: bool) -> Option<Task> {
         let is_due = self.finish_at.is_some_and(|at| at_once || at <= now);
         if !is_due && !cx.replays.has_progress() {
             return None;
@@ -258,10 +252,9 @@ impl WaitingRows {
         let finished = Finished { replay_acks, ..std::mem::take(&mut self.finished) };
         let delivered = finished.delivered.iter().map(|row| row.position).collect();
         let failed = finished.failed.iter().map(|(row, cause, scope, _)| (row.clone(), *cause, *scope));
-        Some((
-            Task::Finish { delivered, failed: failed.collect(), replays },
-            OnFinish::UnloadWaiting(finished),
-        ))
+        let task = Task::Finish { delivered, failed: failed.collect(), replays };
+        self.finishing = Some(finished);
+        Some(task)
     }
 
     /// Handles the commit of a [`Task::Finish`]. Returns each aggregate that is now parked with its first position,
@@ -270,8 +263,8 @@ impl WaitingRows {
         &mut self,
         cx: &mut Context,
         now: Duration,
-        finished: Finished,
     ) -> (BTreeMap<AggregateHash, Position>, Vec<EventToStore>) {
+        let finished = self.finishing.take().expect("the task was running");
         finished.replay_acks.into_iter().for_each(|ack| cx.acks.complete(ack));
         let (mut parked, mut rows) = (BTreeMap::new(), finished.delivered);
         for (failure, _, scope, loaded) in finished.failed {

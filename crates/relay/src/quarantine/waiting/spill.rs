@@ -123,7 +123,7 @@ impl WaitingRows {
     /// At the limit, hands aggregates that have no row in the table back to the scheduler. They would otherwise wait
     /// for room that only other aggregates can make.
     fn return_unstored(&mut self, scheduler: &mut Scheduler) {
-        if self.room() > 0 || self.is_storing || self.unstored.is_empty() {
+        if self.room() > 0 || !self.storing.is_empty() || self.unstored.is_empty() {
             return;
         }
         let has_no_rows = |key: &&AggregateHash| self.spilled.get(key).is_none_or(|one| one.rows == 0);

@@ -10,11 +10,11 @@ use crate::context::Context;
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::publish::OutstandingEvent;
 use crate::quarantine::job::{NewRow, Scope};
-use crate::quarantine::job_queue::{OnFinish, STORE_BYTES};
 use crate::quarantine::task::{DueRow, RowCause, RowToStore, Task, Unit};
 
-/// The maximum number of rows per task. Each task waits for the disk once.
+/// The maximum number of rows and bytes per task. Each task waits for the disk once.
 const STORE_ROWS: usize = 1000;
+const STORE_BYTES: usize = 4 << 20;
 
 /// An event on its way to the table.
 #[derive(Debug)]
@@ -108,7 +108,7 @@ impl WaitingRows {
         taken
     }
 
-    pub(super) fn next_store(&mut self) -> Option<(Task, OnFinish)> {
+    pub(super) fn next_store(&mut self) -> Option<Task> {
         // A row is larger than its event in memory, so the limit is approached in halves.
         let room = usize::try_from(self.room().div_ceil(2)).unwrap_or(usize::MAX);
         let mut events = Vec::new();
@@ -119,21 +119,14 @@ impl WaitingRows {
         if events.is_empty() {
             return None;
         }
-        self.is_storing = true;
-        Some((Task::Store(events.iter_mut().map(row_to_store).collect()), OnFinish::CompleteWaiting(events)))
+        self.storing = events;
+        Some(Task::Store(self.storing.iter_mut().map(row_to_store).collect()))
     }
 
     /// Completes the events of a committed [`Task::Store`]. `now_us` is the database's time.
-    pub(in crate::quarantine) fn on_stored(
-        &mut self,
-        cx: &mut Context,
-        now: Duration,
-        now_us: i64,
-        events: Vec<EventToStore>,
-    ) {
-        self.is_storing = false;
+    pub(in crate::quarantine) fn on_stored(&mut self, cx: &mut Context, now: Duration, now_us: i64) {
         cx.buffer.last_progress = now;
-        for EventToStore { mut event, key, due_us, .. } in events {
+        for EventToStore { mut event, key, due_us, .. } in std::mem::take(&mut self.storing) {
             if let Some(key) = key {
                 self.on_spilled(cx, now, key, &event);
                 // A replay counts a spilled event when it leaves the table.
