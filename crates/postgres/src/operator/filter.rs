@@ -8,6 +8,7 @@ use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::connect::client::Parameter;
+use crate::quarantine::CANCELLED;
 use crate::sql::position;
 
 /// Selects quarantine rows. A row must match every criterion that is set, and any one value of a list. The
@@ -36,6 +37,12 @@ impl Filter {
     pub(crate) fn is_by_aggregate(&self) -> bool {
         *self == Filter { aggregates: self.aggregates.clone(), ..Filter::default() }
     }
+}
+
+/// The SQL condition that the row `q` is scheduled and not cancelled. The relay changes the state of a cancelled
+/// row only when it is due.
+pub(super) fn pending() -> String {
+    format!("q.state = 'scheduled' and not {CANCELLED}")
 }
 
 /// The condition of a `where` on `postrider.quarantine q`, and its parameters, numbered from $1.

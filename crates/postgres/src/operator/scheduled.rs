@@ -2,23 +2,16 @@
 
 use postrider_relay::{OperatorAction, Position};
 
-use super::filter::{Condition, Filter};
+use super::filter::{Condition, Filter, pending};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use super::requests::SubmittedRequest;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::quarantine::CANCELLED;
 use crate::sql::position::position;
 use crate::sql::schema::RELATION;
 
 const WHAT: &str = "list the scheduled events";
-
-/// The SQL condition that the row `q` is scheduled and not cancelled. The relay changes the state of a cancelled
-/// row only when it is due.
-pub(super) fn pending() -> String {
-    format!("q.state = 'scheduled' and not {CANCELLED}")
-}
 
 fn pending_rows(slot: &str, filter: &Filter) -> Condition {
     let mut condition = Condition::of(slot, filter);
