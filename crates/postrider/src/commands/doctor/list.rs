@@ -115,13 +115,13 @@ findings! {
     "`alter table … replica identity default`"
 21 NoPublication "publication_missing" "error" [FindingCode::Stop(Reason::NoPublication)]
     "The publication does not exist."
-    "[`postrider recover`](recovery.md), or `postrider slot drop` and `init`"
+    "[`postrider recover`](recovery.md), or `postrider init` if there is no slot"
 22 PublicationReplaced "publication_replaced" "error" [FindingCode::Stop(Reason::PublicationReplaced)]
     "The publication was dropped and recreated after the slot was created."
-    "`postrider slot drop`, `postrider slot create`"
+    "[`postrider recover`](recovery.md). Do not drop the slot, which may hold the only copy of an event."
 23 PublicationYounger "publication_younger" "error" [FindingCode::Stop(Reason::PublicationYounger)]
     "The slot is not recorded in `postrider.relay` and may be older than the publication."
-    "`postrider slot drop`, `postrider slot create`"
+    "[`postrider recover`](recovery.md). Do not drop the slot, which may hold the only copy of an event."
 24 PublicationWithoutTable "publication_without_outbox" "error" [FindingCode::Stop(Reason::PublicationWithoutTable)]
     "The publication omits an outbox table. As a warning: it omits `postrider.command`, so the relay \
      receives no retry or replay requests. With polling, the table's trigger is missing or disabled."
@@ -137,14 +137,14 @@ findings! {
     "`alter publication … set (publish_via_partition_root = true)`"
 28 NoSlot "slot_missing" "error" [FindingCode::Stop(Reason::NoSlot)]
     "The slot does not exist."
-    "`postrider slot create`, or [`postrider recover`](recovery.md)"
+    "[`postrider recover`](recovery.md), or `postrider slot create` if there has never been a slot"
 29 SlotLost "slot_lost" "error" [FindingCode::Stop(Reason::SlotLost)]
     "The server has removed WAL that the slot still needed."
-    "[`postrider recover`](recovery.md), or `postrider slot drop` and `create`"
+    "[`postrider recover`](recovery.md)"
 30 SlotKind "slot_kind" "error" [FindingCode::Stop(Reason::SlotKind)]
     "The slot is physical or temporary, uses another plugin, or belongs to another database. As a warning: a polling \
      relay has an unused slot."
-    "Change `postgres.slot`, or `postrider slot drop` and `create`"
+    "Change `postgres.slot`. For the warning, `postrider slot drop --yes`."
 31 SlotUnrecorded "slot_unrecorded" "error" [FindingCode::Stop(Reason::SlotUnrecorded)]
     "The slot was not created by Postrider, so it is unknown whether it missed events."
     "`postrider init`"
