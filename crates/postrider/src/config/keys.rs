@@ -437,8 +437,8 @@ const QUARANTINE: &[Key] = &[
         "burst_events",
         Integer { min: 1, max: 1_000_000 },
         Is("50"),
-        "After this many consecutive undeliverable events, the relay stops quarantining and waits in the \
-         state `held`.",
+        "After this many consecutive undeliverable events, the relay reports `held` and keeps further ones \
+         in memory until its buffer is three quarters full.",
     ),
     key(
         "auto_retry",
