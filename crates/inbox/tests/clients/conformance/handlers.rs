@@ -39,7 +39,7 @@ async fn a_message_that_crashes_the_process_is_parked_and_no_other() -> Result<(
                 and state = 'idle in transaction' and query like 'select handle%'
                 and state_change < now() - interval '2.5 s'";
             let parked = eventually("a crash or a parked message", LIMIT, async || {
-                let crashed = match consumer.process() {
+                let died = match consumer.process() {
                     Some(process) => {
                         let status = std::fs::read_to_string(format!("/proc/{}/stat", process.pid()));
                         !status.is_ok_and(|status| !status.contains(") Z "))
@@ -47,7 +47,7 @@ async fn a_message_that_crashes_the_process_is_parked_and_no_other() -> Result<(
                     None => env.text(calls).await? != "0",
                 };
                 let parked = env.parking.depth().await? > 0;
-                Ok((crashed || parked).then_some(parked))
+                Ok((died || parked).then_some(parked))
             });
             if parked.await? {
                 break consumer;

@@ -14,7 +14,12 @@ fn of_aggregate(aggregate: &str, id: &str, kind: &str) -> Message {
 }
 
 /// Mixes every kind of failure and a duplicate into a backlog of four aggregates.
-async fn check_faults(subject: Loop, workers: usize, batch_size: usize, pooled: bool) -> Result<()> {
+async fn check_faults(
+    subject: Loop,
+    workers: usize,
+    batch_size: usize,
+    through_pgbouncer: bool,
+) -> Result<()> {
     const FAULTS: [(&str, &str); 8] = [
         ("fail", "exhausted"),
         ("panic", "exhausted"),
@@ -38,7 +43,8 @@ async fn check_faults(subject: Loop, workers: usize, batch_size: usize, pooled: 
     }
     env.send(messages).await?;
     let port = env.scope.addresses().postgres_port;
-    let pooler = if pooled { Some(Pooler::start(port, &env.role, PASSWORD, "").await?) } else { None };
+    let pooler =
+        if through_pgbouncer { Some(Pooler::start(port, &env.role, PASSWORD, "").await?) } else { None };
     let consumer = subject
         .start_with(&env, |settings| {
             (settings.prefetch, settings.workers, settings.batch_size) = (32, workers, batch_size);
