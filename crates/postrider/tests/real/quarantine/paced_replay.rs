@@ -36,7 +36,7 @@ async fn events_that_another_exchange_does_not_route_are_counted() -> Result<()>
     let (_, stderr) = expect(&env.admin, &only_invoices, 1).await?;
     ensure!(stderr.contains("1 event reached no queue"), "{stderr}");
     assert!(env.rows().await?.is_empty());
-    env.expect_delivery().await?;
+    env.wait_message(&env.write_event().await?).await?;
     relay.expect_drain().await
 }
 
@@ -52,6 +52,6 @@ async fn a_cancelled_replay_sends_nothing() -> Result<()> {
     let mut relay = env.start_relay().await?;
     env.wait_acknowledged().await?;
     env.expect_empty_queue().await?;
-    env.expect_delivery().await?;
+    env.wait_message(&env.write_event().await?).await?;
     relay.expect_drain().await
 }
