@@ -72,10 +72,8 @@ mod versioned {
     #[tokio::test]
     async fn lastval_returns_the_value_of_the_application() -> Result<()> {
         let env = TestEnv::polling("lastval").await?;
-        // Only the trigger is under test here, and not the defaults of the outbox.
         env.execute(
-            "alter table postrider.outbox drop if exists insert_order;
-             create table orders (id int generated always as identity (start 5000), events int);
+            "create table orders (id int generated always as identity (start 5000), events int);
              create function placed() returns trigger language plpgsql as $$ begin
                  perform postrider.emit('order', new.id::text, 'placed', '{}') from generate_series(1, new.events);
                  return null; end $$;
