@@ -99,19 +99,26 @@ async fn operators_list_send_and_cancel_pending_events() -> Result<()> {
 }
 
 #[tokio::test]
-async fn prune_deletes_rows_of_pending_events_but_keeps_their_cancellations() -> Result<()> {
+async fn prune_keeps_a_cancellation_while_its_event_could_be_replayed() -> Result<()> {
     let env = TestEnv::new("prune scheduled").await?;
-    let mut relay = env.start_relay().await?;
-    let id = schedule(&env, "1", "1 day").await?;
+    let pending = schedule(&env, "pending", "1 day").await?;
+    let too_young = "select postrider.emit('order', 'cancelled', 'reminder', '{}',
+        occurred_at => now() + interval '1 hour', due_at => now() + interval '1 day')::text";
+    let id = env.text(too_young).await?;
     env.execute(&format!("select postrider.cancel('{id}'), postrider.cancel('unknown')")).await?;
-    let left = "select concat_ws(' ', (select count(*) from postrider.outbox), string_agg(outbox_id, ' '))
-        from postrider.cancellation";
-    eventually("only the needed cancellation", LIMIT, async || {
+    let left = "select concat_ws(' ', (select string_agg(id::text, ' ') from postrider.outbox),
+        string_agg(outbox_id, ' ')) from postrider.cancellation";
+    eventually("only the cancelled event's rows", LIMIT, async || {
+        // A relay stores a checkpoint when it stops, and otherwise only every 30 seconds.
+        let mut relay = env.start_relay().await?;
+        env.wait_acknowledged().await?;
+        relay.expect_drain().await?;
         expect(&env.admin, "prune --older-than 1s --yes", 0).await?;
-        Ok((env.text(left).await? == format!("0 {id}")).then_some(()))
+        Ok((env.text(left).await? == format!("{id} {id}")).then_some(()))
     })
     .await?;
-    relay.expect_drain().await
+    assert_eq!(listed_ids(&env.admin, "scheduled list").await?, [pending]);
+    Ok(())
 }
 
 #[tokio::test]
