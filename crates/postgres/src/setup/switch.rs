@@ -312,9 +312,9 @@ impl Admin {
             return Ok(());
         }
         let what = "the quarantine has positions beyond the end of this server's WAL";
-        let why = "new events would overtake them, so the source was not switched; retry or discard those events, then \
-            delete their rows";
-        let delete = format!("delete {rows} and state in ('delivered', 'discarded')");
+        let why = "new events would overtake them, so the source was not switched; retry or discard those events, send \
+            or cancel the scheduled ones, then delete their rows";
+        let delete = format!("delete {rows} and state in ('delivered', 'discarded', 'cancelled')");
         Err(FatalProblem::new(Reason::SlotElsewhere, what, why)
             .fix("postrider quarantine list")
             .fix(&delete)
