@@ -144,7 +144,7 @@ struct ReadyQuery {
 }
 
 #[derive(Serialize)]
-struct Ready {
+struct Readiness {
     ready: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
@@ -164,7 +164,7 @@ async fn readyz(State(app): State<AppState>, Query(query): Query<ReadyQuery>) ->
     let code = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     // This path needs no token, so it must not reveal names that the token protects.
     let detail = app.health_state.paused().filter(|_| !app.has_token).map(|paused| paused.describe());
-    json(code, &Ready { ready, reason: reason.map(NotReady::as_str), detail })
+    json(code, &Readiness { ready, reason: reason.map(NotReady::as_str), detail })
 }
 
 async fn metrics(State(app): State<AppState>) -> Response {
