@@ -244,7 +244,9 @@ mod tests {
         assert_eq!(columns.len(), 17);
         for column in columns {
             let column = column.replace("id             uuid primary key", "id             uuid not null");
-            assert!(partitioned.contains(&column), "{column}");
+            // The last column has no comma before its comment.
+            let definition = column.split("--").next().unwrap_or_default().trim_end();
+            assert!(partitioned.contains(definition), "{column}");
         }
     }
 
