@@ -34,13 +34,20 @@ impl Admin {
     pub async fn doctor(&self, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
         let facts = self.server_facts(target, columns).await?;
         let mut findings = facts.check_privileges();
-        let source = match self.source(target.slot()).await {
+        let source = match self.source_for(crate::connect::sqlstate::Operation::Relay, target.slot()).await {
             // Only a database with the polling tables requires a privilege here.
             Err(Error::Stop(_)) if !findings.is_empty() => Source::Polling,
             source => source?,
         };
         if source == Source::Wal {
             self.require_direct_connection()?;
+        } else {
+            // The other checks may be unable to read these tables.
+            let problems = self.own_table_problems().await?;
+            if !problems.is_empty() {
+                findings.extend(problems.into_iter().map(Finding::fatal));
+                return Ok(findings);
+            }
         }
         match self.inspect(target).await {
             Ok(inspection) => {

@@ -76,8 +76,14 @@ impl Admin {
     /// Fails if polling is impossible or unsafe. The error is an outage, so a relay reports the cause and the fix, and
     /// continues once it is applied.
     pub(crate) async fn check_own_tables(&self) -> Result<(), Error> {
-        let problems: Vec<String> = self.find(PROBLEMS).await?.iter().map(ToString::to_string).collect();
+        let problems: Vec<String> =
+            self.own_table_problems().await?.iter().map(ToString::to_string).collect();
         if problems.is_empty() { Ok(()) } else { Err(Error::Outage(problems.join("\n"))) }
+    }
+
+    /// Lists what makes polling impossible or unsafe.
+    pub(crate) async fn own_table_problems(&self) -> Result<Vec<FatalProblem>, Error> {
+        self.find(PROBLEMS).await
     }
 
     /// Replaces a fatal error with its cause, if that is a property of these tables.
