@@ -121,7 +121,8 @@ $$;
 create or replace function postrider.planned_columns() returns text
 language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
 begin
-    return postrider.describe_columns(postrider.planned_table());
+    -- Calling planned_table here would fix its first result in this function's plan, which all triggers share.
+    return postrider.describe_columns(current_setting('postrider.table')::oid);
 end
 $$;
 
