@@ -60,7 +60,7 @@ create table if not exists postrider.relay (
     gap_from          xid8,                 -- the transactions that span all open gaps: their rows may not
     gap_to            xid8,                 -- have been delivered (`postrider recover`)
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
-    acknowledged_lsn  pg_lsn,               -- a running relay stores each position here before the slot may reach it
+    acknowledged_lsn  pg_lsn,               -- reserved for a limit on the slot's position; no relay sets it
     replays           jsonb                 -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
 );
 
