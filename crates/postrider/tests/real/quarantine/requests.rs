@@ -72,7 +72,8 @@ async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> 
     let slot = env.name();
     let key = "select encode(aggregate_key, 'hex') from postrider.quarantine where index = 0";
     let key = env.text(key).await?;
-    let argument = json!({ "slot": slot, "aggregates": [key], "positions": [] });
+    let before = env.text("select (argument ->> 'before')::pg_lsn::text from postrider.command").await?;
+    let argument = json!({ "slot": slot, "aggregates": [key], "positions": [], "before": before });
     assert_eq!(env.requests().await?, [("retry".to_owned(), argument)]);
     let asked = "select requested_by from postrider.command";
     assert_eq!(env.text(asked).await?, env.scope.named("operator"));
