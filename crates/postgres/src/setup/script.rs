@@ -43,6 +43,7 @@ objects (name, acl) as (
     union all select relname || '.' || attname, attacl from c join pg_attribute on attrelid = c.oid and attnum > 0)
 select 'exists ' || name from objects
 union all select 'body ' || proname || ' ' || prosrc from p
+union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
 union all select 'role ' || rolname from pg_roles where starts_with(rolname, 'postrider')
 union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
     from objects cross join aclexplode(acl) left join pg_roles r on r.oid = grantee
@@ -77,8 +78,7 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         let facts = columns.map(|column| format!("exists {table}.{}", first_name(column)));
         objects.push(object(Kind::Columns, table, facts.collect()));
     } else if let Some(name) = name_after("create or replace function ") {
-        let mut function =
-            object(Kind::Function, name, vec![format!("body {name} {}", sql.split("$$").nth(1)?)]);
+        let mut function = object(Kind::Function, name, function_facts(name, sql)?);
         if let Some(upgrade) = objects.pop_if(|last| last.kind == Kind::Function && last.name == name) {
             function.sql = format!("{};\n{sql}", upgrade.sql);
         }
@@ -126,6 +126,17 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         return None;
     }
     Some(())
+}
+
+/// A function's body and the names of the settings in its SET clauses, which a release may add without changing the body.
+fn function_facts(name: &str, sql: &str) -> Option<Vec<String>> {
+    let mut parts = sql.split("$$");
+    let (header, body) = (parts.next()?, parts.next()?);
+    let code = header.lines().filter_map(|line| line.split("--").next());
+    let words: Vec<_> = code.flat_map(str::split_whitespace).collect();
+    let settings =
+        words.windows(2).filter(|pair| pair[0] == "set").map(|pair| format!("setting {name} {}", pair[1]));
+    Some(std::iter::once(format!("body {name} {body}")).chain(settings).collect())
 }
 
 fn find_function<'a>(objects: &'a mut [Object], name: &str) -> Option<&'a mut Object> {

@@ -29,6 +29,7 @@ async fn definitions(env: &TestEnv) -> Result<BTreeSet<String>> {
 
 /// `init` does not alter an existing outbox, so the manual has statements that add its newer columns.
 const ALTER_OUTBOX: &str = "
+alter table postrider.outbox add column if not exists due_at timestamptz;
 alter table postrider.outbox add column if not exists insert_order bigint;
 alter table postrider.outbox alter column insert_order set default extract(epoch from clock_timestamp()) * 1000000";
 
