@@ -39,11 +39,11 @@ set state = '{state}', {position $4, $5}, command_id = $6, changed_by = $7,
   changed_at = now()
 where slot = $1 and commit_lsn = $2 and index = $3 and {movable by $4, $5}";
 
-/// The aggregates that the request with id $2 has released, now or when it was read before.
+/// The aggregates that the request at ($2, $3) with id $4 has released, now or when it was read before.
 const RELEASED: &str = "
 select distinct aggregate_key from postrider.quarantine
 where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is not null
-  and command_id = $2";
+  and (command_lsn = $2 and command_index = $3 or command_lsn is null and command_id = $4)";
 
 /// Those of the aggregates $2 that have no undelivered row of a later request.
 const NOT_SUPERSEDED: &str = "
@@ -107,7 +107,9 @@ impl Transaction<'_> {
             });
             rows += sent;
         }
-        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &[(&request.id, Type::INT8)]).await? })
+        let (at, index) = position::of(request.position);
+        let this: [Parameter<'_>; 3] = [(&at, Type::PG_LSN), (&index, Type::INT8), (&request.id, Type::INT8)];
+        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &this).await? })
     }
 
     /// Parks released rows. Naming a row of scope `key` parks its whole aggregate.
