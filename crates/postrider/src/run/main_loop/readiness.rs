@@ -37,7 +37,10 @@ impl<S: EventSource> MainLoop<S> {
         };
         let due = |(at, was): (Instant, Result<(), NotReady>)| was != ready || now >= at + PUBLISH_EVERY;
         if self.last_health.is_none_or(due) {
-            if ready == Err(NotReady::Stalled) && self.last_health.is_none_or(|(_, was)| was != ready) {
+            // The cause of a stall can become known after it began. Durations and counts change all the time.
+            if ready == Err(NotReady::Stalled)
+                && differs_beyond_digits(&detail, &self.health_state.read().detail)
+            {
                 warn!("not ready: {detail}");
             }
             self.last_health = Some((now, ready));
@@ -138,4 +141,9 @@ impl<S: EventSource> MainLoop<S> {
         };
         (reason, detail)
     }
+}
+
+fn differs_beyond_digits(left: &str, right: &str) -> bool {
+    let is_kept = |character: &char| !character.is_ascii_digit();
+    left.chars().filter(is_kept).ne(right.chars().filter(is_kept))
 }
