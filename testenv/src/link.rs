@@ -8,12 +8,13 @@ pub mod frame;
 mod pump;
 pub mod refusal;
 
-use std::net::TcpListener as StdListener;
+use std::net::{Shutdown, TcpListener as StdListener};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
+use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -215,8 +216,9 @@ async fn serve(
                 Some(Request::Listen(wanted, done)) => {
                     if wanted && listener.is_none() {
                         listener = Some(TcpListener::bind(("127.0.0.1", port)).await.expect("the port is ours"));
-                    } else if !wanted {
-                        listener = None;
+                    } else if let Some(closing) = listener.take_if(|_| !wanted) {
+                        // A child process may still hold a copy of the socket, which would go on listening.
+                        let _ = SockRef::from(&closing).shutdown(Shutdown::Both);
                     }
                     let _ = done.send(connections.len());
                 }

@@ -5,13 +5,14 @@
 //! use.
 
 use std::fs::{self, File, OpenOptions};
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, bail};
 use fastrand::Rng;
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Uid;
+use socket2::{Domain, Socket, Type};
 
 use crate::process::seed;
 
@@ -38,7 +39,7 @@ impl Port {
             let file = OpenOptions::new().create(true).append(true).open(&path);
             let file = file.with_context(|| format!("open {}", path.display()))?;
             let Ok(claim) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };
-            if TcpListener::bind(("127.0.0.1", number)).is_ok() {
+            if is_unused(number) {
                 return Ok(Self { number, _claim: claim });
             }
         }
@@ -48,5 +49,48 @@ impl Port {
     /// The port number.
     pub fn number(&self) -> u16 {
         self.number
+    }
+}
+
+/// Whether a server could listen on this port.
+///
+/// The probe binds but does not listen. A process that another thread is starting holds a copy of every socket
+/// until it calls `exec`, and a listening copy would make the server's own `bind` fail.
+pub(crate) fn is_unused(number: u16) -> bool {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
+    let probe = Socket::new(Domain::IPV4, Type::STREAM, None);
+    probe.is_ok_and(|probe| probe.set_reuse_address(true).is_ok() && probe.bind(&address.into()).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::process::Command;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn a_free_port_can_be_bound_while_other_threads_start_processes() {
+        let done = AtomicBool::new(false);
+        let refused = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !done.load(Ordering::Relaxed) {
+                    Command::new("true").status().unwrap();
+                }
+            });
+            let bind = |port: Port| TcpListener::bind(("127.0.0.1", port.number())).map(drop);
+            let refused = (0..3_000).filter(|_| !Port::free().is_ok_and(|port| bind(port).is_ok())).count();
+            done.store(true, Ordering::Relaxed);
+            refused
+        });
+        assert_eq!(refused, 0);
+    }
+
+    #[test]
+    fn a_port_with_a_listener_is_in_use() {
+        let port = Port::free().unwrap();
+        let _listener = TcpListener::bind(("127.0.0.1", port.number())).unwrap();
+        assert!(!is_unused(port.number()));
     }
 }

@@ -291,7 +291,7 @@ impl RabbitMq {
         // The Erlang VM exits slightly later than its wrapper script.
         let port = self.port();
         eventually("RabbitMQ's port to be free", LIMIT, async || {
-            Ok(std::net::TcpListener::bind(("127.0.0.1", port)).ok().map(drop))
+            Ok(crate::process::port::is_unused(port).then_some(()))
         })
         .await
     }
