@@ -5,9 +5,7 @@
 
 mod admission;
 mod connections;
-pub(crate) mod events;
-pub(crate) mod health;
-pub(crate) mod metrics;
+mod events;
 pub(crate) mod page;
 pub(crate) mod status;
 #[cfg(test)]
@@ -27,11 +25,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::config::{Config, ConfigError, Http};
-use crate::http::health::{HealthState, NotReady};
-use crate::http::metrics::Metrics;
+use crate::health::{HealthState, NotReady};
 use crate::http::page::Page;
 use crate::http::status::Status;
 use crate::http_client;
+use crate::metrics::Metrics;
 
 use admission::Admission;
 use connections::Timeouts;

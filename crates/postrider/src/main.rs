@@ -9,9 +9,12 @@
 mod cli;
 mod commands;
 mod config;
+mod events;
+mod health;
 mod http;
 mod http_client;
 mod logs;
+mod metrics;
 mod output;
 mod queue_finder;
 mod run;

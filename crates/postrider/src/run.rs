@@ -16,11 +16,11 @@ use postrider_postgres::{Admin, Error, Server};
 use tracing::{error, info};
 
 use crate::config::{Loaded, build};
+use crate::health::{HealthState, Source};
 use crate::http;
-use crate::http::health::{HealthState, Source};
-use crate::http::metrics::Metrics;
 use crate::http::page::Page;
 use crate::logs::recent::Recent;
+use crate::metrics::Metrics;
 use crate::run::main_loop::{Exit, MainLoop};
 use crate::run::source::recorded::RecordedSource;
 use crate::run::systemd::Notifier;

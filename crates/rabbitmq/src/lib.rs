@@ -8,23 +8,23 @@
 //! | --- | --- |
 //! | `publisher` | reconnection, channels, and matching confirms and returns to messages |
 //! | `tools` | occasional operations built on lapin, such as [`inspect`], [`CanaryQueue`] and [`ParkingQueue`] |
-//! | `amqp` | transport, handshake and the frame codec |
+//! | `protocol` | transport, handshake and the frame codec |
 //!
 //! Applications should disable the `lapin` log target, because lapin logs returned messages with their bodies.
 //! Connection errors are reported as an [`Outage`].
 
-mod amqp;
 mod compat;
 mod endpoint;
 mod outage;
+mod protocol;
 mod publisher;
 mod settings;
 mod tools;
 
-pub use amqp::handshake::{agreed_frame_max, release_series};
 pub use compat::*;
 pub use endpoint::{Endpoint, UrlError};
 pub use outage::{Outage, OutageKind};
+pub use protocol::handshake::{agreed_frame_max, release_series};
 pub use publisher::Publisher;
 pub use publisher::event::{Event, State};
 pub use settings::{Backoff, Settings};

@@ -5,7 +5,7 @@ use clap::builder::PossibleValuesParser;
 use postrider_relay::{AggregateKey, OutcomeKind};
 
 use super::{Output, non_empty};
-use crate::http::events::Filter;
+use crate::events::Filter;
 
 #[derive(Debug, Args)]
 pub(crate) struct Tail {

@@ -156,7 +156,7 @@ async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
 
 fn slot_status(name: &str, inspection: &Inspection) -> Option<SlotStatus> {
     let slot = inspection.slot.as_ref()?;
-    let figures = crate::http::health::SlotFigures::of(inspection);
+    let figures = crate::health::SlotFigures::of(inspection);
     Some(SlotStatus {
         name: name.to_owned(),
         active_pid: slot.active_pid,

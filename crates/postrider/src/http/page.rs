@@ -18,7 +18,7 @@ use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 
 use crate::config::{self, Loaded};
-use crate::http::health::{HealthState, Source};
+use crate::health::{HealthState, Source};
 use crate::logs::recent::{Recent, unix_s};
 use icons::icon;
 use labels::Severity;

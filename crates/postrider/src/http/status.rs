@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::http::health::{HealthState, LimitingAggregate, Paused, Pending, Scheduled, SlotFigures, Spilled};
+use crate::health::{HealthState, LimitingAggregate, Paused, Pending, Scheduled, SlotFigures, Spilled};
 
 /// The top-level object. For compatibility, keys may be added but not removed.
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 use crate::config::Sources;
-use crate::http::health::Health;
+use crate::health::Health;
 use crate::logs::recent::Recent;
 
 /// Starts a server, which stops when the returned value is dropped.

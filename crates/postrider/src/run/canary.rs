@@ -13,8 +13,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
 use crate::config::{Config, ConfigError, build};
-use crate::http::health::{HealthState, NotReady};
-use crate::http::metrics::Metrics;
+use crate::health::{HealthState, NotReady};
+use crate::metrics::Metrics;
 
 /// How often the canary checks whether this relay holds the slot.
 const POLL_EVERY: Duration = Duration::from_millis(500);

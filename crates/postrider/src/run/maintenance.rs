@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::http::health::HealthState;
+use crate::health::HealthState;
 use monitor::Monitor;
 
 /// Runs the tasks while a session is open.

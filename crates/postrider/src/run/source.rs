@@ -19,7 +19,7 @@ use postrider_postgres::{
 use postrider_relay::{CheckId, CheckOutcome, FollowedTable, Frame, Lsn, Watermark};
 use tracing::warn;
 
-use crate::http::health::NotReady;
+use crate::health::NotReady;
 
 /// A supply of committed transactions that resumes from the last acknowledged position.
 ///

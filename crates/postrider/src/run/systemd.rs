@@ -14,7 +14,7 @@ use tokio::net::UnixDatagram;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::http::health::{Health, HealthState, NotReady};
+use crate::health::{Health, HealthState, NotReady};
 
 /// How long shutdown waits for the last message to be sent.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::pages;
-use crate::http::metrics::METRICS;
+use crate::metrics::METRICS;
 
 /// The location of the runbook in the Debian package.
 const RUNBOOK: &str = "file:///usr/share/doc/postrider/docs/runbook.md#";

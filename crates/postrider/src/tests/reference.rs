@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::pages;
 use crate::cli::Cli;
-use crate::http::health::{Health, HealthState, LimitingAggregate, Paused, Pending, Source, sample};
-use crate::http::metrics::{Kind, METRICS};
+use crate::health::{Health, HealthState, LimitingAggregate, Paused, Pending, Source, sample};
 use crate::http::status::Status;
+use crate::metrics::{Kind, METRICS};
 use crate::{commands, config};
 
 const BEGIN: &str = "<!-- begin generated -->\n";

@@ -12,10 +12,10 @@ use std::time::Duration;
 use postrider_relay::{PublishResult, Verdict, Window, WindowEnd, WindowId};
 
 use super::pipeline::Pipeline;
-use crate::amqp::decode::ServerFrame;
-use crate::amqp::encode::Frames;
-use crate::amqp::method;
 use crate::outage::{Outage, OutageKind};
+use crate::protocol::decode::ServerFrame;
+use crate::protocol::encode::Frames;
+use crate::protocol::method;
 
 /// A window without progress for this long is detached from its lane.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);

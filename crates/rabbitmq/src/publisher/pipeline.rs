@@ -9,7 +9,7 @@ use std::time::Duration;
 use postrider_relay::{PublishResult, Verdict, Window, WindowEnd, WindowId};
 
 use super::unconfirmed::UnconfirmedBatch;
-use crate::amqp::encode::Frames;
+use crate::protocol::encode::Frames;
 
 #[derive(Debug)]
 pub(crate) struct Pipeline {

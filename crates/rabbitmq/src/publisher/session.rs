@@ -12,12 +12,12 @@ use super::channels::Channels;
 use super::clock::Clock;
 use super::close::{connection_end, needs_new_connection};
 use super::event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
-use crate::amqp::decode::ServerFrame;
-use crate::amqp::encode::Frames;
-use crate::amqp::handshake::OpenConnection;
-use crate::amqp::method;
-use crate::amqp::socket::{AmqpSocket, IoProgress};
 use crate::outage::{Outage, OutageKind};
+use crate::protocol::decode::ServerFrame;
+use crate::protocol::encode::Frames;
+use crate::protocol::handshake::OpenConnection;
+use crate::protocol::method;
+use crate::protocol::socket::{AmqpSocket, IoProgress};
 use crate::settings::Settings;
 
 /// How often timeouts are checked and missing channels are opened.

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use super::event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
 use super::session::Session;
-use crate::amqp::handshake::OpenConnection;
 use crate::outage::Outage;
+use crate::protocol::handshake::OpenConnection;
 use crate::settings::{Backoff, Settings};
 
 /// Runs session after session until the publisher is closed.

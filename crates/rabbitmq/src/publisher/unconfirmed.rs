@@ -9,7 +9,7 @@ use std::time::Duration;
 use postrider_relay::{Message, Position, PublishResult, Verdict, Window, WindowEnd, WindowId};
 use tokio::time::Instant;
 
-use crate::amqp::encode::Frames;
+use crate::protocol::encode::Frames;
 
 /// A window that is being written to a channel or is waiting for confirms.
 #[derive(Debug)]
@@ -162,7 +162,7 @@ pub(crate) mod tests {
     use postrider_relay::quarantine::StoredMessage;
 
     use super::*;
-    use crate::amqp::encode::{BODY, OVERHEAD};
+    use crate::protocol::encode::{BODY, OVERHEAD};
 
     /// Builds a window whose messages belong to one transaction.
     pub(crate) fn window(id: u64, commit_lsn: u64, messages: u32) -> Window {

@@ -3,9 +3,9 @@
 use rustls_pki_types::CertificateDer;
 use tokio::net::TcpStream;
 
-use crate::amqp::transport::{connect_tcp, start_tls};
 use crate::endpoint::Endpoint;
 use crate::outage::Outage;
+use crate::protocol::transport::{connect_tcp, start_tls};
 
 /// The certificate chains of both peers, leaf first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

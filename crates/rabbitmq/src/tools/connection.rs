@@ -17,9 +17,9 @@ use lapin::{Channel, Connection, ConnectionProperties};
 use tokio::time::timeout;
 
 use super::lapin_error::{describe, reply_code};
-use crate::amqp::transport::{configure, connect_tcp, read_password};
 use crate::endpoint::Endpoint;
 use crate::outage::{Outage, OutageKind, with_timeout};
+use crate::protocol::transport::{configure, connect_tcp, read_password};
 use crate::settings::Settings;
 
 /// An open connection.

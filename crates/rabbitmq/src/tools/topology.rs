@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use super::connection::LapinConnection;
 use super::lapin_error::{describe, reply_code};
-use crate::amqp::handshake::major_version;
 use crate::outage::Outage;
+use crate::protocol::handshake::major_version;
 use crate::settings::Settings;
 
 use plan::CONSISTENT_HASH;

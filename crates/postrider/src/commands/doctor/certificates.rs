@@ -6,7 +6,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::http::metrics::Side;
+use crate::metrics::Side;
 
 /// Automatic renewal normally happens 30 days before expiry, so an earlier warning would be noise.
 const WARNING_PERIOD_S: i64 = 30 * 86_400;

@@ -3,7 +3,7 @@
 use serde::{Serialize, Serializer};
 
 use super::list::Code;
-use crate::http::metrics::Side;
+use crate::metrics::Side;
 use crate::output::table::escape;
 
 /// The result of one check, and one element of the `--json` output.

@@ -8,7 +8,7 @@ use super::list::Code;
 use super::versions;
 use crate::commands::{column_types, connect};
 use crate::config::{Config, build};
-use crate::http::metrics::Side;
+use crate::metrics::Side;
 
 /// Checks the database. A connection failure is returned as a finding.
 pub(super) async fn check(config: &Config) -> Vec<Finding> {

@@ -19,8 +19,8 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use super::{queues, versions};
 use crate::config::{Config, RabbitMq, build};
-use crate::http::metrics::Side;
 use crate::http_client::management::{Management, Unauthorized};
+use crate::metrics::Side;
 
 /// Applies once to all AMQP checks together, and once to the management API checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);

@@ -2,7 +2,7 @@
 
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::http::metrics::Side;
+use crate::metrics::Side;
 
 /// The newest major version that the tests have passed on.
 const TESTED_POSTGRES: u32 = 19;

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use postrider_postgres::Undelivered;
 
 use super::{Report, polls};
-use crate::http::health::LimitingAggregate;
+use crate::health::LimitingAggregate;
 use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
 use crate::output::table::{self, escape, escape_lines, or_dash};
@@ -164,7 +164,7 @@ fn waiting_lines(relay: &Status) -> Vec<(&'static str, String)> {
 mod tests {
     use super::super::{Problem, SlotStatus};
     use super::*;
-    use crate::http::health::{Paused, sample};
+    use crate::health::{Paused, sample};
 
     #[test]
     fn retries_are_listed_by_reason() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::labels::{duration, rate};
 use super::markup::Markup;
-use crate::http::health::history::{Point, SPAN};
+use crate::health::history::{Point, SPAN};
 
 /// A sample's horizontal position from 0 to 100, and its value if it is known.
 type Sample = (f64, Option<f64>);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_relay::Reason;
 
-use crate::http::health::NotReady;
+use crate::health::NotReady;
 
 /// Selects the icon and colour of a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use postrider_relay::{Reason, rfc3339};
 use super::icons::icon;
 use super::labels::{self, Severity, duration, number};
 use super::markup::Markup;
-use crate::http::health::{HealthState, LimitingAggregate, SlotFigures, Waiting};
+use crate::health::{HealthState, LimitingAggregate, SlotFigures, Waiting};
 use crate::logs::recent::Recent;
 use crate::output::table::bytes;
 

@@ -4,7 +4,7 @@ use tracing_subscriber::prelude::*;
 
 use super::*;
 use crate::config::Sources;
-use crate::http::health::{Health, NotReady, Paused, Pending, sample};
+use crate::health::{Health, NotReady, Paused, Pending, sample};
 
 fn page(set: &[&str]) -> Page {
     let set = set.iter().map(|&setting| setting.to_owned()).collect();

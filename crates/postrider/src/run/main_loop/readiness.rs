@@ -7,7 +7,7 @@ use postrider_relay::{NotReadyReason, Snapshot};
 use tracing::warn;
 
 use super::{MainLoop, SessionState};
-use crate::http::health::{Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Waiting};
+use crate::health::{Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Waiting};
 use crate::run::log_messages;
 use crate::run::source::{EventSource, NoSession};
 

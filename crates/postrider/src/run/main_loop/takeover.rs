@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use super::{MainLoop, SessionState};
 use crate::config::{Config, ConfigError, build};
-use crate::http::health::NotReady;
+use crate::health::NotReady;
 use crate::output::table::escape;
 use crate::run::source::NoSession;
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 use postrider_relay::Snapshot;
 
 use crate::config::Config;
-use crate::http::health::Paused;
+use crate::health::Paused;
 use crate::queue_finder::QueueFinder;
 use pause::{PauseDetector, QueueLookup};
 use spill_log::SpillLog;

@@ -15,7 +15,7 @@ use super::repair::Repair;
 use super::replication::Replication;
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError};
-use crate::http::health::NotReady;
+use crate::health::NotReady;
 
 /// If the end of a backfill is not stored within this time, its last rows are sent again.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);

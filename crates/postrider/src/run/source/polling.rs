@@ -21,7 +21,7 @@ use super::reconnect::Reconnect;
 use super::repair::Repair;
 use super::{EventSource, Fence, IdScope, NoSession, Session, SourceEvent, check_at_startup};
 use crate::config::{self, Config, ConfigError, build};
-use crate::http::health::{self, HealthState, NotReady};
+use crate::health::{self, HealthState, NotReady};
 use crate::run::reuse_or_connect;
 
 /// Polls while it has the lease, and reconnects with backoff.

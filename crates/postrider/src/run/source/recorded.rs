@@ -13,8 +13,8 @@ use super::backfill::BackfillSource;
 use super::polling::Polling;
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError};
-use crate::http::health::{HealthState, NotReady, Source};
-use crate::http::metrics::Metrics;
+use crate::health::{HealthState, NotReady, Source};
+use crate::metrics::Metrics;
 
 pub(crate) struct RecordedSource {
     wal: Box<BackfillSource>,

@@ -13,7 +13,7 @@ use postrider_relay::{Columns, Lsn};
 use tracing::{info, warn};
 
 use crate::config::Config;
-use crate::http::metrics::Metrics;
+use crate::metrics::Metrics;
 
 /// How long one attempt waits for open transactions.
 const TRANSACTION_WAIT: Duration = Duration::from_secs(60);

@@ -20,7 +20,7 @@ use super::reconnect::Reconnect;
 use super::repair::{Repair, SlotStart};
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
-use crate::http::health::NotReady;
+use crate::health::NotReady;
 use check::CheckResult;
 use connect::Outcome;
 use stall::StallDetector;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::http::health::Paused;
+use crate::health::Paused;
 use crate::queue_finder::QueueFinder;
 
 /// Finding the cause visits every event in memory, so it happens only once per interval.

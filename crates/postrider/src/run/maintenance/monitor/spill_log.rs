@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
-use crate::http::health::Spilled;
+use crate::health::Spilled;
 
 /// Spilling counts as ended after this time without spilled events, so that bursts do not flood the log.
 const QUIET: Duration = Duration::from_secs(2);

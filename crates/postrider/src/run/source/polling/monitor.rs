@@ -5,7 +5,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Settings;
-use crate::http::health::{Pending, Source};
+use crate::health::{Pending, Source};
 use crate::run::reuse_or_connect;
 use crate::run::source::log_new_warnings;
 

@@ -20,13 +20,13 @@ use postrider_postgres::Inspection;
 use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
 
-use crate::http::events::Events;
-use crate::http::health::history::{History, Point};
-pub(crate) use crate::http::health::limiting::LimitingAggregate;
-pub(crate) use crate::http::health::paused::Paused;
-use crate::http::health::rate::Rate;
-pub(crate) use crate::http::health::source::{Pending, Source};
-pub(crate) use crate::http::health::waiting::{Scheduled, Spilled, Waiting};
+use crate::events::Events;
+use crate::health::history::{History, Point};
+pub(crate) use crate::health::limiting::LimitingAggregate;
+pub(crate) use crate::health::paused::Paused;
+use crate::health::rate::Rate;
+pub(crate) use crate::health::source::{Pending, Source};
+pub(crate) use crate::health::waiting::{Scheduled, Spilled, Waiting};
 
 /// The state of the relay at one moment.
 #[derive(Clone, Debug)]

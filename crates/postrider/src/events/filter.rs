@@ -13,7 +13,7 @@ pub(crate) struct Filter {
 
 impl Filter {
     /// Parses `aggregate=order/42&type=placed&verdict=retried`. Each parameter may be repeated.
-    pub(super) fn parse(query: &str) -> Result<Filter, String> {
+    pub(crate) fn parse(query: &str) -> Result<Filter, String> {
         let mut filter = Filter::default();
         for (name, value) in parse(query.as_bytes()) {
             match &*name {

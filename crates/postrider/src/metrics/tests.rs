@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use postrider_relay::{Lsn, Snapshot};
 
 use super::*;
-use crate::http::health::{Pending, sample};
+use crate::health::{Pending, sample};
 
 /// Parses the text format into a map from series (name and labels) to value.
 fn samples(page: &str) -> BTreeMap<&str, &str> {

@@ -15,7 +15,7 @@ use postrider_postgres::Server;
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{Delivered, Ignored, Reason};
 
-use crate::http::health::{Health, NotReady, SlotFigures, Source, Waiting};
+use crate::health::{Health, NotReady, SlotFigures, Source, Waiting};
 
 mod list;
 

@@ -219,7 +219,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::amqp::encode::Frames;
+    use crate::protocol::encode::Frames;
 
     const FRAME_MAX: usize = 131_072;
 
