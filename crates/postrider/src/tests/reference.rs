@@ -93,23 +93,23 @@ fn option_row(arg: &Arg) -> String {
     format!("| `{usage}` | {description}. |\n")
 }
 
-/// Returns the names in the first column of the table under a heading of the monitoring page.
-fn documented_names(heading: &str) -> Vec<String> {
-    let section = pages::section("monitoring.md", heading);
+/// Returns the names in the first column of the table under a heading.
+fn documented_names(page: &str, heading: &str) -> Vec<String> {
+    let section = pages::section(page, heading);
     let cells = section.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
     cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect()
 }
 
 #[test]
 fn every_verdict_is_documented() {
-    assert_eq!(documented_names("Following events"), OutcomeKind::WORDS);
+    assert_eq!(documented_names("monitoring.md", "Following events"), OutcomeKind::WORDS);
 }
 
 #[test]
 fn every_status_key_is_documented() {
-    let mut documented = documented_names("Status document");
+    let mut documented = documented_names("json.md", "Status document");
     documented.sort();
-    assert_eq!(documented, status_keys(), "the table in docs/monitoring.md");
+    assert_eq!(documented, status_keys(), "the table in docs/json.md");
 }
 
 /// Returns the dotted paths of all keys of `/status`. Maps by reason are left empty, so each counts as one key.

@@ -300,10 +300,10 @@ findings! {
     "`postrider slot advance`, then insert the corrected rows again"
 95 ParkedEvents "parked_events" "warning"
     "Events are parked in the quarantine, and later events of their aggregates may be waiting behind them."
-    "Fix the cause, then `postrider quarantine retry`; see [broker failures](broker-failures.md)."
+    "Fix the cause, then `postrider quarantine retry`; see [Quarantine](quarantine.md)."
 96 ReadingPaused "reading_paused" "warning"
     "The relay at `http.listen` has paused reading, because one aggregate or route fills its buffer."
-    "Fix what the events wait for, or set [`limits.spill_bytes`](broker-failures.md#spilling)."
+    "Fix what the events wait for, or set [`limits.spill_bytes`](quarantine.md#spilling)."
 110 NewerServer "server_untested" "note"
     "PostgreSQL or RabbitMQ is newer than the versions that this release was tested with."
     "Upgrade Postrider if there is a newer release."
@@ -313,7 +313,7 @@ findings! {
 112 UntrustedFunction "untrusted_code" "warning"
     "Reading or marking an outbox table would run another role's code, so Postrider refuses to. Or another role may \
      create functions in the schema `postrider`."
-    "Review the function, then `alter function … owner to`; see [Code of other roles](untrusted-code.md)."
+    "Review the function, then `alter function … owner to`; see [Code of other roles](security.md#code-of-other-roles)."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

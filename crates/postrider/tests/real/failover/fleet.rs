@@ -1,4 +1,4 @@
-//! The layout of `docs/scaling.md`: several databases, a RabbitMQ cluster and partitioned queues.
+//! The layout of `docs/deployment.md`: several databases, a RabbitMQ cluster and partitioned queues.
 
 use std::collections::HashMap;
 

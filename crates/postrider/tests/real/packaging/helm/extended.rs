@@ -194,7 +194,7 @@ async fn the_values_of_earlier_releases_render_the_same_relays() -> Result<()> {
 #[tokio::test]
 async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()> {
     let clients = Clients::new()?;
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/helm.md"))?;
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/deployment.md"))?;
     let example = manual.split("```").find_map(|block| block.strip_prefix("yaml"));
     clients.home.write("fleet.yaml", example.context("find the example")?)?;
     clients.helm(&["lint", "--strict", CHART, "--values=fleet.yaml"]).await?;
