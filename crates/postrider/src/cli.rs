@@ -5,6 +5,7 @@ mod parked;
 mod prune;
 mod quarantine;
 mod queue;
+mod recover;
 mod replay;
 mod tail;
 
@@ -21,7 +22,8 @@ pub(crate) use parked::{Parked, Selection};
 pub(crate) use prune::Prune;
 pub(crate) use quarantine::{ListArgs, Quarantine, RequestArgs, Scheduled};
 pub(crate) use queue::{DeclareArgs, Queue};
-pub(crate) use replay::{Recover, Replay};
+pub(crate) use recover::Recover;
+pub(crate) use replay::Replay;
 pub(crate) use tail::{Status, Tail};
 
 use crate::output::color::Color;
