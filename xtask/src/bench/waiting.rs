@@ -64,6 +64,7 @@ pub(super) async fn measure(
             env.wait_idle().await?;
             run.live("live latency, idle", sleep(run.duration())).await?;
             let storing = run.write("storing", events, aggregate, queue, due).await?;
+            sleep(WARM_UP).await;
             run.live("live latency behind the backlog", sleep(run.duration())).await?;
             if due != "null" {
                 run.lateness().await?;
@@ -87,7 +88,8 @@ impl Run<'_> {
     }
 
     /// Commits events in one transaction, and returns the rate at which the relay delivers or stores them.
-    /// The last ones may stay in memory and hold the slot back, so an event behind them marks the end.
+    /// The last ones may stay in memory and hold the slot back, so an event behind them marks the end. A second one
+    /// waits until the source has passed the WAL that storing has written.
     async fn write(&self, name: &str, events: u32, aggregate: &str, queue: &str, due: &str) -> Result<f64> {
         let insert = format!(
             "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, exchange, routing_key, due_at)
@@ -98,8 +100,10 @@ impl Run<'_> {
         let seen = self.consumer.distinct();
         self.sql.batch_execute(&insert).await.context("write the backlog")?;
         let (began, cpu) = (Instant::now(), self.relay.usage()?.cpu);
-        self.sql.batch_execute("select postrider.emit('end', '1', 'placed', '{}')").await?;
-        self.consumer.wait_distinct(seen + 1, LIMIT).await?;
+        for marker in 1..=2 {
+            self.sql.batch_execute("select postrider.emit('end', '1', 'placed', '{}')").await?;
+            self.consumer.wait_distinct(seen + marker, LIMIT).await?;
+        }
         let rate = f64::from(events) / began.elapsed().as_secs_f64();
         let cpu_us = self.relay.usage()?.cpu.saturating_sub(cpu).as_secs_f64() * 1e6 / f64::from(events);
         println!("{name:<36}{rate:.0} events/s, relay CPU {cpu_us:.1} µs/event");

@@ -13,3 +13,4 @@ mod scheduled;
 mod table_unavailable;
 mod undeliverable;
 mod unrouted;
+mod waiting_rows;
