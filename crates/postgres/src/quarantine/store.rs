@@ -84,12 +84,13 @@ fn insert_statement(schema: Schema) -> String {
         Schema { has_outbox_id: true, .. } => "outbox_id,",
         Schema { .. } => "",
     };
+    // In a FROM clause, each array would be copied into a tuple store first.
+    let arrays = (2..=26).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
     format!(
         "with new as (
            insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, committed_at, {optional} body)
            select $1, {COLUMNS}, headers::json, outbox_row::json, committed_at, {optional} body
-           from unnest($2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21,
-                       $22, $23, $24, $25, $26)
+           from (select {arrays})
              as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, cause, due_at, replay_id, body)
            on conflict do nothing returning state, {SIZE} as size)
          select {COUNTS} from new"
