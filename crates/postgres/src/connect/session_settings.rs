@@ -106,7 +106,7 @@ pub const LEFT: [(&str, &str); 44] = [
     ("escape_string_warning", "only a warning"),
     ("lo_compat_privileges", "no large object is used"),
     ("synchronize_seqscans", "queries that need an order use ORDER BY"),
-    ("wal_sender_timeout", "the relay adapts its status interval to it"),
+    ("Replication", "the relay adapts its status interval to wal_sender_timeout"),
     ("Write-Ahead Log", "only synchronous_commit = off is overridden"),
     ("transaction_isolation", "each transaction begins with its default"),
     ("transaction_deferrable", "each transaction begins with its default"),

@@ -269,8 +269,10 @@ pub(crate) fn event_json(text_max: Option<u32>) -> String {
         .map(text)
         .chain(["committed_at", "parked_at", "changed_at"].map(time))
         .collect();
+    // PostgreSQL 19 pads the second half of an LSN with zeros, which the header `postrider_position` does not have.
+    let position = "regexp_replace(q.commit_lsn::text, '/0+(?=.)', '/') || '/' || q.index";
     format!(
-        "json_build_object('position', q.commit_lsn::text || '/' || q.index, 'state', q.state,
+        "json_build_object('position', {position}, 'state', q.state,
            'scope', q.scope, 'reason', q.reason, 'attempts', q.attempts, 'bytes', octet_length(q.body),
            {})::text",
         parts.join(", ")

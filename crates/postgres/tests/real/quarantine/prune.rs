@@ -24,7 +24,8 @@ impl Fixture {
     }
 
     async fn positions_left(&self) -> Result<Vec<String>> {
-        let left = "select commit_lsn::text from postrider.quarantine q order by q.commit_lsn";
+        let left = "select regexp_replace(commit_lsn::text, '/0+(?=.)', '/')
+            from postrider.quarantine q order by q.commit_lsn";
         Ok(self.env.sql.query(left, &[]).await?.iter().map(|row| row.get(0)).collect())
     }
 

@@ -10,7 +10,7 @@ const PASSWORD: &str = "relay-secret";
 
 /// Settings with values that would break the relay. `default_table_access_method` is omitted because
 /// PostgreSQL ships only one access method.
-const SETTINGS: [(&str, &str); 27] = [
+const SETTINGS: [(&str, &str); 26] = [
     ("DateStyle", "German"),
     ("IntervalStyle", "sql_standard"),
     ("TimeZone", "Asia/Kathmandu"),
@@ -22,7 +22,6 @@ const SETTINGS: [(&str, &str); 27] = [
     ("client_encoding", "LATIN1"),
     ("quote_all_identifiers", "on"),
     ("search_path", "pg_temp"),
-    ("standard_conforming_strings", "off"),
     ("array_nulls", "off"),
     ("client_min_messages", "log"),
     ("statement_timeout", "1ms"),
@@ -166,8 +165,16 @@ async fn check_settings(level: Level, settings: &[(&str, &str)]) -> Result<()> {
 }
 
 /// Tests all settings together. After a failure, tests each one separately to identify the cause.
-async fn expect_no_effect(level: Level, more: &[(&str, &str)]) -> Result<()> {
-    let settings = [&SETTINGS, more].concat();
+async fn expect_no_effect(level: Level) -> Result<()> {
+    let version =
+        TestEnv::uninitialized(testenv::Scope::shared("version").await?).await?.postgres_version().await?;
+    let mut settings = SETTINGS.to_vec();
+    if version < 19 {
+        settings.push(("standard_conforming_strings", "off"));
+    }
+    if version >= 17 && level == Level::Database {
+        settings.push(("transaction_timeout", "1s"));
+    }
     let Err(together) = check_settings(level, &settings).await else { return Ok(()) };
     println!("together: {together:?}");
     for one in settings {
@@ -178,12 +185,12 @@ async fn expect_no_effect(level: Level, more: &[(&str, &str)]) -> Result<()> {
 
 #[tokio::test]
 async fn role_settings_have_no_effect() -> Result<()> {
-    expect_no_effect(Level::Role, &[]).await
+    expect_no_effect(Level::Role).await
 }
 
 #[tokio::test]
 async fn url_options_have_no_effect() -> Result<()> {
-    expect_no_effect(Level::Url, &[]).await
+    expect_no_effect(Level::Url).await
 }
 
 mod versioned {
@@ -191,10 +198,7 @@ mod versioned {
 
     #[tokio::test]
     async fn database_settings_have_no_effect() -> Result<()> {
-        // PostgreSQL 17 added `transaction_timeout`.
-        let version = TestEnv::new("version").await?.postgres_version().await?;
-        let more: &[_] = if version >= 17 { &[("transaction_timeout", "1s")] } else { &[] };
-        expect_no_effect(Level::Database, more).await
+        expect_no_effect(Level::Database).await
     }
 }
 

@@ -10,7 +10,9 @@ use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 const WRITER_SETTINGS: &str =
     "set timezone = 'Asia/Kathmandu'; set datestyle = 'German'; set bytea_output = escape;
     set intervalstyle = iso_8601; set extra_float_digits = -10; set search_path = postrider;
-    set quote_all_identifiers = on; set standard_conforming_strings = off; set array_nulls = off;
+    set quote_all_identifiers = on; set array_nulls = off;
+    select set_config('standard_conforming_strings', 'off', false)
+      where current_setting('server_version_num')::int < 190000;
     set session_replication_role = replica";
 
 mod versioned {

@@ -229,7 +229,7 @@ async fn events_without_an_aggregate_are_independent() -> Result<()> {
     let position = rows[0]["position"].as_str().context("a position")?;
     env.execute(&format!(
         "update postrider.quarantine set routing_key = 'order.edited'
-             where commit_lsn::text || '/' || index = '{position}'"
+             where regexp_replace(commit_lsn::text, '/0+(?=.)', '/') || '/' || index = '{position}'"
     ))
     .await?;
     env.retry(&format!("--position {position}")).await?;

@@ -18,7 +18,7 @@ impl TestEnv {
     pub(crate) async fn rows(&self) -> Result<Vec<Row>> {
         let query = format!(
             "select coalesce(json_agg(r order by commit_lsn, index), '[]')::text from (
-               select *, commit_lsn::text || '/' || index as position
+               select *, regexp_replace(commit_lsn::text, '/0+(?=.)', '/') || '/' || index as position
                from postrider.quarantine where slot = '{}') r",
             self.name()
         );
