@@ -53,29 +53,54 @@ fn metrics_reference() -> String {
 }
 
 fn cli_reference() -> String {
-    let mut command = Cli::command().disable_help_subcommand(true);
-    command.build();
-    let global = command.get_arguments().filter(|arg| arg.is_global_set());
-    format!("## Global options\n{}{}", options_table(global), command_sections(&command))
+    let mut cli = Cli::command().disable_help_subcommand(true);
+    cli.build();
+    let global = cli.get_arguments().filter(|arg| arg.is_global_set()).map(option_cells);
+    let sections: String = cli.get_subcommands().map(command_section).collect();
+    format!("## Global options\n{}{sections}", table(["Option", "Description"], global))
 }
 
-/// Returns one section for each leaf command below `command`.
-fn command_sections(command: &Command) -> String {
-    if command.has_subcommands() {
-        return command.get_subcommands().map(command_sections).collect();
+/// Describes a top-level command and its subcommands.
+fn command_section(command: &Command) -> String {
+    let tables = if command.has_subcommands() {
+        let row = |command: &Command| [format!("`{}`", command.get_name()), about(command)];
+        table(["Command", "Description"], command.get_subcommands().map(row)) + &subcommand_options(command)
+    } else {
+        table(["Option", "Description"], own_options(command))
+    };
+    format!("\n## `postrider {}`\n\n{}\n{tables}", command.get_name(), about(command))
+}
+
+/// Lists each option once, with the subcommands that take it.
+fn subcommand_options(group: &Command) -> String {
+    let mut options: Vec<([String; 2], Vec<&str>)> = Vec::new();
+    for command in group.get_subcommands() {
+        assert!(!command.has_subcommands(), "the page has only two levels of commands");
+        for cells in own_options(command) {
+            match options.iter_mut().find(|(known, _)| *known == cells) {
+                Some((_, names)) => names.push(command.get_name()),
+                None => options.push((cells, vec![command.get_name()])),
+            }
+        }
     }
-    let name = command.get_bin_name().expect("the command has been built");
-    let about = command.get_about().expect("every command has a description");
-    let options = command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help");
-    format!("\n## `{name}`\n\n{about}.\n{}", options_table(options))
+    options.sort_by_key(|(_, names)| std::cmp::Reverse(names.len()));
+    let rows = options.into_iter().map(|([usage, description], names)| {
+        let is_common = names.len() > 1 && names.len() == group.get_subcommands().count();
+        [usage, if is_common { "All".to_owned() } else { format!("`{}`", names.join("`, `")) }, description]
+    });
+    table(["Option", "Commands", "Description"], rows)
 }
 
-fn options_table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
-    let rows: String = args.map(option_row).collect();
-    if rows.is_empty() { rows } else { format!("\n| Option | Description |\n| --- | --- |\n{rows}") }
+fn about(command: &Command) -> String {
+    format!("{}.", command.get_about().expect("every command has a description"))
 }
 
-fn option_row(arg: &Arg) -> String {
+fn own_options(command: &Command) -> impl Iterator<Item = [String; 2]> {
+    command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help").map(option_cells)
+}
+
+/// Returns the usage and the description of an option.
+fn option_cells(arg: &Arg) -> [String; 2] {
     let mut sentences = vec![arg.get_help().expect("every option has help text").to_string()];
     if arg.is_required_set() {
         sentences.push("Required".to_owned());
@@ -89,8 +114,18 @@ fn option_row(arg: &Arg) -> String {
         let default = arg.get_default_values().first().filter(|value| !value.is_empty());
         sentences.extend(default.map(|value| format!("Default: `{}`", value.display())));
     }
-    let [usage, description] = [arg.to_string(), sentences.join(". ")].map(|cell| cell.replace('|', "\\|"));
-    format!("| `{usage}` | {description}. |\n")
+    [format!("`{arg}`"), format!("{}.", sentences.join(". "))]
+}
+
+/// Formats a Markdown table, or nothing if there are no rows.
+fn table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let line =
+        |cells: [String; N]| format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "));
+    let rows: String = rows.map(line).collect();
+    if rows.is_empty() {
+        return rows;
+    }
+    format!("\n| {} |\n|{}\n{rows}", headings.join(" | "), " --- |".repeat(N))
 }
 
 /// Returns the names in the first column of the table under a heading.
