@@ -5,12 +5,14 @@ use std::ops::RangeInclusive;
 use anyhow::{Context as _, Result};
 use tokio_postgres::Client;
 
-/// A row of `shop.refund` queues the check of a foreign key from within another deferred trigger.
 const DEFERRED: &str = "
 create table shop.account (id integer primary key);
 insert into shop.account values (1);
 create table shop.payment (account integer references shop.account initially deferred);
-create table shop.refund ();
+create table shop.refund ()";
+
+/// A row of `shop.refund` queues the check of a foreign key from within another deferred trigger.
+const DEFERRED_TRIGGER: &str = "
 create function shop.pay() returns trigger language plpgsql as 'begin insert into shop.payment values (1); return null; end';
 create constraint trigger pay after insert on shop.refund initially deferred for each row execute function shop.pay()";
 
@@ -45,6 +47,11 @@ impl Load {
     /// Creates the tables that [`Self::deferred`] needs.
     pub async fn create_constraints(sql: &Client) -> Result<()> {
         sql.batch_execute(DEFERRED).await.context("create the deferred constraints")
+    }
+
+    /// Adds a deferred trigger to those tables. The polling trigger takes a shorter path as long as there is none.
+    pub async fn create_deferred_trigger(sql: &Client) -> Result<()> {
+        sql.batch_execute(DEFERRED_TRIGGER).await.context("create the deferred trigger")
     }
 }
 

@@ -97,6 +97,7 @@ async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &Arguments) -> 
     let began = Instant::now();
     let end = Duration::from_secs(60 * arguments.minutes);
     let mut faults = Vec::new();
+    let mut has_deferred_trigger = false;
     for fault in Sequence::new(seed).take_while(|_| began.elapsed() < end) {
         sleep(fault.pause).await;
         faults.push(fault);
@@ -111,6 +112,10 @@ async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &Arguments) -> 
             quarantine::retry(&fixture.env).await?;
             let ready = fixture.relay().wait_ready(LIMIT).await;
             ready.with_context(|| format!("be ready again after fault {number}: {fault}"))?;
+            if !has_deferred_trigger && began.elapsed() > end / 2 {
+                Load::create_deferred_trigger(&*fixture.env.sql().await?).await?;
+                has_deferred_trigger = true;
+            }
         }
     }
     println!("{:7.1} s       no more faults", began.elapsed().as_secs_f64());

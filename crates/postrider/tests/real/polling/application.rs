@@ -19,6 +19,27 @@ async fn wait_until_blocked(env: &TestEnv) -> Result<()> {
     eventually("a lock wait", LIMIT, async || Ok((env.text(waiting).await? != "0").then_some(()))).await
 }
 
+/// Checks that events flow, in commit order, while `insert into {write}` makes a commit wait for a locked account.
+async fn check_waiting_commit(setup: &str, write: &str) -> Result<()> {
+    let env = TestEnv::polling("deferred").await?;
+    env.execute(&format!("{DEFERRED}; {setup}")).await?;
+    let relay = env.start_relay().await?;
+    let (a, b) = (env.sql().await?, env.sql().await?);
+    for (name, events) in [("one", 1), ("several", 3)] {
+        a.batch_execute("begin; select from account for update").await?;
+        let events: Vec<String> = (1..=events).map(|n| event(name, n + 1, "null")).collect();
+        b.batch_execute(&format!("begin; {}; insert into {write}", events.join("; "))).await?;
+        tokio::try_join!(async { Ok(b.batch_execute("commit").await?) }, async {
+            wait_until_blocked(&env).await?;
+            env.write_some().await?;
+            env.wait_acknowledged().await?;
+            anyhow::Ok(a.batch_execute(&format!("{}; commit", event(name, 1, "null"))).await?)
+        })?;
+    }
+    assert_eq!(env.text("select count(*)::text from postrider.staged").await?, "0");
+    env.verify_polled(relay).await
+}
+
 async fn lastval(sql: &Sql) -> Result<i64> {
     Ok(sql.query_one("select lastval()", &[]).await?.get(0))
 }
@@ -45,28 +66,16 @@ mod versioned {
 
     #[tokio::test]
     async fn a_commit_that_waits_for_a_deferred_constraint_is_numbered_afterwards() -> Result<()> {
-        let env = TestEnv::polling("deferred").await?;
-        // A row of "indirect" queues the foreign key's check only during the commit.
-        env.execute(&format!(
-            "{DEFERRED}; create table indirect ();
-             create function add_child() returns trigger language plpgsql
-                 as 'begin insert into child (account) values (1); return null; end';
-             create constraint trigger t after insert on indirect initially deferred for each row execute function add_child()"
-        ))
-        .await?;
-        let relay = env.start_relay().await?;
-        let (a, b) = (env.sql().await?, env.sql().await?);
-        for (name, write) in [("x", "child (account) values (1)"), ("y", "indirect default values")] {
-            a.batch_execute("begin; select from account for update").await?;
-            b.batch_execute(&format!("begin; {}; insert into {write}", event(name, 2, "null"))).await?;
-            tokio::try_join!(async { Ok(b.batch_execute("commit").await?) }, async {
-                wait_until_blocked(&env).await?;
-                env.write_some().await?;
-                env.wait_acknowledged().await?;
-                anyhow::Ok(a.batch_execute(&format!("{}; commit", event(name, 1, "null"))).await?)
-            })?;
-        }
-        env.verify_polled(relay).await
+        check_waiting_commit("", "child (account) values (1)").await
+    }
+
+    #[tokio::test]
+    async fn a_constraint_that_is_queued_during_the_commit_also_precedes_the_numbering() -> Result<()> {
+        let trigger = "create table indirect ();
+            create function add_child() returns trigger language plpgsql
+                as 'begin insert into child (account) values (1); return null; end';
+            create constraint trigger t after insert on indirect initially deferred for each row execute function add_child()";
+        check_waiting_commit(trigger, "indirect default values").await
     }
 
     #[tokio::test]

@@ -1,10 +1,11 @@
 //! Maintenance of Postrider's own tables and of the outbox.
 
 use anyhow::{Context as _, Result};
-use testenv::{Scope, eventually};
+use testenv::relay::Program;
+use testenv::{Postgres, Scope, eventually};
 
 use super::fixture::stock_server;
-use crate::support::{LIMIT, RelayProcess, TestEnv, expect, with_shared_broker};
+use crate::support::{LIMIT, RelayProcess, TestEnv, command, expect, with_shared_broker};
 
 /// Applies the fixes that `doctor` prints, after checking that it names `cause`.
 async fn apply_doctors_fixes(env: &TestEnv, cause: &str) -> Result<()> {
@@ -17,6 +18,19 @@ async fn apply_doctors_fixes(env: &TestEnv, cause: &str) -> Result<()> {
         env.apply_fix(fix).await.with_context(|| text.clone())?;
     }
     Ok(())
+}
+
+/// Returns an empty database whose owner `app` is no superuser, and the binary that connects as that role.
+async fn owned_by_app(server: &Postgres) -> Result<(TestEnv, Program)> {
+    let env =
+        TestEnv::uninitialized(Scope::create(with_shared_broker(server).await?, "owner").await?).await?;
+    env.execute(&format!(
+        "create role app login password 'relay-secret'; alter database {} owner to app",
+        env.name()
+    ))
+    .await?;
+    let app = env.admin.clone().set("postgres.url", env.scope.postgres_url("app", "relay-secret"));
+    Ok((env, app))
 }
 
 #[tokio::test]
@@ -39,20 +53,60 @@ async fn a_relay_is_not_ready_until_its_tables_are_sound() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_relay_is_stalled_while_an_old_event_is_pending_for_an_unknown_reason() -> Result<()> {
+    let mut env = TestEnv::polling("pending age").await?;
+    env.set("http.stalled_after_ms", "1000");
+    // The rounds succeed, but report no new number until "visible" has a row.
+    env.execute(
+        "create table postrider.visible (); grant select on postrider.visible to public;
+         alter function postrider.poll rename to real_poll;
+         create function postrider.poll(text, text, interval, bigint, bigint, text[]) returns jsonb language sql as $$
+             select postrider.real_poll($1, $2, $3, $4, $5, $6)
+                 || case when exists (table postrider.visible) then '{}' else jsonb_build_object('seen', $5) end $$",
+    )
+    .await?;
+    let mut relay = env.start_relay().await?;
+    env.write_some().await?;
+    relay.wait_reason("stalled", LIMIT).await?;
+    relay.wait_log("an event has been pending for", LIMIT).await?;
+    env.execute("insert into postrider.visible default values").await?;
+    relay.wait_ready(LIMIT).await?;
+    env.verify_polled(relay).await
+}
+
+#[tokio::test]
+async fn init_and_doctor_print_the_grant_that_lastval_needs() -> Result<()> {
+    const WARNING: &str = "lastval() returns 0";
+    let server = stock_server().await?;
+    let (env, app) = owned_by_app(&server).await?;
+    env.execute("create sequence public.invoice start 5000").await?;
+    let lastval_after_commit = async || {
+        env.execute("select nextval('invoice'), postrider.emit('a', '1', 'e', '{}')").await?;
+        env.text("select lastval()::text").await
+    };
+    let (_, warning) = expect(&app, "init --source polling", 0).await?;
+    let grant = "grant select on all sequences in schema public to app";
+    assert!(warning.contains(WARNING) && warning.contains(grant), "{warning}");
+    let doctor = command(&app, "doctor").await?.stdout;
+    assert!(doctor.contains(grant), "{doctor}");
+    assert_eq!(lastval_after_commit().await?, "0");
+
+    env.execute(grant).await?;
+    assert_eq!(lastval_after_commit().await?, "5001");
+    let (_, warning) = expect(&app, "init", 0).await?;
+    assert!(!warning.contains(WARNING), "{warning}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_printed_fix_restores_commits_after_the_tables_get_another_owner() -> Result<()> {
     let server = stock_server().await?;
-    let mut env =
-        TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "owner").await?).await?;
-    env.execute(&format!(
-        "create role app login password 'relay-secret'; create role heir; alter database {} owner to app",
-        env.name()
-    ))
-    .await?;
-    let app = env.admin.clone().set("postgres.url", env.scope.postgres_url("app", "relay-secret"));
+    let (mut env, app) = owned_by_app(&server).await?;
     expect(&app, "init --source polling", 0).await?;
     env.program = env.admin.clone();
     env.execute(
-        "do $$ declare t text; begin
+        "create role heir;
+         do $$ declare t text; begin
              for t in select tablename from pg_tables where schemaname = 'postrider' loop
                  execute format('alter table postrider.%I owner to heir', t);
              end loop; end $$",
@@ -107,4 +161,24 @@ async fn init_displaces_autovacuum() -> Result<()> {
     expect(&env.admin.clone().set("outbox.table", "public.events"), "init --source polling", 0)
         .await
         .map(drop)
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn row_level_security_is_reported_through_a_pooler() -> Result<()> {
+        const CAUSE: &str = "captured has row-level security";
+        let server = stock_server().await?;
+        let mut env = TestEnv::polling_on(&server, "pooled policy").await?;
+        let _pooler = env.use_pooler("postrider_relay").await?;
+        let mut relay = env.start_relay().await?;
+        env.execute("alter table postrider.captured enable row level security").await?;
+        env.write_some().await?;
+        relay.wait_reason("postgres", LIMIT).await?;
+        relay.wait_log(CAUSE, LIMIT).await?;
+        apply_doctors_fixes(&env, CAUSE).await?;
+        relay.wait_ready(LIMIT).await?;
+        env.verify_polled(relay).await
+    }
 }
