@@ -6,7 +6,8 @@ use postrider_postgres::{FindingCode, Reason};
 
 /// Defines [`Code`] from entries of the form `NUMBER Variant "key" "level" [CAUSE] "meaning" "fix"`.
 ///
-/// `CAUSE` is a pattern for the results of the PostgreSQL checks that are reported under this code.
+/// `CAUSE` is a pattern for the results of the PostgreSQL checks that are reported under this code. The fix gives each
+/// alternative its own sentence, and `tests/real/doctor/documented_fixes.rs` compares those with the printed steps.
 macro_rules! findings {
     ($($number:literal $code:ident $key:literal $level:literal $([$cause:pat])? $meaning:literal $fix:literal)*) => {
         /// The kind of problem that a check found.
@@ -91,14 +92,14 @@ findings! {
     "The printed `grant`"
 14 WalLevel "wal_level" "error" [FindingCode::Stop(Reason::WalLevel)]
     "`wal_level` is not `logical`. On PostgreSQL 19, `replica` is enough."
-    "`alter system set wal_level`, and a restart; on Amazon RDS `rds.logical_replication`, on Cloud SQL \
-     `cloudsql.logical_decoding`"
+    "`alter system set wal_level` or the cloud provider's parameter, and a restart. If there is no slot, also \
+     `postrider init`."
 15 NoSchema "schema_missing" "error" [FindingCode::Stop(Reason::NoSchema)]
     "The schema `postrider`, or a table or column in it, is missing."
     "`postrider init`"
 16 NoTable "outbox_missing" "error" [FindingCode::Stop(Reason::NoTable)]
     "An outbox table does not exist."
-    "`create table`, `alter publication … add table`; with polling, `postrider recover`"
+    "`create table`, `alter publication … add table`. With polling, `postrider recover`."
 17 MissingColumn "column_missing" "error" [FindingCode::Stop(Reason::MissingColumn)]
     "A required column of an outbox table is missing, or is generated and therefore not replicated."
     "`alter table`, or correct the column name in `[outbox]`"
@@ -115,7 +116,7 @@ findings! {
     "`alter table … replica identity default`"
 21 NoPublication "publication_missing" "error" [FindingCode::Stop(Reason::NoPublication)]
     "The publication does not exist."
-    "[`postrider recover`](recovery.md), or `postrider init` if there is no slot"
+    "[`postrider recover`](recovery.md). If there is no slot, `postrider init`."
 22 PublicationReplaced "publication_replaced" "error" [FindingCode::Stop(Reason::PublicationReplaced)]
     "The publication was dropped and recreated after the slot was created."
     "[`postrider recover`](recovery.md). Do not drop the slot, which may hold the only copy of an event."
@@ -125,7 +126,7 @@ findings! {
 24 PublicationWithoutTable "publication_without_outbox" "error" [FindingCode::Stop(Reason::PublicationWithoutTable)]
     "The publication omits an outbox table. As a warning: it omits `postrider.command`, so the relay \
      receives no retry or replay requests. With polling, the table's trigger is missing or disabled."
-    "`alter publication … add table`"
+    "`alter publication … add table`. With polling, `postrider recover`."
 25 PublicationWithoutInsert "publication_without_insert" "error" [FindingCode::Stop(Reason::PublicationWithoutInsert)]
     "The publication does not send inserts."
     "Add `insert` to the publication's `publish` option."
@@ -137,24 +138,24 @@ findings! {
     "`alter publication … set (publish_via_partition_root = true)`"
 28 NoSlot "slot_missing" "error" [FindingCode::Stop(Reason::NoSlot)]
     "The slot does not exist."
-    "[`postrider recover`](recovery.md), or `postrider slot create` if there has never been a slot"
+    "[`postrider recover`](recovery.md). If there has never been a slot, `postrider slot create`."
 29 SlotLost "slot_lost" "error" [FindingCode::Stop(Reason::SlotLost)]
     "The server has removed WAL that the slot still needed."
     "[`postrider recover`](recovery.md)"
 30 SlotKind "slot_kind" "error" [FindingCode::Stop(Reason::SlotKind)]
     "The slot is physical or temporary, uses another plugin, or belongs to another database. As a warning: a polling \
      relay has an unused slot."
-    "Change `postgres.slot`. For the warning, `postrider slot drop --yes`."
+    "Change `postgres.slot` and run `postrider init`. For the warning, `postrider slot drop --yes`."
 31 SlotUnrecorded "slot_unrecorded" "error" [FindingCode::Stop(Reason::SlotUnrecorded)]
     "The slot was not created by Postrider, so it is unknown whether it missed events."
     "`postrider init`"
 32 SlotReplaced "slot_replaced" "error" [FindingCode::Stop(Reason::SlotReplaced)]
     "The slot was moved, or dropped and created again, since a relay last used it. With polling, the sequence was \
-     reset, which `postrider init` fixes."
-    "`postrider slot adopt --yes`, then [`postrider recover`](recovery.md)"
+     reset."
+    "`postrider slot adopt --yes`. If that records a gap, [`postrider recover`](recovery.md). With polling, `postrider init`."
 33 SlotElsewhere "slot_elsewhere" "error" [FindingCode::Stop(Reason::SlotElsewhere)]
     "The slot was recorded on another server, or before a promotion, an upgrade or a restore."
-    "`postrider slot adopt --yes`, then [`postrider recover`](recovery.md)"
+    "`postrider slot adopt --yes`. If that records a gap, [`postrider recover`](recovery.md)."
 34 ExistingRows "existing_rows" "error" [FindingCode::Stop(Reason::ExistingRows)]
     "A backfill of existing rows was interrupted."
     "`postrider init --existing publish`"
@@ -163,7 +164,7 @@ findings! {
     "`postrider recover`"
 36 SlotFilling "slot_filling" "warning" [FindingCode::SlotFilling]
     "The slot retains more than half of `max_slot_wal_keep_size`. With polling, an event has been pending for a minute."
-    "Start the relay, or fix what is blocking it."
+    "`postrider run`. If a relay is running, fix what blocks it."
 37 SlotOverLimit "slot_over_limit" "error" [FindingCode::SlotOverLimit]
     "The slot retains more than `max_slot_wal_keep_size`, so the next checkpoint may invalidate it."
     "`alter system set max_slot_wal_keep_size`"
@@ -203,16 +204,16 @@ findings! {
     "`ALTER_REPLICATION_SLOT … (FAILOVER true)`"
 49 BlockedByStandby "blocked_by_standby" "error" [FindingCode::BlockedByStandby]
     "A slot in `synchronized_standby_slots` is missing or inactive, so PostgreSQL sends the relay nothing."
-    "restore the standby, or remove its slot from the setting"
+    "Restore the standby, or remove its slot from the setting."
 50 RelayIsSynchronous "relay_is_synchronous" "warning" [FindingCode::RelayIsSynchronous]
     "`synchronous_standby_names` matches the relay, so a commit can succeed although no real standby has it."
-    "list only the real standbys by name"
+    "List only the real standbys by name."
 51 TwoPrimaries "two_primaries" "warning" [FindingCode::TwoPrimaries]
     "Two hosts in `postgres.url` accept writes. The relay reads only the one with the higher timeline."
-    "shut the other down, or rewind it and make it a standby"
+    "Shut the other down, or rewind it and make it a standby."
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
     "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
-    "set up slot synchronization, and drop a former primary's own slot"
+    "Set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work, because of a \
      missing privilege, row-level security or an unsuitable table. As a warning: `outbox.only` disables `recover.auto`."
@@ -300,7 +301,7 @@ findings! {
     "`postrider slot advance`, then insert the corrected rows again"
 95 ParkedEvents "parked_events" "warning"
     "Events are parked in the quarantine, and later events of their aggregates may be waiting behind them."
-    "Fix the cause, then `postrider quarantine retry`; see [Quarantine](quarantine.md)."
+    "`postrider quarantine list`, and after [fixing the cause](quarantine.md), `postrider quarantine retry`"
 96 ReadingPaused "reading_paused" "warning"
     "The relay at `http.listen` has paused reading, because one aggregate or route fills its buffer."
     "Fix what the events wait for, or set [`limits.spill_bytes`](quarantine.md#spilling)."

@@ -9,6 +9,7 @@ use testenv::process::{Account, WorkDir};
 use testenv::relay::Program;
 use testenv::{Certificates, Ctl};
 
+use super::documented_fixes;
 use crate::support::{BINARY, LIMIT, TestEnv, command, expect};
 
 pub(crate) const PASSWORD: &str = "relay-secret";
@@ -102,15 +103,17 @@ impl Doctor {
         Ok(())
     }
 
-    /// Waits for a finding. Some appear only when the management API refreshes its statistics, every five
-    /// seconds.
+    /// Waits for a finding, and compares its fix with the manual. Some findings appear only when the management API
+    /// refreshes its statistics, every five seconds.
     pub(crate) async fn find(&self, number: &str) -> Result<Value> {
         let mut last = None;
         let found = testenv::eventually(format!("doctor to find {number}"), LIMIT, async || {
             self.refresh(&mut last).await?;
             Ok(last.iter().flatten().find(|finding| finding["number"] == number).cloned())
         });
-        found.await.with_context(|| format!("{last:#?}"))
+        let finding = found.await.with_context(|| format!("{last:#?}"))?;
+        documented_fixes::compare(&documented_fixes::manual()?, number, &fixes(&finding))?;
+        Ok(finding)
     }
 
     /// Waits until `doctor` reports none of these findings.

@@ -2,6 +2,7 @@
 
 mod broker;
 mod database;
+mod documented_fixes;
 mod features;
 mod fixture;
 mod message_ids;
@@ -13,7 +14,7 @@ mod shared_objects;
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 
 /// The test files that cause findings.
 const TEST_SOURCES: &[&str] = &[
@@ -42,8 +43,7 @@ fn numbers(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn every_documented_finding_is_tested() -> Result<()> {
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/doctor.md");
-    let manual = std::fs::read_to_string(manual).context("read the manual")?;
+    let manual = documented_fixes::manual()?;
     let tested = TEST_SOURCES.iter().copied().flat_map(numbers).collect();
     let listed = numbers(&manual);
     let mismatched: Vec<_> = listed.symmetric_difference(&tested).collect();
