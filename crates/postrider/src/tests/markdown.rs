@@ -30,9 +30,6 @@ impl Page {
                 Event::End(TagEnd::CodeBlock) => {
                     page.code_lines.extend(text.replace("\\\n", "").lines().map(str::to_owned));
                 }
-                Event::InlineHtml(html) if html.starts_with("<a id=") => {
-                    page.anchors.extend(html.split('"').nth(1).map(str::to_owned));
-                }
                 _ => {}
             }
         }

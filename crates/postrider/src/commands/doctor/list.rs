@@ -321,9 +321,7 @@ findings! {
 #[cfg(test)]
 pub(crate) fn findings_reference() -> String {
     let row = |(code, level, meaning, fix): &(Code, &str, &str, &str)| {
-        let (number, key) = (code.number(), code.key());
-        let anchor = number.to_lowercase();
-        format!("| `{number}` <a id=\"{anchor}\"></a> | `{key}` | {level} | {meaning} | {fix} |\n")
+        format!("| `{}` | `{}` | {level} | {meaning} | {fix} |\n", code.number(), code.key())
     };
     let rows: String = ROWS.iter().map(row).collect();
     format!("| Number | Key | Level | Meaning | Fix |\n| --- | --- | --- | --- | --- |\n{rows}")
