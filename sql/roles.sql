@@ -51,8 +51,13 @@ grant update (exchange, routing_key, message_id, event_type, correlation_id, con
 -- A request that brings events along (`postrider replay`) is deleted as soon as it stands in the log.
 grant insert, delete on postrider.command to postrider_operator;
 
+-- `postrider erase` also needs DELETE on the outbox.
+grant execute on function postrider.erase to postrider_operator;
+
 -- Applications and operators cancel scheduled events. The relay deletes the cancellations that are no longer needed.
 grant insert on postrider.cancellation to postrider_writer, postrider_operator;
+-- schema.sql grants this to PUBLIC, but a restore without privileges loses that.
+grant select on postrider.cancellation to postrider_relay, postrider_writer, postrider_operator;
 grant execute on function postrider.cancel to postrider_writer, postrider_operator;
 grant delete on postrider.cancellation to postrider_relay;
 
@@ -62,7 +67,7 @@ begin
     if to_regclass('postrider.outbox') is not null then
         -- A row that was written may be deleted at once; an update is no event.
         grant select, insert, delete on postrider.outbox to postrider_writer;
-        grant select on postrider.outbox to postrider_operator;
+        grant select, delete on postrider.outbox to postrider_operator;
         -- recover.auto copies missed rows from the outbox to postrider.existing.
         grant select on postrider.outbox to postrider_relay;
     end if;

@@ -60,8 +60,9 @@ create table if not exists postrider.relay (
     gap_from          xid8,                 -- the transactions that span all open gaps: their rows may not
     gap_to            xid8,                 -- have been delivered (`postrider recover`)
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
-    acknowledged_lsn  pg_lsn,               -- reserved for a limit on the slot's position; no relay sets it
-    replays           jsonb                 -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
+    acknowledged_lsn  pg_lsn,               -- stored before each acknowledgement; valid while delivered_lsn is one lower
+    replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
+    skipped           jsonb                 -- ranges of transactions whose rows an operator chose not to send, for find
 );
 
 -- Of a table that an earlier version made.
@@ -78,7 +79,8 @@ alter table postrider.relay
     add column if not exists gap_to xid8,
     add column if not exists source text not null default 'wal',
     add column if not exists acknowledged_lsn pg_lsn,
-    add column if not exists replays jsonb;
+    add column if not exists replays jsonb,
+    add column if not exists skipped jsonb;
 
 -- Events that the slot has passed without delivering them, each with its complete message. The states are:
 --
@@ -297,6 +299,30 @@ begin
     where spelling is not null;
 end
 $$;
+
+-- Removes the message and the aggregate's name from the given quarantine rows, for `postrider erase`, and returns their
+-- number. An undelivered row becomes discarded. The row itself stays, so that the event is not sent if the slot resends it.
+-- The request makes the relay drop the copies in its memory and release the aggregates.
+create or replace function postrider.erase(slots text[], commit_lsns pg_lsn[], indexes bigint[]) returns bigint
+language sql security definer set search_path = pg_catalog, pg_temp as $$
+    with erased as (
+        update postrider.quarantine q
+        set state = case when q.state in ('delivered', 'cancelled') then q.state else 'discarded' end, detail = 'erased',
+            aggregate_type = null, aggregate_id = null, exchange = null, routing_key = null, correlation_id = null,
+            headers = case when q.headers::text like '%"postrider_replay"%' then '{"postrider_replay":true}' else '{}' end::json,
+            body = null, outbox_row = null, further = null, changed_at = now(), changed_by = session_user
+        from unnest(slots, commit_lsns, indexes) n (slot, commit_lsn, index)
+        where (q.slot, q.commit_lsn, q.index) = (n.slot, n.commit_lsn, n.index)
+        returning q.slot, q.state, q.commit_lsn::text || '/' || q.index as position),
+    requests as (
+        insert into postrider.command (verb, argument)
+        select 'discard', jsonb_build_object('slot', e.slot, 'positions', jsonb_agg(e.position))
+        from (select *, row_number() over () / 1000 as part from erased where state = 'discarded') e
+        group by e.slot, e.part)
+    select count(*) from erased
+$$;
+
+revoke execute on function postrider.erase from public;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
 create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 6 $$;

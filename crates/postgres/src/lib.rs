@@ -42,12 +42,18 @@ pub use doctor::features::{Feature, check_feature};
 pub use doctor::takeover::check_takeover;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
+#[doc(hidden)]
+pub use operator::events::{EventFilter, OutboxRow};
 pub use operator::filter::Filter;
 pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
 pub use operator::payload::Payloads;
 pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
+#[doc(hidden)]
+pub use operator::replay::ReplayTo;
 pub use operator::replay::{Replay, ReplayPlan};
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
+#[doc(hidden)]
+pub use operator::stored_events::StoredEvent;
 pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
@@ -60,6 +66,10 @@ pub use preflight::inspect::{
 pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
+#[doc(hidden)]
+pub use prune::erase::ERASED;
+#[doc(hidden)]
+pub use prune::find::{FoundEvents, FoundRow, RowProof};
 pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;

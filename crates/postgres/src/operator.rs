@@ -1,6 +1,7 @@
 //! Queries behind the operator commands `quarantine`, `scheduled`, `replay` and `inbox`, and test events.
 
 pub(crate) mod canary;
+pub(crate) mod events;
 pub(crate) mod filter;
 pub(crate) mod inbox_rows;
 pub(crate) mod payload;
@@ -9,4 +10,5 @@ pub(crate) mod quarantine_view;
 pub(crate) mod replay;
 pub(crate) mod requests;
 mod scheduled;
+pub(crate) mod stored_events;
 pub(crate) mod table_sample;

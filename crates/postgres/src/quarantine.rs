@@ -5,6 +5,7 @@
 //! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
 mod auto_retry;
+mod deleted_rows;
 mod headers;
 mod load_index;
 mod mark_results;
@@ -12,6 +13,7 @@ mod more_messages;
 mod next_batch;
 mod prune;
 mod request;
+mod rewrite;
 mod store;
 mod text_encoding;
 mod waiting;
@@ -280,6 +282,7 @@ fn name_and_limit(task: &Task) -> (&'static str, Duration) {
         Task::Read { .. } => return ("read waiting events", BATCH_TIMEOUT),
         Task::ReadDue { .. } => return ("read scheduled events", BATCH_TIMEOUT),
         Task::Finish { .. } => return ("record the outcome of waiting events", SCAN_TIMEOUT),
+        Task::Recount { .. } => return ("count the quarantine", SCAN_TIMEOUT),
         Task::Survey(_) => return ("look for waiting events and requests", SCAN_TIMEOUT),
     };
     match job {
@@ -303,7 +306,11 @@ fn is_durable(task: &Task) -> bool {
     match task {
         Task::Job(job) => !matches!(job, Job::Page { .. }),
         Task::Store(_) | Task::PutBack(..) | Task::EarlyRequest(..) => true,
-        Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } | Task::Survey(_) => false,
+        Task::Read { .. }
+        | Task::ReadDue { .. }
+        | Task::Finish { .. }
+        | Task::Survey(_)
+        | Task::Recount { .. } => false,
     }
 }
 
@@ -336,7 +343,11 @@ impl Transaction<'_> {
                 self.store_waiting(rows).await?
             }
             Task::Store(rows) => {
-                TaskOutput::Job(self.store_failed(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await?)
+                let stored = self.store_failed(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await?;
+                match self.release_orphans(rows).await? {
+                    aggregates if aggregates.is_empty() => TaskOutput::Job(stored),
+                    aggregates => TaskOutput::StoredAndReleased { stored, aggregates },
+                }
             }
             Task::PutBack(row, cause) => TaskOutput::Job(self.park_again(row, Some(*cause)).await?),
             Task::EarlyRequest(action, request) => TaskOutput::Job(match action {
@@ -350,6 +361,7 @@ impl Transaction<'_> {
                 self.finish(delivered, failed, replays).await?;
                 TaskOutput::Finished
             }
+            Task::Recount { expected } => self.recount(*expected).await?,
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey).await?)),
         };
         self.batch("commit").await?;

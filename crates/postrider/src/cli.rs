@@ -1,5 +1,7 @@
 //! Command-line arguments. The doc comments are the `--help` text and the source of `docs/cli.md`.
 
+mod events;
+mod examples;
 mod inbox;
 mod parked;
 mod prune;
@@ -8,6 +10,7 @@ mod queue;
 mod recover;
 mod replay;
 mod tail;
+mod time;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +20,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use postrider_postgres::{AdvanceTo, SlotOptions};
 
+pub(crate) use events::{Erase, EventFilter, Find};
 pub(crate) use inbox::{Inbox, MessageKey};
 pub(crate) use parked::{Parked, Selection};
 pub(crate) use prune::Prune;
@@ -25,12 +29,13 @@ pub(crate) use queue::{DeclareArgs, Queue};
 pub(crate) use recover::Recover;
 pub(crate) use replay::Replay;
 pub(crate) use tail::{Status, Tail};
+pub(crate) use time::Time;
 
 use crate::output::color::Color;
 
 /// Publishes events from a PostgreSQL outbox table to RabbitMQ
 #[derive(Debug, Parser)]
-#[command(version = env!("VERSION_WITH_COMMIT"), max_term_width = 100)]
+#[command(version = env!("VERSION_WITH_COMMIT"), max_term_width = 100, mut_subcommands = examples::add)]
 pub(crate) struct Cli {
     /// Read the configuration from this file instead of `POSTRIDER_CONFIG`
     #[arg(long, global = true, value_name = "FILE")]
@@ -57,6 +62,8 @@ pub(crate) enum Command {
     Preview(Preview),
     /// Show the state of the event source, the quarantine and the running relay
     Status(Status),
+    /// Show where events are, and what to do about those that have not arrived
+    Find(Find),
     /// Print the outcome of each event as the relay publishes it
     Tail(Tail),
     /// List, create, drop or advance replication slots
@@ -72,13 +79,19 @@ pub(crate) enum Command {
     #[group(skip)]
     Replay {
         /// Cancel all unfinished replays, so that their unsent events are dropped
-        #[arg(long, conflicts_with_all = ["exchange", "include_filtered", "dry_run", "id", "aggregate", "since", "until", "all"])]
+        #[arg(long, conflicts_with_all = ["queue", "exchange", "include_filtered", "dry_run", "id", "aggregate", "types", "since", "until", "all"])]
         cancel: bool,
         #[command(flatten)]
         args: Replay,
     },
     /// Replace a lost replication slot or polling trigger, and publish the events that were missed
-    Recover(Recover),
+    #[group(skip)]
+    Recover {
+        #[command(flatten)]
+        args: Recover,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Inspect and maintain the inbox table in a consumer's database
     #[command(subcommand)]
     Inbox(Inbox),
@@ -90,6 +103,8 @@ pub(crate) enum Command {
     Queue(Queue),
     /// Delete old outbox rows whose events have been delivered
     Prune(Prune),
+    /// Remove the data of events from the outbox and the quarantine, such as that of one person
+    Erase(Erase),
     /// Print the effective configuration with passwords masked
     Config {
         /// Print a commented configuration file with the default values
@@ -101,6 +116,8 @@ pub(crate) enum Command {
         /// Inspect an existing table and print a configuration for it
         #[arg(long, value_name = "NAME", conflicts_with_all = ["example", "preset"])]
         from_table: Option<postrider_postgres::TableName>,
+        #[command(flatten)]
+        output: Output,
     },
     /// Print a shell completion script
     Completions {
@@ -119,6 +136,20 @@ pub(crate) enum Command {
         #[arg(value_name = "NAME", value_parser = sql_file_names())]
         name: Option<String>,
     },
+}
+
+impl Command {
+    /// The value of `--older-than`, if the command deletes data by it.
+    pub(crate) fn deletes_older_than(&self) -> Option<Duration> {
+        match self {
+            Self::Prune(Prune { older_than, .. }) | Self::Inbox(Inbox::Prune { older_than, .. }) => {
+                Some(*older_than)
+            }
+            Self::Quarantine(Quarantine::Discard { args, .. }) => args.filter("discard").ok()?.older_than,
+            Self::Scheduled(Scheduled::Cancel { filter, .. }) => filter.to_query().older_than,
+            _ => None,
+        }
+    }
 }
 
 fn sql_file_names() -> clap::builder::PossibleValuesParser {
@@ -144,6 +175,8 @@ pub(crate) struct Init {
     pub(crate) existing: Option<Existing>,
     #[command(flatten)]
     pub(crate) creation: SlotCreation,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 /// The values of `init --source`.
@@ -168,7 +201,7 @@ pub(crate) enum Existing {
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct WaitArgs {
     /// How long to wait for the result
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86400))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = time::seconds)]
     wait: u64,
     /// Submit the request and exit without waiting for the result
     #[arg(long, conflicts_with = "wait")]
@@ -186,7 +219,7 @@ impl WaitArgs {
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct SlotCreation {
     /// How long to wait for open transactions that block the creation of the slot
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86400))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = time::seconds)]
     wait: u64,
     /// Create the slot without the `failover` option of PostgreSQL 17 and later
     #[arg(long)]
@@ -305,12 +338,12 @@ mod tests {
     }
 
     #[test]
-    fn valid_arguments_parse_and_invalid_ones_exit_with_2() {
+    fn valid_arguments_parse() {
         for line in [
             "run",
             "--config f run --set a.b=c",
             "init --dry-run --wait 5 --no-failover",
-            "init --inbox --dry-run",
+            "init --inbox --dry-run --json",
             "inbox list --consumer w --id E-42 --all-states --limit 5 --json",
             "inbox retry --consumer w --id E-42",
             "inbox show --consumer w --id E-42 --source shop --json",
@@ -349,14 +382,23 @@ mod tests {
             "man folder",
             "init --existing publish --dry-run",
             "init --existing skip",
-            "recover --dry-run --margin 10m --wait 5",
+            "recover --dry-run --margin 10m --wait 5 --json",
             "replay --id a --id b --exchange x --json",
             "replay --aggregate order/42 --since 2026-01-01 --until 2026-02-01T00:00:00Z --dry-run",
             "replay --all --no-wait",
+            "replay --queue q --type a --type b --since 1h30m --wait 5m",
+            "find --aggregate order/42 --payload --limit 5 --json",
+            "erase --id a --id b --yes --wait 1",
+            "quarantine retry --remap --all",
+            "config --preset cap --json",
         ] {
             let args = ["postrider"].into_iter().chain(line.split(' '));
             Cli::try_parse_from(args).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
+    }
+
+    #[test]
+    fn invalid_arguments_exit_with_2() {
         for line in [
             "",
             "quarantine",
@@ -396,6 +438,16 @@ mod tests {
             "recover --margin 10",
             "replay --all --id a",
             "replay --id=",
+            "replay --all --queue q --exchange x",
+            "replay --all --queue=",
+            "replay --cancel --type a",
+            "replay --since 03.12.2026",
+            "find --type=",
+            "find --all --limit 0",
+            "find --aggregate order",
+            "erase --yes",
+            "erase --id a --aggregate a/b",
+            "quarantine discard --all --remap",
             "status --watch 0",
             "tail --aggregate order",
             "tail --verdict lost",

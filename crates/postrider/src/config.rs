@@ -9,6 +9,7 @@ pub(crate) mod age;
 pub(crate) mod build;
 mod check;
 mod document;
+pub(crate) mod json;
 mod key;
 mod keys;
 mod load;
@@ -35,7 +36,7 @@ use crate::config::age::age;
 
 pub(crate) use load::{Loaded, Sources};
 pub(crate) use outbox::{Outbox, TableRoute};
-pub(crate) use preset::{OUTBOX as OUTBOX_PRESETS, print as print_preset};
+pub(crate) use preset::{OUTBOX as OUTBOX_PRESETS, documents as preset_documents};
 #[cfg(test)]
 pub(crate) use render::keys_reference;
 pub(crate) use render::{descriptions, effective, example};

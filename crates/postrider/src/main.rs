@@ -26,10 +26,12 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use postrider_postgres::Error;
+use serde_json::json;
 
 use crate::cli::{Cli, Command};
 use crate::config::{ConfigError, Loaded, Sources};
 use crate::logs::recent::Recent;
+use crate::output::report;
 
 /// Each event allocates several short strings. With the C library's allocator, that took a third of the CPU time.
 #[global_allocator]
@@ -55,14 +57,23 @@ fn start(cli: Cli) -> anyhow::Result<ExitCode> {
     cli.color.choose();
     // These commands work without a valid configuration.
     match &cli.command {
-        Command::Config { example: true, .. } => output::print(&config::example())?,
-        Command::Config { preset: Some(name), .. } => output::print(&config::print_preset(name)?)?,
+        Command::Config { example: true, output, .. } => print_toml(&[config::example()], output.json)?,
+        Command::Config { preset: Some(name), output, .. } => {
+            print_toml(&config::preset_documents(name)?, output.json)?;
+        }
         Command::Completions { shell } => commands::completions(*shell)?,
         Command::Sql { name } => commands::sql(name.as_deref())?,
         Command::Man { folder } => commands::man(folder)?,
         _ => return start_configured(cli),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_toml(documents: &[String], json: bool) -> anyhow::Result<()> {
+    if json {
+        return output::print_json(&config::json::from_toml(documents.iter().map(String::as_str))?).map(drop);
+    }
+    output::print(&documents.join("\n"))
 }
 
 fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
@@ -78,16 +89,34 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
 }
 
 async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
+    if let Some(age) = command.deletes_older_than() {
+        output::notice(&format!("--older-than is {}", config::age::in_words(age)));
+    }
     match command {
         Command::Run => Box::pin(run::run(loaded, recent)).await,
-        Command::Config { from_table: Some(table), .. } => commands::from_table(&loaded.config, &table).await,
+        Command::Config { from_table: Some(table), output, .. } => {
+            commands::from_table(&loaded.config, &table, output.json).await
+        }
         Command::Preview(preview) => commands::preview(&loaded.config, preview).await,
+        Command::Config { output, .. } if output.json => {
+            output::print_json(&config::json::effective(&loaded)?)
+        }
         Command::Config { .. } => output::print(&config::effective(&loaded)).map(|()| ExitCode::SUCCESS),
         Command::Completions { .. } | Command::Man { .. } | Command::Sql { .. } => {
             unreachable!("handled before the configuration is loaded")
         }
-        Command::Init(init) => Box::pin(commands::init(&loaded.config, &init)).await,
-        Command::Recover(recover) => Box::pin(commands::recover(&loaded.config, &recover)).await,
+        Command::Init(init) => {
+            let keys =
+                json!({"dry_run": init.dry_run, "source": null, "objects": [], "sent": 0, "quarantined": 0});
+            report::run(init.output.json, keys, Box::pin(commands::init(&loaded.config, &init))).await
+        }
+        Command::Recover { args, output } => {
+            let keys = json!({
+                "dry_run": args.dry_run, "problem": null, "events": 0, "objects": [], "sent": 0, "quarantined": 0,
+                "dismissed": [],
+            });
+            report::run(output.json, keys, Box::pin(commands::recover(&loaded.config, &args))).await
+        }
         Command::Replay { cancel: true, args } => {
             commands::cancel_replays(&loaded.config, args.output.json).await
         }
@@ -99,6 +128,8 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Parked(parked) => commands::parked(&loaded.config, &parked).await,
         Command::Queue(queue) => commands::queue(&loaded.config, &queue).await,
         Command::Prune(prune) => commands::prune(&loaded.config, &prune).await,
+        Command::Find(find) => Box::pin(commands::find(&loaded.config, &find)).await,
+        Command::Erase(erase) => commands::erase(&loaded.config, &erase).await,
         Command::Doctor(doctor) => Box::pin(commands::doctor(&loaded.config, doctor)).await,
         Command::Status(status) if status.live => commands::live(&loaded.config).await,
         Command::Status(status) => commands::status(&loaded.config, status).await,

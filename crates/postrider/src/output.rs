@@ -3,6 +3,7 @@
 pub(crate) mod color;
 pub(crate) mod payload;
 pub(crate) mod progress;
+pub(crate) mod report;
 pub(crate) mod screen;
 pub(crate) mod shell;
 pub(crate) mod table;
@@ -23,6 +24,10 @@ pub(crate) fn print(text: &str) -> anyhow::Result<()> {
 
 /// Writes to stdout and returns false if the pipe is closed, so that a streaming command can stop.
 pub(crate) fn print_while_open(text: &str) -> anyhow::Result<bool> {
+    if report::is_open() {
+        print_stderr(text.trim_end());
+        return Ok(true);
+    }
     match suspend_bar(|| std::io::stdout().write_all(text.as_bytes())) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),

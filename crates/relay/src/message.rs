@@ -130,12 +130,17 @@ impl Message {
         })
     }
 
-    /// Copies the message with a different exchange and different headers.
-    pub(crate) fn with(&self, exchange: Arc<str>, headers: &[u8]) -> Result<Message, MappingError> {
+    /// Copies the message with a different route and different headers.
+    pub(crate) fn with(
+        &self,
+        exchange: Arc<str>,
+        routing_key: &str,
+        headers: &[u8],
+    ) -> Result<Message, MappingError> {
         let parts = Parts {
             position: self.position,
             exchange,
-            routing_key: self.routing_key(),
+            routing_key,
             message_id: self.message_id(),
             outbox_id: self.outbox_id(),
             event_type: self.event_type(),

@@ -11,6 +11,7 @@ mod index;
 mod job;
 mod job_queue;
 mod job_result;
+mod recount;
 mod retry;
 #[doc(hidden)]
 pub mod task;
@@ -28,6 +29,7 @@ use crate::publish::{AckTarget, OutstandingEvent, RetriedRow, Scheduler};
 use auto_retry::AutoRetry;
 use index::QuarantineIndex;
 use job_queue::{Item, JobQueue, Preconditions};
+use recount::Recount;
 use retry::RetryBatch;
 use task::Task;
 use waiting::WaitingRows;
@@ -50,6 +52,7 @@ pub(crate) struct Quarantine {
     retries: RetryBatch,
     jobs: JobQueue,
     auto_retry: AutoRetry,
+    recount: Recount,
     waiting: WaitingRows,
 }
 
@@ -65,7 +68,11 @@ pub(crate) struct QuarantineStats {
 impl Quarantine {
     /// With `spill_bytes`, the quarantine also issues the tasks for waiting rows.
     pub(crate) fn new(spill_bytes: Option<u64>) -> Self {
-        Self { waiting: WaitingRows::new(spill_bytes), ..Self::default() }
+        Self {
+            waiting: WaitingRows::new(spill_bytes),
+            recount: Recount::new(spill_bytes.is_some()),
+            ..Self::default()
+        }
     }
 
     /// Starts a session. The index is loaded again, because another relay may have changed the table.
@@ -153,7 +160,10 @@ impl Quarantine {
         if preconditions.can_publish && self.index.undelivered > 0 && self.auto_retry.start(now) {
             self.jobs.push(Item::AutoRetry);
         }
-        let waiting = || self.waiting.next_task(cx, now, preconditions.is_reading, preconditions.can_publish);
+        let waiting = || {
+            let task = self.waiting.next_task(cx, now, preconditions.is_reading, preconditions.can_publish);
+            task.or_else(|| self.recount.next_task(now, self.index.undelivered).filter(|_| !draining))
+        };
         self.jobs.poll(now, &self.index, &mut self.retries, preconditions, waiting)
     }
 

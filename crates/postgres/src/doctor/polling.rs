@@ -53,8 +53,10 @@ impl Admin {
         findings.extend(self.polling_warnings().await?.into_iter().map(Finding::nonfatal));
         if poller.oldest_pending_seconds > BACKLOG_SECONDS {
             let PollerFacts { pending_events, oldest_pending_seconds, .. } = poller;
-            let what =
-                format!("{pending_events} events are pending, the oldest for {oldest_pending_seconds:.0} s");
+            let what = format!(
+                "{pending_events} {} pending, the oldest for {oldest_pending_seconds:.0} s",
+                if *pending_events == 1 { "event is" } else { "events are" }
+            );
             let why = "postrider.captured grows while the relay is stopped or falling behind";
             let fix = if poller.leased { "postrider status" } else { "postrider run" };
             findings.push(Finding::warning(FindingCode::SlotFilling, what, why).fix(fix));

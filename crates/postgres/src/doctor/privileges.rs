@@ -30,7 +30,9 @@ impl ServerFacts {
             findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(fixes));
         }
         if (0..CONNECTIONS).contains(&self.connection_limit) {
-            let what = format!("role {role} may have only {} connections at once", self.connection_limit);
+            let plural = if self.connection_limit == 1 { "" } else { "s" };
+            let what =
+                format!("role {role} may have only {} connection{plural} at once", self.connection_limit);
             let why = "the relay needs several connections besides the stream, and delivers nothing \
                 while it waits for one";
             let fix = format!("alter role {role} connection limit -1");

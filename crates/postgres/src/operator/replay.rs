@@ -17,6 +17,7 @@ use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
+use crate::operator::events::EventFilter;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::source::backfill::order;
 use crate::source::backfill::outbox_table::Outbox;
@@ -81,47 +82,14 @@ impl ReplayPlan {
     }
 }
 
-impl Replay {
-    fn condition(&self, outbox: &Outbox) -> String {
-        let mut terms = Vec::new();
-        if !self.ids.is_empty() {
-            let id = outbox.part(Role::Id).unwrap_or_default();
-            terms.push(format!("{id}::text in ({})", comma_list(self.ids.iter().map(|id| literal(id)))));
-        }
-        if !self.aggregates.is_empty() {
-            let (kind, id) = (outbox.part_value(Role::AggregateType), outbox.part_value(Role::AggregateId));
-            let one = |key: &AggregateKey| {
-                let (wanted_kind, wanted_id) = key.parts();
-                format!("({kind} = {} and {id} = {})", literal(wanted_kind), literal(wanted_id))
-            };
-            let all: Vec<String> =
-                self.aggregates.iter().flat_map(AggregateKey::readings).map(|key| one(&key)).collect();
-            terms.push(format!("({})", all.join(" or ")));
-        }
-        let time = outbox.time().unwrap_or_default();
-        terms.extend(self.since.iter().map(|since| format!("{time} >= {}::timestamptz", literal(since))));
-        terms.extend(self.until.iter().map(|until| format!("{time} < {}::timestamptz", literal(until))));
-        if terms.is_empty() { "true".to_owned() } else { terms.join(" and ") }
-    }
-
-    /// Checks that the table has the columns that this replay needs.
-    fn check(&self, outbox: &Outbox) -> Result<(), FatalProblem> {
-        let lacks = |role: Role, why: &str| {
-            let what = format!("the table {} has no column for outbox.{}", outbox.name, role.as_str());
-            FatalProblem::new(Reason::MissingColumn, what, why)
-        };
-        if outbox.part(Role::Id).is_none() {
-            let why = "its message ids are derived from WAL positions, which the table does not store, \
-                so consumers would treat replayed events as new ones";
-            return Err(lacks(Role::Id, why));
-        }
-        if (self.since.is_some() || self.until.is_some()) && outbox.time().is_none() {
-            let why =
-                "--since and --until need a timestamp column; select the events with --id or --aggregate";
-            return Err(lacks(Role::OccurredAt, why));
-        }
-        Ok(())
-    }
+/// Where a replay sends its events.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum ReplayTo<'a> {
+    /// Each event takes its own route.
+    OwnRoute,
+    Exchange(&'a str),
+    Queue(&'a str),
 }
 
 impl Admin {
@@ -132,17 +100,33 @@ impl Admin {
         columns: &Columns,
         replay: &Replay,
     ) -> Result<ReplayPlan, Error> {
-        let outboxes = self.outboxes(target, columns).await?;
-        if let Some(missing) =
-            target.tables().iter().find(|name| outboxes.iter().all(|one| one.name != **name))
-        {
-            let why = "there is nothing to replay; check outbox.table";
-            return Err(FatalProblem::no_table(missing, why).into());
+        let Replay { ids, aggregates, since, until } = replay.clone();
+        self.plan_replay_of(
+            target,
+            columns,
+            &EventFilter { ids, aggregates, types: Vec::new(), since, until },
+        )
+        .await
+    }
+
+    /// Like [`Self::plan_replay`], with all criteria.
+    #[doc(hidden)]
+    pub async fn plan_replay_of(
+        &self,
+        target: &RelayTarget,
+        columns: &Columns,
+        filter: &EventFilter,
+    ) -> Result<ReplayPlan, Error> {
+        let outboxes = self.searchable_outboxes(target, columns, filter).await?;
+        if let Some(outbox) = outboxes.iter().find(|outbox| outbox.part(Role::Id).is_none()) {
+            let what = format!("the table {} has no column for outbox.id", outbox.name);
+            let why = "its message ids are derived from WAL positions, which the table does not store, \
+                so consumers would treat replayed events as new ones";
+            return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
         }
-        outboxes.iter().try_for_each(|outbox| replay.check(outbox))?;
         let statement = format!(
             "select e.outbox, e.relation, e.place::text, e.xid::text, e.approximate from ({}) e order by e.number",
-            order::in_order(&outboxes, |outbox| replay.condition(outbox))
+            order::in_order(&outboxes, |outbox| filter.condition(outbox, columns))
         );
         self.create_helper_functions("look for the events", &statement).await?;
         let found =
@@ -220,10 +204,11 @@ impl Admin {
         exchange: Option<&str>,
         on_progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(u64, Lsn), Error> {
+        let to = exchange.map_or(ReplayTo::OwnRoute, ReplayTo::Exchange);
         let mut submitted = 0;
         for first in (0..plan.len()).step_by(BATCH) {
             let rows = first..plan.len().min(first + BATCH);
-            submitted += self.submit_replay_rows(target, plan, rows, exchange, None).await?;
+            submitted += self.submit_replay_rows(target, plan, rows, to, None).await?;
             on_progress(submitted);
         }
         Ok((submitted, self.source_end(target.slot()).await?))
@@ -237,11 +222,11 @@ impl Admin {
         target: &RelayTarget,
         plan: &ReplayPlan,
         rows: Range<usize>,
-        exchange: Option<&str>,
+        to: ReplayTo<'_>,
         id: Option<i64>,
     ) -> Result<u64, Error> {
         let what = "submit the replay requests";
-        let statement = insert(target, &plan.outboxes, exchange, id);
+        let statement = insert(target, &plan.outboxes, to, id);
         self.begin(what).await?;
         let inserted = self.query_locations(what, &statement, &plan.rows[rows]).await?;
         let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
@@ -291,14 +276,18 @@ fn from_locations(outbox: &Outbox) -> String {
 }
 
 /// Builds the INSERT of the requests, for [`Admin::query_locations`].
-fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>, id: Option<i64>) -> String {
+fn insert(target: &RelayTarget, outboxes: &[Outbox], to: ReplayTo<'_>, id: Option<i64>) -> String {
     let id = id.map_or_else(String::new, |id| format!("'id', {id},"));
-    let exchange = exchange.map_or_else(|| "null".to_owned(), literal);
+    let destination = match to {
+        ReplayTo::OwnRoute => "'exchange', null".to_owned(),
+        ReplayTo::Exchange(name) => format!("'exchange', {}", literal(name)),
+        ReplayTo::Queue(name) => format!("'exchange', '', 'queue', {}", literal(name)),
+    };
     let table = |outbox: &Outbox| {
         let TableName { schema, table } = &outbox.name;
         format!(
             "select e.at, jsonb_build_object({id} 'slot', {}, 'table', jsonb_build_array({}, {}),
-               'exchange', {exchange}::text, 'columns', (
+               {destination}, 'columns', (
                  select jsonb_agg(jsonb_build_array(c.name, c.type, c.cell) order by c.at)
                  from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)))
                as argument
@@ -318,49 +307,4 @@ fn insert(target: &RelayTarget, outboxes: &[Outbox], exchange: Option<&str>, id:
          select 'replay', e.argument from ({}) e order by e.at returning id",
         tables.join(" union all ")
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::source::backfill::outbox_table::Column;
-
-    #[test]
-    fn filter_values_are_quoted() {
-        let table = |occurred_at: u32| {
-            let types =
-                [("id", 25), ("aggregate_type", 25), ("aggregate_id", 25), ("occurred_at", occurred_at)];
-            let columns = types.map(|(name, type_id)| Column { name: name.to_owned(), type_id }).to_vec();
-            Outbox::new(TableName::default_outbox(), 7, columns)
-        };
-        let outbox = table(1184);
-        let replay = Replay {
-            ids: vec!["'; drop".to_owned()],
-            aggregates: vec![AggregateKey::new("order", "4'2")],
-            since: Some("yesterday".to_owned()),
-            until: None,
-        };
-        replay.check(&outbox).expect("the required columns exist");
-        assert_eq!(
-            replay.condition(&outbox),
-            "o.\"id\"::text in ('''; drop') \
-             and ((o.\"aggregate_type\" = 'order' and o.\"aggregate_id\" = '4''2')) \
-             and o.\"occurred_at\" >= 'yesterday'::timestamptz"
-        );
-        // A text column can be parsed as a timestamp, but a numeric one cannot.
-        assert!(
-            replay
-                .condition(&table(1043))
-                .ends_with("pg_temp.postrider_time(o.\"occurred_at\") >= 'yesterday'::timestamptz")
-        );
-        assert!(
-            replay
-                .check(&table(20))
-                .is_err_and(|problem| problem.what.ends_with("no column for outbox.occurred_at"))
-        );
-        let without = Outbox::new(TableName::default_outbox(), 7, Vec::new());
-        assert!(
-            replay.check(&without).is_err_and(|problem| problem.what.ends_with("no column for outbox.id"))
-        );
-    }
 }

@@ -21,7 +21,7 @@ fn pending_rows(slot: &str, filter: &Filter) -> Condition {
 
 impl Admin {
     /// Whether `init` has installed the objects for waiting and scheduled events.
-    pub(super) async fn has_scheduling(&self) -> Result<bool, Error> {
+    pub(crate) async fn has_scheduling(&self) -> Result<bool, Error> {
         self.exists("check the schema", Operation::Operate, RELATION, &["cancellation"]).await
     }
 

@@ -22,12 +22,12 @@ const NOW: &str =
     "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()::text";
 
 /// Writes a commit record, because a slot may not reach the insert position until more WAL follows it.
-const WRITE_WAL: &str = "select pg_current_xact_id()";
+pub(super) const WRITE_WAL: &str = "select pg_current_xact_id()";
 
-/// Returns a row for each running relay that has not reached position $1.
+/// Returns a row for each running relay that has not reached position $1. Unless $2 is empty, only that relay counts.
 const BEHIND: &str = "
 select from postrider.relay r join pg_replication_slots s on s.slot_name = r.slot
-where s.active and s.confirmed_flush_lsn < $1::pg_lsn";
+where s.active and s.confirmed_flush_lsn < $1::pg_lsn and $2 in ('', r.slot)";
 
 /// How long to wait for the relays to catch up before falling back to their checkpoints.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,6 +48,8 @@ pub struct DeliveredXid {
     /// Whether rows are to be marked as published. The row of a scheduled event may be pruned, because the relay
     /// has stored its message, but it is not published yet.
     is_for_marking: bool,
+    /// Whether other relays that read the same table are ignored.
+    is_for_own_slot: bool,
 }
 
 /// The rows of one table that the relays have passed.
@@ -63,6 +65,10 @@ impl Admin {
     ///
     /// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
     pub async fn delivered_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
+        self.passed_xid(target, false).await
+    }
+
+    async fn passed_xid(&self, target: &RelayTarget, is_for_own_slot: bool) -> Result<DeliveredXid, Error> {
         let inspection = self.inspect(target).await?;
         inspection.check(target)?;
         inspection.check_backfill_done(target)?;
@@ -72,28 +78,59 @@ impl Admin {
         if !self.0.logical {
             // There are no slots to wait for.
             let xid = inspection.mark.and_then(|checkpoint| checkpoint.xid.parse().ok()).unwrap_or(0);
-            return Ok(DeliveredXid { xid, lsn: Lsn(u64::MAX), has_coverage: true, is_for_marking: false });
+            return Ok(DeliveredXid {
+                xid,
+                lsn: Lsn(u64::MAX),
+                has_coverage: true,
+                is_for_marking: false,
+                is_for_own_slot,
+            });
         }
         let now = self.query(WHAT, Operation::Relay, NOW, &[]).await?;
         let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
         let lsn = end.parse().map_err(|error| Error::outage(WHAT, error))?;
         self.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while Instant::now() < deadline && self.exists(WHAT, Operation::Relay, BEHIND, &[&end]).await? {
+        let slot = if is_for_own_slot { target.slot() } else { "" };
+        while Instant::now() < deadline && self.exists(WHAT, Operation::Relay, BEHIND, &[&end, slot]).await? {
             tokio::time::sleep(CATCH_UP_POLL).await;
         }
-        Ok(DeliveredXid { xid, lsn, has_coverage: inspection.has_coverage, is_for_marking: false })
+        Ok(DeliveredXid {
+            xid,
+            lsn,
+            has_coverage: inspection.has_coverage,
+            is_for_marking: false,
+            is_for_own_slot,
+        })
     }
 
     /// Like [`Self::delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
     /// captured, but they are not published yet.
     pub(super) async fn published_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-        let point = DeliveredXid { is_for_marking: true, ..self.delivered_xid(target).await? };
+        self.wait_for_poller(target, self.delivered_xid(target).await?, CATCH_UP_TIMEOUT).await
+    }
+
+    /// Like [`Self::published_xid`], but for the target's relay alone, which need not be running.
+    pub(super) async fn own_published_xid(
+        &self,
+        target: &RelayTarget,
+        is_active: bool,
+    ) -> Result<DeliveredXid, Error> {
+        let limit = if is_active { CATCH_UP_TIMEOUT } else { Duration::ZERO };
+        self.wait_for_poller(target, self.passed_xid(target, true).await?, limit).await
+    }
+
+    async fn wait_for_poller(
+        &self,
+        target: &RelayTarget,
+        point: DeliveredXid,
+        limit: Duration,
+    ) -> Result<DeliveredXid, Error> {
+        let point = DeliveredXid { is_for_marking: true, ..point };
         if self.source(target.slot()).await? == Source::Wal {
             return Ok(point);
         }
-        let (end, deadline) =
-            (self.end_of(Source::Polling, target.slot()).await?, Instant::now() + CATCH_UP_TIMEOUT);
+        let (end, deadline) = (self.end_of(Source::Polling, target.slot()).await?, Instant::now() + limit);
         while self.confirmed(target).await? < Some(end) {
             if Instant::now() >= deadline {
                 let checkpoint =
@@ -131,6 +168,9 @@ impl Admin {
         };
         let (mut limits, mut holds) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
         for row in self.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await? {
+            if point.is_for_own_slot && row.get::<_, &str>(0) != target.slot() {
+                continue;
+            }
             let limit = limits.entry(row.get(1)).or_insert(xid);
             *limit = row.get::<_, i64>(2).min(*limit);
             holds.extend(row.get::<_, Option<String>>(3).map(|held| (row.get::<_, String>(0), held)));

@@ -17,8 +17,8 @@ type Table = Vec<(Arc<str>, HeaderValue)>;
 /// The only header that is a 32-bit integer.
 const INT: &str = "event_version";
 
-/// The header that marks a replayed event.
-const REPLAY: &str = "postrider_replay";
+/// The headers that the relay adds to a replayed event.
+const REPLAY: [&str; 2] = ["postrider_replay", "postrider_routing_key"];
 
 /// The key that preserves message properties which their text columns cannot represent.
 const TEXTS: &str = "postrider_texts";
@@ -77,7 +77,7 @@ pub(super) fn read(json: &str) -> Result<(Table, Texts), String> {
 fn value(name: &str, raw: &str) -> Result<HeaderValue, &'static str> {
     // Edits follow the rules for outbox rows, because a forged `postrider_position` would break the matching
     // of returned messages. Only the relay's own entries are allowed.
-    if name.starts_with("postrider_") && name != REPLAY && !StoredMessage::is_reserved_entry(name) {
+    if name.starts_with("postrider_") && !REPLAY.contains(&name) && !StoredMessage::is_reserved_entry(name) {
         return Err("has a reserved name");
     }
     if matches!(name, "CC" | "BCC") {

@@ -23,7 +23,13 @@ pub(crate) enum Quarantine {
         args: ListArgs,
     },
     /// Publish parked events again, followed by the later events of their aggregates
-    Retry(RequestArgs),
+    Retry {
+        /// First rebuild the messages with the current configuration, for example to correct their routing key
+        #[arg(long)]
+        remap: bool,
+        #[command(flatten)]
+        args: RequestArgs,
+    },
     /// Cancel a retry and park the released events of those aggregates again
     Park(RequestArgs),
     /// Discard parked or released events so that they are never published

@@ -1,16 +1,18 @@
 //! Arguments of `postrider replay`.
 
 use clap::Args;
-use postrider_postgres as postgres;
-use postrider_relay::AggregateKey;
+use postrider_postgres::ReplayTo;
 
-use super::{Output, WaitArgs, non_empty};
-use crate::config::ConfigError;
+use super::events::EventFilter;
+use super::{Output, WaitArgs};
 
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
+    /// Publish to this queue only, whatever its bindings
+    #[arg(long, value_name = "NAME", value_parser = amqp_name, conflicts_with = "exchange")]
+    pub(crate) queue: Option<String>,
     /// Publish to this exchange instead of the configured one
-    #[arg(long, value_name = "NAME", value_parser = non_empty())]
+    #[arg(long, value_name = "NAME", value_parser = amqp_name)]
     pub(crate) exchange: Option<String>,
     /// Also publish rows that do not match `outbox.only`, for example because a status column has changed
     #[arg(long)]
@@ -24,44 +26,23 @@ pub(crate) struct Replay {
     pub(crate) output: Output,
     // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
-    filter: Filter,
-}
-
-/// An event must match every filter, and any one value of a repeated filter.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Filters (an event must match all of them)")]
-struct Filter {
-    /// Select by event id (repeatable)
-    #[arg(long, value_name = "ID", value_parser = non_empty())]
-    id: Vec<String>,
-    /// Select by aggregate, such as order/42 (repeatable)
-    #[arg(long, value_name = "TYPE/ID")]
-    aggregate: Vec<AggregateKey>,
-    /// Select events from this time on, in PostgreSQL timestamp syntax (UTC by default)
-    #[arg(long, value_name = "TIME", value_parser = non_empty())]
-    since: Option<String>,
-    /// Select events before this time
-    #[arg(long, value_name = "TIME", value_parser = non_empty())]
-    until: Option<String>,
-    /// Select all events in the outbox
-    #[arg(long, conflicts_with_all = ["id", "aggregate", "since", "until"])]
-    all: bool,
+    pub(crate) filter: EventFilter,
 }
 
 impl Replay {
-    /// Returns the filter. Fails unless a filter or `--all` was given.
-    pub(crate) fn filter(&self) -> Result<postgres::Replay, ConfigError> {
-        let Filter { id, aggregate, since, until, all } = &self.filter;
-        let filter = postgres::Replay {
-            ids: id.clone(),
-            aggregates: aggregate.clone(),
-            since: since.clone(),
-            until: until.clone(),
-        };
-        if filter == postgres::Replay::default() && !all {
-            let options = "one or more of --id, --aggregate, --since and --until, or --all";
-            return Err(ConfigError(format!("select events to replay: give {options}")));
+    pub(crate) fn destination(&self) -> ReplayTo<'_> {
+        match (&self.queue, &self.exchange) {
+            (Some(queue), _) => ReplayTo::Queue(queue),
+            (None, Some(exchange)) => ReplayTo::Exchange(exchange),
+            (None, None) => ReplayTo::OwnRoute,
         }
-        Ok(filter)
+    }
+}
+
+fn amqp_name(text: &str) -> Result<String, &'static str> {
+    if (1..=255).contains(&text.len()) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected a name of 1 to 255 bytes")
     }
 }

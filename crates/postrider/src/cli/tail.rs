@@ -49,7 +49,7 @@ impl Tail {
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Status {
     /// Refresh until interrupted, every 2 seconds unless an interval is given
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", value_parser = clap::value_parser!(u64).range(1..=86400))]
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", value_parser = super::time::seconds)]
     pub(crate) watch: Option<u64>,
     /// Only check that the relay is alive and set the exit code, for container health checks
     #[arg(long, conflicts_with_all = ["json", "watch"])]

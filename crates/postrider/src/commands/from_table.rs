@@ -9,7 +9,7 @@ use postrider_postgres::{TableName, TableSample};
 use super::{connect, exit_code};
 use crate::config::{Config, OUTBOX_PRESETS, Sources, build};
 use crate::output::table::escape;
-use crate::output::{notice, print};
+use crate::output::{notice, print, print_json};
 use guess::Proposal;
 
 /// The rows from which the unit of a numeric time and the format of a text payload are inferred.
@@ -20,7 +20,7 @@ const SAMPLE_ROWS: u32 = 20;
 const SIGNATURES: [(&str, &str); 2] = [("cap", "StatusName"), ("watermill", "offset")];
 
 /// Exits with 1 if the user has to decide something before the configuration works.
-pub(crate) async fn from_table(config: &Config, name: &TableName) -> anyhow::Result<ExitCode> {
+pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) -> anyhow::Result<ExitCode> {
     let admin = connect(config).await?;
     let mut table = admin.describe_table(name).await?;
     let mut proposal = Proposal::default();
@@ -34,8 +34,14 @@ pub(crate) async fn from_table(config: &Config, name: &TableName) -> anyhow::Res
         }
         proposal.guess(name, &table);
     }
-    print("# Review the guesses, then check the result with `postrider preview`.\n\n[outbox]\n")?;
-    print(&(proposal.lines.join("\n") + "\n"))?;
+    let text = format!("[outbox]\n{}\n", proposal.lines.join("\n"));
+    if json {
+        let mut document = crate::config::json::from_toml([&*text])?;
+        document["decisions"] = proposal.decisions.clone().into();
+        print_json(&document)?;
+    } else {
+        print(&format!("# Review the guesses, then check the result with `postrider preview`.\n\n{text}"))?;
+    }
     for decision in &proposal.decisions {
         notice(&format!("decision needed: {}", escape(decision)));
     }

@@ -8,7 +8,7 @@ use postrider_postgres::{Admin, InboxFilter, InboxRecord, InboxRow, Prunable};
 use super::unconfirmed;
 use crate::cli::{Inbox, MessageKey};
 use crate::config::{Config, build};
-use crate::output::table::{escape, escape_or_dash, or_dash, print_table, properties};
+use crate::output::table::{count, escape, escape_or_dash, or_dash, print_table, properties};
 use crate::output::{print, print_json};
 
 const HEADER: [&str; 7] = ["consumer", "source", "id", "status", "attempts", "received", "error"];
@@ -79,13 +79,13 @@ async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> anyhow::Resu
             _ => "its failure history",
         };
         return Ok(unconfirmed(&format!(
-            "the row of message {} of consumer {} ({}, {} attempts, last error: {}) would be \
+            "the row of message {} of consumer {} ({}, {}, last error: {}) would be \
              lost, including {lost}; a later delivery would count as new; nothing was deleted, add --yes \
              to confirm",
             escape(&row.message_id),
             escape(&row.consumer),
             row.status,
-            row.attempts,
+            count(row.attempts.try_into().unwrap_or_default(), "attempt"),
             escape_or_dash(row.last_error.as_deref())
         )));
     }
@@ -97,10 +97,9 @@ async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> anyhow::Resu
 }
 
 async fn prune(admin: &Admin, rows: &Prunable, dry_run: bool, yes: bool) -> anyhow::Result<ExitCode> {
-    let kind = if rows.failed { "failed" } else { "completed" };
+    let kind = if rows.failed { "failed row" } else { "completed row" };
     if dry_run {
-        let count = admin.inbox_prunable(rows).await?;
-        print(&format!("would delete {count} {kind} rows\n"))?;
+        print(&format!("would delete {}\n", count(admin.inbox_prunable(rows).await?, kind)))?;
         return Ok(ExitCode::SUCCESS);
     }
     if !yes {
@@ -117,7 +116,7 @@ async fn prune(admin: &Admin, rows: &Prunable, dry_run: bool, yes: bool) -> anyh
     while let pruned @ 1.. = admin.inbox_prune(rows).await? {
         total += pruned;
     }
-    print(&format!("deleted {total} {kind} rows\n"))?;
+    print(&format!("deleted {}\n", count(total, kind)))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -211,18 +211,19 @@ fn preview_discard(
     }
     if !marked.is_empty() {
         notice(&format!(
-            "discarding loses {} parked messages ({}) permanently; add --yes to confirm",
-            marked.len(),
+            "discarding loses {} ({}) permanently; add --yes to confirm",
+            table::count(marked.len() as u64, "parked message"),
             total_size(&marked)
         ));
     }
     if !others.is_empty() {
+        let have = if others.len() == 1 { "has" } else { "have" };
         let (effect, flags) =
             if unmarked { ("loses", "--yes") } else { ("does not touch", "--unmarked and --yes") };
         notice(&format!(
-            "discarding {effect} {} messages ({}) that have no header inbox_parked_reason: check \
+            "discarding {effect} {} ({}) that {have} no header inbox_parked_reason: check \
              that {queue:?} is a parking queue; to discard them, add {flags}",
-            others.len(),
+            table::count(others.len() as u64, "message"),
             total_size(&others)
         ));
     }

@@ -8,7 +8,7 @@ use super::unconfirmed;
 use crate::cli::Prune;
 use crate::config::{Config, build};
 use crate::output::progress::Progress;
-use crate::output::table::escape;
+use crate::output::table::{count, escape};
 use crate::output::{notice, print, print_json};
 
 /// Prunes each outbox table. Without `--yes` the rows are only counted.
@@ -55,16 +55,22 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
 fn line(pruned: &Pruned, counts_only: bool) -> String {
     let Pruned { table, rows, partitions, waiting, quarantined, held_by } = pruned;
     let verb = if counts_only { "would delete" } else { "deleted" };
-    let mut parts = vec![format!("{}: {verb} {rows} rows", escape(table))];
+    let mut parts = vec![format!("{}: {verb} {}", escape(table), count(*rows, "row"))];
     if !partitions.is_empty() {
-        parts[0].push_str(", with the partitions ");
+        parts[0].push_str(if partitions.len() == 1 {
+            ", with the partition "
+        } else {
+            ", with the partitions "
+        });
         parts[0].push_str(&partitions.join(", "));
     }
     if *waiting > 0 {
-        parts.push(format!("kept {waiting} old rows that are not delivered yet"));
+        let verb = if *waiting == 1 { "is" } else { "are" };
+        parts.push(format!("kept {} that {verb} not delivered yet", count(*waiting, "old row")));
     }
     if *quarantined > 0 {
-        parts.push(format!("kept {quarantined} old rows whose events are in quarantine"));
+        let events = if *quarantined == 1 { "event is" } else { "events are" };
+        parts.push(format!("kept {} whose {events} in quarantine", count(*quarantined, "old row")));
     }
     parts.extend_from_slice(held_by);
     parts.join("; ")
@@ -83,7 +89,7 @@ mod tests {
         assert_eq!(
             line(&pruned, false),
             "a.b: deleted 2 rows, with the partitions a.b1, a.b2; kept 3 old rows that are not delivered \
-             yet; kept 1 old rows whose events are in quarantine"
+             yet; kept 1 old row whose event is in quarantine"
         );
     }
 }

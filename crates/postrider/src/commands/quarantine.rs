@@ -2,6 +2,7 @@
 //!
 //! Rows are fetched and printed in pages, so memory use does not depend on the size of the table.
 
+mod remap;
 mod request;
 mod scheduled;
 mod show;
@@ -22,10 +23,13 @@ pub(crate) use scheduled::scheduled;
 
 pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
-    let submit = async |action: OperatorAction, args: &cli::RequestArgs| {
+    let submit = async |action: OperatorAction, args: &cli::RequestArgs, remap: bool| {
         let filter = args.filter(action.as_str())?;
         let admin = connect(config).await?;
         admin.check_relay_reads_requests(&build::target(config)?).await?;
+        if remap {
+            remap::remap(&admin, config, &filter).await?;
+        }
         request::report(&admin, action, &admin.submit(slot, action, &filter).await?, args).await
     };
     match command {
@@ -33,9 +37,9 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
         cli::Quarantine::Show { args, payload } => {
             show::show(&connect(config).await?, slot, args, *payload).await
         }
-        cli::Quarantine::Retry(args) => submit(OperatorAction::Retry, args).await,
-        cli::Quarantine::Park(args) => submit(OperatorAction::Park, args).await,
-        cli::Quarantine::Discard { args, yes: true } => submit(OperatorAction::Discard, args).await,
+        cli::Quarantine::Retry { remap, args } => submit(OperatorAction::Retry, args, *remap).await,
+        cli::Quarantine::Park(args) => submit(OperatorAction::Park, args, false).await,
+        cli::Quarantine::Discard { args, yes: true } => submit(OperatorAction::Discard, args, false).await,
         cli::Quarantine::Discard { args, yes: false } => {
             let filter = args.filter("discard")?;
             request::preview_discard(&connect(config).await?, slot, &filter, args.output.json).await
@@ -98,7 +102,7 @@ impl<'a> Pages<'a> {
     fn end(&self, array: Option<JsonArray>, found: u64) -> anyhow::Result<ExitCode> {
         array.map_or(Ok(()), JsonArray::end)?;
         if self.fetched > self.args.limit {
-            notice(&format!("these are the first {found} events; raise --limit to see more"));
+            notice_truncated(found);
         } else if found == 0 && !self.args.all_states {
             notice(
                 "no such event is parked or released; add --all-states to include delivered and \
@@ -107,6 +111,15 @@ impl<'a> Pages<'a> {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+fn notice_truncated(shown: u64) {
+    let which = if shown == 1 {
+        "this is the first event".to_owned()
+    } else {
+        format!("these are the first {shown} events")
+    };
+    notice(&format!("{which}; raise --limit to see more"));
 }
 
 const HEADER: [&str; 10] =

@@ -13,7 +13,7 @@ use serde::Serialize;
 use self::submission::{Interruption, Submission};
 use self::window::Window;
 use super::backfill::APPROXIMATE_ORDER;
-use super::{connect, failure};
+use super::{connect, failure, selection};
 use crate::cli::Replay;
 use crate::config::{Config, build};
 use crate::output::table::count;
@@ -43,14 +43,19 @@ struct ResultJson {
     unrouted: Option<u64>,
     /// Whether a signal or `--cancel` ended the replay. With `--cancel`, whether a request was submitted.
     cancelled: bool,
+    /// How `--since` was understood.
+    since: Option<String>,
+    /// How `--until` was understood.
+    until: Option<String>,
 }
 
 /// Submits one request per event, waits for the relay, and prints the result.
 pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode> {
-    let filter = replay.filter()?;
+    replay.filter.require("replay")?;
     let target = build::target(config)?;
     let admin = connect(config).await?;
-    let mut found = admin.plan_replay(&target, &config.outbox.columns(), &filter).await?;
+    let filter = selection::resolve(&admin, &replay.filter).await?;
+    let mut found = admin.plan_replay_of(&target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
         Some(only) if !replay.include_filtered => admin.filter_replay(&mut found, &only).await?,
         _ => 0,
@@ -64,7 +69,13 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
             "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
         ))?;
     }
-    let mut output = ResultJson { events: found.len(), filtered, ..ResultJson::default() };
+    let mut output = ResultJson {
+        events: found.len(),
+        filtered,
+        since: filter.since,
+        until: filter.until,
+        ..ResultJson::default()
+    };
     if found.is_empty() || replay.dry_run {
         if json {
             return print_json(&output);
@@ -82,7 +93,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     };
     let wait = replay.waiting.limit();
     let mut submission = Submission::start(&admin, &target, window, wait.unwrap_or(SUBMIT_TIMEOUT)).await?;
-    let mut interruption = submission.submit(&found, replay.exchange.as_deref()).await?;
+    let mut interruption = submission.submit(&found, replay.destination()).await?;
     (output.asked, output.end_lsn) = (submission.asked, Some(submission.end.to_string()));
     if !json {
         print(&format!("asked the relay to send {} again\n", count(output.asked, "event")))?;
@@ -110,12 +121,22 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
 /// Reports the result of a replay that was not interrupted.
 fn conclude(output: &ResultJson, replay: &Replay) -> anyhow::Result<ExitCode> {
     let (parked, unrouted) = (output.parked.unwrap_or_default(), output.unrouted.unwrap_or_default());
+    if let Some(queue) = replay.queue.as_ref().filter(|_| unrouted > 0) {
+        let events = count(unrouted, "event");
+        return Ok(failure(&format!(
+            "{events} reached no queue, because the queue {queue:?} does not exist"
+        )));
+    }
     if unrouted > 0 && !replay.output.json {
         print(&format!("events that the exchange routed to no queue: {unrouted} of {}\n", output.asked))?;
     }
     if parked > 0 {
+        let hint = replay
+            .queue
+            .as_ref()
+            .map_or("", |_| "; --queue requires the relay's write permission on amq.default");
         return Ok(failure(&format!(
-            "{} could not be delivered: see postrider quarantine list",
+            "{} could not be delivered: see postrider quarantine list{hint}",
             count(parked, "event")
         )));
     }
@@ -145,7 +166,13 @@ async fn explain(
     events: usize,
 ) -> String {
     let (asked, left) = (submission.asked, events - submission.rows);
-    let submitted = format!("the first {asked} of {events} events were submitted, and {left} were not");
+    let was = |number| if number == 1 { "was" } else { "were" };
+    let submitted = format!(
+        "the first {asked} of {} {} submitted, and {left} {} not",
+        count(events as u64, "event"),
+        was(asked),
+        was(left as u64)
+    );
     match interruption {
         Interruption::Cancelled if submission.id.is_some() => {
             format!("the replay was cancelled: {submitted}. The relay drops those that it has not sent yet")

@@ -2,13 +2,14 @@
 
 use postrider_postgres::Progress;
 
-use crate::output::{print, print_stderr};
+use crate::output::{print, print_stderr, report};
 
 /// Prints objects to stdout and waiting notices to stderr.
 pub(super) fn print_progress(progress: &Progress) {
     match progress {
         Progress::Object { object, created } => {
             let state = if *created { "created" } else { "present" };
+            report::add("objects", serde_json::json!({"object": object, "state": state, "sql": null}));
             // A failed write must not interrupt the setup.
             let _ = print(&format!("{object}: {state}\n"));
         }

@@ -14,7 +14,7 @@ use crate::config::{Config, Http, build};
 use crate::events::{Client, Entry, Filter, Line};
 use crate::http::authorization;
 use crate::output::payload::Payload;
-use crate::output::table::{Table, escape, escape_or_dash, or_dash};
+use crate::output::table::{Table, count, escape, escape_or_dash, or_dash};
 use crate::output::{notice, print_while_open};
 use crate::signals::Signals;
 
@@ -94,7 +94,9 @@ impl Relay<'_> {
             && let Some(reason) = relay.reason
         {
             let address = &self.address;
-            notice(&format!("the relay on http://{address} is not ready: {reason}: {}", relay.detail));
+            let is_repeated = relay.detail.is_empty() || relay.detail == reason;
+            let detail = if is_repeated { String::new() } else { format!(": {}", relay.detail) };
+            notice(&format!("the relay on http://{address} is not ready: {reason}{detail}"));
         }
     }
 }
@@ -149,7 +151,7 @@ impl Printer {
                     if !print_while_open(&std::mem::take(&mut text))? {
                         return Ok(false);
                     }
-                    notice(&format!("skipped {lost} events that arrived too fast to be shown"));
+                    notice(&format!("skipped {} that arrived too fast to be shown", count(lost, "event")));
                 }
             }
         }

@@ -45,7 +45,7 @@ pub(super) const KEYS: [(&str, Presets); 2] =
     [("outbox.preset", OUTBOX_PRESETS.1), ("message.preset", MESSAGE_PRESETS.1)];
 
 /// Returns the TOML text of the outbox and message presets called `name`.
-pub(crate) fn print(name: &str) -> Result<String, ConfigError> {
+pub(crate) fn documents(name: &str) -> Result<Vec<String>, ConfigError> {
     let found = KEYS.into_iter().flat_map(|(key, presets)| {
         let texts = presets.iter().filter(|(preset, _)| *preset == name);
         texts.map(move |(_, text)| format!("# {key} = \"{name}\"\n{text}"))
@@ -58,7 +58,7 @@ pub(crate) fn print(name: &str) -> Result<String, ConfigError> {
         names.dedup();
         return Err(ConfigError(format!("find the preset {name:?}: there are {}", names.join(", "))));
     }
-    Ok(texts.join("\n"))
+    Ok(texts)
 }
 
 #[cfg(test)]

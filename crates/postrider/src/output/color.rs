@@ -42,7 +42,10 @@ impl Color {
 pub(crate) fn state(text: &str) -> String {
     const HEALTHY: [&str; 8] =
         ["ready", "ok", "delivered", "completed", "done", "reserved", "empty", "discarded"];
-    const WAITING: [&str; 10] = [
+    const WAITING: [&str; 13] = [
+        "pending",
+        "waiting",
+        "unknown",
         "warning",
         "retried",
         "unrouted",

@@ -11,6 +11,7 @@ mod compatibility;
 mod connections;
 mod doctor;
 mod failover;
+mod find;
 mod gaps;
 mod inbox;
 mod messages;

@@ -2,11 +2,21 @@
 
 use std::sync::Arc;
 
-use crate::message::{AggregateKey, HeaderTable, REPLAY};
+use crate::message::{AggregateKey, HeaderTable, HeaderValue, REPLAY};
 use crate::outbox::{RelationName, Replay};
 use crate::pgoutput::{Position, Value};
 
 use super::{Mapped, Mapping, RouteResult, UnmappableRow};
+
+/// The header with the event's own routing key, in a message that is replayed to one queue.
+const ROUTING_KEY: &str = "postrider_routing_key";
+
+/// Where a replay sends its events instead of their own routes.
+#[derive(Clone, Copy, Default)]
+struct Redirect<'a> {
+    exchange: Option<&'a str>,
+    queue: Option<&'a str>,
+}
 
 impl Mapping {
     /// Maps the row in a replay request. `position` is the request's position.
@@ -16,52 +26,59 @@ impl Mapping {
         let layout = self.layout(RelationName::new(schema, name), columns);
         let values: Vec<_> =
             replay.columns.iter().map(|(.., text)| Value::from_text(text.as_deref())).collect();
-        let exchange = replay.exchange.as_deref();
-        // A separate aggregate keeps replays to another exchange in order without blocking the live events.
-        let ordered_by = |aggregate: AggregateKey| match (exchange, aggregate.parts()) {
-            (Some(exchange), (kind, id)) => AggregateKey::new(&format!("{exchange}:{kind}"), id),
+        let redirect = Redirect { exchange: replay.exchange.as_deref(), queue: replay.queue.as_deref() };
+        let destination = redirect.queue.or(redirect.exchange);
+        // A separate aggregate keeps replays to another destination in order without blocking the live events.
+        let ordered_by = |aggregate: AggregateKey| match (destination, aggregate.parts()) {
+            (Some(name), (kind, id)) => AggregateKey::new(&format!("{name}:{kind}"), id),
             (None, _) => aggregate,
         };
-        let extra_routes = |results: Vec<RouteResult>| match exchange {
+        let extra_routes = |results: Vec<RouteResult>| match destination {
             Some(_) => Vec::new(),
-            None => results.into_iter().map(|result| self.mark_replayed(result, None)).collect(),
+            None => results.into_iter().map(|result| self.mark_replayed(result, redirect)).collect(),
         };
         match self.map_row(&layout, &values, position, true) {
             Ok(Mapped { message, aggregate, dropped_headers, further }) => {
                 let (aggregate, further) = (ordered_by(aggregate), extra_routes(further));
-                match self.mark_replayed(Ok(message), exchange) {
+                match self.mark_replayed(Ok(message), redirect) {
                     Ok(message) => Ok(Mapped { message, aggregate, dropped_headers, further }),
                     Err(row) => Err(UnmappableRow { aggregate: Some(aggregate), further, ..row }),
                 }
             }
             Err(row) => {
                 let (aggregate, further) = (row.aggregate.map(ordered_by), extra_routes(row.further));
-                Err(self.mark_unmappable(UnmappableRow { aggregate, further, ..row }, exchange))
+                Err(self.mark_unmappable(UnmappableRow { aggregate, further, ..row }, redirect))
             }
         }
     }
 
-    /// Adds the replay header and applies the exchange override, if any.
-    fn mark_replayed(&self, result: RouteResult, exchange: Option<&str>) -> RouteResult {
+    /// Adds the replay header and applies the redirection, if any.
+    fn mark_replayed(&self, result: RouteResult, redirect: Redirect<'_>) -> RouteResult {
         let marked = result.and_then(|message| {
             let mut headers = HeaderTable::default();
             message.headers().for_each(|(name, value)| headers.push(name, value));
             headers.push(REPLAY, self.properties.flag());
-            let exchange = exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
-            message.with(exchange, headers.as_bytes()).map_err(|(reason, detail)| UnmappableRow {
-                draft: Box::new((&message).into()),
-                ..UnmappableRow::new(reason, detail)
+            if redirect.queue.is_some() {
+                headers.push(ROUTING_KEY, HeaderValue::Text(message.routing_key()));
+            }
+            let exchange = redirect.exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
+            let routing_key = redirect.queue.unwrap_or(message.routing_key());
+            message.with(exchange, routing_key, headers.as_bytes()).map_err(|(reason, detail)| {
+                UnmappableRow { draft: Box::new((&message).into()), ..UnmappableRow::new(reason, detail) }
             })
         });
-        marked.map_err(|row| self.mark_unmappable(row, exchange))
+        marked.map_err(|row| self.mark_unmappable(row, redirect))
     }
 
-    /// Adds the replay header and the exchange override to the message that the quarantine stores. The
+    /// Adds the replay header and the redirection to the message that the quarantine stores. The
     /// `replay` command uses the header to find that message.
-    fn mark_unmappable(&self, mut row: UnmappableRow, exchange: Option<&str>) -> UnmappableRow {
+    fn mark_unmappable(&self, mut row: UnmappableRow, redirect: Redirect<'_>) -> UnmappableRow {
         row.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
-        if let Some(exchange) = exchange {
+        if let Some(exchange) = redirect.exchange {
             row.draft.exchange = Some(exchange.into());
+        }
+        if let Some(queue) = redirect.queue {
+            row.draft.routing_key = Some(queue.into());
         }
         row
     }
@@ -71,7 +88,7 @@ impl Mapping {
 mod tests {
     use super::*;
     use crate::mapping::{ExtraRoute, Settings};
-    use crate::message::{HeaderValue, Reason};
+    use crate::message::Reason;
     use crate::pgoutput::Lsn;
 
     const POSITION: Position = Position { commit_lsn: Lsn(9), index: 3 };

@@ -66,6 +66,9 @@ pub(crate) struct Replay {
     /// Overrides the event's exchange.
     #[serde(default)]
     pub(crate) exchange: Option<Box<str>>,
+    /// Overrides the routing key. `exchange` is then the default exchange.
+    #[serde(default)]
+    pub(crate) queue: Option<Box<str>>,
     /// The id of the `start_replay` request. Earlier releases do not write one.
     #[serde(default)]
     pub(crate) id: Option<i64>,

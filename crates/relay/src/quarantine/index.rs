@@ -133,6 +133,11 @@ impl QuarantineIndex {
         }
     }
 
+    /// Unparks the aggregates for which `keep` returns false.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(AggregateHash) -> bool) {
+        self.keys.retain(|key, _| keep(*key));
+    }
+
     /// The number of parked aggregates.
     pub(super) fn len(&self) -> usize {
         self.keys.len()

@@ -35,6 +35,18 @@ impl Quarantine {
             (TaskOutput::Job(result), task, on_finish) => {
                 self.on_job_result(cx, scheduler, now, task, result, on_finish);
             }
+            (TaskOutput::StoredAndReleased { stored, aggregates }, task, on_finish) => {
+                self.index.set_releasing(aggregates, true);
+                self.on_job_result(cx, scheduler, now, task, stored, on_finish);
+            }
+            (TaskOutput::Recounted { undelivered, parked }, ..) => {
+                self.recount.finish(now);
+                self.index.undelivered = undelivered;
+                if let Some(mut parked) = parked {
+                    parked.sort_unstable();
+                    self.index.retain(|key| parked.binary_search(&key).is_ok() || self.jobs.is_storing(key));
+                }
+            }
             (TaskOutput::Stored { now_us }, ..) => {
                 self.waiting.on_stored(cx, now, now_us);
             }
@@ -156,6 +168,10 @@ impl Quarantine {
             }
             JobResult::Discarded { rows, free } => {
                 self.on_rows_resolved(rows, &free);
+                // `postrider.erase` changes its rows before it submits the request, so the counts are unknown.
+                if rows < request.positions.len() as u64 {
+                    self.waiting.on_task_failed();
+                }
                 (OperatorAction::Discard, rows)
             }
             JobResult::Parked { rows, aggregates } => {

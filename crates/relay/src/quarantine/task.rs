@@ -54,6 +54,11 @@ pub enum Task {
     },
     /// Read what does not arrive through the stream, and mark cancelled rows.
     Survey(Survey),
+    /// Count the rows that are parked or released.
+    Recount {
+        /// The number that the relay expects.
+        expected: u64,
+    },
 }
 
 /// Why a row waits or has failed. This is the column `cause`.
@@ -248,6 +253,20 @@ pub enum TaskOutput {
     Finished,
     /// For [`Task::Survey`].
     Surveyed(Box<SurveyResult>),
+    /// For [`Task::Store`] of failed events, if some were followers with no undelivered row before them.
+    StoredAndReleased {
+        /// A [`JobResult::Stored`].
+        stored: JobResult,
+        /// The aggregates of those followers, whose rows are now released.
+        aggregates: Vec<AggregateHash>,
+    },
+    /// For [`Task::Recount`].
+    Recounted {
+        /// The number of rows.
+        undelivered: u64,
+        /// If that is less than expected, the aggregates that still have such a row of [`Scope::Key`].
+        parked: Option<Vec<AggregateHash>>,
+    },
 }
 
 impl From<JobResult> for TaskResult {

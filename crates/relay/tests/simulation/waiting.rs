@@ -45,6 +45,13 @@ impl Table {
                 TaskOutput::Finished
             }
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey))),
+            // The list is always returned, so that the oracle would notice an aggregate that is unparked wrongly.
+            Task::Recount { .. } => {
+                let rows =
+                    self.rows.values().filter(|row| matches!(row.state, State::Parked | State::Released));
+                let parked = Some(rows.filter_map(crate::table::Row::order_key).collect());
+                TaskOutput::Recounted { undelivered: before.quarantined.cast_unsigned(), parked }
+            }
         };
         let after = self.counts();
         let change = RowCounts {

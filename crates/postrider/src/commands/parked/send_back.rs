@@ -12,7 +12,7 @@ use crate::commands::exit_code;
 use crate::commands::inbox::NO_INBOX;
 use crate::config::{Config, build};
 use crate::output::shell::quoted;
-use crate::output::table::{escape, escape_or_dash};
+use crate::output::table::{count, escape, escape_or_dash};
 use crate::output::{JsonArray, notice, print};
 
 /// Sends one message back, or returns the reason why it stays parked.
@@ -134,9 +134,9 @@ impl InboxCheck {
                     continue;
                 }
                 "failed" => format!(
-                    "consumer {name} has failed on it {} times and would park it again at the next failure: \
+                    "consumer {name} has failed on it {} and would park it again at the next failure: \
                      first run `{}`, or add --consumer={}",
-                    row.attempts,
+                    count(row.attempts.try_into().unwrap_or_default(), "time"),
                     retry_command(&row),
                     quoted(&row.consumer)
                 ),

@@ -83,7 +83,7 @@ async fn list(
     }
     array.map_or(Ok(()), JsonArray::end)?;
     if is_truncated {
-        notice(&format!("these are the first {limit} events; raise --limit to see more"));
+        super::notice_truncated(limit);
     } else if positions.is_empty() {
         notice("no such event is scheduled");
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, RelayTarget, ReplayPlan};
+use postrider_postgres::{Admin, RelayTarget, ReplayPlan, ReplayTo};
 use postrider_relay::Lsn;
 
 use super::window::{Batch, Window};
@@ -73,7 +73,7 @@ impl<'a> Submission<'a> {
     pub(super) async fn submit(
         &mut self,
         plan: &ReplayPlan,
-        exchange: Option<&str>,
+        to: ReplayTo<'_>,
     ) -> anyhow::Result<Option<Interruption>> {
         let mut progress = Progress::begin("requests submitted", plan.len() as u64);
         let mut sizes = Vec::new();
@@ -84,8 +84,7 @@ impl<'a> Submission<'a> {
             let events = self.window.room_for(&sizes);
             if events > 0 {
                 let rows = self.rows..self.rows + events;
-                self.asked +=
-                    self.admin.submit_replay_rows(self.target, plan, rows, exchange, self.id).await?;
+                self.asked += self.admin.submit_replay_rows(self.target, plan, rows, to, self.id).await?;
                 self.rows += events;
                 self.end = self.admin.source_end(self.target.slot()).await?;
                 let bytes = sizes.drain(..events).sum();

@@ -117,12 +117,20 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         let oldest =
             outstanding.oldest_s.map_or_else(String::new, |age| format!(", the oldest for {age:.1} s"));
         let size = table::bytes(outstanding.bytes as u64);
-        let summary = format!("{} events, {size}{oldest}; {} held", outstanding.events, outstanding.held);
+        let summary = format!(
+            "{}, {size}{oldest}; {} held",
+            table::count(outstanding.events as u64, "event"),
+            outstanding.held
+        );
         lines.push(("in flight", summary));
     }
     lines.extend(waiting_lines(relay));
     let status::Events { published, published_per_s, retried, .. } = &relay.events;
-    let rate = format!("{published} events in {} s, now {published_per_s} per second", relay.uptime_s);
+    let rate = format!(
+        "{} in {} s, now {published_per_s} per second",
+        table::count(*published, "event"),
+        relay.uptime_s
+    );
     lines.push(("published", rate));
     if let Some(aggregate) = &relay.limiting_aggregate {
         let (name, queued) = (escape(&aggregate.name()), aggregate.queued_events);
@@ -132,7 +140,8 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
     }
     if !retried.is_empty() {
         let attempts: u64 = retried.values().sum();
-        let summary = format!("{attempts} attempts failed since the start ({})", by_reason(retried));
+        let summary =
+            format!("{} failed since the start ({})", table::count(attempts, "attempt"), by_reason(retried));
         lines.push(("retried", summary));
     }
     lines

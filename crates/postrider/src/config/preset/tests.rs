@@ -159,11 +159,11 @@ fn frameworks_page_covers_every_preset_with_valid_examples() {
 
 #[test]
 fn preset_is_printed_as_toml() {
-    let text = super::print("nestjs").expect("a known preset");
+    let text = super::documents("nestjs").expect("a known preset").concat();
     assert!(text.starts_with("# message.preset = \"nestjs\"\n# NestJS"), "{text}");
-    let both = super::print("debezium").expect("a known preset");
+    let both = super::documents("debezium").expect("a known preset").concat();
     assert!(both.contains("# outbox.preset = ") && both.contains("# message.preset = "), "{both}");
-    let error = super::print("nest").expect_err("an unknown preset").to_string();
+    let error = super::documents("nest").expect_err("an unknown preset").to_string();
     assert!(error.starts_with("find the preset \"nest\": there are axon, brighter, cap,"), "{error}");
 }
 

@@ -125,7 +125,7 @@ async fn status_shows_slot_relay_and_errors() -> Result<()> {
     env.wait_message(&id).await?;
     relay.wait_metric("postrider_events_published_total", &[], 1.0).await?;
     let (printed, _) = expect(&program, "status", 0).await?;
-    for part in [name, "read by pid", "ready", "no limit", "published", "1 events"] {
+    for part in [name, "read by pid", "ready", "no limit", "published", "1 event in"] {
         assert!(printed.contains(part), "expected {part:?} in {printed}");
     }
     let status = parse_json(&expect(&program, "status --json", 0).await?.0)?;

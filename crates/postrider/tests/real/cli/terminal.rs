@@ -123,7 +123,7 @@ async fn status_watch_redraws_in_place_and_restores_the_terminal() -> Result<()>
 
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
-    terminal.wait("the event to be counted", shows("published  1 events")).await?;
+    terminal.wait("the event to be counted", shows("published  1 event in")).await?;
     let text = terminal.text();
     assert_eq!(text.matches("published").count(), 1, "it is refreshed in place:\n{text}");
 
@@ -131,7 +131,7 @@ async fn status_watch_redraws_in_place_and_restores_the_terminal() -> Result<()>
     terminal.wait("the terminal to be free", |screen| !screen.alternate_screen()).await?;
     assert_eq!(terminal.text().trim_end(), "$ ls\nnotes.txt\n$");
     kill(Pid::from_raw(terminal.child.id().cast_signed()), Signal::SIGCONT)?;
-    terminal.wait("the command to resume", shows("published  1 events")).await?;
+    terminal.wait("the command to resume", shows("published  1 event in")).await?;
 
     terminal.press(CTRL_C)?;
     assert_eq!(terminal.wait_exit().await?.code(), Some(0));

@@ -32,7 +32,7 @@ async fn failed_rows_are_deleted_by_id_or_age() -> Result<()> {
         Ok(rows.iter().map(|row| row.get(0)).collect())
     };
     let unconfirmed = call(&program, "inbox discard --consumer worker --id E-1", 2).await?;
-    for part in ["failed, 1 attempts, last error: no paper", "nothing was deleted, add --yes to confirm"] {
+    for part in ["failed, 1 attempt, last error: no paper", "nothing was deleted, add --yes to confirm"] {
         ensure!(unconfirmed.stderr.contains(part), "{unconfirmed}");
     }
     let unconfirmed = call(&program, "inbox discard --consumer mailer --id E-3", 2).await?;

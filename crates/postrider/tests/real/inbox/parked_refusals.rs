@@ -53,7 +53,7 @@ async fn unroutable_retry_stays_parked() -> Result<()> {
     ensure!(consumer.listed().await? == ["E-0"]);
 
     let unconfirmed = consumer.call("discard --all", 2).await?;
-    ensure!(unconfirmed.stderr.contains("loses 1 parked messages (5 B)"), "{unconfirmed}");
+    ensure!(unconfirmed.stderr.contains("loses 1 parked message (5 B)"), "{unconfirmed}");
     let other = consumer.call("discard --id E-1 --yes", 1).await?;
     ensure!(other.stderr.contains("find such a message"), "{other}");
     ensure!(consumer.listed().await? == ["E-0"]);
@@ -189,8 +189,7 @@ async fn discard_keeps_messages_without_a_parking_header() -> Result<()> {
     let messages = vec![test_message("E-1"), marked, test_message("E-3")];
     publish(consumer.parking.url(), "", consumer.parking.name(), messages).await?;
     let unconfirmed = consumer.call("discard --all", 2).await?;
-    for part in ["loses 1 parked messages (5 B)", "does not touch 2 messages (10 B)", "--unmarked and --yes"]
-    {
+    for part in ["loses 1 parked message (5 B)", "does not touch 2 messages (10 B)", "--unmarked and --yes"] {
         ensure!(unconfirmed.stderr.contains(part), "{unconfirmed}");
     }
     let some = consumer.call("discard --all --yes", 1).await?;

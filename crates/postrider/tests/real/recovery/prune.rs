@@ -154,7 +154,7 @@ async fn rows_of_quarantined_events_are_kept() -> Result<()> {
     env.wait_message(&delivered).await?;
     env.wait_catalog_xmin().await?;
     let (printed, _) = expect(&env.admin, PRUNE, 0).await?;
-    assert_eq!(printed, "postrider.outbox: deleted 1 rows; kept 1 old rows whose events are in quarantine\n");
+    assert_eq!(printed, "postrider.outbox: deleted 1 row; kept 1 old row whose event is in quarantine\n");
     assert_eq!(env.outbox().await?, [poison]);
     expect(&env.admin, "quarantine discard --all --yes", 0).await?;
     env.wait_pruned(&env.admin).await?;
@@ -291,14 +291,14 @@ async fn daily_partitions_are_created_ahead_and_dropped_when_expired() -> Result
     // `prune` deletes the other rows of that partition, drops the empty one and creates future ones.
     let (printed, _) = expect(&env.admin, PRUNE, 0).await?;
     let expected =
-        "postrider.outbox: deleted 2 rows, with the partitions postrider.outbox_20200202; kept 1 old";
+        "postrider.outbox: deleted 2 rows, with the partition postrider.outbox_20200202; kept 1 old";
     assert!(printed.starts_with(expected), "{printed}");
     assert_eq!(env.outbox().await?, [missing]);
     assert_eq!(env.create_partitions(7, "now").await?, "", "the partitions already exist");
     expect(&env.admin, "quarantine discard --all --yes", 0).await?;
     env.wait_catalog_xmin().await?;
     let (printed, _) = expect(&env.admin, PRUNE, 0).await?;
-    assert_eq!(printed, "postrider.outbox: deleted 1 rows, with the partitions postrider.outbox_20200201\n");
+    assert_eq!(printed, "postrider.outbox: deleted 1 row, with the partition postrider.outbox_20200201\n");
 
     // Inserting and deleting in one transaction also works on a partitioned table.
     let brief = "insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('order', '1', 'brief')";

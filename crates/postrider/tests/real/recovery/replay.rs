@@ -98,7 +98,7 @@ async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
     assert_eq!(printed, "0 events in the outbox\n");
     let (_, stderr) = expect(&env.admin, "replay", 2).await?;
     ensure!(stderr.contains("--since"), "{stderr}");
-    let (_, stderr) = expect(&env.admin, "replay --since never", 1).await?;
+    let (_, stderr) = expect(&env.admin, "replay --since never", 2).await?;
     ensure!(stderr.contains("never"), "{stderr}");
     let program = env.admin.clone().set("outbox.id", "");
     let (_, stderr) = expect(&program, "replay --all", 1).await?;

@@ -231,7 +231,7 @@ impl Reader {
 
     fn copy_error(&self, why: &str) -> ParkingError {
         self.error(format!(
-            "{why}; {} messages could not be copied, so this read counts towards their delivery limit: fix the \
+            "{why}; {} of the messages could not be copied, so this read counts towards the delivery limit: fix the \
              cause before reading the queue again",
             self.held.len()
         ))

@@ -1,0 +1,268 @@
+//! Selects events by id, aggregate, type and time, in the outbox tables and in `postrider.quarantine`.
+
+use postrider_relay::{AggregateKey, Columns, Frame, Role};
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::{frames, order};
+use crate::sql::quote::{comma_list, literal};
+use crate::sql::target::{RelayTarget, TableName};
+
+/// An event must match every criterion that is set, and any one value of a list.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    pub ids: Vec<String>,
+    pub aggregates: Vec<AggregateKey>,
+    pub types: Vec<String>,
+    /// The earliest event time (inclusive), in any format that PostgreSQL accepts.
+    pub since: Option<String>,
+    /// The latest event time (exclusive).
+    pub until: Option<String>,
+}
+
+/// A row of an outbox table.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct OutboxRow {
+    /// The row as a slot would send it: a relation message and an insert.
+    pub frames: [Frame; 2],
+    /// `None` if the table has no id column.
+    pub id: Option<String>,
+    /// The event time in microseconds since the Unix epoch, if the table has one.
+    pub time_us: Option<i64>,
+}
+
+impl OutboxRow {
+    /// A row of `table` with these text columns.
+    pub fn of_texts(table: &TableName, columns: &[(&str, &str)]) -> Self {
+        const TEXT: u32 = 25;
+        let names = [&*table.schema, &table.table].into_iter().chain(columns.iter().map(|(name, _)| *name));
+        let names: Vec<_> = names.map(str::as_bytes).collect();
+        let cells: Vec<_> = columns.iter().map(|(_, value)| Some(value.as_bytes())).collect();
+        let frames = [frames::relation(1, &names, &vec![TEXT; columns.len()]), frames::insert(1, &cells)];
+        Self { frames, id: None, time_us: None }
+    }
+}
+
+/// The form in which PostgreSQL prints the UUID, if `text` is one.
+pub(crate) fn canonical_uuid(text: &str) -> Option<String> {
+    let digits = text.replace(['{', '-', '}'], "").to_ascii_lowercase();
+    let is_uuid = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_uuid.then(|| [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]).join("-"))
+}
+
+/// An SQL condition that holds if a part of the event is one of `values`. A UUID or integer column is compared as
+/// such, so that its index applies.
+fn is_one_of(outbox: &Outbox, columns: &Columns, role: Role, values: &[&str]) -> String {
+    const UUID: u32 = 2950;
+    const INTEGERS: [u32; 3] = [20, 21, 23];
+    let source = columns.get(role);
+    let column = outbox.find_column(&source.column).filter(|_| source.default.is_none());
+    let (part, values) = (outbox.part_value(role), values.iter());
+    let (part, list): (_, Vec<_>) = match column.map(|column| column.type_id) {
+        Some(UUID) => (part, values.filter_map(|value| Some(literal(&canonical_uuid(value)?))).collect()),
+        Some(type_id) if INTEGERS.contains(&type_id) => {
+            (part, values.filter_map(|value| Some(value.parse::<i64>().ok()?.to_string())).collect())
+        }
+        _ => (format!("{part}::text"), values.map(|value| literal(value)).collect()),
+    };
+    if list.is_empty() { "false".to_owned() } else { format!("{part} in ({})", comma_list(list)) }
+}
+
+impl EventFilter {
+    /// An SQL condition on the outbox row `o`.
+    pub(crate) fn condition(&self, outbox: &Outbox, columns: &Columns) -> String {
+        let is = |role, values: &[&str]| is_one_of(outbox, columns, role, values);
+        let mut terms = Vec::new();
+        for (role, values) in [(Role::Id, &self.ids), (Role::EventType, &self.types)] {
+            if !values.is_empty() {
+                terms.push(is(role, &values.iter().map(String::as_str).collect::<Vec<_>>()));
+            }
+        }
+        if !self.aggregates.is_empty() {
+            let one = |key: AggregateKey| {
+                let (kind, id) = key.parts();
+                format!("({} and {})", is(Role::AggregateType, &[kind]), is(Role::AggregateId, &[id]))
+            };
+            let all: Vec<String> = self.aggregates.iter().flat_map(AggregateKey::readings).map(one).collect();
+            terms.push(format!("({})", all.join(" or ")));
+        }
+        let time = outbox.time().unwrap_or_default();
+        terms.extend(self.since.iter().map(|since| format!("{time} >= {}::timestamptz", literal(since))));
+        terms.extend(self.until.iter().map(|until| format!("{time} < {}::timestamptz", literal(until))));
+        if terms.is_empty() { "true".to_owned() } else { terms.join(" and ") }
+    }
+
+    /// Checks that the table has a time if this filter needs one.
+    pub(crate) fn check(&self, outbox: &Outbox) -> Result<(), FatalProblem> {
+        if (self.since.is_some() || self.until.is_some()) && outbox.time().is_none() {
+            let what = format!("the table {} has no column for outbox.occurred_at", outbox.name);
+            let why =
+                "--since and --until need a timestamp column; select the events with --id or --aggregate";
+            return Err(FatalProblem::new(Reason::MissingColumn, what, why));
+        }
+        Ok(())
+    }
+}
+
+impl Admin {
+    /// Describes the target's tables, and fails if one is missing or cannot be searched with `filter`.
+    pub(crate) async fn searchable_outboxes(
+        &self,
+        target: &RelayTarget,
+        columns: &Columns,
+        filter: &EventFilter,
+    ) -> Result<Vec<Outbox>, Error> {
+        let outboxes = self.outboxes(target, columns).await?;
+        if let Some(missing) =
+            target.tables().iter().find(|name| outboxes.iter().all(|one| one.name != **name))
+        {
+            return Err(FatalProblem::no_table(missing, "check outbox.table").into());
+        }
+        outboxes.iter().try_for_each(|outbox| filter.check(outbox))?;
+        Ok(outboxes)
+    }
+
+    /// Reads the outbox rows with these ids.
+    #[doc(hidden)]
+    pub async fn outbox_rows_by_id(
+        &self,
+        target: &RelayTarget,
+        columns: &Columns,
+        ids: Vec<String>,
+    ) -> Result<Vec<OutboxRow>, Error> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let filter = EventFilter { ids, ..EventFilter::default() };
+        let outboxes = self.searchable_outboxes(target, columns, &filter).await?;
+        let rows = self.last_rows(&outboxes, columns, &filter, u32::MAX, |_| "null".to_owned()).await?;
+        Ok(rows.into_iter().map(|(row, _)| row).collect())
+    }
+
+    /// Reads the last `limit` matching rows in sending order. Each comes with the result of the query, whose columns
+    /// from number 5 on are the select list `more`.
+    pub(crate) async fn last_rows(
+        &self,
+        outboxes: &[Outbox],
+        columns: &Columns,
+        filter: &EventFilter,
+        limit: u32,
+        more: impl Fn(&Outbox) -> String,
+    ) -> Result<Vec<(OutboxRow, tokio_postgres::Row)>, Error> {
+        let what = "look for the events";
+        let table = |outbox: &Outbox| {
+            format!(
+                "select e.number, e.outbox, {}, {}, {}, {}
+                 from e join {} o on o.tableoid = e.relation and o.ctid = e.place where e.outbox = {}",
+                outbox.bytes(self.0.encoding),
+                outbox.part(Role::Id).map_or("null::text".to_owned(), |id| format!("format('%s', {id})")),
+                unix_us(outbox.time().as_deref().unwrap_or("null")),
+                more(outbox),
+                outbox.from(),
+                outbox.oid
+            )
+        };
+        let statement = format!(
+            "with e as materialized (select * from ({}) e order by e.number desc limit {limit}) {} order by 1",
+            order::in_order(outboxes, |outbox| filter.condition(outbox, columns)),
+            outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
+        );
+        self.create_helper_functions(what, &statement).await?;
+        let rows = self.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
+        let read = |row: tokio_postgres::Row| {
+            let outbox = outboxes.iter().find(|outbox| outbox.oid == row.get::<_, u32>(1))?;
+            let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
+            let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
+            let frames = [
+                frames::relation(outbox.oid, &names, &types),
+                frames::insert(outbox.oid, &row.get::<_, Vec<_>>(2)),
+            ];
+            Some((OutboxRow { frames, id: row.get(3), time_us: row.get(4) }, row))
+        };
+        let rows = rows.map_err(|error| self.with_select_grants(error, outboxes))?;
+        Ok(rows.into_iter().filter_map(read).collect())
+    }
+
+    /// Evaluates a time that an operator has typed, and returns it in RFC 3339 format. `ago_s` is subtracted from it.
+    /// The inner error says why it is not a valid time.
+    #[doc(hidden)]
+    pub async fn resolve_time(&self, text: &str, ago_s: u64) -> Result<Result<String, String>, Error> {
+        // A named zone skips or repeats an hour when its clocks change, and PostgreSQL then guesses.
+        let is_zone = |word: &&str| word.starts_with(char::is_alphabetic) && word.contains('/');
+        let is_unclear = text.split(' ').find(is_zone).map_or("false".to_owned(), |zone| {
+            let zone = literal(zone);
+            format!("isfinite(t) and $1::timestamp <> all (array[t at time zone {zone}])
+                or isfinite(t) and $1::timestamp in ((t - interval '1h') at time zone {zone}, (t + interval '1h') at time zone {zone})")
+        });
+        let statement = format!(
+            r#"select case when t between '0001-01-01' and '9999-12-31' then
+                 regexp_replace(to_char(t, 'YYYY-MM-DD"T"HH24:MI:SS.US'), '\.?0*$', '') || 'Z' else t::text end, {is_unclear}
+               from (select $1::timestamptz - interval '{ago_s} seconds') given (t)"#
+        );
+        match self.query("read the time", Operation::Operate, &statement, &[text]).await {
+            Ok(rows) if rows[0].get(1) => {
+                Ok(Err("the clocks of that zone skip or repeat this time; give an offset such as +02:00"
+                    .to_owned()))
+            }
+            Ok(rows) => Ok(Ok(rows[0].get(0))),
+            Err(error) if error.is_about_a_value() => {
+                Ok(Err("it is not a valid date or time zone".to_owned()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// An SQL expression for a time in microseconds since the Unix epoch, or NULL if it is infinite or remote.
+pub(crate) fn unix_us(time: &str) -> String {
+    format!(
+        "(select (extract(epoch from t) * 1000000)::bigint from (select ({time})::timestamptz) given (t)
+          where t between '0001-01-01' and '9999-12-31')"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::source::backfill::outbox_table::Column;
+
+    fn table(id: u32, occurred_at: u32) -> Outbox {
+        let types = [("id", id), ("aggregate_type", 25), ("aggregate_id", 25), ("occurred_at", occurred_at)];
+        let columns = types.map(|(name, type_id)| Column { name: name.to_owned(), type_id }).to_vec();
+        Outbox::new(TableName::default_outbox(), 7, columns)
+    }
+
+    #[test]
+    fn filter_values_are_quoted() {
+        let filter = EventFilter {
+            ids: vec!["'; drop".to_owned()],
+            aggregates: vec![AggregateKey::new("order", "4'2")],
+            since: Some("yesterday".to_owned()),
+            ..EventFilter::default()
+        };
+        let condition = |outbox| filter.condition(&outbox, &Columns::default());
+        assert_eq!(
+            condition(table(25, 1184)),
+            "o.\"id\"::text in ('''; drop') \
+             and ((o.\"aggregate_type\"::text in ('order') and o.\"aggregate_id\"::text in ('4''2'))) \
+             and o.\"occurred_at\" >= 'yesterday'::timestamptz"
+        );
+        // A text column can be parsed as a timestamp, but a numeric one cannot.
+        assert!(condition(table(25, 1043)).contains("pg_temp.postrider_time(o.\"occurred_at\") >= "));
+        assert!(filter.check(&table(25, 1043)).is_ok() && filter.check(&table(25, 20)).is_err());
+    }
+
+    #[test]
+    fn ids_are_compared_in_the_type_of_their_column() {
+        let ids = ["{5B0C1A9E7F0E4F6E9A542F1F3B6F8A11}", "007", "x"].map(str::to_owned).to_vec();
+        let filter = EventFilter { ids, ..EventFilter::default() };
+        let condition = |type_id| filter.condition(&table(type_id, 1184), &Columns::default());
+        assert_eq!(condition(2950), "o.\"id\" in ('5b0c1a9e-7f0e-4f6e-9a54-2f1f3b6f8a11')");
+        assert_eq!(condition(20), "o.\"id\" in (7)");
+    }
+}

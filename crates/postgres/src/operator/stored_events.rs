@@ -1,0 +1,158 @@
+//! Reads the rows of `postrider.quarantine`, in any state, for `find`, `erase` and `quarantine retry --remap`.
+
+use postrider_relay::quarantine::AggregateHash;
+use postrider_relay::{AggregateKey, Position};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::events::{EventFilter, canonical_uuid, unix_us};
+use super::filter::{Condition, Filter};
+use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
+use crate::connect::admin::Admin;
+use crate::error::Error;
+use crate::quarantine::CANCELLED;
+use crate::sql::position::position;
+use crate::sql::quote::{literal, text_array};
+
+/// The SQL condition that the row `q` is the copy that a replay has made.
+const IS_REPLAY: &str = "(q.replay_id is not null or q.headers::text like '%\"postrider_replay\"%')";
+
+/// A row of the quarantine table.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct StoredEvent {
+    /// The state is `cancelled` as soon as a cancellation applies.
+    pub event: ParkedEvent,
+    pub outbox_id: Option<String>,
+    pub aggregate: Option<AggregateHash>,
+    pub is_replay: bool,
+    pub has_more_messages: bool,
+    /// The column `cause`.
+    pub cause: Option<String>,
+    pub committed_us: Option<i64>,
+    pub due_us: Option<i64>,
+}
+
+impl EventFilter {
+    /// An SQL condition on the quarantine row `q`. Times apply to the commit.
+    pub(crate) fn stored_condition(&self) -> String {
+        let mut terms = vec!["true".to_owned()];
+        if !self.ids.is_empty() {
+            let uuids = self.ids.iter().filter_map(|id| canonical_uuid(id));
+            let ids = text_array(self.ids.iter().cloned().chain(uuids));
+            terms.push(format!("(q.message_id = any ({ids}) or q.outbox_id = any ({ids}))"));
+        }
+        if !self.aggregates.is_empty() {
+            let one = |key: AggregateKey| {
+                let (kind, id) = key.parts();
+                // A replay to another exchange or to a queue has the aggregate type `NAME:TYPE`.
+                let suffix = literal(&format!(":{kind}"));
+                format!(
+                    "q.aggregate_key = decode('{}', 'hex')
+                     or q.aggregate_id = {} and right(q.aggregate_type, length({suffix})) = {suffix} and {IS_REPLAY}",
+                    AggregateHash::of(&key).0.map(|byte| format!("{byte:02x}")).concat(),
+                    literal(id)
+                )
+            };
+            let with_uuid = |key: AggregateKey| {
+                let (kind, id) = key.parts();
+                canonical_uuid(id).map(|id| AggregateKey::new(kind, &id)).into_iter().chain([key])
+            };
+            let keys = self.aggregates.iter().flat_map(AggregateKey::readings).flat_map(with_uuid);
+            terms.push(format!("({})", keys.map(one).collect::<Vec<_>>().join(" or ")));
+        }
+        if !self.types.is_empty() {
+            terms.push(format!("q.event_type = any ({})", text_array(&self.types)));
+        }
+        terms.extend(
+            self.since.iter().map(|time| format!("q.committed_at >= {}::timestamptz", literal(time))),
+        );
+        terms
+            .extend(self.until.iter().map(|time| format!("q.committed_at < {}::timestamptz", literal(time))));
+        terms.join(" and ")
+    }
+}
+
+impl Admin {
+    /// Returns the last `limit` rows of the slot that meet an SQL condition, in commit order.
+    pub(crate) async fn stored_events(
+        &self,
+        slot: &str,
+        term: &str,
+        limit: u32,
+    ) -> Result<Vec<StoredEvent>, Error> {
+        let mut condition = Condition::of_slot(slot);
+        condition.require(term);
+        self.read_stored(&condition, limit).await
+    }
+
+    /// Returns the rows at these positions.
+    #[doc(hidden)]
+    pub async fn stored_events_at(
+        &self,
+        slot: &str,
+        positions: &[Position],
+    ) -> Result<Vec<StoredEvent>, Error> {
+        let mut condition = Condition::of_slot(slot);
+        condition.at_positions(positions);
+        self.read_stored(&condition, u32::MAX).await
+    }
+
+    /// Returns the positions of the rows that a retry would send: those that match, and the rest of their aggregates.
+    #[doc(hidden)]
+    pub async fn retried_positions(&self, slot: &str, filter: &Filter) -> Result<Vec<Position>, Error> {
+        let mut condition = Condition::of(slot, filter);
+        condition.in_states("'parked', 'released'");
+        let slot = condition.add(slot.to_owned(), Type::TEXT);
+        let statement = format!(
+            "with chosen as materialized (
+               select q.commit_lsn, q.index, q.scope, q.aggregate_key from postrider.quarantine q where {})
+             select commit_lsn, index from chosen
+             union
+             select q.commit_lsn, q.index from postrider.quarantine q
+             where q.slot = {slot} and q.state in ('parked', 'released') and q.scope = 'key'
+               and (q.aggregate_key in (select aggregate_key from chosen where scope = 'key')) is true
+             order by 1, 2",
+            condition.text()
+        );
+        let rows = self.query_quarantine("list the quarantine", &statement, &condition).await?;
+        rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
+    }
+
+    async fn read_stored(&self, condition: &Condition, limit: u32) -> Result<Vec<StoredEvent>, Error> {
+        let statement = format!(
+            "select {}, q.state = 'scheduled' and {CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
+               {IS_REPLAY}, q.further is not null, q.cause, {}, {}
+             from postrider.quarantine q where {} order by q.commit_lsn desc, q.index desc limit {limit}",
+            event_json(Some(1024)),
+            unix_us("q.committed_at"),
+            unix_us("q.due_at"),
+            condition.text()
+        );
+        let read = |row: &Row| {
+            let mut event: ParkedEvent = document(row, 0)?;
+            if row.get(1) {
+                "cancelled".clone_into(&mut event.state);
+            }
+            Ok(StoredEvent {
+                event,
+                outbox_id: row.get(2),
+                aggregate: row
+                    .get::<_, Option<&[u8]>>(3)
+                    .and_then(|key| key.try_into().ok())
+                    .map(AggregateHash),
+                is_replay: row.get(4),
+                has_more_messages: row.get(5),
+                cause: row.get(6),
+                committed_us: row.get(7),
+                due_us: row.get(8),
+            })
+        };
+        self.query_quarantine("search the quarantine", &statement, condition)
+            .await?
+            .iter()
+            .rev()
+            .map(read)
+            .collect()
+    }
+}

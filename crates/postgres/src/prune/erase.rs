@@ -1,0 +1,116 @@
+//! Removes the data of some events from the outbox, its archive and the quarantine, for `postrider erase`.
+
+use postrider_relay::Columns;
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::{Operation, is_row_security_error};
+use crate::error::Error;
+use crate::operator::events::EventFilter;
+use crate::preflight::untrusted_code::Access;
+use crate::sql::quote::quoted;
+use crate::sql::target::RelayTarget;
+
+const WHAT: &str = "erase the events";
+
+/// The detail that `postrider.erase` gives a row.
+#[doc(hidden)]
+pub const ERASED: &str = "erased";
+
+impl Admin {
+    /// Deletes the matching rows of the outbox tables and the archive, or only counts them. Returns each table's name
+    /// and count.
+    #[doc(hidden)]
+    pub async fn erase_rows(
+        &self,
+        target: &RelayTarget,
+        columns: &Columns,
+        filter: &EventFilter,
+        dry_run: bool,
+    ) -> Result<Vec<(String, u64)>, Error> {
+        let mut tables = self.searchable_outboxes(target, columns, filter).await?;
+        if let Some(archive) = target.archive() {
+            tables.extend(self.outbox(archive, columns).await?);
+        }
+        let mut counts = Vec::new();
+        for table in &tables {
+            let rows = format!("from {} o where {}", table.from(), filter.condition(table, columns));
+            let statement = if dry_run {
+                format!("select count(*) {rows}")
+            } else {
+                self.require_trusted_code(&table.name, Access::Delete).await?;
+                format!("with deleted as (delete {rows} returning 1) select count(*) from deleted")
+            };
+            self.create_helper_functions(WHAT, &statement).await?;
+            let count = self.count(&statement).await.map_err(|error| {
+                error.if_denied(|problem| {
+                    if !is_row_security_error(&problem.what) {
+                        let (name, role) = (&table.name, quoted(&self.0.server.user));
+                        problem.why = format!("role {role} may not delete from {name}");
+                        problem.cure = vec![
+                            format!("grant usage on schema {} to {role}", quoted(&name.schema)),
+                            format!("grant select, delete on {name} to {role}"),
+                        ];
+                    }
+                })
+            })?;
+            counts.push((table.name.to_string(), count));
+        }
+        Ok(counts)
+    }
+
+    /// Erases the matching quarantine rows of all relays, or only counts them. Returns their number, and how many of
+    /// them were undelivered.
+    #[doc(hidden)]
+    pub async fn erase_stored(&self, filter: &EventFilter, dry_run: bool) -> Result<(u64, u64), Error> {
+        let rows = format!(
+            "from postrider.quarantine q where q.detail <> '{ERASED}' and {}",
+            filter.stored_condition()
+        );
+        let undelivered = "q.state not in ('delivered', 'discarded', 'cancelled')";
+        let undelivered = self.count(&format!("select count(*) {rows} and {undelivered}")).await?;
+        let result = if dry_run {
+            "count(*)"
+        } else {
+            "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))"
+        };
+        let count = self.count(&format!("select {result} {rows}")).await.map_err(|error| {
+            error.if_denied(|problem| {
+                let role = quoted(&self.0.server.user);
+                problem.why = format!("role {role} may not erase quarantined events");
+                problem.cure =
+                    vec!["postrider init --roles".to_owned(), format!("grant postrider_operator to {role}")];
+            })
+        })?;
+        Ok((count, undelivered))
+    }
+
+    /// Returns each relay's name, and a position after all events that have been committed for it.
+    #[doc(hidden)]
+    pub async fn relay_ends(&self) -> Result<Vec<(String, postrider_relay::Lsn)>, Error> {
+        let mut ends = Vec::new();
+        for row in
+            self.query(WHAT, Operation::Operate, "select slot from postrider.relay order by 1", &[]).await?
+        {
+            let slot: String = row.get(0);
+            let end = self.source_end(&slot).await?;
+            ends.push((slot, end));
+        }
+        self.query(WHAT, Operation::Operate, super::delivered::WRITE_WAL, &[]).await?;
+        Ok(ends)
+    }
+
+    /// Whether the relay has acknowledged this position and has no unfinished backfill.
+    #[doc(hidden)]
+    pub async fn has_passed(&self, slot: &str, end: postrider_relay::Lsn) -> Result<bool, Error> {
+        let confirmed = self.source_for(Operation::Operate, slot).await?.confirmed_sql(slot);
+        let statement = format!(
+            "select from postrider.relay r
+             where r.slot = $1 and {confirmed} >= '{end}' and (r.existing_sent < r.existing_rows) is not true"
+        );
+        self.exists(WHAT, Operation::Operate, &statement, &[slot]).await
+    }
+
+    async fn count(&self, statement: &str) -> Result<u64, Error> {
+        Ok(self.retry_while_locked(WHAT, statement, &[]).await?[0].get::<_, i64>(0).cast_unsigned())
+    }
+}

@@ -1,0 +1,185 @@
+//! Collects what the database knows about some events, for `postrider find`.
+//!
+//! A row counts as passed under the rule by which it is marked as published ([`super::delivered`]), applied to one
+//! relay. The quarantine is read afterwards, so it has the row of every passed event that was not delivered.
+
+use postrider_relay::{Columns, Role};
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::operator::events::{EventFilter, OutboxRow, unix_us};
+use crate::operator::stored_events::StoredEvent;
+use crate::preflight::coverage::full_xid;
+use crate::preflight::coverage::gap::Gap;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::quote::text_array;
+use crate::sql::target::RelayTarget;
+
+/// What the relay's position proves about an outbox row.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowProof {
+    /// The relay has delivered the event or stored it in the quarantine table.
+    Passed,
+    /// The relay has not acknowledged the row yet.
+    NotPassed,
+    /// The row is in this gap or after its start.
+    Gap(Gap),
+    /// The row is older than the relay, or in a range that an operator has told it to skip.
+    Skipped,
+    /// The position proves nothing until this problem is fixed.
+    Unusable(FatalProblem),
+}
+
+/// An outbox row and the evidence about its event.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct FoundRow {
+    pub row: OutboxRow,
+    pub proof: RowProof,
+    /// The time of the first cancellation that applies to its id, in microseconds since the Unix epoch.
+    pub cancelled_us: Option<i64>,
+}
+
+/// The result of [`Admin::find_events`].
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct FoundEvents {
+    pub rows: Vec<FoundRow>,
+    /// The quarantine rows that match the filter, and all that may belong to `rows`.
+    pub stored: Vec<StoredEvent>,
+    /// Whether a relay holds the slot or the lease.
+    pub is_active: bool,
+    /// The database's time in microseconds since the Unix epoch.
+    pub now_us: i64,
+}
+
+/// The ranges of transactions whose rows the relay $1 may have skipped. The rows from before the schema count unless a
+/// backfill has sent them. The catalog row of `ctid` is written only when its table is created.
+fn skipped_ranges() -> String {
+    format!(
+        "select s.relation, s.from, s.to from postrider.relay r,
+           jsonb_to_recordset(nullif(to_jsonb(r) -> 'skipped', 'null')) s (relation oid, \"from\" bigint, \"to\" bigint)
+         where r.slot = $1
+         union all
+         select null, 0, {} from postrider.relay r, pg_attribute a
+         where r.slot = $1 and r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1",
+        full_xid("a.xmin")
+    )
+}
+
+/// An SQL expression for [`FoundRow::cancelled_us`].
+fn cancelled_us(outbox: &Outbox) -> String {
+    let Some(id) = outbox.part(Role::Id) else { return "null::bigint".to_owned() };
+    unix_us(&format!(
+        "select min(c.at) from postrider.cancellation c where c.outbox_id = format('%s', {id}) and not c.reused
+           and not exists (select from postrider.cancellation r
+             where r.outbox_id = c.outbox_id and r.reused and r.number > c.number)"
+    ))
+}
+
+impl Admin {
+    /// Returns the last `limit` matching rows of the outbox and of the quarantine table. If a relay is running but
+    /// behind, this waits a few seconds for it.
+    #[doc(hidden)]
+    pub async fn find_events(
+        &self,
+        target: &RelayTarget,
+        columns: &Columns,
+        filter: &EventFilter,
+        limit: u32,
+    ) -> Result<FoundEvents, Error> {
+        let (what, slot) = ("look for the events", target.slot());
+        self.require_current_schema().await?;
+        let outboxes = self.searchable_outboxes(target, columns, filter).await?;
+        let is_active = self.has_active_relay(target).await?;
+        let point = match self.own_published_xid(target, is_active).await {
+            Ok(point) => Ok(point),
+            Err(Error::Stop(problem)) if problem.reason != Reason::Rights => Err(*problem),
+            Err(error) => return Err(error),
+        };
+        let mut passed = std::collections::BTreeMap::new();
+        for outbox in &outboxes {
+            if let Ok(point) = point {
+                passed.insert(outbox.oid, self.passed_rows(target, outbox, point).await?.condition);
+            }
+        }
+        let gaps = self.inspect(target).await?.gaps();
+        let skipped = self.query(what, Operation::Operate, &skipped_ranges(), &[slot]).await?;
+        let evidence = |outbox: &Outbox| {
+            let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
+            format!("{passed}, {}, o.tableoid, {}", full_xid("o.xmin"), cancelled_us(outbox))
+        };
+        let judge = |(row, result): (OutboxRow, tokio_postgres::Row)| {
+            let (xid, table): (i64, u32) = (result.get(6), result.get(7));
+            let is_here = |relation: Option<u32>| relation.is_none_or(|oid| oid == table);
+            let gap = gaps.iter().find(|gap| is_here(gap.relation) && xid >= gap.from.cast_signed());
+            let is_skipped = skipped
+                .iter()
+                .any(|range| is_here(range.get(0)) && (range.get::<_, i64>(1)..range.get(2)).contains(&xid));
+            let proof = match (&point, gap) {
+                (Err(problem), _) => RowProof::Unusable(problem.clone()),
+                (_, Some(gap)) => RowProof::Gap(gap.clone()),
+                _ if is_skipped => RowProof::Skipped,
+                _ if result.get(5) => RowProof::Passed,
+                _ => RowProof::NotPassed,
+            };
+            FoundRow { row, proof, cancelled_us: result.get(8) }
+        };
+        let rows: Vec<_> = self
+            .last_rows(&outboxes, columns, filter, limit, evidence)
+            .await?
+            .into_iter()
+            .map(judge)
+            .collect();
+        let mut stored = self.stored_events(slot, &filter.stored_condition(), limit).await?;
+        let ids = text_array(rows.iter().filter_map(|found| found.row.id.as_ref()));
+        let related =
+            format!("q.outbox_id = any ({ids}) or q.outbox_id is null and q.message_id = any ({ids})");
+        stored.extend(self.stored_events(slot, &related, u32::MAX).await?);
+        stored.sort_by_key(|row| row.event.position);
+        stored.dedup_by_key(|row| row.event.position);
+        let now = self.query(what, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
+        Ok(FoundEvents { rows, stored, is_active, now_us: now[0].get(0) })
+    }
+
+    /// Records that an operator has chosen not to send the rows of some transactions, so that they are not reported as
+    /// delivered. The range starts at the slot's checkpoint and ends now, unless `from` and `to` say otherwise.
+    #[doc(hidden)]
+    pub async fn record_skipped(
+        &self,
+        slot: &str,
+        relation: Option<u32>,
+        from: Option<u64>,
+        to: Option<u64>,
+    ) -> Result<(), Error> {
+        if !self.has_scheduling().await? {
+            return Ok(());
+        }
+        let statement = "
+            update postrider.relay set skipped = coalesce(skipped, '[]') || jsonb_build_object('relation', $2::bigint,
+              'from', coalesce($3::bigint, confirmed_xid::text::bigint, 0),
+              'to', coalesce($4::bigint, pg_current_xact_id()::text::bigint))
+            where slot = $1";
+        let [relation, from, to] =
+            [relation.map(u64::from), from, to].map(|number| number.map(|number| number.to_string()));
+        let parameters = [Some(slot), relation.as_deref(), from.as_deref(), to.as_deref()];
+        self.query_nullable("record the skipped rows", Operation::Relay, statement, &parameters)
+            .await
+            .map(drop)
+    }
+
+    /// Whether the slot has an undelivered or discarded row for this aggregate. A table without an id column allows no
+    /// closer match.
+    #[doc(hidden)]
+    pub async fn has_stored_events(
+        &self,
+        slot: &str,
+        aggregate: &postrider_relay::AggregateKey,
+    ) -> Result<bool, Error> {
+        let filter = EventFilter { aggregates: vec![aggregate.clone()], ..EventFilter::default() };
+        let term = format!("q.state <> 'delivered' and {}", filter.stored_condition());
+        Ok(!self.stored_events(slot, &term, 1).await?.is_empty())
+    }
+}

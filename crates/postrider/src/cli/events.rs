@@ -1,0 +1,78 @@
+//! Arguments of `postrider find` and `postrider erase`, and the filter that `find` shares with `replay`.
+
+use clap::{ArgGroup, Args};
+use postrider_relay::AggregateKey;
+
+use super::time::{Time, seconds, time};
+use super::{Output, non_empty};
+use crate::config::ConfigError;
+
+#[derive(Debug, Args)]
+pub(crate) struct Find {
+    /// The maximum number of events to print; the latest are chosen
+    #[arg(long, value_name = "EVENTS", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) limit: u32,
+    /// Also print the payloads
+    #[arg(long)]
+    pub(crate) payload: bool,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    // Must be last: clap applies its help heading to all later arguments.
+    #[command(flatten)]
+    pub(crate) filter: EventFilter,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("events").required(true).multiple(true).args(["id", "aggregate"])))]
+pub(crate) struct Erase {
+    /// Erase the event with this id (repeatable)
+    #[arg(long, value_name = "ID", value_parser = non_empty())]
+    pub(crate) id: Vec<String>,
+    /// Erase the events of this aggregate, such as customer/42 (repeatable)
+    #[arg(long, value_name = "TYPE/ID", conflicts_with = "id")]
+    pub(crate) aggregate: Vec<AggregateKey>,
+    /// Confirm that the events can no longer be delivered, replayed or recovered
+    #[arg(long)]
+    pub(crate) yes: bool,
+    /// How long to wait for the relays to pass the events that they have not read yet
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = seconds)]
+    pub(crate) wait: u64,
+    #[command(flatten)]
+    pub(crate) output: Output,
+}
+
+/// An event must match every filter, and any one value of a repeated filter.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Filters (an event must match all of them)")]
+pub(crate) struct EventFilter {
+    /// Select by event id (repeatable)
+    #[arg(long, value_name = "ID", value_parser = non_empty())]
+    pub(crate) id: Vec<String>,
+    /// Select by aggregate, such as order/42 (repeatable)
+    #[arg(long, value_name = "TYPE/ID")]
+    pub(crate) aggregate: Vec<AggregateKey>,
+    /// Select by event type, such as placed (repeatable)
+    #[arg(long = "type", value_name = "EVENT_TYPE", value_parser = non_empty())]
+    pub(crate) types: Vec<String>,
+    /// Select events from this time on, such as 2h, yesterday or '2026-12-03 10:00 +02:00' (UTC by default)
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub(crate) since: Option<Time>,
+    /// Select events before this time
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub(crate) until: Option<Time>,
+    /// Select all events in the outbox
+    #[arg(long, conflicts_with_all = ["id", "aggregate", "types", "since", "until"])]
+    all: bool,
+}
+
+impl EventFilter {
+    /// Fails unless a filter or `--all` was given.
+    pub(crate) fn require(&self, action: &str) -> Result<(), ConfigError> {
+        let Self { id, aggregate, types, since, until, all } = self;
+        if id.len() + aggregate.len() + types.len() > 0 || since.is_some() || until.is_some() || *all {
+            return Ok(());
+        }
+        let options = "one or more of --id, --aggregate, --type, --since and --until, or --all";
+        Err(ConfigError(format!("select events to {action}: give {options}")))
+    }
+}

@@ -1,0 +1,101 @@
+//! Adds what the queues reveal to an event's explanation, and chooses the next step.
+
+use super::queues::Route;
+use super::{Event, ID, State};
+use crate::output::shell::quoted;
+
+const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
+
+/// `is_active` says whether a relay is running.
+pub(super) fn add(event: &mut Event, is_active: bool) {
+    let unbound = event.routes.iter().find(|route| route.queues.as_ref().is_some_and(Vec::is_empty));
+    let unbound = unbound.map(|route| (format!("no queue is bound for {}", route.describe()), bind(route)));
+    let is_on_its_way = matches!(event.state, State::Pending | State::Waiting) && event.reason.is_none()
+        || event.state == State::Quarantined && event.reason.is_none();
+    let (cause, step) = match event.state {
+        _ if event.next_step.is_some() => return,
+        State::Pending | State::Waiting if !is_active => {
+            (Some("no relay is running".to_owned()), Some("postrider run".to_owned()))
+        }
+        _ if is_on_its_way => match (rejecting_queue(event), unbound) {
+            (Some((cause, step)), _) | (None, Some((cause, step))) => (Some(cause), Some(step)),
+            (None, None) => {
+                (None, Some("if this lasts, postrider status shows what holds the relay back".to_owned()))
+            }
+        },
+        State::Quarantined => quarantined(event, unbound.map(|(_, bind)| bind)),
+        State::Delivered | State::Discarded if !event.in_outbox || event.id.is_none() || event.replay => {
+            (None, None)
+        }
+        State::Delivered => (
+            unbound.map(|(cause, _)| cause + " now"),
+            Some(format!(
+                "if a queue is not bound or was purged, fix that and run: postrider replay --id {ID} --queue NAME"
+            )),
+        ),
+        State::Discarded => (None, Some(format!("to send it after all: postrider replay --id {ID}"))),
+        State::Scheduled => {
+            let send = event
+                .stored_at
+                .map(|position| format!("to send it now: postrider scheduled send --position {position}"));
+            (unbound.map(|(cause, _)| cause), send)
+        }
+        _ => (None, None),
+    };
+    event.detail.extend(cause.map(|cause| format!("; {cause}")));
+    event.next_step = step;
+}
+
+fn bind(route: &Route) -> String {
+    let key = quoted(&route.routing_key);
+    let command = match &*route.exchange {
+        "" => format!("declare the queue {key}"),
+        exchange => format!(
+            "bind a queue (postrider queue declare NAME --exchange {} --bind {key})",
+            quoted(exchange)
+        ),
+    };
+    format!("{command}, or correct rabbitmq.routing_key")
+}
+
+fn rejecting_queue(event: &Event) -> Option<(String, String)> {
+    let mut queues = event.routes.iter().flat_map(|route| route.queues.iter().flatten());
+    let queue = queues.find(|queue| queue.full || queue.down)?;
+    Some(if queue.down {
+        (
+            format!("the queue {:?} is down", queue.name),
+            "start its RabbitMQ nodes; the relay retries by itself".to_owned(),
+        )
+    } else {
+        (format!("the queue {:?} is full", queue.name), DRAIN.to_owned())
+    })
+}
+
+/// `bind` is the step that gives the event's route a queue, if it has none.
+fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<String>) {
+    let selection = match (event.aggregate(), event.stored_at) {
+        (Some(aggregate), _) => format!("--aggregate {}", quoted(&aggregate)),
+        (None, position) => format!("--position {}", position.unwrap_or_default()),
+    };
+    let retry = format!("postrider quarantine retry {selection}");
+    let is_bound = event.queues.as_ref().is_some_and(|queues| !queues.is_empty()) && bind.is_none();
+    let (cause, step) = match (event.reason.as_deref().unwrap_or_default(), &event.new_route) {
+        (_, Some(route)) => {
+            (Some(format!("the configuration now gives {route}")), format!("{retry} --remap"))
+        }
+        ("follower", _) => (
+            None,
+            format!("resolve the aggregate's first quarantined event; postrider find {selection} shows it"),
+        ),
+        ("unrouted", _) if is_bound => (Some("a queue is bound now".to_owned()), retry),
+        ("unrouted", _) => {
+            let bind = bind.or_else(|| event.routes.first().map(self::bind)).unwrap_or_default();
+            (None, format!("{bind}; then run: {retry} (with --remap if the configuration has changed)"))
+        }
+        ("channel_closed" | "connection_closed" | "unconfirmed" | "nacked", _) => {
+            (None, format!("fix the cause at the broker (see postrider doctor); then run: {retry}"))
+        }
+        _ => (None, format!("correct the configuration or the outbox row; then run: {retry} --remap")),
+    };
+    (cause, Some(step))
+}

@@ -1,0 +1,215 @@
+//! Joins outbox rows with quarantine rows, and decides the state of each event.
+
+use std::collections::BTreeMap;
+
+use postrider_postgres::{Admin, ERASED, FoundEvents, FoundRow, RowProof, StoredEvent};
+use postrider_relay::quarantine::AggregateHash;
+use postrider_relay::{AggregateKey, Change, MappingSettings, Position, Unrouted, rfc3339_us};
+
+use super::queues::Route;
+use super::{Event, ID, State};
+use crate::commands::selection::RowMapper;
+use crate::config::{Config, build};
+
+/// Returns the events in sending order, after those that only the quarantine table still has.
+pub(super) async fn collect(
+    admin: &Admin,
+    config: &Config,
+    found: &FoundEvents,
+    with_payload: bool,
+) -> anyhow::Result<Vec<Event>> {
+    let (slot, settings) = (&config.postgres.slot, build::mapping(config));
+    let mut unfiltered = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
+    let mut mapper = RowMapper::new(settings);
+    let mut stored = BTreeMap::<Option<&str>, Vec<&StoredEvent>>::new();
+    for row in found.stored.iter().filter(|row| !row.is_replay) {
+        stored.entry(row.outbox_id.as_deref()).or_default().push(row);
+    }
+    let mut events = Vec::new();
+    for row in &found.rows {
+        let committed_us = row.row.time_us.unwrap_or(found.now_us).min(found.now_us);
+        let (mut change, mut due_us) = mapper.map(&row.row, Position::default(), committed_us)?;
+        let is_filtered = matches!(change, Change::Ignored(_));
+        if is_filtered {
+            (change, due_us) = unfiltered.map(&row.row, Position::default(), committed_us)?;
+        }
+        let (mut event, aggregate) = from_row(row, change, due_us, with_payload);
+        // Several tables can use the same id, and a recovery can store an event again.
+        let key = aggregate.as_ref().map(AggregateHash::of);
+        let is_own =
+            |other: &mut &StoredEvent| other.aggregate.zip(key).is_none_or(|(other, key)| other == key);
+        let candidates = stored.get_mut(&row.row.id.as_deref()).filter(|_| row.row.id.is_some());
+        let own: Vec<_> = candidates.map(|rows| rows.extract_if(.., is_own).collect()).unwrap_or_default();
+        if let Some(own) = own.last() {
+            apply_stored(&mut event, own);
+        } else if is_filtered {
+            event.state = State::Filtered;
+            "the row does not match outbox.only; if that column has changed since the insert, the event may have been sent".clone_into(&mut event.detail);
+            event.next_step =
+                Some(format!("to send it anyway: postrider replay --id {ID} --include-filtered"));
+        } else {
+            judge(&mut event, row, due_us, found.now_us, config);
+            if let Some(aggregate) =
+                aggregate.filter(|_| row.row.id.is_none() && event.state == State::Delivered)
+                && admin.has_stored_events(slot, &aggregate).await?
+            {
+                event.state = State::Unknown;
+                "the table has no id column, so this may be one of the aggregate's stored events"
+                    .clone_into(&mut event.detail);
+            }
+        }
+        events.push(event);
+    }
+    let is_undelivered =
+        |row: &&StoredEvent| !["delivered", "discarded", "cancelled"].contains(&&*row.event.state);
+    let mut rest: Vec<_> = stored.into_values().flatten().collect();
+    rest.extend(found.stored.iter().filter(|row| row.is_replay).filter(is_undelivered));
+    rest.sort_by_key(|row| row.event.position);
+    for row in rest {
+        let mut event = Event::default();
+        apply_stored(&mut event, row);
+        if with_payload {
+            let message = admin.parked_message(slot, row.event.position, true).await?;
+            event.payload = Some(message.and_then(|message| message.body).into());
+        }
+        let at = events.iter().rposition(|other: &Event| other.time <= event.time).map_or(0, |at| at + 1);
+        events.insert(at, event);
+    }
+    Ok(events)
+}
+
+/// Describes the messages that the row becomes with the current configuration.
+fn from_row(
+    row: &FoundRow,
+    change: Change,
+    due_us: Option<i64>,
+    with_payload: bool,
+) -> (Event, Option<AggregateKey>) {
+    let mut event = Event { id: row.row.id.clone(), in_outbox: true, ..Event::default() };
+    (event.time, event.due_at) = (row.row.time_us.and_then(rfc3339_us), due_us.map(due_at));
+    let (aggregate, body) = match change {
+        Change::Event(mapped) => {
+            let message = &mapped.message;
+            event.message_id = Some(message.message_id().to_owned());
+            event.event_type = Some(message.event_type().to_owned());
+            let messages = std::iter::once(message).chain(mapped.further.iter().rev().flatten());
+            event.routes = messages.map(Route::of).collect();
+            (Some(mapped.aggregate), with_payload.then(|| message.body().to_vec()))
+        }
+        Change::Refused(refused) => {
+            event.message_id = refused.draft.message_id.map(String::from);
+            event.event_type = refused.draft.event_type.map(String::from);
+            (event.reason, event.detail) = (Some(refused.reason.as_str().to_owned()), refused.detail);
+            (refused.aggregate, refused.draft.body.map(Vec::from))
+        }
+        _ => (None, None),
+    };
+    event.message_id.take_if(|_| row.row.id.is_none());
+    event.payload = with_payload.then(|| body.into());
+    (event.aggregate_type, event.aggregate_id) = aggregate
+        .as_ref()
+        .map(AggregateKey::parts)
+        .map(|(kind, id)| (kind.to_owned(), id.to_owned()))
+        .unzip();
+    (event, aggregate)
+}
+
+fn due_at(due_us: i64) -> String {
+    rfc3339_us(due_us).unwrap_or_else(|| "infinity".to_owned())
+}
+
+/// Decides the state of an event that has no quarantine row.
+fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, config: &Config) {
+    let replay =
+        Some(format!("if a consumer lacks it: postrider replay --id {ID}")).filter(|_| event.id.is_some());
+    let is_cancelled =
+        row.cancelled_us.zip(due_us).is_some_and(|(cancelled_us, due_us)| cancelled_us < due_us);
+    let is_early = due_us.is_some_and(|due_us| due_us > now_us);
+    let (state, detail, next_step) = match &row.proof {
+        _ if is_cancelled => (State::Cancelled, "it was cancelled before it was due".to_owned(), None),
+        RowProof::Unusable(problem) => {
+            let cure = Some(problem.cure.join("; ")).filter(|cure| !cure.is_empty());
+            (State::Unknown, problem.what.clone(), cure.or_else(|| Some("postrider doctor".to_owned())))
+        }
+        RowProof::Gap(gap) => (
+            State::Unknown,
+            format!("it may be in a gap, because {gap}"),
+            Some("postrider recover".to_owned()),
+        ),
+        RowProof::Skipped => (
+            State::Unknown,
+            "the row is older than the relay, or an operator has skipped its range".to_owned(),
+            replay,
+        ),
+        RowProof::NotPassed if is_early => {
+            (State::Scheduled, "it is not due yet, and the relay has not stored it yet".to_owned(), None)
+        }
+        RowProof::NotPassed if event.reason.is_some() => {
+            (State::Pending, format!("it will be quarantined, because {}", event.detail), None)
+        }
+        RowProof::NotPassed => (State::Pending, "the relay has not acknowledged it yet".to_owned(), None),
+        RowProof::Passed if is_early => {
+            (State::Unknown, "it is not due yet, but the relay no longer stores it".to_owned(), replay)
+        }
+        RowProof::Passed => {
+            event.reason = None;
+            let mut detail = "RabbitMQ has confirmed it".to_owned();
+            if config.quarantine.unrouted == Unrouted::Accept {
+                detail += ", and has dropped it if no queue was bound (quarantine.unrouted)";
+            }
+            let age_us = row.row.time_us.map(|time_us| u128::try_from(now_us - time_us).unwrap_or(0));
+            if config.quarantine.retention.zip(age_us).is_some_and(|(kept, age_us)| age_us > kept.as_micros())
+            {
+                detail += ", unless it was discarded more than quarantine.retention_days ago";
+            }
+            (State::Delivered, detail, None)
+        }
+    };
+    (event.state, event.detail, event.next_step) = (state, detail, next_step);
+}
+
+/// Takes the state and the message from a quarantine row.
+fn apply_stored(event: &mut Event, stored: &StoredEvent) {
+    let row = &stored.event;
+    let by = row.changed_by.as_ref().map_or_else(String::new, |role| format!(" by {role}"));
+    let at = row.changed_at.get(..19).unwrap_or_default();
+    (event.state, event.detail) = match &*row.state {
+        "parked" => (State::Quarantined, format!("{}: {}", row.reason, row.detail)),
+        "released" => (State::Quarantined, "it is being retried".to_owned()),
+        "waiting" if stored.cause.as_deref() == Some("rejecting_route") => (
+            State::Waiting,
+            "it waits in the database because RabbitMQ rejects its aggregate's events".to_owned(),
+        ),
+        "waiting" => (State::Waiting, "it waits in the database behind other events".to_owned()),
+        "scheduled" => {
+            (State::Scheduled, format!("it is due at {}", due_at(stored.due_us.unwrap_or(i64::MAX))))
+        }
+        "cancelled" => (State::Cancelled, "it was cancelled before it was due".to_owned()),
+        "delivered" if row.detail == ERASED => {
+            (State::Delivered, format!("it was delivered, and erased{by} at {at}Z"))
+        }
+        "delivered" => (State::Delivered, format!("RabbitMQ confirmed it at {at}Z, after a retry")),
+        "discarded" if row.detail == ERASED => (State::Discarded, format!("it was erased{by} at {at}Z")),
+        "discarded" => (State::Discarded, format!("it was discarded{by} at {at}Z")),
+        other => (State::Unknown, format!("its quarantine row has the state {other:?}")),
+    };
+    event.reason = (row.state == "parked").then(|| row.reason.clone());
+    (event.position, event.stored_at) = (Some(row.position.to_string()), Some(row.position));
+    (event.id, event.replay) = (stored.outbox_id.clone(), stored.is_replay);
+    event.message_id = row.message_id.clone().or(event.message_id.take());
+    event.due_at = stored.due_us.map(due_at).or(event.due_at.take());
+    if !event.in_outbox {
+        (event.aggregate_type, event.aggregate_id) = (row.aggregate_type.clone(), row.aggregate_id.clone());
+        (event.event_type, event.time) = (row.event_type.clone(), Some(row.committed_at.clone()));
+    }
+    let Some((exchange, key)) = row.exchange.as_ref().zip(row.routing_key.as_ref()) else { return };
+    match event.routes.iter().position(|route| (&route.exchange, &route.routing_key) == (exchange, key)) {
+        // The messages before the stored one have been delivered.
+        Some(at) if event.state != State::Delivered => drop(event.routes.drain(..at)),
+        Some(_) => {}
+        None => {
+            event.new_route = event.routes.first().map(Route::describe);
+            event.routes = vec![Route::new(exchange, key)];
+        }
+    }
+}

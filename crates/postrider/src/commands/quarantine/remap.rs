@@ -1,0 +1,172 @@
+//! `postrider quarantine retry --remap`: rebuilds stored messages with this command's configuration.
+
+use std::collections::BTreeMap;
+
+use postrider_postgres::{Admin, Filter, OutboxRow, RelayTarget, StoredEvent};
+use postrider_relay::quarantine::{AggregateHash, StoredMessage};
+use postrider_relay::{Change, HeaderValue, Mapped, MappingSettings, Role, Template};
+
+use crate::commands::selection::RowMapper;
+use crate::config::{Config, build};
+use crate::output::notice;
+use crate::output::progress::Progress;
+use crate::output::table::count;
+
+/// The number of events whose outbox rows are read at once.
+const BATCH: usize = 100;
+
+/// The parts of an event that a quarantine row has in columns of their own.
+const STORED_PARTS: [&str; 4] = ["id", "aggregate_type", "aggregate_id", "event_type"];
+
+const NO_ROW: &str =
+    "the outbox row is gone, and the route needs more than the event's id, aggregate and type";
+
+/// A message, and whether only its route is new. The error says why the stored message stays.
+type Rebuilt = Result<(StoredMessage, bool), String>;
+
+/// Rebuilds the messages that a retry with this filter would send, and prints a summary.
+pub(super) async fn remap(admin: &Admin, config: &Config, filter: &Filter) -> anyhow::Result<()> {
+    admin.require_current_schema().await?;
+    let (target, settings) = (build::target(config)?, build::mapping(config));
+    // The relay has accepted these events, so a status column that has changed since must not hide them.
+    let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
+    let mut router = route_settings(&settings).map(RowMapper::new);
+    let positions = admin.retried_positions(target.slot(), filter).await?;
+    let mut progress = Progress::begin("messages rebuilt", positions.len() as u64);
+    let (mut summary, mut rebuilt) = (BTreeMap::<(&str, String), u64>::new(), 0);
+    for batch in positions.chunks(BATCH) {
+        let events = admin.stored_events_at(target.slot(), batch).await?;
+        let ids = events.iter().filter_map(|stored| stored.outbox_id.clone()).collect();
+        let rows = admin.outbox_rows_by_id(&target, &settings.columns, ids).await?;
+        for stored in &events {
+            let result = match from_outbox(&mut mapper, stored, &rows)? {
+                Some(result) => result,
+                None => from_stored_parts(router.as_mut(), &target, stored)?,
+            };
+            let line = match result {
+                Ok((message, route_only)) => {
+                    if admin
+                        .rewrite_message(target.slot(), stored.event.position, &message, route_only)
+                        .await?
+                    {
+                        rebuilt += 1;
+                        ("rebuilt", describe(&message, route_only))
+                    } else {
+                        (
+                            "did not rebuild",
+                            "the row is no longer parked, or the database's encoding lacks a character"
+                                .to_owned(),
+                        )
+                    }
+                }
+                Err(why) => ("did not rebuild", why),
+            };
+            *summary.entry(line).or_default() += 1;
+            progress.set_done(rebuilt);
+        }
+    }
+    drop(progress);
+    // Routing keys can be as many as the events.
+    for ((verb, what), events) in summary.iter().take(20) {
+        notice(&format!("{verb} {}: {what}", count(*events, "event")));
+    }
+    Ok(())
+}
+
+fn describe(message: &StoredMessage, route_only: bool) -> String {
+    let (exchange, key) = (message.exchange.as_deref(), message.routing_key.as_deref());
+    let note = if route_only { " (only the route, because the outbox row is gone)" } else { "" };
+    format!("exchange {:?}, routing key {:?}{note}", exchange.unwrap_or_default(), key.unwrap_or_default())
+}
+
+/// Returns `None` if the outbox no longer has the event.
+fn from_outbox(
+    mapper: &mut RowMapper,
+    stored: &StoredEvent,
+    rows: &[OutboxRow],
+) -> anyhow::Result<Option<Rebuilt>> {
+    let mut results = Vec::new();
+    for row in rows.iter().filter(|row| row.id.is_some() && row.id == stored.outbox_id) {
+        let (aggregate, result) =
+            match mapper.map(row, stored.event.position, stored.committed_us.unwrap_or(0))?.0 {
+                Change::Event(event) => {
+                    (Some(AggregateHash::of(&event.aggregate)), to_stored(event, stored.is_replay))
+                }
+                Change::Refused(row) => (row.aggregate.as_ref().map(AggregateHash::of), Err(row.detail)),
+                _ => continue,
+            };
+        results.push((aggregate.zip(stored.aggregate).is_none_or(|(new, old)| new == old), result));
+    }
+    if results.is_empty() {
+        return Ok(None);
+    }
+    // Several tables can use the same id.
+    results.retain(|(is_same_aggregate, _)| *is_same_aggregate);
+    Ok(Some(match (results.pop(), results.is_empty()) {
+        (Some((_, result)), true) => result,
+        (Some(_), false) => Err("several outbox rows have the same id and aggregate".to_owned()),
+        (None, _) if stored.is_replay => {
+            Err("a replay to another exchange or a queue keeps its destination".to_owned())
+        }
+        (None, _) => {
+            Err("the outbox row now has another aggregate; discard the event and replay it".to_owned())
+        }
+    }))
+}
+
+fn to_stored(mapped: Mapped, is_replay: bool) -> Rebuilt {
+    let convert = |message| {
+        let mut stored = StoredMessage::from(&message);
+        stored.headers.extend(is_replay.then(|| ("postrider_replay".into(), HeaderValue::Bool(true))));
+        stored
+    };
+    let further =
+        mapped.further.into_iter().rev().map(|result| result.map(convert).map_err(|row| row.detail));
+    Ok((StoredMessage { further: further.collect::<Result<_, _>>()?, ..convert(mapped.message) }, false))
+}
+
+/// Settings that compute only the route, from [`STORED_PARTS`]. Returns `None` if it depends on anything else.
+fn route_settings(settings: &MappingSettings) -> Option<MappingSettings> {
+    let MappingSettings { exchange, routing_key, columns, shape, .. } = settings;
+    let plain = MappingSettings::default();
+    let is_known = |template: &Template| template.check(STORED_PARTS).is_ok();
+    let is_from_row = |role: Role| {
+        !["", role.as_str()].contains(&&*columns.get(role).column) || columns.get(role).default.is_some()
+    };
+    let has_own_type = shape.event_type == plain.shape.event_type;
+    let is_simple = [exchange, routing_key]
+        .into_iter()
+        .all(|template| is_known(template) && (has_own_type || !template.uses("event_type")))
+        && !is_from_row(Role::Exchange)
+        && !is_from_row(Role::RoutingKey)
+        && settings.routes.is_empty()
+        && settings.further.is_empty();
+    is_simple.then(|| MappingSettings {
+        tables: settings.tables.clone(),
+        exchange: exchange.clone(),
+        routing_key: routing_key.clone(),
+        ..plain
+    })
+}
+
+fn from_stored_parts(
+    router: Option<&mut RowMapper>,
+    target: &RelayTarget,
+    stored: &StoredEvent,
+) -> anyhow::Result<Rebuilt> {
+    let event = &stored.event;
+    let parts = [&stored.outbox_id, &event.aggregate_type, &event.aggregate_id, &event.event_type];
+    let columns: Option<Vec<_>> =
+        STORED_PARTS.into_iter().zip(parts).map(|(name, value)| Some((name, value.as_deref()?))).collect();
+    let Some((router, mut columns)) =
+        router.zip(columns).filter(|_| !stored.is_replay && !stored.has_more_messages)
+    else {
+        return Ok(Err(NO_ROW.to_owned()));
+    };
+    columns.push(("payload", ""));
+    Ok(match router.map(&OutboxRow::of_texts(&target.tables()[0], &columns), event.position, 0)?.0 {
+        Change::Event(mapped) => Ok((StoredMessage::from(&mapped.message), true)),
+        Change::Refused(row) => Err(row.detail),
+        _ => Err(NO_ROW.to_owned()),
+    })
+}

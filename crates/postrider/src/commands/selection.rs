@@ -1,0 +1,64 @@
+//! Turns the filter options of `find` and `replay` into a query, and maps the rows that it selects.
+
+use postrider_postgres::{Admin, EventFilter, OutboxRow};
+use postrider_relay::{Change, Frame, Mapper, MappingSettings, Position};
+
+use crate::cli;
+use crate::config::ConfigError;
+use crate::output::notice;
+
+/// Evaluates `--since` and `--until`, and prints how they were understood.
+pub(super) async fn resolve(admin: &Admin, args: &cli::EventFilter) -> anyhow::Result<EventFilter> {
+    let resolve = async |option: &str, time: Option<&cli::Time>| {
+        let Some(time) = time else { return Ok(None) };
+        let resolved = admin.resolve_time(&time.text, time.ago_s).await?.map_err(|why| {
+            ConfigError(format!(
+                "read {option} {:?}: {why}; a valid time is '2026-12-03 10:00 +02:00'",
+                time.text
+            ))
+        })?;
+        notice(&format!("{option} is {resolved}"));
+        anyhow::Ok(Some(resolved))
+    };
+    let since = resolve("--since", args.since.as_ref()).await?;
+    let until = resolve("--until", args.until.as_ref()).await?;
+    let seconds = |time: &Option<String>| time.as_deref().and_then(|time| time.get(..19)).map(str::to_owned);
+    if seconds(&since).zip(seconds(&until)).is_some_and(|(since, until)| since > until) {
+        notice("--since is later than --until, so no event matches");
+    }
+    Ok(EventFilter {
+        ids: args.id.clone(),
+        aggregates: args.aggregate.clone(),
+        types: args.types.clone(),
+        since,
+        until,
+    })
+}
+
+/// Maps outbox rows as the relay does.
+pub(super) struct RowMapper(Mapper);
+
+impl RowMapper {
+    pub(super) fn new(settings: MappingSettings) -> Self {
+        let mut mapper = Mapper::new(settings);
+        mapper.accept_scheduled_rows();
+        Self(mapper)
+    }
+
+    /// Returns the row's event, and its due time if it is scheduled.
+    pub(super) fn map(
+        &mut self,
+        row: &OutboxRow,
+        position: Position,
+        committed_us: i64,
+    ) -> anyhow::Result<(Change, Option<i64>)> {
+        self.0.set_commit_time(committed_us);
+        let mut change = Change::Description;
+        for frame in &row.frames {
+            if let Frame::Change(bytes) = frame {
+                change = self.0.read(bytes, position)?;
+            }
+        }
+        Ok((change, self.0.take_due_us()))
+    }
+}

@@ -1,0 +1,41 @@
+//! Schedules [`Task::Recount`], which notices quarantine rows that were deleted with SQL.
+
+use std::time::Duration;
+
+use super::task::Task;
+
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Counting a large quarantine delays other jobs, so it is followed by a pause of this many times its duration.
+const PAUSE_FACTOR: u32 = 100;
+
+/// The timer of the counts. It needs no deadline, because the relay is polled at least once per slot check.
+#[derive(Debug, Default)]
+pub(super) struct Recount {
+    is_enabled: bool,
+    /// `None` while the quarantine is empty.
+    due: Option<Duration>,
+    started: Duration,
+}
+
+impl Recount {
+    pub(super) fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, ..Self::default() }
+    }
+
+    /// Returns the task if it is due. `expected` is the number of rows that the relay knows of.
+    pub(super) fn next_task(&mut self, now: Duration, expected: u64) -> Option<Task> {
+        if !self.is_enabled || expected == 0 {
+            self.due = None;
+            return None;
+        }
+        if *self.due.get_or_insert(now + INTERVAL) > now {
+            return None;
+        }
+        self.started = now;
+        Some(Task::Recount { expected })
+    }
+
+    pub(super) fn finish(&mut self, now: Duration) {
+        self.due = Some(now + INTERVAL.max(now.saturating_sub(self.started) * PAUSE_FACTOR));
+    }
+}
