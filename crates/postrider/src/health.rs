@@ -9,6 +9,7 @@ mod rate;
 #[cfg(test)]
 pub(crate) mod sample;
 mod source;
+mod undelivered;
 mod waiting;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ pub(crate) use crate::health::limiting::LimitingAggregate;
 pub(crate) use crate::health::paused::Paused;
 use crate::health::rate::Rate;
 pub(crate) use crate::health::source::{Pending, Source};
+pub(crate) use crate::health::undelivered::{DeliveryState, Undelivered};
 pub(crate) use crate::health::waiting::{Scheduled, Spilled, Waiting};
 
 /// The state of the relay at one moment.
@@ -175,6 +177,8 @@ pub(crate) struct Peers {
     pub(crate) rabbitmq: Option<String>,
     /// The events in quarantine by reason; `None` until they were counted.
     pub(crate) quarantine: Option<BTreeMap<String, u64>>,
+    /// The oldest quarantined event of each of a few causes.
+    pub(crate) quarantine_examples: Vec<Undelivered>,
 }
 
 /// The main loop counts as hung when its last heartbeat is older than this.
@@ -190,6 +194,7 @@ pub(crate) struct HealthState {
     source: Mutex<Source>,
     limiting_aggregate: Mutex<Option<LimitingAggregate>>,
     paused: Mutex<Option<Paused>>,
+    stuck: Mutex<Vec<Undelivered>>,
     waiting: Mutex<Option<Waiting>>,
     published: Mutex<Rate>,
     history: Mutex<History>,
@@ -210,6 +215,7 @@ impl HealthState {
             source: Mutex::default(),
             limiting_aggregate: Mutex::default(),
             paused: Mutex::default(),
+            stuck: Mutex::default(),
             waiting: Mutex::default(),
             published: Mutex::default(),
             history: Mutex::default(),
@@ -275,6 +281,15 @@ impl HealthState {
     /// What keeps the relay from reading, if an aggregate or a route does.
     pub(crate) fn paused(&self) -> Option<Paused> {
         self.paused.lock().clone()
+    }
+
+    pub(crate) fn set_stuck(&self, events: Vec<Undelivered>) {
+        *self.stuck.lock() = events;
+    }
+
+    /// The events that keep failing, oldest first.
+    pub(crate) fn stuck(&self) -> Vec<Undelivered> {
+        self.stuck.lock().clone()
     }
 
     pub(crate) fn set_waiting(&self, waiting: Option<Waiting>) {

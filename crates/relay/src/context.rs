@@ -15,8 +15,10 @@ pub use backoff::Backoff;
 pub use replays::ReplayProgress;
 pub(crate) use replays::Replays;
 pub use settings::{Options, QuarantineScope, Settings, Unrouted};
-pub(crate) use telemetry::Record;
-pub use telemetry::{Counters, Delivered, HoldCause, Notice, Outcome, OutcomeKind};
+pub use telemetry::{
+    Counters, Delivered, EventSummary, HoldCause, Notice, Outcome, OutcomeKind, StuckEvent, TracedEvent,
+};
+pub(crate) use telemetry::{Record, StuckEvents};
 
 /// The current time, supplied by the caller.
 #[derive(Clone, Copy, Debug)]

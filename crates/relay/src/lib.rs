@@ -35,6 +35,8 @@ pub use context::{
     Backoff, Counters, Delivered, HoldCause, Notice, Now, Options, Outcome, OutcomeKind, QuarantineScope,
     Settings, Unrouted,
 };
+#[doc(hidden)]
+pub use context::{EventSummary, StuckEvent, TracedEvent};
 pub use mapping::{
     Change, ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Ignored, Mapped, Mapper,
     PAYLOAD, ROW_HEADERS, RowFilter, Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, Template,

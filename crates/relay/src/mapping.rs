@@ -87,6 +87,7 @@ const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 /// The mapping settings with their templates resolved.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Mapping {
     pub(crate) settings: Settings,
     destination: Destination,
@@ -105,6 +106,8 @@ pub(crate) struct Mapping {
     is_backfill: bool,
     /// Whether a row that is due later is mapped. Otherwise it is unmappable.
     schedules: bool,
+    /// Whether the trace context is kept with a message that has no header for it.
+    keeps_traceparents: bool,
     /// The due time of the last row, if it was scheduled.
     last_due_us: Cell<Option<i64>>,
     scratch: RefCell<Scratch>,
@@ -169,6 +172,7 @@ impl Mapping {
             committed_us: 0,
             is_backfill: false,
             schedules: false,
+            keeps_traceparents: false,
             last_due_us: Cell::default(),
             scratch: RefCell::default(),
             settings,
@@ -181,6 +185,19 @@ impl Mapping {
         for route in &mut self.extra_routes {
             route.mapping.set_server_identity(system_identifier, timeline);
         }
+    }
+
+    fn keep_traceparents(&mut self) {
+        self.keeps_traceparents = !self.properties.own_headers;
+        for route in &mut self.extra_routes {
+            route.mapping.keep_traceparents();
+        }
+    }
+
+    /// See [`Message::unpublished_traceparent`].
+    fn unpublished_traceparent<'a>(&self, row: &Row<'a>) -> Option<&'a str> {
+        let text = self.keeps_traceparents.then(|| row.traceparent.text())?.ok()??;
+        short_string("traceparent", text).ok()
     }
 
     /// Sets the commit time of the following rows, in microseconds since the Unix epoch.
@@ -338,6 +355,7 @@ impl Mapping {
             routing_key: &scratch.routing_key,
             message_id: custom_id.as_deref().unwrap_or(message_id),
             outbox_id: event.id.filter(|id| custom_id.as_ref().is_some_and(|custom| custom != id)),
+            traceparent: self.unpublished_traceparent(row),
             event_type: custom_type.as_deref().unwrap_or(event_type),
             correlation_id: if self.properties.has_custom_correlation_id() {
                 correlation_id.as_deref()

@@ -53,7 +53,7 @@ pub struct Message {
     pub expiration_ms: Option<u32>,
     block: Arc<[u8]>,
     /// Where each [`Part`] ends in the block; the body is the rest.
-    ends: [u32; 7],
+    ends: [u32; 8],
     has_correlation_id: bool,
     /// A body that is too large to be copied into the block.
     large_body: Option<Bytes>,
@@ -68,6 +68,7 @@ enum Part {
     CorrelationId,
     ContentType,
     OutboxId,
+    Traceparent,
     Headers,
 }
 
@@ -80,6 +81,8 @@ pub(crate) struct Parts<'a> {
     pub(crate) message_id: &'a str,
     /// See [`Message::outbox_id`].
     pub(crate) outbox_id: Option<&'a str>,
+    /// See [`Message::unpublished_traceparent`].
+    pub(crate) traceparent: Option<&'a str>,
     pub(crate) event_type: &'a str,
     pub(crate) correlation_id: Option<&'a str>,
     pub(crate) content_type: &'a str,
@@ -104,9 +107,10 @@ impl Message {
             short_string("correlation id", parts.correlation_id.unwrap_or_default())?,
             short_string("content type", parts.content_type)?,
             parts.outbox_id.unwrap_or_default(),
+            parts.traceparent.unwrap_or_default(),
         ];
         block.clear();
-        let mut ends = [0; 7];
+        let mut ends = [0; 8];
         for (part, end) in texts.map(str::as_bytes).into_iter().chain([parts.headers]).zip(&mut ends) {
             block.extend_from_slice(part);
             *end = u32::try_from(block.len()).expect("a row is at most 1 GiB");
@@ -143,6 +147,7 @@ impl Message {
             routing_key,
             message_id: self.message_id(),
             outbox_id: self.outbox_id(),
+            traceparent: self.unpublished_traceparent(),
             event_type: self.event_type(),
             correlation_id: self.correlation_id(),
             content_type: self.content_type(),
@@ -173,6 +178,11 @@ impl Message {
     /// The id of the outbox row, if a template has made `message_id` differ from it. It is not published.
     pub(crate) fn outbox_id(&self) -> Option<&str> {
         Some(self.text(Part::OutboxId)).filter(|id| !id.is_empty())
+    }
+
+    /// The row's trace context, if traces are exported and the message format has no header for it.
+    pub(crate) fn unpublished_traceparent(&self) -> Option<&str> {
+        Some(self.text(Part::Traceparent)).filter(|text| !text.is_empty())
     }
 
     /// The property `type`.

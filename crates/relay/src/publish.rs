@@ -15,6 +15,7 @@ mod exchanges;
 mod hold;
 mod lanes;
 mod next_window;
+mod observe;
 mod protocol;
 mod rate;
 mod ready;

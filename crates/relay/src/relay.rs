@@ -8,7 +8,7 @@ mod snapshot;
 use std::time::Duration;
 
 use crate::ack::{AckReporter, CheckId, CheckOutcome};
-use crate::context::{BufferUsage, Context, Now, Options, Replays, Settings};
+use crate::context::{BufferUsage, Context, Now, Options, Replays, Settings, StuckEvents, TracedEvent};
 use crate::mapping::Mapper;
 use crate::outbox::FollowedTable;
 use crate::publish::{Broker, PublishResult, Scheduler, WindowId};
@@ -135,6 +135,20 @@ impl Relay {
         self.cx.telemetry.wants_outcomes = on;
     }
 
+    /// Starts collecting the outcomes of events with a sampled trace context. The caller must then call
+    /// [`Self::take_traced`] regularly.
+    #[doc(hidden)]
+    pub fn enable_tracing(&mut self) {
+        self.cx.telemetry.traced.get_or_insert_default();
+        self.mapper.keep_traceparents();
+    }
+
+    /// Removes and returns the collected outcomes.
+    #[doc(hidden)]
+    pub fn take_traced(&mut self) -> Vec<TracedEvent> {
+        self.cx.telemetry.traced.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
     /// Starts a replication session. All outstanding events are discarded, because the slot sends them again.
     pub fn on_session_start(&mut self, now: Now) {
         self.mapper.reset();
@@ -143,6 +157,7 @@ impl Relay {
         self.reporter.reset(now.mono);
         self.cx.acks.reset();
         self.cx.replays = Replays::default();
+        self.cx.telemetry.stuck = StuckEvents::default();
         self.cx.buffer = BufferUsage { events: 0, bytes: 0, last_progress: now.mono };
         self.transaction = Transaction::default();
         if self.draining {

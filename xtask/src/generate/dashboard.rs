@@ -1,7 +1,6 @@
 //! `cargo xtask dashboard`: generates the Grafana dashboard from the metric tables in the documentation.
 //!
-//! Other tests keep those tables in step with the code. Metrics without a panel in [`ROWS`] get one in a
-//! final row.
+//! Other tests keep those tables in step with the code. Every metric needs a panel in [`ROWS`].
 
 mod metric;
 mod panel;
@@ -49,6 +48,38 @@ const ROWS: &[(&str, &[Panel])] = &[
                 &["postrider_events_quarantined_total", "postrider_events_held_total"],
             ),
             Panel("Events in quarantine", Unit::Number, &["postrider_quarantine_events"]),
+        ],
+    ),
+    (
+        "Missed and ignored data",
+        &[
+            Panel("Open gaps", Unit::Number, &["postrider_gaps"]),
+            Panel("Automatic recoveries", Unit::PerSecond, &["postrider_recoveries_total"]),
+            Panel("Changes that are not events", Unit::PerSecond, &["postrider_events_ignored_total"]),
+            Panel(
+                "Headers dropped for a reserved name",
+                Unit::PerSecond,
+                &["postrider_headers_dropped_total"],
+            ),
+        ],
+    ),
+    (
+        "Spilled events",
+        &[
+            Panel("Events waiting in PostgreSQL", Unit::Number, &["postrider_spilled_events"]),
+            Panel(
+                "Space used, and its limit",
+                Unit::Bytes,
+                &["postrider_spilled_bytes", "postrider_spill_limit_bytes"],
+            ),
+            Panel("Age of the oldest spilled event", Unit::Seconds, &["postrider_oldest_spilled_seconds"]),
+        ],
+    ),
+    (
+        "Scheduled events",
+        &[
+            Panel("Events waiting for their due time", Unit::Number, &["postrider_scheduled_events"]),
+            Panel("Delay after the due time", Unit::Seconds, &["postrider_scheduled_late_seconds"]),
         ],
     ),
     (
@@ -106,6 +137,30 @@ const ROWS: &[(&str, &[Panel])] = &[
             Panel("Handler duration", Unit::Seconds, &["postrider_inbox_handler_seconds"]),
         ],
     ),
+    (
+        "Consumer state",
+        &[
+            Panel("Consumers connected to both servers", Unit::Number, &["postrider_inbox_connected"]),
+            Panel("Messages being handled", Unit::Number, &["postrider_inbox_in_progress"]),
+        ],
+    ),
+    (
+        "Consumer anomalies",
+        &[
+            Panel("Messages that arrived too early", Unit::PerSecond, &["postrider_inbox_early_total"]),
+            Panel(
+                "Messages with an outdated sequence number",
+                Unit::PerSecond,
+                &["postrider_inbox_stale_total"],
+            ),
+            Panel("Known ids with different content", Unit::PerSecond, &["postrider_inbox_mismatches_total"]),
+            Panel(
+                "Unique violations in handlers",
+                Unit::PerSecond,
+                &["postrider_inbox_unique_violations_total"],
+            ),
+        ],
+    ),
 ];
 
 /// Writes the dashboard. With `check`, also validates it against Grafana's TypeScript types.
@@ -153,13 +208,8 @@ fn dashboard(root: &Path) -> Result<Value> {
         .copied()
         .chain(["postrider_info"])
         .collect();
-    let rest: Vec<_> = metrics.iter().filter(|metric| !placed.contains(&&*metric.name)).collect();
-    if !rest.is_empty() {
-        grid.row("More");
-    }
-    for metric in rest {
-        let title = metric.name.trim_start_matches("postrider_").trim_end_matches("_total").replace('_', " ");
-        grid.add(3, |id, place| panel::json(id, &place, &title, Unit::of(metric), &[metric]));
+    for Metric { name, .. } in &metrics {
+        ensure!(placed.contains(&&**name), "find a panel for {name}: add one to ROWS in {}", file!());
     }
     Ok(json!({
         "title": "Postrider",

@@ -16,10 +16,10 @@ const PICTURE: &str = "docs/status-page.webp";
 /// Long enough to fill most of the charts' first minute.
 const WORK: Duration = Duration::from_secs(45);
 
-/// Events for a missing exchange, so that the page has a problem to show.
+/// An event for an exchange without bindings, so that the page has a problem to show.
 const TROUBLE: &str = "
     insert into postrider.outbox (aggregate_type, aggregate_id, event_type, exchange)
-    select 'invoice', id, 'archived', 'archive' from generate_series(1, 2) as id;";
+    values ('invoice', '42', 'issued', 'amq.topic')";
 
 /// Runs the relay under load and saves the screenshot.
 pub(crate) async fn take(root: &Path, yes: bool) -> Result<()> {
@@ -27,10 +27,10 @@ pub(crate) async fn take(root: &Path, yes: bool) -> Result<()> {
     let fixture =
         Fixture::new(root, &crate::workspace::build_relay(root)?, servers, testenv::Source::Wal).await?;
     let _consumer = Consumer::start(&fixture.queue).await?;
-    let relay = start(&fixture.program.clone().set("retry.attempts", "2")).await?;
+    let relay = start(&fixture.program).await?;
     let load = Load { transactions_per_second: Some(300.0), ..Load::default() };
     let mut writer = Writer::start(&fixture.shop_url, &load);
-    fixture.admin().await?.batch_execute(TROUBLE).await.context("write undeliverable events")?;
+    fixture.admin().await?.batch_execute(TROUBLE).await.context("write an undeliverable event")?;
     sleep(WORK).await;
 
     let browser = Browser::start().await?;

@@ -4,6 +4,7 @@
 //! masked configuration.
 
 mod charts;
+mod headline;
 mod icons;
 mod labels;
 mod markup;
@@ -20,12 +21,12 @@ use sha2::{Digest, Sha256};
 use crate::config::{self, Loaded};
 use crate::health::{HealthState, Source};
 use crate::logs::recent::{Recent, unix_s};
+use headline::Headline;
 use icons::icon;
 use labels::Severity;
 use markup::Markup;
 use sections::{
-    current_state, figures, limiting_aggregate, quarantine, recent_warnings, retries, state, time, versions,
-    waiting,
+    figures, limiting_aggregate, paused, quarantine, recent_warnings, retries, time, versions, waiting,
 };
 
 const STYLE: &str = include_str!("page/page.css");
@@ -70,7 +71,8 @@ impl Page {
     fn render(&self, health_state: &HealthState) -> String {
         let now = unix_s();
         let mut page = Markup::default();
-        head(&mut page, health_state, &self.slot);
+        let headline = Headline::of(health_state);
+        head(&mut page, &headline, &self.slot);
         page.tag("<header><p><b>Postrider</b> ");
         match health_state.source() {
             Source::Wal => page.tag("slot ").text(&self.slot),
@@ -79,25 +81,27 @@ impl Page {
         page.tag("</p><p class=\"at\">").tag("<time>").text(time(now)).tag("</time></p></header>");
         offline_banner(&mut page);
         page.tag("<main>");
-        state(&mut page, health_state, now);
+        headline.render(&mut page, &self.slot, health_state.since(), now);
+        paused(&mut page, health_state);
         figures(&mut page, health_state);
         charts::charts(&mut page, &health_state.history(), health_state.uptime());
         limiting_aggregate(&mut page, health_state);
         page.tag("<div class=\"columns\"><div>");
         retries(&mut page, health_state);
-        waiting(&mut page, health_state);
         quarantine(&mut page, health_state, &self.slot);
         page.tag("</div><div>");
-        recent_warnings(&mut page, &self.recent);
+        waiting(&mut page, health_state);
         versions(&mut page, health_state);
-        page.tag("</div></div><details><summary>Effective configuration</summary><pre>");
+        page.tag("</div></div>");
+        recent_warnings(&mut page, &self.recent);
+        page.tag("<details id=\"configuration\"><summary>Effective configuration</summary><pre>");
         page.text(&self.configuration).tag("</pre></details></main></body></html>\n");
         page.finish()
     }
 }
 
-fn head(page: &mut Markup, health_state: &HealthState, slot: &str) {
-    let (severity, heading, _) = current_state(health_state);
+fn head(page: &mut Markup, headline: &Headline, slot: &str) {
+    let Headline { severity, heading, .. } = *headline;
     page.tag("<!DOCTYPE html><html lang=\"en\"><head><meta charset=\"utf-8\"><title>").text(heading);
     page.tag(" · ").text(slot).tag("</title><meta name=\"viewport\" content=\"width=device-width\">");
     page.tag("<meta name=\"color-scheme\" content=\"light dark\"><link id=\"icon\" rel=\"icon\" href=\"");

@@ -1,5 +1,7 @@
 //! Log messages for the notices of the state machine. They never include a payload.
 //!
+//! A message states the problem in a sentence or two. The runbook has the alternatives for fixing it.
+//!
 //! Rows can contain any text, and the broker quotes it in its errors. Such text is either passed as a field, which
 //! the logger quotes, or escaped here, so that it cannot forge a log line.
 
@@ -7,31 +9,15 @@ use postrider_rabbitmq::OutageKind;
 use postrider_relay::{HoldCause, Notice, Reason};
 use tracing::{info, warn};
 
-use crate::output::shell::quoted;
 use crate::output::table::escape;
 
 /// What an operator can do about a route without a queue.
-fn unrouted_hint(exchange: &str, routing_key: &str) -> String {
-    if exchange.is_empty() && routing_key.is_empty() {
-        return "these events have neither an exchange nor a routing key: check the configuration and the rows"
-            .to_owned();
+fn unrouted_hint(exchange: &str, routing_key: &str) -> &'static str {
+    match (exchange, routing_key) {
+        ("", "") => "they have neither an exchange nor a routing key, so check the configuration",
+        ("", _) => "declare the queue and run `postrider quarantine retry --reason unrouted`",
+        _ => "bind one and run `postrider quarantine retry --reason unrouted`",
     }
-    if exchange.is_empty() {
-        return format!(
-            "the default exchange delivers to the queue that the routing key names: declare the queue \
-             {routing_key:?} and run `postrider quarantine retry --reason unrouted`"
-        );
-    }
-    let is_special = |character: char| r"\.+*?()|[]{}^$".contains(character);
-    let literal = exchange.chars().flat_map(|c| is_special(c).then_some('\\').into_iter().chain([c]));
-    let pattern = quoted(&format!("^{}$", literal.collect::<String>()));
-    format!(
-        "bind a queue and run `postrider quarantine retry --reason unrouted`; or set quarantine.unrouted: \
-    key parks the later events of the aggregate behind it, event parks it alone, accept counts it as delivered; \
-    or let the broker keep such messages: \
-    rabbitmqctl set_policy unrouted {pattern} '{{\"alternate-exchange\":\"unrouted\"}}' --apply-to exchanges \
-    (--vhost for another than /), with a queue bound to the fanout exchange \"unrouted\""
-    )
 }
 
 /// Writes one notice to the log.
@@ -66,19 +52,16 @@ pub(crate) fn log_notice(notice: &Notice) {
             let columns = columns.join(", ");
             warn!(
                 columns,
-                "the outbox table no longer has these columns, and events that need them are quarantined; restore the \
-                 columns, or set their new names in the [outbox] section of the configuration"
+                "the outbox table no longer has these columns, so events that need them are quarantined; see the runbook"
             );
         }
         Notice::OtherTable { table } => warn!(
             table,
-            "the rows of this table are not sent: the publication covers it, but outbox.table does not name it; add it \
-             there and send the skipped rows with `postrider replay`, or remove the table from the publication"
+            "the rows of this table are not sent, because outbox.table does not name it; see the runbook"
         ),
         Notice::UnlistedType { event_type } => warn!(
             event_type = &**event_type,
-            "message.type_names has no entry for this event type, so consumers may ignore its messages; add \
-             EVENT_TYPE=NAME, without the aggregate type"
+            "message.type_names has no entry for this event type, so consumers may ignore its messages"
         ),
         Notice::HeaderDropped { name } => {
             warn!(name, "header left out of messages: the name is reserved for Postrider");
@@ -97,7 +80,7 @@ fn log_failing_route(exchange: &str, routing_key: &str, reason: Reason, quaranti
     let message = match (reason, quarantines) {
         (Reason::Unrouted, false) => "no queue is bound for this route; its events wait and are tried again",
         (Reason::Unrouted, true) => &format!(
-            "unroutable: events of this route go to quarantine until a queue is bound: {}",
+            "unroutable: events of this route go to quarantine because no queue is bound; {}",
             unrouted_hint(exchange, routing_key)
         ),
         (Reason::ChannelClosed, _) => &format!(
@@ -105,14 +88,9 @@ fn log_failing_route(exchange: &str, routing_key: &str, reason: Reason, quaranti
             if quarantines { "go to quarantine until that is fixed" } else { "wait and are tried again" }
         ),
         (Reason::Nacked, _) => {
-            "RabbitMQ refuses events of this route (basic.nack): a queue behind it is full (max-length with \
-             reject-publish) or cannot store them; they wait in order and are tried again until it takes them: \
-             drain the queue, or raise its limit"
+            "RabbitMQ refuses events of this route, probably because a queue is full; they wait and are tried again"
         }
-        (_, false) => {
-            "the broker does not confirm events of this route (for example, a quorum queue has no majority); \
-             they wait and are tried again"
-        }
+        (_, false) => "the broker does not confirm events of this route; they wait and are tried again",
         (_, true) => "unconfirmed: events of this route go to quarantine until the broker confirms one again",
     };
     warn!(exchange, routing_key, "{message}");
@@ -121,11 +99,7 @@ fn log_failing_route(exchange: &str, routing_key: &str, reason: Reason, quaranti
 /// Advice to append to the broker's error for outages that do not end by themselves.
 pub(crate) fn outage_hint(outage: OutageKind) -> &'static str {
     match outage {
-        OutageKind::Login => {
-            "; the user or the password is wrong: correct rabbitmq.url or rabbitmq.password_file, or change it at the broker \
-             (rabbitmqctl change_password); the password file is read again at each attempt, but a systemd service must \
-             be restarted because it reads a copy"
-        }
+        OutageKind::Login => "; the user or the password is wrong; see the runbook",
         OutageKind::Vhost | OutageKind::Exchange => "; `postrider doctor` prints the commands that fix it",
         OutageKind::Unreachable
         | OutageKind::Tls
@@ -140,20 +114,5 @@ pub(crate) fn pause_cause(cause: HoldCause) -> &'static str {
     match cause {
         HoldCause::Burst => "quarantine.burst_events events in a row were undeliverable",
         HoldCause::Halt => "quarantine.scope is halt",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::unrouted_hint;
-
-    #[test]
-    fn an_exchange_name_is_a_literal_in_the_suggested_policy() {
-        for (exchange, argument) in
-            [("a.b", r"'^a\.b$'"), ("x'; id; '", r"'^x'\''; id; '\''$'"), ("a\nb", r"$'^a\012b$'")]
-        {
-            let hint = unrouted_hint(exchange, "key");
-            assert!(hint.contains(&format!("set_policy unrouted {argument} ")), "{hint}");
-        }
     }
 }

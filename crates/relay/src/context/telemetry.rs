@@ -2,6 +2,8 @@
 
 mod notice;
 mod outcome;
+mod stuck;
+mod summary;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,6 +12,9 @@ use crate::message::Reason;
 
 pub use notice::{HoldCause, Notice};
 pub use outcome::{Outcome, OutcomeKind};
+pub use stuck::StuckEvent;
+pub(crate) use stuck::StuckEvents;
+pub use summary::{EventSummary, TracedEvent};
 
 /// Bounds the memory and log volume of once-only notices, whose keys can come from rows.
 const ONCE_KEYS_MAX: usize = 1000;
@@ -60,6 +65,9 @@ pub(crate) struct Telemetry {
     /// Outcomes that the caller has not polled yet. They allocate, so they are built only on request.
     pub(crate) outcomes: Vec<Outcome>,
     pub(crate) wants_outcomes: bool,
+    /// Sampled events that the caller has not taken yet, or `None` if it does not export traces.
+    pub(crate) traced: Option<Vec<TracedEvent>>,
+    pub(crate) stuck: StuckEvents,
     already_logged: BTreeSet<String>,
 }
 

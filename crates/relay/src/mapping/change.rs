@@ -138,6 +138,11 @@ impl Mapper {
         self.mapping.schedules = true;
     }
 
+    /// Keeps each row's trace context with its message, even if the message format does not publish it.
+    pub(crate) fn keep_traceparents(&mut self) {
+        self.mapping.keep_traceparents();
+    }
+
     /// If the last event is scheduled, returns its due time in microseconds since the Unix epoch.
     #[doc(hidden)]
     pub fn take_due_us(&mut self) -> Option<i64> {

@@ -54,6 +54,7 @@ impl Mapping {
             self.properties.render(&event).unwrap_or_default();
         let reserved = reserved_entries(
             id.filter(|id| message_id.as_ref().is_some_and(|custom| custom != id)),
+            self.unpublished_traceparent(row),
             self.properties.priority(&event).unwrap_or_default(),
             self.properties.expiration_ms(&event).unwrap_or_default(),
         );

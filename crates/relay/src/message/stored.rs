@@ -15,6 +15,7 @@ use crate::pgoutput::Position;
 
 // Reserved entries of `StoredMessage::headers`, which are stored but not published as headers.
 const OUTBOX_ID: &str = "postrider_outbox_id";
+const TRACEPARENT: &str = "postrider_traceparent";
 const PRIORITY: &str = "postrider_priority";
 const EXPIRATION: &str = "postrider_expiration";
 
@@ -51,7 +52,12 @@ pub struct StoredMessage {
 impl From<&Message> for StoredMessage {
     fn from(message: &Message) -> StoredMessage {
         let mut headers = owned_headers(message.headers());
-        headers.extend(reserved_entries(message.outbox_id(), message.priority, message.expiration_ms));
+        headers.extend(reserved_entries(
+            message.outbox_id(),
+            message.unpublished_traceparent(),
+            message.priority,
+            message.expiration_ms,
+        ));
         StoredMessage {
             exchange: Some(Arc::clone(&message.exchange)),
             routing_key: Some(message.routing_key().into()),
@@ -72,15 +78,24 @@ impl From<&Message> for StoredMessage {
 /// Encodes the values that [`StoredMessage`] has no field for.
 pub(crate) fn reserved_entries(
     outbox_id: Option<&str>,
+    traceparent: Option<&str>,
     priority: Option<u8>,
     expiration_ms: Option<u32>,
 ) -> Vec<(Arc<str>, HeaderValue)> {
     let entries = [
         outbox_id.map(|id| (OUTBOX_ID, HeaderValue::Text(id))),
+        traceparent.map(|text| (TRACEPARENT, HeaderValue::Text(text))),
         priority.map(|priority| (PRIORITY, HeaderValue::Long(priority.into()))),
         expiration_ms.map(|ms| (EXPIRATION, HeaderValue::Long(ms.into()))),
     ];
     owned_headers(entries.into_iter().flatten())
+}
+
+fn text_entry<'a>(headers: &'a [(Arc<str>, HeaderValue)], entry: &str) -> Option<&'a str> {
+    headers.iter().find_map(|header| match header {
+        (name, HeaderValue::Text(text)) if &**name == entry => Some(&**text),
+        _ => None,
+    })
 }
 
 /// Copies headers out of an encoded table.
@@ -93,7 +108,7 @@ pub(crate) fn owned_headers<'a>(
 impl StoredMessage {
     /// Whether this entry of [`Self::headers`] is data about the message instead of a header to publish.
     pub fn is_reserved_entry(name: &str) -> bool {
-        [OUTBOX_ID, PRIORITY, EXPIRATION].contains(&name)
+        [OUTBOX_ID, TRACEPARENT, PRIORITY, EXPIRATION].contains(&name)
     }
 
     /// Reads a numeric reserved entry, which an operator may have edited.
@@ -108,11 +123,7 @@ impl StoredMessage {
 
     /// The id of the outbox row, which differs from `message_id` if that comes from a template.
     pub fn outbox_id(&self) -> Option<&str> {
-        let reserved = self.headers.iter().find_map(|header| match header {
-            (name, HeaderValue::Text(id)) if &**name == OUTBOX_ID => Some(&**id),
-            _ => None,
-        });
-        reserved.or(self.message_id.as_deref())
+        text_entry(&self.headers, OUTBOX_ID).or(self.message_id.as_deref())
     }
 
     /// Validates the parts and builds the message. The size of the header frame is checked later, against the
@@ -143,6 +154,7 @@ impl StoredMessage {
             routing_key: required("routing key", self.routing_key.as_deref())?,
             message_id: required("message id", self.message_id.as_deref())?,
             outbox_id: None,
+            traceparent: text_entry(&self.headers, TRACEPARENT),
             event_type: required("type", self.event_type.as_deref())?,
             correlation_id: self.correlation_id.as_deref(),
             content_type: required("content type", self.content_type.as_deref())?,

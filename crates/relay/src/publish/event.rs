@@ -1,11 +1,9 @@
 //! An event that has been read but not yet delivered or quarantined.
 
 use crate::ack::PendingAck;
-use crate::context::{Context, Outcome, OutcomeKind};
+use crate::context::Context;
 use crate::mapping::{RouteResult, UnmappableRow};
-use crate::message::{
-    AGGREGATE_ID, AGGREGATE_TYPE, AggregateHash, AggregateKey, HeaderValue, Message, Reason, StoredMessage,
-};
+use crate::message::{AggregateHash, Message, Reason, StoredMessage};
 use crate::pgoutput::Position;
 
 /// An event with its retry state. With extra routes it has several messages, which are sent one at a time.
@@ -14,7 +12,7 @@ use crate::pgoutput::Position;
 pub(crate) struct OutstandingEvent {
     pub(crate) position: Position,
     /// The message to send next, or what could be built from an unmappable row.
-    content: Result<Message, Box<StoredMessage>>,
+    pub(super) content: Result<Message, Box<StoredMessage>>,
     /// The remaining messages, in reverse order.
     more_messages: Vec<RouteResult>,
     pub(crate) target: AckTarget,
@@ -177,6 +175,11 @@ impl OutstandingEvent {
 
     /// Lets the slot advance past the event and frees its buffer space. A row from the table affects neither.
     pub(crate) fn complete(self, cx: &mut Context) {
+        if self.was_rejected {
+            cx.telemetry.stuck.on_spilled(self.position);
+        } else {
+            cx.telemetry.stuck.remove(self.position);
+        }
         match (self.target, self.replay) {
             (AckTarget::Slot(ack), None) => cx.acks.complete(ack),
             (AckTarget::Slot(ack), Some(replay)) => {
@@ -213,30 +216,5 @@ impl OutstandingEvent {
         });
         let first = self.content.as_mut().map_or_else(|stored| take(stored), |message| (&*message).into());
         StoredMessage { further: further.collect(), ..first }
-    }
-
-    /// Records an outcome if the caller has asked for them.
-    pub(crate) fn record(&self, cx: &mut Context, key: Option<&AggregateKey>, kind: OutcomeKind) {
-        if !cx.telemetry.wants_outcomes {
-            return;
-        }
-        let (message_id, event_type) = match &self.content {
-            Ok(message) => (Some(message.message_id().into()), Some(message.event_type().into())),
-            Err(stored) => (stored.message_id.clone(), stored.event_type.clone()),
-        };
-        // A retried row has only a hash of its aggregate, but the headers usually name it.
-        let from_headers =
-            || Some(AggregateKey::new(self.header(AGGREGATE_TYPE)?, self.header(AGGREGATE_ID)?));
-        let aggregate = key.cloned().or_else(from_headers);
-        let Self { position, committed_us, .. } = *self;
-        let outcome = Outcome { position, message_id, aggregate, event_type, committed_us, fate: kind };
-        cx.telemetry.outcomes.push(outcome);
-    }
-
-    fn header(&self, wanted: &str) -> Option<&str> {
-        self.message()?.headers().find_map(|header| match header {
-            (name, HeaderValue::Text(text)) if name == wanted => Some(text),
-            _ => None,
-        })
     }
 }

@@ -51,6 +51,7 @@ impl Scheduler {
             match verdict {
                 Verdict::Unanswered if result.end == WindowEnd::Stalled => {
                     handler.on_stall(published(&event));
+                    handler.record_stuck(id, &event, Reason::Unconfirmed, None);
                     *item = Some((id, event));
                 }
                 Verdict::Confirmed => {
@@ -115,6 +116,7 @@ impl Handler<'_> {
     /// Completes the event, or queues its next message.
     fn finish_message(&mut self, id: AggregateId, event: OutstandingEvent) {
         self.cx.buffer.last_progress = self.now;
+        self.cx.telemetry.stuck.remove(event.position);
         self.scheduler.hold.events -= usize::from(event.held);
         if event.is_last_message() {
             self.rows.extend(event.retried_row());
@@ -163,7 +165,11 @@ impl Handler<'_> {
             }
             (_, WindowEnd::ConnectionClosed { code, text }) => {
                 self.count_retry(id, &event, Reason::ConnectionClosed);
-                self.on_connection_closed(&mut event, *code, text)
+                let next = self.on_connection_closed(&mut event, *code, text);
+                if let Next::RetryAt(at) = next {
+                    self.record_stuck(id, &event, Reason::ConnectionClosed, Some(at));
+                }
+                next
             }
         };
         self.end_probes(published(&event));
@@ -215,6 +221,7 @@ impl Handler<'_> {
         self.scheduler.routes.cancel_probe(message);
         self.exchange_exists(message);
         let retry_at = self.now + self.cx.backoff(event.failures);
+        self.record_stuck(id, &event, Reason::Nacked, Some(retry_at));
         self.scheduler.aggregates.requeue(id, event, Next::RetryAt(retry_at));
     }
 
@@ -256,6 +263,7 @@ impl Handler<'_> {
             let detail = format!("{cause}: {}", message.describe_route());
             event.fail_with_route(reason, detail);
         }
+        self.record_stuck(id, &event, reason, Some(due));
         let next = if update.tracked { Next::WaitForRoute } else { Next::RetryAt(due) };
         self.scheduler.aggregates.requeue(id, event, next);
     }
@@ -275,6 +283,16 @@ impl Handler<'_> {
     fn count_retry(&mut self, id: AggregateId, event: &OutstandingEvent, reason: Reason) {
         event.record(self.cx, self.scheduler.aggregates.key(id), OutcomeKind::Retried(reason));
         *self.cx.telemetry.counters.retried.entry(reason).or_default() += 1;
+    }
+
+    fn record_stuck(
+        &mut self,
+        id: AggregateId,
+        event: &OutstandingEvent,
+        reason: Reason,
+        retry_at: Option<Duration>,
+    ) {
+        event.record_stuck(self.cx, self.now, self.scheduler.aggregates.key(id), reason, retry_at);
     }
 
     fn notify_route(&mut self, message: &Message, reason: Reason, settled: bool) {

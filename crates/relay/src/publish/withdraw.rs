@@ -41,7 +41,8 @@ impl Scheduler {
         let head = self.aggregates.head_mut(id);
         let (position, reason, retry_at) = (head.position, failure.reason, now + cx.backoff(head.failures));
         let was_held = std::mem::replace(&mut head.held, true);
-        if head.message().is_some() && reason != Reason::HeaderTooLarge {
+        let is_sendable = head.message().is_some() && reason != Reason::HeaderTooLarge;
+        if is_sendable {
             head.failure = None;
             let route_failed = matches!(reason, Reason::Unrouted | Reason::Unconfirmed);
             self.aggregates
@@ -49,6 +50,11 @@ impl Scheduler {
         } else {
             // This event can never be sent, so it waits for the hold to end.
             self.aggregates.pause(id);
+        }
+        // The failure of a route was recorded with the time of its next probe.
+        if !is_sendable || !failure.is_route {
+            let key = self.aggregates.key(id);
+            self.aggregates.head(id).record_stuck(cx, now, key, reason, is_sendable.then_some(retry_at));
         }
         if !was_held {
             self.hold.events += 1;

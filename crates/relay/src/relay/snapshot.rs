@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Relay;
 use crate::ack::Watermark;
-use crate::context::{Context, Counters, HoldCause, Now};
+use crate::context::{Context, Counters, HoldCause, Now, StuckEvent};
 use crate::message::{AggregateKey, Message, Reason};
 use crate::publish::Broker;
 
@@ -77,6 +77,12 @@ impl Relay {
     #[doc(hidden)]
     pub fn bottleneck(&self) -> Option<(Cause<'_>, Option<Reason>, usize)> {
         self.scheduler.bottleneck(&self.cx)
+    }
+
+    /// The oldest failing event of each of a few routes, oldest first.
+    #[doc(hidden)]
+    pub fn stuck_events(&self, now: Now) -> Vec<&StuckEvent> {
+        self.cx.telemetry.stuck.list(now.mono, self.cx.settings.backoff.max)
     }
 
     /// Returns the current status.

@@ -15,4 +15,5 @@ mod order;
 mod pipelining;
 mod quarantine;
 mod routes;
+mod stuck;
 mod waiting;

@@ -25,16 +25,6 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    /// Derives the unit from the metric's type and name.
-    pub(super) fn of(metric: &Metric) -> Self {
-        match metric.kind {
-            Kind::Counter => Unit::PerSecond,
-            _ if metric.name.ends_with("_seconds") => Unit::Seconds,
-            _ if metric.name.ends_with("_bytes") => Unit::Bytes,
-            _ => Unit::Number,
-        }
-    }
-
     /// Grafana's identifier for the unit.
     fn id(self) -> &'static str {
         match self {

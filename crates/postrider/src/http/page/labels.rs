@@ -13,6 +13,8 @@ pub(super) enum Severity {
     Good,
     /// Delivery is paused for a normal reason.
     Idle,
+    /// Some events need attention, while the others are being delivered.
+    Warning,
     /// Delivery is interrupted and needs attention.
     Bad,
 }
@@ -54,18 +56,13 @@ pub(super) fn state(ready: Result<(), NotReady>) -> (Severity, &'static str, &'s
         NotReady::Held => (
             Severity::Bad,
             "Holding",
-            "Undeliverable events are kept in memory and retried one at a time. Fix the cause shown in the warnings \
-             below. The hold ends with the first successful delivery.",
+            "Undeliverable events are kept in memory instead of being quarantined, and are retried one at a time.",
         ),
-        NotReady::Stalled => (
-            Severity::Bad,
-            "Stalled",
-            "Delivery has been delayed for longer than http.stalled_after_ms. Check the cause and the retries below.",
-        ),
+        NotReady::Stalled => (Severity::Bad, "Stalled", "Events have been waiting for too long."),
         NotReady::Saturated => (
             Severity::Bad,
             "Saturated",
-            "Waiting events fill an in-flight limit, so no new events are read until there is room.",
+            "Waiting events fill the buffer, so no new events are read until there is room.",
         ),
     }
 }

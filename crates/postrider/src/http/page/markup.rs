@@ -22,6 +22,17 @@ impl Markup {
         self
     }
 
+    /// Like [`Self::text`], but shows what is between two backticks as code.
+    pub(super) fn prose(&mut self, mut text: &str) -> &mut Self {
+        while let Some((before, rest)) = text.split_once('`')
+            && let Some((code, after)) = rest.split_once('`')
+        {
+            self.text(before).tag("<code>").text(code).tag("</code>");
+            text = after;
+        }
+        self.text(text)
+    }
+
     pub(super) fn finish(self) -> String {
         self.0
     }
@@ -50,6 +61,13 @@ impl fmt::Write for Escaped<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pairs_of_backticks_become_code() {
+        let mut page = Markup::default();
+        page.prose("run `a <b>` or `c`, not `d");
+        assert_eq!(page.finish(), "run <code>a &lt;b&gt;</code> or <code>c</code>, not `d");
+    }
 
     #[test]
     fn text_is_escaped() {

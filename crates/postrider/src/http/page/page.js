@@ -7,6 +7,7 @@ function update(old, fresh) {
   if (old.nodeName !== fresh.nodeName) return old.replaceWith(fresh);
   if (old.nodeType !== Node.ELEMENT_NODE) return void (old.data = fresh.data);
   for (const {name, value} of fresh.attributes) old.setAttribute(name, value);
+  for (const name of old.getAttributeNames()) if (name !== 'open' && !fresh.hasAttribute(name)) old.removeAttribute(name);
   const [was, is] = [[...old.childNodes], [...fresh.childNodes]];
   is.forEach((child, at) => at < was.length ? update(was[at], child) : old.append(child));
   was.slice(is.length).forEach(child => child.remove());

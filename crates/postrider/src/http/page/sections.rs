@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use postrider_relay::{Reason, rfc3339};
+use postrider_relay::rfc3339;
 
-use super::icons::icon;
-use super::labels::{self, Severity, duration, number};
+use super::labels::{self, duration, number};
 use super::markup::Markup;
 use crate::health::{HealthState, LimitingAggregate, SlotFigures, Waiting};
 use crate::logs::recent::Recent;
@@ -18,50 +17,29 @@ pub(super) fn time(unix_s: i64) -> String {
     format!("{} UTC", text.split('.').next().unwrap_or_default().replace('T', " "))
 }
 
-/// The severity, heading and explanation of the relay's current state.
-pub(super) fn current_state(health_state: &HealthState) -> (Severity, &'static str, &'static str) {
-    if health_state.is_alive() {
-        labels::state(health_state.read().ready)
-    } else {
-        (
-            Severity::Bad,
-            "Not responding",
-            "The main loop has not run for ten seconds. Restart the relay if this continues.",
-        )
+/// A command of Postrider with a button that copies it.
+pub(super) fn command(page: &mut Markup, arguments: &str, slot: &str) {
+    page.tag("<p class=\"command\"><code>postrider ").text(arguments);
+    if slot != "postrider" {
+        page.tag(" --set postgres.slot=").text(slot);
     }
+    page.tag("</code><button type=\"button\" class=\"copy\">Copy</button></p>");
 }
 
-/// The banner with the current state, its cause and its duration.
-pub(super) fn state(page: &mut Markup, health_state: &HealthState, now: i64) {
-    let (severity, heading, sentence) = current_state(health_state);
-    let since = health_state.since();
-    page.tag(match severity {
-        Severity::Good => "<section class=\"state good\">",
-        Severity::Idle => "<section class=\"state idle\">",
-        Severity::Bad => "<section class=\"state bad\">",
-    });
-    page.tag(icon(severity)).tag("<div><div aria-live=\"polite\"><h1>").text(heading).tag("</h1></div><p>");
-    page.text(sentence).tag("</p>");
-    let health = health_state.read();
-    if health.ready.is_err() && !health.detail.is_empty() {
-        page.tag("<p class=\"why\">").text(&health.detail).tag("</p>");
-    }
-    if let Some(paused) = health_state.paused() {
-        let spilled = health_state.waiting().unwrap_or_default().spilled;
-        let cause = paused.describe();
-        if cause != health.detail {
-            page.tag("<p class=\"why\">").text(cause).tag("</p>");
+/// What can be done while reading is paused.
+pub(super) fn paused(page: &mut Markup, health_state: &HealthState) {
+    let spilled = health_state.waiting().unwrap_or_default().spilled;
+    let remedies = health_state.paused().map(|paused| paused.remedies(&spilled)).unwrap_or_default();
+    // The script matches elements by position, so the wrapper is always present.
+    page.tag("<div>");
+    if !remedies.is_empty() {
+        page.tag("<section><h2>To resume reading</h2><ul>");
+        for remedy in remedies {
+            page.tag("<li>").text(remedy).tag("</li>");
         }
-        page.tag("<p>").text(paused.remedies(&spilled).join(" ")).tag("</p>");
+        page.tag("</ul></section>");
     }
-    if health.slot.as_ref().is_some_and(|slot| slot.gaps > 0) {
-        page.tag(
-            "<p class=\"why\">There is a gap: some events may not have been sent. Run postrider doctor.</p>",
-        );
-    }
-    let start = now.saturating_sub(i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
-    page.tag("<p class=\"since\">For ").text(duration(Duration::from_secs(since.as_secs())));
-    page.tag(", since <time>").text(time(start)).tag("</time></p></div></section>");
+    page.tag("</div>");
 }
 
 /// Lag, throughput and events in flight.
@@ -182,7 +160,7 @@ fn reason_row(page: &mut Markup, reason: &str, count: u64) {
     page.text(number(count)).tag("</span></td><td>");
 }
 
-/// Quarantined events by reason, with the commands that list and retry them.
+/// Quarantined events by reason, with the command that lists them.
 pub(super) fn quarantine(page: &mut Markup, health_state: &HealthState, slot: &str) {
     let health = health_state.read();
     let relay = health.relay.as_ref().filter(|relay| !relay.quarantine_away);
@@ -194,45 +172,29 @@ pub(super) fn quarantine(page: &mut Markup, health_state: &HealthState, slot: &s
             page.tag("<p>Events that could not be delivered: <b class=\"n\">").text(number(events));
             page.tag("</b>. Aggregates held back with them: <b class=\"n\">");
             page.text(number(aggregates as u64)).tag("</b>.</p>");
-            reasons(page, &health_state.peers().quarantine.unwrap_or_default(), slot);
+            reasons(page, &health_state.peers().quarantine.unwrap_or_default());
+            command(page, "quarantine list", slot);
         }
     }
     page.tag("</section>");
 }
 
-fn reasons(page: &mut Markup, reasons: &BTreeMap<String, u64>, slot: &str) {
-    // The commands need the slot name only if it is not the default.
-    let slot = if slot == "postrider" { String::new() } else { format!(" --set postgres.slot={slot}") };
-    let command = |page: &mut Markup, what: &str| {
-        page.tag("<p class=\"command\"><code>postrider quarantine ").text(what).text(&slot);
-        page.tag("</code><button type=\"button\" class=\"copy\">Copy</button></p>");
-    };
-    if reasons.is_empty() {
-        command(page, "list");
-        return;
-    }
+fn reasons(page: &mut Markup, reasons: &BTreeMap<String, u64>) {
     page.tag("<table class=\"reasons\"><tbody>");
     // The order of `Reason` puts followers after the failures that they wait for.
     let mut reasons: Vec<_> = reasons.iter().collect();
     reasons.sort_by_key(|(name, _)| labels::reason(name));
     for (name, events) in reasons {
         reason_row(page, name, *events);
-        let reason = labels::reason(name);
-        page.text(reason.map_or("", labels::meaning));
-        if reason != Some(Reason::Follower) {
-            command(page, &format!("list --reason {name}"));
-            page.tag("<p>After fixing the cause, or the message in <code>postrider.quarantine</code>:</p>");
-            command(page, &format!("retry --reason {name}"));
-        }
-        page.tag("</td></tr>");
+        page.text(labels::reason(name).map_or("", labels::meaning)).tag("</td></tr>");
     }
     page.tag("</tbody></table>");
 }
 
-/// The last warnings and errors of the log.
+/// The last warnings and errors of the log, collapsed.
 pub(super) fn recent_warnings(page: &mut Markup, recent: &Recent) {
     let lines = recent.lines();
-    page.tag("<section><h2>Last warnings</h2>");
+    page.tag("<details id=\"warnings\"><summary>Last warnings (").text(lines.len()).tag(")</summary>");
     if lines.is_empty() {
         page.tag("<p>None since the start.</p>");
     } else {
@@ -240,11 +202,11 @@ pub(super) fn recent_warnings(page: &mut Markup, recent: &Recent) {
         for line in lines {
             page.tag("<tr><th scope=\"row\"><time>").text(time(line.unix_s)).tag("</time>");
             page.tag(if line.is_error { " <b>error</b>" } else { "" }).tag("</th><td>");
-            page.text(&line.text).tag("</td></tr>");
+            page.prose(&line.text).tag("</td></tr>");
         }
         page.tag("</tbody></table>");
     }
-    page.tag("</section>");
+    page.tag("</details>");
 }
 
 /// Software versions and uptime.

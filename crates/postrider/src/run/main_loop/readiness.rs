@@ -7,7 +7,7 @@ use postrider_relay::{NotReadyReason, Snapshot};
 use tracing::warn;
 
 use super::{MainLoop, SessionState};
-use crate::health::{Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Waiting};
+use crate::health::{Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Undelivered, Waiting};
 use crate::run::log_messages;
 use crate::run::source::{EventSource, NoSession};
 
@@ -31,7 +31,9 @@ impl<S: EventSource> MainLoop<S> {
             self.maintenance.set_quarantine_total(snapshot.quarantine_events);
         }
         let paused = self.maintenance.monitor.paused(&snapshot).filter(|_| is_active);
-        let (ready, detail) = match self.not_ready(&snapshot, paused.as_ref()) {
+        let clock = self.now();
+        let stuck = self.maintenance.monitor.stuck(&self.relay, clock);
+        let (ready, detail) = match self.not_ready(&snapshot, paused.as_ref(), stuck.first()) {
             Some((reason, detail)) => (Err(reason), detail),
             None => (Ok(()), String::new()),
         };
@@ -48,12 +50,13 @@ impl<S: EventSource> MainLoop<S> {
             if let Some(Waiting { spilled, .. }) = waiting.filter(|_| !snapshot.quarantine_away) {
                 self.maintenance.monitor.spill_log.update(now, &spilled);
                 if let Some(paused) = paused.as_ref().filter(|_| self.health_state.paused().is_none()) {
-                    warn!("{}. {}", paused.describe(), paused.remedies(&spilled).join(" "));
+                    warn!("{}; `postrider status` suggests what to do", paused.describe());
                 }
             }
             self.metrics.set_waiting(waiting.unwrap_or_default());
             self.health_state.set_waiting(waiting);
             self.health_state.set_paused(paused);
+            self.health_state.set_stuck(stuck);
             self.health_state.set_limiting_aggregate(LimitingAggregate::of(&self.relay));
             let (relay, slot) = (Some(snapshot), self.slot.clone());
             self.health_state.publish(Health { ready, detail, relay, slot });
@@ -84,7 +87,12 @@ impl<S: EventSource> MainLoop<S> {
     }
 
     /// The most important reason for not being ready, with an explanation.
-    fn not_ready(&self, snapshot: &Snapshot, paused: Option<&Paused>) -> Option<(NotReady, String)> {
+    fn not_ready(
+        &self,
+        snapshot: &Snapshot,
+        paused: Option<&Paused>,
+        stuck: Option<&Undelivered>,
+    ) -> Option<(NotReady, String)> {
         Some(match &self.session {
             _ if snapshot.draining => (NotReady::Draining, "the relay is draining".to_owned()),
             SessionState::Starting | SessionState::Closed(NoSession::Switching(_)) => {
@@ -112,6 +120,11 @@ impl<S: EventSource> MainLoop<S> {
                     let unnamed = || format!("{} waiting events fill the buffer", snapshot.in_flight_events);
                     (NotReady::Saturated, paused.map_or_else(unnamed, Paused::describe))
                 }
+                Some(NotReadyReason::Stalled) => {
+                    let seconds = snapshot.oldest.unwrap_or_default().as_secs();
+                    let cause = stuck.map_or_else(String::new, |event| format!(" because {}", event.cause()));
+                    (NotReady::Stalled, format!("an event has been outstanding for {seconds} s{cause}"))
+                }
                 Some(reason) => self.explain(reason.into(), snapshot),
                 None => self.source.not_ready()?,
             },
@@ -132,11 +145,6 @@ impl<S: EventSource> MainLoop<S> {
                 Some(error) => format!("the quarantine table does not answer: {error}"),
                 None => "the quarantine table has not answered yet".to_owned(),
             },
-            (_, NotReady::Stalled) => format!(
-                "an event has been outstanding for {} s, longer than http.stalled_after_ms; `postrider tail` shows its \
-                 retries",
-                snapshot.oldest.unwrap_or_default().as_secs()
-            ),
             _ => String::new(),
         };
         (reason, detail)

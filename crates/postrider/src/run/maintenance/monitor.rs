@@ -5,10 +5,10 @@ mod spill_log;
 
 use std::time::Instant;
 
-use postrider_relay::Snapshot;
+use postrider_relay::{Now, Relay, Snapshot};
 
 use crate::config::Config;
-use crate::health::Paused;
+use crate::health::{Paused, Undelivered};
 use crate::queue_finder::QueueFinder;
 use pause::{PauseDetector, QueueLookup};
 use spill_log::SpillLog;
@@ -17,6 +17,7 @@ use spill_log::SpillLog;
 pub(in crate::run) struct Monitor {
     pub(in crate::run) pause: PauseDetector,
     queues: QueueLookup,
+    stuck_queues: QueueLookup,
     pub(in crate::run) spill_log: SpillLog,
     pub(in crate::run) spill_bytes: u64,
 }
@@ -26,6 +27,7 @@ impl Monitor {
         Self {
             pause: PauseDetector::new(Instant::now()),
             queues: QueueLookup::new(QueueFinder::new(config)),
+            stuck_queues: QueueLookup::new(QueueFinder::new(config)),
             spill_log: SpillLog::default(),
             spill_bytes: config.limits.spill_bytes,
         }
@@ -35,5 +37,18 @@ impl Monitor {
         let paused = self.pause.cause(snapshot.saturated)?.clone();
         let queues = paused.route_to_queue().map(|route| self.queues.queues(route)).unwrap_or_default();
         Some(Paused { queues, ..paused })
+    }
+
+    /// The events that keep failing. Queues are looked up for the oldest one that a queue may be rejecting.
+    pub(in crate::run) fn stuck(&mut self, relay: &Relay, now: Now) -> Vec<Undelivered> {
+        let mut events: Vec<_> =
+            relay.stuck_events(now).into_iter().filter_map(|event| Undelivered::stuck(event, now)).collect();
+        for event in &mut events {
+            if let Some(route) = event.route_to_queue() {
+                event.queues = self.stuck_queues.queues(route);
+                break;
+            }
+        }
+        events
     }
 }

@@ -2,6 +2,7 @@
 
 mod canary;
 mod endpoints;
+mod headline;
 mod limiting_aggregate;
 mod secrets;
 mod status_page;

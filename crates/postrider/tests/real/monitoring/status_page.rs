@@ -140,7 +140,8 @@ mod extended {
                  values ('order', '1', '<b id=\"injected\">', '\"{MARKER}\"', '{{\"<i>\": [\"{MARKER}\"]}}')"
         ))
         .await?;
-        page.wait_text(&["bad_header", "event quarantined: "]).await?;
+        let text = page.wait_text(&["bad_header", "An event of order/1 is in quarantine"]).await?;
+        ensure!(!text.contains("event quarantined: "), "keep the log collapsed:\n{text}");
         ensure!(
             browser.run("return document.getElementById('injected')").await?.is_null(),
             "HTML was injected"
@@ -151,7 +152,7 @@ mod extended {
             browser.run("return [...document.querySelectorAll('.command code')].map(code => code.innerText)");
         let commands: Vec<String> = serde_json::from_value(commands.await?)?;
         ensure!(commands.len() == 2, "expected two commands: {commands:?}");
-        let args: Vec<&str> = commands[0].split(' ').skip(1).collect();
+        let args: Vec<&str> = commands[1].split(' ').skip(1).collect();
         let listed = env.admin.expect(&args).await?;
         ensure!(listed.contains("bad_header"), "list the event by {commands:?}: {listed}");
 
@@ -163,12 +164,14 @@ mod extended {
             Ok((browser.run(copied).await? == true).then_some(()))
         })
         .await?;
-        page.tab_to("summary").await?;
+        page.tab_to("#warnings summary").await?;
+        browser.press(ENTER).await?;
+        page.tab_to("#configuration summary").await?;
         browser.press(ENTER).await?;
         page.wait_refresh().await?;
-        let kept = "return document.activeElement === document.querySelector('details[open] summary') && sameDocument";
+        let kept = "return document.activeElement === document.querySelector('#configuration[open] summary') && sameDocument";
         ensure!(browser.run(kept).await? == true, "the refresh lost the focus or closed a section");
-        page.wait_text(&["[postgres]", ":***@"]).await?;
+        page.wait_text(&["event quarantined: ", "[postgres]", ":***@"]).await?;
 
         for width in [360, 1280, 2000] {
             page.expect_readable(width).await?;

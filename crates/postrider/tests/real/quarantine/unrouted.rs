@@ -30,19 +30,10 @@ async fn write(env: &TestEnv, aggregate: &str, event_type: &str) -> Result<Strin
     .await
 }
 
-/// Checks that the route and the possible fixes are logged once.
+/// Checks that the route and the fix are logged once.
 async fn expect_hint(relay: &RelayProcess) -> Result<()> {
     let line = relay.wait_log("unroutable: events of this route go to quarantine", LIMIT).await?;
-    for part in [
-        "order.cancelled",
-        "postrider quarantine retry",
-        "quarantine.unrouted",
-        "key parks",
-        "event parks",
-        "accept counts",
-        "rabbitmqctl set_policy",
-        "alternate-exchange",
-    ] {
+    for part in ["order.cancelled", "no queue is bound", "postrider quarantine retry --reason unrouted"] {
         assert!(line.contains(part), "expected {part:?} in {line}");
     }
     assert_eq!(

@@ -3,6 +3,7 @@
 //! The buffer of a busy aggregate has room for a moment after each confirm. Reading therefore counts as paused if
 //! the buffer was full for most of an interval.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
@@ -66,7 +67,7 @@ impl PauseDetector {
 
 /// Looks up the queues of a failing route in the background.
 pub(super) struct QueueLookup {
-    finder: Option<QueueFinder>,
+    finder: Option<Arc<QueueFinder>>,
     running: JoinSet<(Route, anyhow::Result<Vec<String>>)>,
     started: Option<Instant>,
     found: Option<(Route, Vec<String>)>,
@@ -77,7 +78,13 @@ type Route = (String, String);
 
 impl QueueLookup {
     pub(super) fn new(finder: Option<QueueFinder>) -> Self {
-        Self { finder, running: JoinSet::new(), started: None, found: None, has_warned: false }
+        Self {
+            finder: finder.map(Arc::new),
+            running: JoinSet::new(),
+            started: None,
+            found: None,
+            has_warned: false,
+        }
     }
 
     /// Returns the queues that were last found for the route, and starts another search if one is due.

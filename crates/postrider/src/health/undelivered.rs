@@ -1,0 +1,99 @@
+//! Events that the status page names because they keep failing or are in quarantine.
+
+use std::time::Duration;
+
+use postrider_postgres::ParkedEvent;
+use postrider_relay::{Now, Reason, StuckEvent};
+
+use super::limiting::cut;
+
+/// A few failures in quick succession are normal, for example while a queue elects a leader.
+const ATTEMPTS_MIN: u32 = 3;
+const WAITED_MIN: Duration = Duration::from_secs(5);
+
+/// One event that has not been delivered. A part is `None` if the row has no readable value for it.
+#[derive(Clone, Debug)]
+pub(crate) struct Undelivered {
+    /// `TYPE/ID`.
+    pub(crate) aggregate: Option<String>,
+    pub(crate) message_id: Option<String>,
+    /// The exchange and the routing key.
+    pub(crate) route: Option<(String, String)>,
+    pub(crate) reason: Reason,
+    /// Failed attempts.
+    pub(crate) attempts: u64,
+    pub(crate) state: DeliveryState,
+    /// The route's queues that are the likely cause, according to the management API.
+    pub(crate) queues: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum DeliveryState {
+    /// The event is outstanding or spilled. See [`StuckEvent::retry_at`] for when no retry is planned.
+    Stuck { waited: Duration, retry_in: Option<Duration> },
+    /// `detail` is the stored error text.
+    Quarantined { detail: String },
+}
+
+impl Undelivered {
+    /// Returns `None` if the failure may still be momentary.
+    pub(crate) fn stuck(stuck: &StuckEvent, now: Now) -> Option<Self> {
+        let event = &stuck.event;
+        let waited =
+            Duration::from_micros(now.unix_us.saturating_sub(event.committed_us).try_into().unwrap_or(0));
+        let retry_in = stuck.retry_at.map(|at| at.saturating_sub(now.mono));
+        let is_held = retry_in.is_none() && stuck.reason != Reason::Unconfirmed;
+        (is_held || event.failures >= ATTEMPTS_MIN || waited >= WAITED_MIN).then(|| Self {
+            aggregate: event.aggregate.as_ref().map(|key| aggregate_name(key.parts())),
+            message_id: event.message_id.as_deref().map(cut),
+            route: event.exchange.as_deref().map(cut).zip(event.routing_key.as_deref().map(cut)),
+            reason: stuck.reason,
+            attempts: event.failures.into(),
+            state: DeliveryState::Stuck { waited, retry_in },
+            queues: Vec::new(),
+        })
+    }
+
+    /// Returns `None` if this release does not know the reason.
+    pub(crate) fn quarantined(event: ParkedEvent) -> Option<Self> {
+        Some(Self {
+            aggregate: event.aggregate_type.as_deref().zip(event.aggregate_id.as_deref()).map(aggregate_name),
+            message_id: event.message_id,
+            route: event.exchange.zip(event.routing_key),
+            reason: Reason::ALL.into_iter().find(|reason| reason.as_str() == event.reason)?,
+            attempts: event.attempts.try_into().unwrap_or(0),
+            state: DeliveryState::Quarantined { detail: event.detail },
+            queues: Vec::new(),
+        })
+    }
+
+    /// The exchange and routing key, if a queue behind them may be the cause.
+    pub(crate) fn route_to_queue(&self) -> Option<(&str, &str)> {
+        let route = self.route.as_ref().map(|(exchange, key)| (&**exchange, &**key));
+        route.filter(|_| matches!(self.reason, Reason::Nacked | Reason::Unconfirmed))
+    }
+
+    /// Completes the sentence "The event is not delivered because …".
+    pub(crate) fn cause(&self) -> &'static str {
+        match self.reason {
+            Reason::Unrouted => "no queue is bound for its routing key",
+            Reason::Nacked => "RabbitMQ rejects it",
+            Reason::Unconfirmed => "RabbitMQ does not confirm it",
+            Reason::ChannelClosed => "RabbitMQ closes the channel when it is published",
+            Reason::ConnectionClosed => "RabbitMQ closes the connection when it is published",
+            Reason::MissingColumn => "a required column is missing",
+            Reason::NullColumn => "a required column is NULL",
+            Reason::BadValue => "a column has an invalid value",
+            Reason::BadHeader => "AMQP cannot represent one of its headers",
+            Reason::ShortString => "one of its properties is longer than 255 bytes",
+            Reason::MessageTooLarge => "its payload is too large",
+            Reason::HeaderTooLarge => "its headers are too large",
+            Reason::Follower => "an earlier event of its aggregate is in quarantine",
+            Reason::Scheduled => "it could not be scheduled",
+        }
+    }
+}
+
+fn aggregate_name((aggregate_type, aggregate_id): (&str, &str)) -> String {
+    format!("{}/{}", cut(aggregate_type), cut(aggregate_id))
+}
