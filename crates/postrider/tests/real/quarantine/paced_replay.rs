@@ -60,10 +60,10 @@ async fn a_cancelled_replay_sends_nothing() -> Result<()> {
 async fn a_signal_cancels_a_replay() -> Result<()> {
     let env = with_old_rows("replay signal").await?;
     // No relay runs yet, so the command is still waiting when the signal arrives.
-    let mut replay = env.admin.start(&["replay", "--all", "--include-filtered"])?;
-    replay.wait_log("asked the relay to send 300 events again", LIMIT).await?;
-    assert_eq!(replay.terminate(LIMIT).await?.code(), Some(1));
-    replay.wait_log("the replay was cancelled", LIMIT).await?;
+    let mut command = env.admin.start(&["replay", "--all", "--include-filtered"])?;
+    command.wait_log("asked the relay to send 300 events again", LIMIT).await?;
+    assert_eq!(command.terminate(LIMIT).await?.code(), Some(1));
+    command.wait_log("the replay was cancelled", LIMIT).await?;
     let mut relay = env.start_relay().await?;
     env.wait_acknowledged().await?;
     env.expect_empty_queue().await?;
