@@ -75,7 +75,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
     });
     let checks: Vec<_> = checks.collect();
     if arguments.list {
-        for job in plan::jobs(&binaries::build(root)?, &selection) {
+        for job in plan::jobs(&binaries::build(root, selection.second_tier)?, &selection) {
             job.tests.iter().for_each(|test| println!("{}", job.label(test)));
         }
         for check in checks {
@@ -105,7 +105,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
         current.rabbitmq_bin()?;
     }
 
-    let binaries = binaries::build(root)?;
+    let binaries = binaries::build(root, selection.second_tier)?;
     if let Err(error) = polling::check_lists(&binaries) {
         report.fail("polling test lists", &error.to_string());
     }

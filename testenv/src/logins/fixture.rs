@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use super::LIMIT;
-use crate::consumer::{Queue, QueueKind};
 use crate::process::seed;
 use crate::relay::{Program, Relay};
 use crate::tls::authority::{Authority, CertificateSpec, Identity, KeyKind, Validity};
-use crate::{Addresses, Postgres, PostgresOptions, RabbitMq, RabbitMqOptions, Scope, Sql, TestEnv, Tls};
+use crate::{Pair, Postgres, PostgresOptions, RabbitMq, RabbitMqOptions, Source, Sql, TestEnv, Tls};
 
 /// The subject alternative names of the server certificates.
 pub(super) const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -50,17 +49,9 @@ impl Fixture {
             settings: settings.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec(),
             ..RabbitMqOptions::default()
         };
-        let (postgres, rabbitmq) = tokio::try_join!(Postgres::start(postgres), RabbitMq::start(rabbitmq))?;
-        let addresses = Addresses {
-            postgres_port: postgres.port(),
-            rabbitmq_port: rabbitmq.port(),
-            ctl: rabbitmq.ctl().clone(),
-        };
-        let scope = Scope::create(addresses, "logins").await?;
-        let queue = Queue::bound(&scope.amqp_url(), scope.name(), QueueKind::Classic, scope.name()).await?;
-        let env = TestEnv::without_objects(scope, binary, queue);
-        env.admin.expect(&["init"]).await?;
-        env.grant().await?;
+        let pair = Pair::start(postgres, rabbitmq).await?;
+        let env = TestEnv::with_source(pair.scope("logins").await?, binary, Source::Wal).await?;
+        let Pair { postgres, rabbitmq, .. } = pair;
         rabbitmq.ctl().add_user(ROLE, PASSWORD).await?;
         // Grant only the permissions that the manual requires.
         let exchange = format!("^{}$", env.name());

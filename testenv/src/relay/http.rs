@@ -1,10 +1,13 @@
-//! A minimal HTTP/1.1 client and a parser for the Prometheus text format.
+//! HTTP requests and a parser for the Prometheus text format.
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use anyhow::{Context as _, Result, bail};
+use http_body_util::BodyExt as _;
+use hyper::header::{CONNECTION, HOST};
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 const LIMIT: Duration = Duration::from_secs(10);
@@ -14,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 pub struct Response {
     /// The status code.
     pub status: u16,
-    /// The headers, as they were sent.
+    /// The headers, one per line, with lowercase names.
     pub head: String,
     /// The body.
     pub body: String,
@@ -35,41 +38,26 @@ pub(super) async fn get(address: &str, path: &str) -> Result<Response> {
 
 /// Sends a request. `what` is the method and the path, such as `POST /session`.
 pub(crate) async fn request(address: &str, what: &str, body: &str, limit: Duration) -> Result<Response> {
-    let fetched = timeout(limit, async {
-        let mut stream = TcpStream::connect(address).await?;
-        let length = body.len();
-        let request = format!(
-            "{what} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
-        );
-        stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        // Some servers ignore `Connection: close`.
-        while !is_whole(&answer) && stream.read_buf(&mut answer).await? > 0 {}
-        anyhow::Ok(answer)
-    });
-    let answer =
-        fetched.await.with_context(|| format!("get a response from {address} within {limit:?}"))??;
-    response(&String::from_utf8(answer).context("read the answer as text")?)
+    let (method, path) = what.split_once(' ').context("find the method")?;
+    let request = hyper::Request::builder().method(method).uri(path);
+    let request = request.header(HOST, address).header(CONNECTION, "close").body(body.to_owned())?;
+    let exchanged = timeout(limit, exchange(address, request)).await;
+    exchanged.with_context(|| format!("get a response from {address} within {limit:?}"))?
 }
 
-/// Whether the response has a `Content-Length` and that many body bytes have arrived.
-fn is_whole(answer: &[u8]) -> bool {
-    let Some(end) = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") else { return false };
-    let head = String::from_utf8_lossy(&answer[..end]).to_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
-    length.is_some_and(|length: usize| answer.len() >= end + 4 + length)
-}
-
-fn response(answer: &str) -> Result<Response> {
-    let (head, body) = answer.split_once("\r\n\r\n").context("find the end of the headers")?;
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).context("read the status line")?;
-    let lower = head.to_lowercase();
-    ensure!(!lower.contains("transfer-encoding"), "read a page sent in chunks");
-    if let Some((_, length)) = lower.split_once("content-length:") {
-        let length: usize = length.lines().next().unwrap_or_default().trim().parse()?;
-        ensure!(body.len() == length, "read the whole page: {} of {length} bytes", body.len());
-    }
-    Ok(Response { status, head: head.to_owned(), body: body.to_owned() })
+async fn exchange(address: &str, request: hyper::Request<String>) -> Result<Response> {
+    let stream = TokioIo::new(TcpStream::connect(address).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    // Dropping the set closes the connection. The connection's errors also reach the request.
+    let mut driver = JoinSet::new();
+    driver.spawn(connection);
+    let (parts, body) = sender.send_request(request).await?.into_parts();
+    let body = String::from_utf8(body.collect().await?.to_bytes().into()).context("read the body as text")?;
+    let lines = parts
+        .headers
+        .iter()
+        .map(|(name, value)| format!("{name}: {}", String::from_utf8_lossy(value.as_bytes())));
+    Ok(Response { status: parts.status.as_u16(), head: lines.collect::<Vec<_>>().join("\r\n"), body })
 }
 
 /// A scrape of `/metrics` (Prometheus' "Exposition formats").
@@ -180,12 +168,5 @@ mod tests {
         check("HTTP listen=127.0.0.1:8", Some("127.0.0.1:8"));
         check("http.listen = 127.0.0.1:0", None);
         check("broker at 127.0.0.1:5672", None);
-    }
-
-    #[test]
-    fn a_truncated_response_is_rejected() {
-        let whole = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 2\r\n\r\n{}";
-        assert_eq!(response(whole).unwrap().status, 503);
-        assert!(response(&whole[..whole.len() - 1]).is_err());
     }
 }

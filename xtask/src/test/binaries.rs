@@ -1,5 +1,6 @@
 //! Builds the workspace's test binaries and lists the tests in each.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -7,6 +8,9 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use crate::workspace;
+
+/// The binaries whose tests all belong to the second tier.
+pub(super) const SECOND_TIER: [&str; 2] = ["clients", "extended"];
 
 /// A compiled test binary.
 #[derive(Debug, Default)]
@@ -20,8 +24,8 @@ pub(super) struct TestBinary {
     pub(super) package_dir: PathBuf,
 }
 
-/// Builds all test binaries. Both tiers use this same Cargo command, so the second one compiles nothing again.
-pub(super) fn build(root: &Path) -> Result<Vec<TestBinary>> {
+/// Builds the test binaries. The features are the same for both tiers, so the second one compiles nothing again.
+pub(super) fn build(root: &Path, second_tier: bool) -> Result<Vec<TestBinary>> {
     let mut cargo = workspace::cargo();
     cargo.args([
         "test",
@@ -30,6 +34,13 @@ pub(super) fn build(root: &Path) -> Result<Vec<TestBinary>> {
         "--no-run",
         "--message-format=json-render-diagnostics",
     ]);
+    if !second_tier {
+        // Naming the targets also leaves out the examples.
+        cargo.args(["--lib", "--bins"]);
+        for name in integration_tests(root)?.iter().filter(|name| !SECOND_TIER.contains(&name.as_str())) {
+            cargo.args(["--test", name]);
+        }
+    }
     let output = cargo.current_dir(root).stderr(Stdio::inherit()).output().context("start cargo")?;
     ensure!(output.status.success(), "build the tests");
     let mut binaries = Vec::new();
@@ -42,6 +53,18 @@ pub(super) fn build(root: &Path) -> Result<Vec<TestBinary>> {
         }
     }
     Ok(binaries)
+}
+
+/// The names of the workspace's integration test targets.
+fn integration_tests(root: &Path) -> Result<BTreeSet<String>> {
+    let mut cargo = workspace::cargo();
+    cargo.args(["metadata", "--no-deps", "--format-version=1"]).current_dir(root).stderr(Stdio::inherit());
+    let output = cargo.output().context("start cargo")?;
+    let metadata: Value = serde_json::from_slice(&output.stdout).context("parse Cargo's metadata")?;
+    let packages = metadata["packages"].as_array().context("find the packages")?;
+    let targets = packages.iter().filter_map(|package| package["targets"].as_array()).flatten();
+    let tests = targets.filter(|target| target["kind"][0] == "test");
+    Ok(tests.filter_map(|target| target["name"].as_str()).map(str::to_owned).collect())
 }
 
 impl TestBinary {

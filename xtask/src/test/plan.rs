@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use testenv::Source;
 
-use super::binaries::TestBinary;
+use super::binaries::{SECOND_TIER, TestBinary};
 use super::polling;
 
 /// The tests that the command line asks for.
@@ -80,7 +80,7 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection) -> Vec
         for test in &binary.tests {
             let is_in =
                 |name: &str| binary.target == name || test.rsplit("::").skip(1).any(|module| module == name);
-            let extended = is_in("extended") || binary.target == "clients";
+            let extended = is_in("extended") || SECOND_TIER.contains(&binary.target.as_str());
             let faults = is_in("faults");
             let wal = selection.source == Source::Wal;
             let in_tier = if extended { selection.second_tier } else { selection.first_tier };

@@ -1,10 +1,10 @@
-//! Each fatal problem prints a fix, and the relay runs after it is applied.
+//! Each fatal problem prints a fix, and the relay runs after it is applied. The tests of the binary cover the other
+//! problems.
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::{Admin, Error, Reason, Server};
-use testenv::PostgresOptions;
+use postrider_postgres::{Error, Reason};
 
-use crate::support::{LIMIT, RELAY, TestEnv, expect_fatal, options, receives, socket_url, start};
+use crate::support::{LIMIT, TestEnv, expect_fatal, options, receives, start};
 
 /// Breaks an initialized database, expects `reason`, and checks that the fix works.
 async fn broken(name: &str, breaking: &str, reason: Reason) -> Result<()> {
@@ -26,7 +26,6 @@ macro_rules! problems {
 }
 
 problems! {
-    slot_missing: "select pg_drop_replication_slot('slot_missing')" => NoSlot;
     slot_recreated_before_the_first_start: "
         select pg_drop_replication_slot('slot_recreated_before_the_first_start');
         insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('t', 'lost', 'e');
@@ -39,75 +38,17 @@ problems! {
     slot_moved: "
         insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('t', 'lost', 'e');
         select pg_replication_slot_advance('slot_moved', pg_current_wal_lsn())" => SlotReplaced;
-    slot_physical: "
-        select pg_drop_replication_slot('slot_physical');
-        select pg_create_physical_replication_slot('slot_physical')" => SlotKind;
     slot_of_another_plugin: "
         select pg_drop_replication_slot('slot_of_another_plugin');
         select pg_create_logical_replication_slot('slot_of_another_plugin', 'test_decoding')" => SlotKind;
-    publication_missing: "drop publication postrider" => NoPublication;
     publication_recreated: "
         drop publication postrider;
         create publication postrider for table postrider.outbox, postrider.command" => PublicationReplaced;
-    publication_without_the_table: "alter publication postrider drop table postrider.outbox"
-        => PublicationWithoutTable;
-    publication_without_insert: "alter publication postrider set (publish = 'update')"
-        => PublicationWithoutInsert;
-    publication_with_a_row_filter: "
-        alter publication postrider set table postrider.outbox where (event_type = 'x'), postrider.command"
-        => PublicationNarrowed;
-    publication_with_a_column_list: "
-        alter publication postrider set table postrider.outbox (id), postrider.command" => PublicationNarrowed;
-    table_missing: "drop table postrider.outbox" => NoTable;
     cluster_replaced: "update postrider.relay set system_identifier = '1'" => SlotElsewhere;
     timeline_changed: "update postrider.relay set timeline = 7" => SlotElsewhere;
-    slot_older_than_its_publication: "
-        delete from postrider.relay;
-        drop publication postrider;
-        create publication postrider for table postrider.outbox, postrider.command" => PublicationYounger;
     role_without_privileges: "revoke all on postrider.relay from postrider_relay" => Rights;
     quarantine_missing: "drop table postrider.quarantine" => NoSchema;
     role_without_the_quarantine: "revoke update on postrider.quarantine from postrider_relay" => Rights;
-    role_without_the_schema: "revoke all on schema postrider from postrider_relay" => Rights;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn init_was_never_run() -> Result<()> {
-    let env = TestEnv::empty("nothing_was_made").await?;
-    env.expect_problem_and_fix(Reason::NoSchema).await
-}
-
-/// On a server without other slots it can be proven that the publication is older than the slot.
-#[tokio::test(flavor = "multi_thread")]
-async fn slot_not_recorded() -> Result<()> {
-    let server = start(options()).await?;
-    let env = TestEnv::ready_on(&server, "unrecorded").await?;
-    env.execute("delete from postrider.relay").await?;
-    env.expect_problem_and_fix(Reason::SlotUnrecorded).await?;
-    env.slot_is_free().await?;
-    env.execute("drop table postrider.relay").await?;
-    env.expect_problem_and_fix(Reason::NoSchema).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn table_unlogged() -> Result<()> {
-    let env = TestEnv::empty("table_unlogged").await?;
-    // PostgreSQL does not allow an explicitly published table to become unlogged.
-    env.execute("create publication postrider for all tables").await?;
-    env.init().await?;
-    env.execute("alter table postrider.outbox set unlogged").await?;
-    env.expect_problem_and_fix(Reason::TableNotLogged).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn slot_of_another_database() -> Result<()> {
-    let env = TestEnv::ready("slot_of_another_database").await?;
-    let elsewhere = TestEnv::empty("another_database").await?;
-    env.execute("select pg_drop_replication_slot('slot_of_another_database')").await?;
-    elsewhere
-        .execute("select pg_create_logical_replication_slot('slot_of_another_database', 'pgoutput')")
-        .await?;
-    env.expect_problem_and_fix(Reason::SlotKind).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,42 +73,6 @@ async fn partitioned_outbox_by_its_partitions() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slot_recreated_after_a_drain() -> Result<()> {
-    let env = TestEnv::ready("slot_recreated_after_a_drain").await?;
-    let (_admin, mut stream) = env.run().await?;
-    env.insert("read").await?;
-    receives(&mut stream, "read").await?;
-    let end = env.inspect().await?.wal_lsn;
-    env.close_at(stream, end).await?;
-    recreate(&env).await?;
-    env.expect_problem_and_fix(Reason::SlotReplaced).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn slot_recreated_after_a_kill() -> Result<()> {
-    let env = TestEnv::ready("slot_recreated_after_a_kill").await?;
-    let (admin, mut stream) = env.run().await?;
-    env.insert("read").await?;
-    receives(&mut stream, "read").await?;
-    // The relay runs this check periodically.
-    testenv::eventually("the count to be recorded", LIMIT, async || {
-        let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
-        Ok(inspection.record.filter(|record| record.decoded_txns > 0 && record.watermark.is_none()))
-    })
-    .await?;
-    drop(stream);
-    env.slot_is_free().await?;
-    recreate(&env).await?;
-    env.expect_problem_and_fix(Reason::SlotReplaced).await
-}
-
-async fn recreate(env: &TestEnv) -> Result<()> {
-    let slot = env.target.slot();
-    env.execute(&format!("select pg_drop_replication_slot('{slot}')")).await?;
-    env.execute(&format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_server_crash_is_not_mistaken_for_a_recreated_slot() -> Result<()> {
     let mut server = start(options()).await?;
     let env = TestEnv::ready_on(&server, "crashed").await?;
@@ -183,84 +88,6 @@ async fn a_server_crash_is_not_mistaken_for_a_recreated_slot() -> Result<()> {
     drop(stream);
     let (_admin, mut stream) = env.run().await?;
     receives(&mut stream, "read").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn slot_lost() -> Result<()> {
-    let server = start(PostgresOptions { max_slot_wal_keep_size_mb: Some(1), ..options() }).await?;
-    let env = TestEnv::ready_on(&server, "lost").await?;
-    for _ in 0..4 {
-        env.execute("create table if not exists filler (id int); insert into filler values (1)").await?;
-        env.execute("select pg_switch_wal()").await?;
-    }
-    env.execute("checkpoint").await?;
-    env.expect_problem_and_fix(Reason::SlotLost).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn wal_level_replica() -> Result<()> {
-    let mut server = start(PostgresOptions { wal_level: "replica", ..options() }).await?;
-    let env = TestEnv::empty_on(&server, "replica").await?;
-    if env.owner.version() >= 19 {
-        // The slot raises the level without a restart.
-        env.init().await?;
-        let (_admin, mut stream) = env.run().await?;
-        env.insert("decoded").await?;
-        return crate::support::receives(&mut stream, "decoded").await;
-    }
-    let problem = expect_fatal(env.init().await)?;
-    assert_eq!(problem.reason, Reason::WalLevel, "{problem}");
-    assert_eq!(problem.cure, ["alter system set wal_level = 'logical'", "postrider init"]);
-    env.execute(&problem.cure[0]).await?;
-    drop(env);
-    server.restart(testenv::Stop::Fast).await?;
-    // Everything except the slot was created before the restart.
-    let owner_url = socket_url(&server, "postgres", "replica");
-    let owner = Admin::connect(&Server::parse(&owner_url)?).await?;
-    let target = postrider_postgres::RelayTarget::new(
-        "replica",
-        "postrider",
-        vec![postrider_postgres::TableName::default_outbox()],
-    )?;
-    let mut made = Vec::new();
-    owner.init(&target, crate::support::INIT, &mut |progress| made.push(progress)).await?;
-    assert!(made.len() > 5, "{made:?}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn role_that_may_not_replicate() -> Result<()> {
-    let server = start(options()).await?;
-    let env = TestEnv::ready_on(&server, "replicate").await?;
-    env.execute(&format!("alter role {RELAY} noreplication")).await?;
-    let problem = expect_fatal(env.run().await)?;
-    assert_eq!(problem.reason, Reason::Rights, "{problem}");
-    assert_eq!(problem.cure, ["alter role postrider_relay replication"]);
-    env.fix_and_stream(problem).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn logins_that_fail() -> Result<()> {
-    let server = start(options()).await?;
-    let env = TestEnv::ready_on(&server, "logins").await?;
-    let login = async |url: &str| expect_fatal(Admin::connect(&Server::parse(url)?).await);
-
-    let problem = login(&server.url(RELAY, "hunter2", "logins")).await?;
-    assert_eq!(problem.reason, Reason::Password, "{problem}");
-    assert_eq!(problem.cure, ["alter role postrider_relay password '<the password that is configured>'"]);
-    assert!(!problem.to_string().contains("hunter2"), "{problem}");
-
-    let without = server.url(RELAY, "", "logins").replace(":@", "@");
-    assert_eq!(login(&without).await?.reason, Reason::Password);
-
-    let problem = login(&server.url(RELAY, crate::support::RELAY_PASSWORD, "nowhere")).await?;
-    assert_eq!(problem.reason, Reason::NoDatabase, "{problem}");
-    env.execute(&problem.cure[0]).await?;
-
-    env.execute(&format!("alter role {RELAY} nologin")).await?;
-    let problem = expect_fatal(env.run().await)?;
-    assert_eq!(problem.reason, Reason::Login, "{problem}");
-    env.fix_and_stream(problem).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::slice;
 
+use anyhow::{Result, anyhow};
+
 use super::imports::Imports;
 
 /// A module's path in its crate; the root's is empty.
@@ -17,7 +19,11 @@ const STEPS: usize = 8;
 /// Describes each cycle in `files`, which maps paths to source text.
 pub(super) fn violations(files: &BTreeMap<String, String>) -> Vec<String> {
     let roots = files.keys().filter(|path| is_root(path));
-    roots.flat_map(|root| Tree::of(root, files).violations()).collect()
+    roots
+        .flat_map(|root| {
+            Tree::of(root, files).map_or_else(|error| vec![format!("{error:#}")], |tree| tree.violations())
+        })
+        .collect()
 }
 
 /// Whether `path` is the root file of a library, binary, test or example.
@@ -35,23 +41,30 @@ struct Tree {
 }
 
 impl Tree {
-    fn of(root: &str, files: &BTreeMap<String, String>) -> Self {
+    fn of(root: &str, files: &BTreeMap<String, String>) -> Result<Self> {
         let mut tree = Self::default();
         let folder = root.rsplit_once('/').map_or("", |(folder, _)| folder);
-        tree.add(root, Module::new(), folder, files);
-        tree
+        tree.add(root, Module::new(), folder, files)?;
+        Ok(tree)
     }
 
-    fn add(&mut self, path: &str, module: Module, folder: &str, files: &BTreeMap<String, String>) {
-        let Some(text) = files.get(path) else { return };
-        let imports = Imports::of(text);
+    fn add(
+        &mut self,
+        path: &str,
+        module: Module,
+        folder: &str,
+        files: &BTreeMap<String, String>,
+    ) -> Result<()> {
+        let Some(text) = files.get(path) else { return Ok(()) };
+        let imports = Imports::of(text).map_err(|error| anyhow!("{path} is not valid Rust: {error}"))?;
         for child in &imports.children {
             let inner = format!("{folder}/{child}");
             for path in [format!("{inner}.rs"), format!("{inner}/mod.rs")] {
-                self.add(&path, [&module[..], slice::from_ref(child)].concat(), &inner, files);
+                self.add(&path, [&module[..], slice::from_ref(child)].concat(), &inner, files)?;
             }
         }
         self.files.insert(module, (path.to_owned(), imports));
+        Ok(())
     }
 
     /// Reports the shortest cycle through each file that is not part of an already reported cycle.

@@ -1,7 +1,13 @@
 //! Extracts module declarations and imports from Rust source text.
 //!
-//! Comments, literals and items under `#[cfg(test)]` or `#[cfg(doc)]` are skipped. `#[path]` attributes and
-//! glob imports are not followed.
+//! Code under `#[cfg(test)]` or `#[cfg(doc)]` is skipped. `#[path]` attributes and glob imports are not followed.
+
+use proc_macro2::{TokenStream, TokenTree};
+use syn::visit::{self, Visit};
+use syn::{
+    Attribute, Field, Ident, ImplItem, Item, ItemMod, ItemUse, Macro, Path, Stmt, UseTree, Variant,
+    Visibility,
+};
 
 /// The modules and paths that one file refers to.
 #[derive(Debug, Default)]
@@ -10,8 +16,10 @@ pub(super) struct Imports {
     pub(super) children: Vec<String>,
     /// Every imported name.
     pub(super) uses: Vec<Use>,
-    /// Every path or identifier outside `use` declarations.
+    /// Every path outside `use` declarations.
     pub(super) paths: Vec<Vec<String>>,
+    /// Whether the visited node has one of the attributes that exclude it.
+    is_excluded: bool,
 }
 
 /// One leaf of a `use` tree.
@@ -27,181 +35,110 @@ pub(super) struct Use {
 
 impl Imports {
     /// Parses a source file.
-    pub(super) fn of(text: &str) -> Self {
-        let tokens = without_tests(&tokens(text));
+    pub(super) fn of(text: &str) -> syn::Result<Self> {
         let mut imports = Self::default();
-        let mut at = 0;
-        while let Some(&word) = tokens.get(at) {
-            let before = at.checked_sub(1).map_or("", |before| tokens[before]);
-            let after = |steps: usize| tokens.get(at + steps).copied().unwrap_or_default();
-            if word == "mod" && after(2) == ";" {
-                imports.children.push(after(1).to_owned());
-                at += 3;
-            } else if word == "use" && after(1) != "<" {
-                let reexported = matches!(before, "pub" | ")");
-                at = imports.tree(&tokens, at + 1, &[], reexported);
-            } else if is_name(word) && !matches!(before, "::" | ".") {
-                let mut path = vec![word.to_owned()];
-                at += 1;
-                while tokens.get(at) == Some(&"::") && tokens.get(at + 1).is_some_and(|next| is_name(next)) {
-                    path.push(tokens[at + 1].to_owned());
-                    at += 2;
-                }
-                imports.paths.push(path);
-            } else {
-                at += 1;
-            }
-        }
-        imports
+        imports.visit_file(&syn::parse_file(text)?);
+        Ok(imports)
     }
 
-    /// Parses one branch of a `use` tree below `stem` and returns the index after it.
-    fn tree(&mut self, tokens: &[&str], mut at: usize, stem: &[String], reexported: bool) -> usize {
-        let mut path = stem.to_vec();
-        while let Some(&word) = tokens.get(at) {
-            at += 1;
-            match word {
-                "::" => {}
-                "{" => {
-                    while tokens.get(at).is_some_and(|&word| word != "}") {
-                        at = self.tree(tokens, at, &path, reexported);
-                        if tokens.get(at) == Some(&",") {
-                            at += 1;
-                        }
-                    }
-                    return at + 1;
-                }
-                "as" => {
-                    let name = tokens.get(at).copied().unwrap_or_default().to_owned();
-                    self.uses.push(Use { path, name, reexported });
-                    return at + 1;
-                }
-                _ if is_name(word) => {
-                    // `self` at the end of a branch is the stem.
-                    if word != "self" || path.is_empty() {
-                        path.push(word.to_owned());
-                    }
-                    if !matches!(tokens.get(at), Some(&"::" | &"as")) {
-                        let name = path.last().cloned().unwrap_or_default();
-                        self.uses.push(Use { path, name, reexported });
-                        return at;
-                    }
-                }
-                "*" => return at,
-                // The end of the statement or of the branch.
-                _ => return at - 1,
-            }
+    /// Adds what `visit` finds in a node, unless the node is excluded.
+    fn add_node(&mut self, visit: impl FnOnce(&mut Self)) {
+        let mut node = Self::default();
+        visit(&mut node);
+        if !node.is_excluded {
+            self.children.extend(node.children);
+            self.uses.extend(node.uses);
+            self.paths.extend(node.paths);
         }
-        at
     }
-}
 
-fn is_name(word: &str) -> bool {
-    word.starts_with(|letter: char| letter == '_' || letter.is_alphabetic())
-}
-
-/// Removes items marked `#[cfg(test)]` or `#[cfg(doc)]`.
-fn without_tests<'a>(tokens: &[&'a str]) -> Vec<&'a str> {
-    let mut kept = Vec::new();
-    let mut at = 0;
-    while at < tokens.len() {
-        let gate = tokens.get(at..at + 7);
-        if !matches!(gate, Some(["#", "[", "cfg", "(", "test" | "doc", ")", "]"])) {
-            kept.push(tokens[at]);
-            at += 1;
-            continue;
+    /// Adds the leaves of the `use` tree below `stem`.
+    fn add_uses(&mut self, tree: &UseTree, stem: &[String], reexported: bool) {
+        // `self` at the end of a branch is the stem.
+        let path_to = |name: &Ident| match name.to_string() {
+            name if name == "self" && !stem.is_empty() => stem.to_vec(),
+            name => [stem, &[name]].concat(),
+        };
+        match tree {
+            UseTree::Path(branch) => self.add_uses(&branch.tree, &path_to(&branch.ident), reexported),
+            UseTree::Group(group) => {
+                group.items.iter().for_each(|tree| self.add_uses(tree, stem, reexported));
+            }
+            UseTree::Name(leaf) => {
+                let path = path_to(&leaf.ident);
+                let name = path.last().cloned().unwrap_or_default();
+                self.uses.push(Use { path, name, reexported });
+            }
+            UseTree::Rename(leaf) => {
+                self.uses.push(Use { path: path_to(&leaf.ident), name: leaf.rename.to_string(), reexported });
+            }
+            UseTree::Glob(_) => {}
         }
-        at += 7;
-        let mut depth = 0_usize;
-        while let Some(&word) = tokens.get(at) {
-            at += 1;
-            match word {
-                "(" | "[" | "{" => depth += 1,
-                ")" | "]" => depth = depth.saturating_sub(1),
-                "}" => {
-                    depth = depth.saturating_sub(1);
-                    if depth == 0 {
-                        break;
-                    }
-                }
-                ";" if depth == 0 => break,
+    }
+
+    /// Adds everything that looks like a path in the arguments of a macro, which have no fixed syntax.
+    fn add_tokens(&mut self, tokens: TokenStream) {
+        let mut colons = 0;
+        for token in tokens {
+            match (&token, self.paths.last_mut()) {
+                (TokenTree::Ident(name), Some(path)) if colons == 2 => path.push(name.to_string()),
+                (TokenTree::Ident(name), _) => self.paths.push(vec![name.to_string()]),
+                (TokenTree::Group(group), _) => self.add_tokens(group.stream()),
                 _ => {}
             }
+            colons =
+                if matches!(token, TokenTree::Punct(mark) if mark.as_char() == ':') { colons + 1 } else { 0 };
         }
     }
-    kept
 }
 
-/// Splits source text into identifiers, numbers, `::` and single punctuation characters.
-fn tokens(text: &str) -> Vec<&str> {
-    let mut tokens = Vec::new();
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let taken = ignored_prefix_len(rest);
-        if taken > 0 {
-            rest = &rest[taken..];
-            continue;
-        }
-        let size = if rest.starts_with("::") {
-            2
-        } else {
-            let name = rest.find(|letter: char| letter != '_' && !letter.is_alphanumeric());
-            name.unwrap_or(rest.len()).max(first.len_utf8())
-        };
-        tokens.push(&rest[..size]);
-        rest = &rest[size..];
+impl Visit<'_> for Imports {
+    fn visit_attribute(&mut self, attribute: &Attribute) {
+        self.is_excluded |= attribute.path().is_ident("cfg")
+            && attribute.parse_args::<Ident>().is_ok_and(|name| name == "test" || name == "doc");
     }
-    tokens
-}
 
-/// The length of the comment, literal, lifetime or whitespace at the start of `text`, or 0.
-fn ignored_prefix_len(text: &str) -> usize {
-    let to = |end: Option<usize>| end.unwrap_or(text.len());
-    if text.starts_with(char::is_whitespace) {
-        return to(text.find(|letter: char| !letter.is_whitespace()));
+    fn visit_item(&mut self, item: &Item) {
+        self.add_node(|node| visit::visit_item(node, item));
     }
-    if text.starts_with("//") {
-        return to(text.find('\n'));
-    }
-    if text.starts_with("/*") {
-        return to(text.find("*/").map(|at| at + 2));
-    }
-    let literal = text.strip_prefix(['b', 'c']).unwrap_or(text);
-    let prefix = text.len() - literal.len();
-    if let Some(raw) = literal.strip_prefix('r') {
-        let hashes = raw.len() - raw.trim_start_matches('#').len();
-        if raw[hashes..].starts_with('"') {
-            let end = format!("\"{}", "#".repeat(hashes));
-            let body = &raw[hashes + 1..];
-            return to(body.find(&end).map(|at| prefix + 1 + hashes + 1 + at + end.len()));
-        }
-    }
-    if let Some(body) = literal.strip_prefix('"') {
-        return to(closing(body, '"').map(|at| prefix + 1 + at));
-    }
-    if let Some(body) = literal.strip_prefix('\'') {
-        let mut letters = body.chars();
-        let is_letter = letters.next() == Some('\\') || letters.next() == Some('\'');
-        if is_letter {
-            return to(closing(body, '\'').map(|at| prefix + 1 + at));
-        }
-        return to(body
-            .find(|letter: char| letter != '_' && !letter.is_alphanumeric())
-            .map(|at| prefix + 1 + at));
-    }
-    0
-}
 
-/// The offset after the first unescaped `quote`.
-fn closing(text: &str, quote: char) -> Option<usize> {
-    let mut escaped = false;
-    for (at, letter) in text.char_indices() {
-        if letter == quote && !escaped {
-            return Some(at + 1);
-        }
-        escaped = letter == '\\' && !escaped;
+    fn visit_impl_item(&mut self, item: &ImplItem) {
+        self.add_node(|node| visit::visit_impl_item(node, item));
     }
-    None
+
+    fn visit_stmt(&mut self, statement: &Stmt) {
+        self.add_node(|node| visit::visit_stmt(node, statement));
+    }
+
+    fn visit_field(&mut self, field: &Field) {
+        self.add_node(|node| visit::visit_field(node, field));
+    }
+
+    fn visit_variant(&mut self, variant: &Variant) {
+        self.add_node(|node| visit::visit_variant(node, variant));
+    }
+
+    fn visit_item_mod(&mut self, module: &ItemMod) {
+        if module.content.is_none() {
+            self.children.push(module.ident.to_string());
+        }
+        visit::visit_item_mod(self, module);
+    }
+
+    fn visit_item_use(&mut self, item: &ItemUse) {
+        self.add_uses(&item.tree, &[], !matches!(item.vis, Visibility::Inherited));
+        visit::visit_item_use(self, item);
+    }
+
+    fn visit_path(&mut self, path: &Path) {
+        self.paths.push(path.segments.iter().map(|segment| segment.ident.to_string()).collect());
+        visit::visit_path(self, path);
+    }
+
+    fn visit_macro(&mut self, call: &Macro) {
+        self.visit_path(&call.path);
+        self.add_tokens(call.tokens.clone());
+    }
 }
 
 #[cfg(test)]
@@ -209,12 +146,12 @@ mod tests {
     use super::*;
 
     fn uses(text: &str) -> Vec<(String, String, bool)> {
-        let all = Imports::of(text).uses.into_iter();
+        let all = Imports::of(text).unwrap().uses.into_iter();
         all.map(|one| (one.path.join("::"), one.name, one.reexported)).collect()
     }
 
     fn paths(text: &str) -> Vec<String> {
-        Imports::of(text).paths.iter().map(|path| path.join("::")).collect()
+        Imports::of(text).unwrap().paths.iter().map(|path| path.join("::")).collect()
     }
 
     #[test]
@@ -234,18 +171,10 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_literals_are_skipped() {
-        let text = r##"
-            // crate::a /* */
-            /* crate::b */
-            const C: &str = "crate::c \" crate::d";
-            const R: &str = r#"crate::e " crate::f"#;
-            fn g<'x>(_: char, y: &'x u8) { h('"', b'\'', '\\'); crate::i::j(y.crate_k) }
-        "##;
-        let found = paths(text);
-        assert!(found.iter().any(|path| path == "crate::i::j"), "{found:?}");
-        assert!(!found.iter().any(|path| path.starts_with("crate::") && path != "crate::i::j"), "{found:?}");
-        assert!(!found.iter().any(|path| path == "x"), "{found:?}");
+    fn paths_are_found_in_code_and_in_macros() {
+        let text = r#"fn f(_: Vec<crate::a::A>) { crate::b::f(); m!("crate::no", (x: crate::c::C)); }"#;
+        let found: Vec<_> = paths(text).into_iter().filter(|path| path.starts_with("crate")).collect();
+        assert_eq!(found, ["crate::a::A", "crate::b::f", "crate::c::C"]);
     }
 
     #[test]
@@ -260,7 +189,7 @@ mod tests {
             #[derive(Debug)]
             mod inner { fn f(_: [u8; 3]) { crate::b::c() } }
             mod d;";
-        let found = Imports::of(text);
+        let found = Imports::of(text).unwrap();
         assert_eq!(found.children, ["a", "d"]);
         assert_eq!(found.uses, []);
         assert!(!paths(text).iter().any(|path| path.starts_with("crate")));

@@ -104,55 +104,6 @@ fn short_sender_timeout() -> Options {
     Options { session: vec!["wal_sender_timeout=4s"], ..Options::postgres_link() }.short_lease()
 }
 
-#[tokio::test]
-async fn long_stall_causes_a_reconnect() -> Result<()> {
-    survives("Postgres' link silent for long", short_sender_timeout(), async |scenario| {
-        scenario.postgres_link().stall();
-        scenario.relay().wait_reason("postgres", LIMIT).await?;
-        scenario.postgres_link().resume();
-        scenario.relay().wait_ready(LIMIT).await
-    })
-    .await
-}
-
-#[tokio::test]
-async fn reconnects_after_the_host_was_unreachable() -> Result<()> {
-    survives("Postgres' link silent, then refused", short_sender_timeout(), async |scenario| {
-        scenario.postgres_link().stall();
-        scenario.relay().wait_reason("postgres", LIMIT).await?;
-        scenario.postgres_link().refuse().await?;
-        scenario.postgres_link().cut().await?;
-        scenario.postgres_link().resume();
-        sleep(Duration::from_secs(1)).await;
-        scenario.postgres_link().accept().await?;
-        scenario.relay().wait_ready(LIMIT).await
-    })
-    .await
-}
-
-#[tokio::test]
-async fn saturated_relay_keeps_its_replication_session() -> Result<()> {
-    let options = short_sender_timeout().set("limits.in_flight_events", "50");
-    run_scenario("broker away for longer than wal_sender_timeout", options, async |scenario| {
-        scenario.start_under_load().await?;
-        // Events in flight when the broker stops may be delivered twice.
-        scenario.env.mark().await?;
-        scenario.servers.rabbitmq.stop().await?;
-        scenario.wait_outstanding(50).await?;
-        let walsender = scenario.env.slot().await?.active_pid;
-        // Wait for three times `wal_sender_timeout` while the relay reads nothing.
-        sleep(Duration::from_secs(12)).await;
-        scenario.relay().wait_reason("broker", LIMIT).await?;
-        ensure!(
-            walsender.is_some() && scenario.env.slot().await?.active_pid == walsender,
-            "the replication session was restarted"
-        );
-        scenario.servers.rabbitmq.start_again().await?;
-        scenario.verify().await.map(drop)
-    })
-    .await
-}
-
 mod versioned {
     use super::*;
 
@@ -162,6 +113,59 @@ mod versioned {
             scenario.servers.postgres.sigkill().await?;
             scenario.postgres_link().refuse().await?;
             recover(scenario).await
+        })
+        .await
+    }
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn reconnects_after_the_host_was_unreachable() -> Result<()> {
+        survives("Postgres' link silent, then refused", short_sender_timeout(), async |scenario| {
+            scenario.postgres_link().stall();
+            scenario.relay().wait_reason("postgres", LIMIT).await?;
+            scenario.postgres_link().refuse().await?;
+            scenario.postgres_link().cut().await?;
+            scenario.postgres_link().resume();
+            sleep(Duration::from_secs(1)).await;
+            scenario.postgres_link().accept().await?;
+            scenario.relay().wait_ready(LIMIT).await
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn long_stall_causes_a_reconnect() -> Result<()> {
+        survives("Postgres' link silent for long", short_sender_timeout(), async |scenario| {
+            scenario.postgres_link().stall();
+            scenario.relay().wait_reason("postgres", LIMIT).await?;
+            scenario.postgres_link().resume();
+            scenario.relay().wait_ready(LIMIT).await
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn saturated_relay_keeps_its_replication_session() -> Result<()> {
+        let options = short_sender_timeout().set("limits.in_flight_events", "50");
+        run_scenario("broker away for longer than wal_sender_timeout", options, async |scenario| {
+            scenario.start_under_load().await?;
+            // Events in flight when the broker stops may be delivered twice.
+            scenario.env.mark().await?;
+            scenario.servers.rabbitmq.stop().await?;
+            scenario.wait_outstanding(50).await?;
+            let walsender = scenario.env.slot().await?.active_pid;
+            // Wait for three times `wal_sender_timeout` while the relay reads nothing.
+            sleep(Duration::from_secs(12)).await;
+            scenario.relay().wait_reason("broker", LIMIT).await?;
+            ensure!(
+                walsender.is_some() && scenario.env.slot().await?.active_pid == walsender,
+                "the replication session was restarted"
+            );
+            scenario.servers.rabbitmq.start_again().await?;
+            scenario.verify().await.map(drop)
         })
         .await
     }

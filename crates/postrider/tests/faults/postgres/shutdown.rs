@@ -68,22 +68,24 @@ async fn relay_without_a_broker_does_not_block_shutdown() -> Result<()> {
 }
 
 mod versioned {
-    use super::*;
+    mod extended {
+        use super::super::*;
 
-    #[tokio::test]
-    async fn saturated_relay_does_not_block_shutdown() -> Result<()> {
-        let options = Options::postgres_link().set("limits.in_flight_events", "50");
-        run_scenario("stop, saturated", options, async |scenario| {
-            scenario.start_under_load().await?;
-            scenario.servers.rabbitmq.stop().await?;
-            // Write more than the socket buffers can hold.
-            scenario.env.write_backlog(&Backlog { transactions: 10_000, ..Backlog::default() }).await?;
-            println!("outstanding: {}", scenario.wait_outstanding(50).await?);
-            stop(scenario).await?;
-            scenario.servers.rabbitmq.start_again().await?;
-            start(scenario).await?;
-            scenario.verify().await.map(drop)
-        })
-        .await
+        #[tokio::test]
+        async fn saturated_relay_does_not_block_shutdown() -> Result<()> {
+            let options = Options::postgres_link().set("limits.in_flight_events", "50");
+            run_scenario("stop, saturated", options, async |scenario| {
+                scenario.start_under_load().await?;
+                scenario.servers.rabbitmq.stop().await?;
+                // Write more than the socket buffers can hold.
+                scenario.env.write_backlog(&Backlog { transactions: 10_000, ..Backlog::default() }).await?;
+                println!("outstanding: {}", scenario.wait_outstanding(50).await?);
+                stop(scenario).await?;
+                scenario.servers.rabbitmq.start_again().await?;
+                start(scenario).await?;
+                scenario.verify().await.map(drop)
+            })
+            .await
+        }
     }
 }

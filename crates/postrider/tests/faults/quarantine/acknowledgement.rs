@@ -55,51 +55,6 @@ async fn wait_slot_past(scenario: &Scenario, message_id: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn unroutable_event_is_retried_and_then_quarantined() -> Result<()> {
-    // Run alone, because the test samples the slot's position during the few seconds of retries.
-    let options = Options { keys: "order.#", alone: true, ..Options::default() };
-    run_scenario("unroutable", options, async |scenario| {
-        scenario.watch_commits().await?;
-        scenario.start_under_load().await?;
-        let first = scenario
-            .write_event(&TestEvent { routing_key: Some("nowhere"), ..TestEvent::new("a", 1) })
-            .await?;
-        // The aggregate's next event is routable but has to wait.
-        let next = TestEvent { routing_key: Some("order.x"), ..TestEvent::new("a", 2) };
-        let second = scenario.write_event(&next).await?;
-        expect_slot_before(scenario, &first, async || Ok(false)).await?;
-
-        let found = scenario.wait_parked(&second).await?;
-        scenario.expect_parked(&[(&first, "unrouted"), (&second, "follower")]).await?;
-        let row = found.of(&first).context("find its row")?;
-        ensure!(row.attempts == 12, "expected all attempts made: {row:?}");
-        let line = "event quarantined: returned with 312: no queue is bound for its route";
-        let logged = scenario.relay().wait_log(line, LIMIT).await?;
-        ensure!(
-            logged.contains(&format!("position={} ", row.position)),
-            "expected {} in {logged:?}",
-            row.position
-        );
-        wait_slot_past(scenario, &first).await?;
-        scenario.relay().wait_ready(LIMIT).await?;
-
-        // A later event of the aggregate is parked too.
-        let third = scenario.write_event(&TestEvent { seq: 3, ..next }).await?;
-        scenario.wait_parked(&third).await?;
-        wait_slot_past(scenario, &third).await?;
-        scenario.env.queue.bind(scenario.env.name(), "nowhere").await?;
-        scenario.retry_all().await?;
-        // With its quarantine rows delivered, the aggregate is published directly again.
-        scenario.write_event(&TestEvent { seq: 4, ..next }).await?;
-        // No fault was marked, so the oracle rejects any duplicate.
-        scenario.verify().await?;
-        ensure!(scenario.quarantine().await?.rows().len() == 3, "expected three rows, all delivered");
-        Ok(())
-    })
-    .await
-}
-
-#[tokio::test]
 async fn event_is_outstanding_until_its_quarantine_row_is_committed() -> Result<()> {
     let options = Options { keys: "order.#", ..Options::default() }.set("retry.attempts", "2");
     run_scenario("quarantine out of reach", options, async |scenario| {
@@ -146,4 +101,53 @@ async fn event_for_a_missing_exchange_is_quarantined_after_its_attempts() -> Res
         scenario.retry_all().await
     })
     .await
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn unroutable_event_is_retried_and_then_quarantined() -> Result<()> {
+        // Run alone, because the test samples the slot's position during the few seconds of retries.
+        let options = Options { keys: "order.#", alone: true, ..Options::default() };
+        run_scenario("unroutable", options, async |scenario| {
+            scenario.watch_commits().await?;
+            scenario.start_under_load().await?;
+            let first = scenario
+                .write_event(&TestEvent { routing_key: Some("nowhere"), ..TestEvent::new("a", 1) })
+                .await?;
+            // The aggregate's next event is routable but has to wait.
+            let next = TestEvent { routing_key: Some("order.x"), ..TestEvent::new("a", 2) };
+            let second = scenario.write_event(&next).await?;
+            expect_slot_before(scenario, &first, async || Ok(false)).await?;
+
+            let found = scenario.wait_parked(&second).await?;
+            scenario.expect_parked(&[(&first, "unrouted"), (&second, "follower")]).await?;
+            let row = found.of(&first).context("find its row")?;
+            ensure!(row.attempts == 12, "expected all attempts made: {row:?}");
+            let line = "event quarantined: returned with 312: no queue is bound for its route";
+            let logged = scenario.relay().wait_log(line, LIMIT).await?;
+            ensure!(
+                logged.contains(&format!("position={} ", row.position)),
+                "expected {} in {logged:?}",
+                row.position
+            );
+            wait_slot_past(scenario, &first).await?;
+            scenario.relay().wait_ready(LIMIT).await?;
+
+            // A later event of the aggregate is parked too.
+            let third = scenario.write_event(&TestEvent { seq: 3, ..next }).await?;
+            scenario.wait_parked(&third).await?;
+            wait_slot_past(scenario, &third).await?;
+            scenario.env.queue.bind(scenario.env.name(), "nowhere").await?;
+            scenario.retry_all().await?;
+            // With its quarantine rows delivered, the aggregate is published directly again.
+            scenario.write_event(&TestEvent { seq: 4, ..next }).await?;
+            // No fault was marked, so the oracle rejects any duplicate.
+            scenario.verify().await?;
+            ensure!(scenario.quarantine().await?.rows().len() == 3, "expected three rows, all delivered");
+            Ok(())
+        })
+        .await
+    }
 }

@@ -57,62 +57,66 @@ fn resent<'a>(ids: &[HashSet<String>], deliveries: &'a [Delivery]) -> Vec<&'a st
     found
 }
 
-#[tokio::test]
-async fn retry_survives_relay_and_broker_crashes() -> Result<()> {
-    let load = Load { orders: 100, transactions_per_second: Some(40.0), ..Load::default() };
-    // The rate limit makes the retry last through all crashes.
-    let options = Options { load, ..Options::default() }.set("limits.events_per_second", "400");
-    run_scenario("retry under fire", options, async |scenario| {
-        scenario.start_under_load().await?;
-        let late = scenario.env.scope.named("late");
-        scenario.write_event(&TestEvent { exchange: Some(&late), ..TestEvent::new("a", 1) }).await?;
-        let sql = scenario.env.sql().await?;
-        write_next(&sql, 2, PARKED).await?;
-        let all = usize::try_from(PARKED)?;
-        scenario.wait_quarantine("the aggregate to be parked", |found| found.rows().len() >= all).await?;
-        scenario.env.queue.bind(&late, "#").await?;
-        scenario.servers.rabbitmq.remember_queues().await?;
-        scenario.retry().await?;
+mod extended {
+    use super::*;
 
-        let mut random = fastrand::Rng::with_seed(4);
-        let mut retried = 0;
-        // For each crash, the rows that were already marked as delivered and must not be sent again.
-        let mut marked = Vec::new();
-        for (number, broker) in [false, true, false, true, false].into_iter().enumerate() {
-            retried += random.usize(30..80);
-            wait_retried(scenario, retried).await?;
-            let from = PARKED + 1 + 40 * i64::try_from(number)?;
-            write_next(&sql, from, from + 39).await?;
-            let undelivered = scenario.quarantine().await?.undelivered();
-            ensure!(undelivered > 0, "the retry finished before the crash");
-            marked.push(delivered(scenario).await?);
-            println!(
-                "{} dies with {undelivered} rows to come",
-                if broker { "the broker" } else { "the relay" }
-            );
-            if broker {
-                scenario.env.mark().await?;
-                scenario.servers.rabbitmq.sigkill().await?;
-                scenario.relay().wait_reason("broker", LIMIT).await?;
-                scenario.servers.rabbitmq.start_again().await?;
-                scenario.relay().wait_ready(LIMIT).await?;
-            } else {
-                scenario.relay().kill().await?;
-                scenario.mark_when_inactive().await?;
-                scenario.start_relay().await?;
+    #[tokio::test]
+    async fn retry_survives_relay_and_broker_crashes() -> Result<()> {
+        let load = Load { orders: 100, transactions_per_second: Some(40.0), ..Load::default() };
+        // The rate limit makes the retry last through all crashes.
+        let options = Options { load, ..Options::default() }.set("limits.events_per_second", "400");
+        run_scenario("retry under fire", options, async |scenario| {
+            scenario.start_under_load().await?;
+            let late = scenario.env.scope.named("late");
+            scenario.write_event(&TestEvent { exchange: Some(&late), ..TestEvent::new("a", 1) }).await?;
+            let sql = scenario.env.sql().await?;
+            write_next(&sql, 2, PARKED).await?;
+            let all = usize::try_from(PARKED)?;
+            scenario.wait_quarantine("the aggregate to be parked", |found| found.rows().len() >= all).await?;
+            scenario.env.queue.bind(&late, "#").await?;
+            scenario.servers.rabbitmq.remember_queues().await?;
+            scenario.retry().await?;
+
+            let mut random = fastrand::Rng::with_seed(4);
+            let mut retried = 0;
+            // For each crash, the rows that were already marked as delivered and must not be sent again.
+            let mut marked = Vec::new();
+            for (number, broker) in [false, true, false, true, false].into_iter().enumerate() {
+                retried += random.usize(30..80);
+                wait_retried(scenario, retried).await?;
+                let from = PARKED + 1 + 40 * i64::try_from(number)?;
+                write_next(&sql, from, from + 39).await?;
+                let undelivered = scenario.quarantine().await?.undelivered();
+                ensure!(undelivered > 0, "the retry finished before the crash");
+                marked.push(delivered(scenario).await?);
+                println!(
+                    "{} dies with {undelivered} rows to come",
+                    if broker { "the broker" } else { "the relay" }
+                );
+                if broker {
+                    scenario.env.mark().await?;
+                    scenario.servers.rabbitmq.sigkill().await?;
+                    scenario.relay().wait_reason("broker", LIMIT).await?;
+                    scenario.servers.rabbitmq.start_again().await?;
+                    scenario.relay().wait_ready(LIMIT).await?;
+                } else {
+                    scenario.relay().kill().await?;
+                    scenario.mark_when_inactive().await?;
+                    scenario.start_relay().await?;
+                }
             }
-        }
-        eventually("all rows to be delivered", LIMIT, async || {
-            Ok((scenario.quarantine().await?.undelivered() == 0).then_some(()))
+            eventually("all rows to be delivered", LIMIT, async || {
+                Ok((scenario.quarantine().await?.undelivered() == 0).then_some(()))
+            })
+            .await?;
+            let rows = scenario.quarantine().await?.rows().len();
+            println!("{rows} of {ALL} events of the aggregate went through the quarantine");
+            let deliveries = scenario.verify().await?;
+            let resent = resent(&marked, &deliveries);
+            ensure!(resent.is_empty(), "delivered rows were sent again: {resent:?}");
+            ensure!(scenario.quarantine().await?.undelivered() == 0, "expected nothing parked again");
+            Ok(())
         })
-        .await?;
-        let rows = scenario.quarantine().await?.rows().len();
-        println!("{rows} of {ALL} events of the aggregate went through the quarantine");
-        let deliveries = scenario.verify().await?;
-        let resent = resent(&marked, &deliveries);
-        ensure!(resent.is_empty(), "delivered rows were sent again: {resent:?}");
-        ensure!(scenario.quarantine().await?.undelivered() == 0, "expected nothing parked again");
-        Ok(())
-    })
-    .await
+        .await
+    }
 }

@@ -123,23 +123,27 @@ async fn intermittent_binding_keeps_the_order() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn broker_crash_with_a_full_queue_keeps_the_order() -> Result<()> {
-    // Events stay outstanding while the queue is full. The high threshold lets the relay become ready even
-    // after a slow broker restart.
-    let options = small_queue(QueueKind::Quorum).set("http.stalled_after_ms", "600000");
-    let verdict = run_with_backlog("small queue, broker killed", options, async |scenario| {
-        consume_slowly(scenario, SLOW / 4).await?;
-        scenario.servers.rabbitmq.remember_queues().await?;
-        // A full queue would reject a mark, so record the fault directly.
-        let persisted = scenario.env.slot().await?.confirmed_flush_lsn;
-        scenario.faults.push(Fault { arrived: scenario.taken.len(), persisted });
-        scenario.servers.rabbitmq.sigkill().await?;
-        scenario.relay().wait_reason("broker", LIMIT).await?;
-        scenario.servers.rabbitmq.start_again().await?;
-        scenario.relay().wait_ready(LIMIT).await?;
-        consume_slowly(scenario, SLOW / 2).await?;
-        ensure_refused(scenario).await
-    });
-    verdict.await?.expect_clean()
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn broker_crash_with_a_full_queue_keeps_the_order() -> Result<()> {
+        // Events stay outstanding while the queue is full. The high threshold lets the relay become ready even
+        // after a slow broker restart.
+        let options = small_queue(QueueKind::Quorum).set("http.stalled_after_ms", "600000");
+        let verdict = run_with_backlog("small queue, broker killed", options, async |scenario| {
+            consume_slowly(scenario, SLOW / 4).await?;
+            scenario.servers.rabbitmq.remember_queues().await?;
+            // A full queue would reject a mark, so record the fault directly.
+            let persisted = scenario.env.slot().await?.confirmed_flush_lsn;
+            scenario.faults.push(Fault { arrived: scenario.taken.len(), persisted });
+            scenario.servers.rabbitmq.sigkill().await?;
+            scenario.relay().wait_reason("broker", LIMIT).await?;
+            scenario.servers.rabbitmq.start_again().await?;
+            scenario.relay().wait_ready(LIMIT).await?;
+            consume_slowly(scenario, SLOW / 2).await?;
+            ensure_refused(scenario).await
+        });
+        verdict.await?.expect_clean()
+    }
 }

@@ -112,30 +112,6 @@ async fn long_stall_causes_a_reconnect() -> Result<()> {
 }
 
 #[tokio::test]
-async fn confirm_timeout_is_paused_while_the_broker_is_blocked() -> Result<()> {
-    let options = Options::broker_link().set("rabbitmq.confirm_timeout_ms", "15000");
-    run_scenario("broker blocked", options, async |scenario| {
-        scenario.start_under_load().await?;
-        // Throttle the connection so that windows are in flight when the broker stops reading.
-        scenario.broker_link().rate(Some(20_000));
-        scenario.wait_outstanding(500).await?;
-        scenario.servers.rabbitmq.block().await?;
-        scenario.relay().wait_reason("blocked", LIMIT).await?;
-        scenario.broker_link().rate(None);
-        // Wait longer than the confirm timeout. If it fired, events would be duplicated.
-        sleep(Duration::from_secs(18)).await;
-        scenario.relay().wait_reason("blocked", LIMIT).await?;
-        let status = scenario.relay().status().await?;
-        ensure!(status["outstanding"]["windows"].as_u64() > Some(0), "expected windows in flight: {status}");
-        let found = scenario.program.output(&["doctor"]).await?.stdout;
-        ensure!(found.contains("the broker is blocked"), "doctor missed the alarm: {found}");
-        scenario.servers.rabbitmq.unblock().await?;
-        scenario.verify().await.map(drop)
-    })
-    .await
-}
-
-#[tokio::test]
 async fn blocked_broker_does_not_prevent_shutdown() -> Result<()> {
     let options = Options::default().set("rabbitmq.heartbeat_s", "2");
     survives("SIGTERM while the broker is blocked", options, async |scenario| {
@@ -167,6 +143,37 @@ mod versioned {
             scenario.servers.rabbitmq.sigkill().await?;
             scenario.relay().wait_reason("broker", LIMIT).await?;
             scenario.servers.rabbitmq.start_again().await
+        })
+        .await
+    }
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn confirm_timeout_is_paused_while_the_broker_is_blocked() -> Result<()> {
+        let options = Options::broker_link().set("rabbitmq.confirm_timeout_ms", "15000");
+        run_scenario("broker blocked", options, async |scenario| {
+            scenario.start_under_load().await?;
+            // Throttle the connection so that windows are in flight when the broker stops reading.
+            scenario.broker_link().rate(Some(20_000));
+            scenario.wait_outstanding(500).await?;
+            scenario.servers.rabbitmq.block().await?;
+            scenario.relay().wait_reason("blocked", LIMIT).await?;
+            scenario.broker_link().rate(None);
+            // Wait longer than the confirm timeout. If it fired, events would be duplicated.
+            sleep(Duration::from_secs(18)).await;
+            scenario.relay().wait_reason("blocked", LIMIT).await?;
+            let status = scenario.relay().status().await?;
+            ensure!(
+                status["outstanding"]["windows"].as_u64() > Some(0),
+                "expected windows in flight: {status}"
+            );
+            let found = scenario.program.output(&["doctor"]).await?.stdout;
+            ensure!(found.contains("the broker is blocked"), "doctor missed the alarm: {found}");
+            scenario.servers.rabbitmq.unblock().await?;
+            scenario.verify().await.map(drop)
         })
         .await
     }

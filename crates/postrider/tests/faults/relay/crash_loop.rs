@@ -20,32 +20,6 @@ fn options() -> Options {
     Options { load, alone: true, ..Options::default() }
 }
 
-#[tokio::test]
-async fn crash_loop_causes_few_duplicates() -> Result<()> {
-    run_scenario("crash loop", options(), async |scenario| {
-        let consumer = Consumer::start(&scenario.env.queue).await?;
-        scenario.start_writer();
-        for uptime in UPTIMES_MS {
-            scenario.run_and_kill(Duration::from_millis(uptime), &consumer).await?;
-            scenario.mark_when_inactive().await?;
-        }
-        scenario.start_relay().await?;
-        scenario.consumer = Some(consumer);
-        let (verdict, _) = scenario.run_oracle(&[], LIMIT).await?;
-        verdict.expect_clean()?;
-        // The bound is relative because a slow machine increases both numbers. Acknowledging only once per
-        // second would cause about four duplicates per event.
-        ensure!(
-            verdict.duplicates < verdict.committed,
-            "{} duplicates of {} events",
-            verdict.duplicates,
-            verdict.committed
-        );
-        scenario.stop_relay(LIMIT).await
-    })
-    .await
-}
-
 impl Scenario {
     /// Starts a relay and kills it after `uptime`. To allow for a slow machine, the relay runs for at least
     /// three times as long as its first delivery took.
@@ -82,6 +56,32 @@ mod extended {
             scenario.start_relay().await?;
             scenario.consumer = Some(consumer);
             scenario.verify().await.map(drop)
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn crash_loop_causes_few_duplicates() -> Result<()> {
+        run_scenario("crash loop", options(), async |scenario| {
+            let consumer = Consumer::start(&scenario.env.queue).await?;
+            scenario.start_writer();
+            for uptime in UPTIMES_MS {
+                scenario.run_and_kill(Duration::from_millis(uptime), &consumer).await?;
+                scenario.mark_when_inactive().await?;
+            }
+            scenario.start_relay().await?;
+            scenario.consumer = Some(consumer);
+            let (verdict, _) = scenario.run_oracle(&[], LIMIT).await?;
+            verdict.expect_clean()?;
+            // The bound is relative because a slow machine increases both numbers. Acknowledging only once per
+            // second would cause about four duplicates per event.
+            ensure!(
+                verdict.duplicates < verdict.committed,
+                "{} duplicates of {} events",
+                verdict.duplicates,
+                verdict.committed
+            );
+            scenario.stop_relay(LIMIT).await
         })
         .await
     }

@@ -4,19 +4,22 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::{Addresses, Postgres, PostgresOptions, Scope, Sql, eventually};
+use testenv::{Postgres, PostgresOptions, Scope, Sql, eventually};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::support::{LIMIT, TestEnv, expect, observe_for};
 
-/// The main objects, in the order of their creation. The postgres crate's tests check the complete list.
-const OBJECTS: [&str; 10] = [
+/// The main objects, in the order of their creation.
+const OBJECTS: [&str; 13] = [
     "schema postrider",
     "table postrider.outbox",
     "table postrider.command",
     "table postrider.relay",
     "table postrider.quarantine",
     "table postrider.existing",
+    "index postrider.quarantine_undelivered",
+    "index postrider.quarantine_released",
+    "index postrider.quarantine_message_id",
     "function postrider.emit",
     "publication NAME",
     "slot NAME",
@@ -40,9 +43,7 @@ fn assert_objects(printed: &str, env: &TestEnv, status: impl Fn(&str) -> &'stati
 /// Starts a private server, because slot creation waits for every open transaction on the server.
 async fn own_server(test: &str) -> Result<(Postgres, TestEnv)> {
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
-    let shared = Scope::shared(test).await?;
-    let addresses = Addresses { postgres_port: server.port(), ..shared.addresses().clone() };
-    let env = TestEnv::uninitialized(Scope::create(addresses, test).await?).await?;
+    let env = TestEnv::uninitialized_on(&server, test).await?;
     Ok((server, env))
 }
 
@@ -53,6 +54,7 @@ async fn init_creates_only_missing_objects() -> Result<()> {
     assert_objects(&printed, &env, |_| "created");
     let identity = "select oid::text || (select created_at::text from postrider.relay) from pg_publication";
     let before = env.text(identity).await?;
+    env.execute("alter table postrider.outbox add column more text").await?;
     let (printed, _) = expect(&env.admin, "init", 0).await?;
     assert_objects(&printed, &env, |_| "present");
     assert_eq!(env.text(identity).await?, before);
@@ -62,7 +64,14 @@ async fn init_creates_only_missing_objects() -> Result<()> {
     let status = |object: &str| if object.contains("command") { "created" } else { "present" };
     assert_objects(&printed, &env, status);
     env.grant().await?;
-    env.expect_delivery().await
+    env.expect_delivery().await?;
+
+    // An altered publication is kept too, but it may have hidden events in the meantime.
+    env.execute(&format!("alter publication {} set (publish = 'insert, update')", env.name())).await?;
+    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    ensure!(!printed.contains(": created"), "{printed}");
+    ensure!(env.text("select (gap_from is not null)::text from postrider.relay").await? == "true");
+    Ok(())
 }
 
 #[tokio::test]
@@ -80,6 +89,21 @@ async fn init_creates_a_working_inbox() -> Result<()> {
     ensure!(env.text("select postrider.inbox_claim('worker', 'E-42')").await? == "process");
     let (printed, _) = expect(&env.admin, "init --inbox", 0).await?;
     ensure!(!printed.contains("created"), "{printed}");
+    let replication = "select ((select count(*) from pg_publication)
+        + (select count(*) from pg_replication_slots where database = current_database()))::text";
+    ensure!(env.text(replication).await? == "0");
+    let only_consumers = "select (has_function_privilege('postrider_consumer', oid, 'execute')
+        and not exists (select from aclexplode(proacl) where grantee = 0))::text
+        from pg_proc where oid = to_regproc('postrider.inbox_claim')";
+    ensure!(env.text(only_consumers).await? == "true");
+
+    env.execute("drop function postrider.inbox_prune").await?;
+    let (printed, _) = expect(&env.admin, "init --inbox", 0).await?;
+    let created: Vec<&str> = printed.lines().filter_map(|line| line.strip_suffix(": created")).collect();
+    assert_eq!(created, ["function postrider.inbox_prune"]);
+    ensure!(env.text("select postrider.inbox_claim('worker', 'E-42')").await? == "duplicate");
+    // The same database can also have a relay.
+    expect(&env.admin, "init", 0).await?;
     let (_, stderr) = expect(&env.admin, "init --inbox --wait 5", 2).await?;
     ensure!(stderr.contains("--inbox"), "{stderr}");
     Ok(())
@@ -116,7 +140,8 @@ async fn init_reports_blocking_transactions_and_times_out_cleanly() -> Result<()
     writer.batch_execute("create table mine (a integer); begin; insert into mine values (1)").await?;
     let pid: i32 = writer.query_one("select pg_backend_pid()", &[]).await?.get(0);
 
-    let (printed, stderr) = expect(&env.admin, "init --wait 2", 1).await?;
+    // This is longer than the timeout of ordinary queries.
+    let (printed, stderr) = expect(&env.admin, "init --wait 6", 1).await?;
     assert!(stderr.contains("waiting for 1 s so far, blocked by: pid "), "{stderr}");
     let named = format!("pid {pid} (role postgres, month_end, open for ");
     assert!(stderr.matches(&named).count() >= 2, "{stderr}");

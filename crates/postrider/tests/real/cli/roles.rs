@@ -2,15 +2,14 @@
 
 use anyhow::{Context as _, Result};
 use testenv::relay::Program;
-use testenv::{Postgres, PostgresOptions, Scope, Sql};
+use testenv::{Postgres, PostgresOptions, Sql};
 
-use crate::support::{TestEnv, expect, with_shared_broker};
+use crate::support::{TestEnv, expect};
 
 /// Starts a private server, because roles belong to the whole server. Its database is owned by the role `admin`.
 async fn managed_server(attributes: &str) -> Result<(Postgres, TestEnv, Program)> {
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
-    let env =
-        TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "roles").await?).await?;
+    let env = TestEnv::uninitialized_on(&server, "roles").await?;
     let name = env.name();
     env.execute(&format!(
         "create role admin login {attributes} password 'relay-secret'; alter database {name} owner to admin"

@@ -19,44 +19,6 @@ fn fake_cargo() -> String {
     )
 }
 
-#[tokio::test]
-async fn xtask_slot_matches_postrider_slot() -> Result<()> {
-    let env = TestEnv::new("slot xtask").await?;
-    let (binary, name) = (&env.admin, env.name());
-    let path = std::env::temp_dir().join(name);
-    std::fs::write(&path, fake_cargo()).context("write the script")?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).context("make it a program")?;
-    let xtask = Program::new(xtask().await?)
-        .env("CARGO", &path)
-        .set("postgres.url", env.scope.admin_url())
-        .set("postgres.slot", name)
-        .set("postgres.publication", name);
-    // The first command of each row gives both programs the same starting state.
-    for (before, args, code) in [
-        ("slot create", "slot list", 0),
-        ("slot create", "slot list --json", 0),
-        ("slot create", "slot create --json", 0),
-        ("slot create", "slot drop", 2),
-        ("slot create", "slot advance --to end", 2),
-        ("slot create", "slot drop --yes", 0),
-        ("slot list", "slot drop --yes", 1),
-        ("slot create", "slot create", 0),
-        ("slot create", "slot drip", 2),
-    ] {
-        let mut outputs = Vec::new();
-        for program in [binary, &xtask] {
-            expect(binary, before, 0).await?;
-            let output = command(program, args).await?;
-            ensure!(output.code == Some(code), "{args}: {output}");
-            outputs.push(comparable(&output, name));
-        }
-        assert_eq!(outputs[0], outputs[1], "{args}");
-    }
-    expect(binary, "slot drop --yes", 0).await?;
-    assert!(command(&xtask, "slot create").await?.stdout.starts_with(&format!("slot {name}: created\n")));
-    std::fs::remove_file(&path).context("remove the script")
-}
-
 /// The output about this test's slot, without sizes and LSNs, which concurrent tests change.
 fn comparable(output: &Output, name: &str) -> Vec<String> {
     let list = output.stdout.lines().filter(|line| line.contains(name));
@@ -78,4 +40,47 @@ async fn xtask() -> Result<PathBuf> {
         ensure!(built.status.success(), "build xtask: {}", String::from_utf8_lossy(&built.stderr));
     }
     Ok(xtask)
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn xtask_slot_matches_postrider_slot() -> Result<()> {
+        let env = TestEnv::new("slot xtask").await?;
+        let (binary, name) = (&env.admin, env.name());
+        let path = std::env::temp_dir().join(name);
+        std::fs::write(&path, fake_cargo()).context("write the script")?;
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
+            .context("make it a program")?;
+        let xtask = Program::new(xtask().await?)
+            .env("CARGO", &path)
+            .set("postgres.url", env.scope.admin_url())
+            .set("postgres.slot", name)
+            .set("postgres.publication", name);
+        // The first command of each row gives both programs the same starting state.
+        for (before, args, code) in [
+            ("slot create", "slot list", 0),
+            ("slot create", "slot list --json", 0),
+            ("slot create", "slot create --json", 0),
+            ("slot create", "slot drop", 2),
+            ("slot create", "slot advance --to end", 2),
+            ("slot create", "slot drop --yes", 0),
+            ("slot list", "slot drop --yes", 1),
+            ("slot create", "slot create", 0),
+            ("slot create", "slot drip", 2),
+        ] {
+            let mut outputs = Vec::new();
+            for program in [binary, &xtask] {
+                expect(binary, before, 0).await?;
+                let output = command(program, args).await?;
+                ensure!(output.code == Some(code), "{args}: {output}");
+                outputs.push(comparable(&output, name));
+            }
+            assert_eq!(outputs[0], outputs[1], "{args}");
+        }
+        expect(binary, "slot drop --yes", 0).await?;
+        assert!(command(&xtask, "slot create").await?.stdout.starts_with(&format!("slot {name}: created\n")));
+        std::fs::remove_file(&path).context("remove the script")
+    }
 }

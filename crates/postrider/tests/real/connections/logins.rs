@@ -1,7 +1,7 @@
 //! Failed logins and an unsuitable `wal_level` stop the relay, and the printed fix resolves the problem.
 
 use anyhow::{Context as _, Result};
-use testenv::{Postgres, PostgresOptions, Scope};
+use testenv::{Postgres, PostgresOptions};
 
 use crate::support::{FatalError, LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
@@ -40,7 +40,13 @@ async fn wrong_password_is_fatal() -> Result<()> {
     );
     assert_eq!(error.fixes, [format!("alter role {role} password '{PASSWORD}'")]);
     env.apply_fixes(&error).await?;
-    env.expect_delivery().await
+    env.expect_delivery().await?;
+
+    let without_password = env.scope.postgres_url(&role, "").replace(":@", "@");
+    let program = env.program.clone().set("postgres.url", without_password);
+    let log = RelayProcess::start(&program)?.expect_exit(1).await?;
+    assert!(log.contains("add the password to postgres.url"), "{log}");
+    Ok(())
 }
 
 #[tokio::test]
@@ -85,9 +91,7 @@ async fn missing_database_is_fatal() -> Result<()> {
 async fn insufficient_wal_level_is_fatal() -> Result<()> {
     let options = PostgresOptions { fsync: false, wal_level: "replica", ..PostgresOptions::default() };
     let mut server = Postgres::start(options).await?;
-    let scope = Scope::shared("wal level").await?;
-    let addresses = testenv::Addresses { postgres_port: server.port(), ..scope.addresses().clone() };
-    let mut env = TestEnv::uninitialized(Scope::create(addresses, "wal level").await?).await?;
+    let mut env = TestEnv::uninitialized_on(&server, "wal level").await?;
     if env.postgres_version().await? >= 19 {
         // The slot raises the level without a restart.
         expect(&env.admin, "init", 0).await?;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use testenv::Scope;
 use testenv::relay::Program;
 
-use crate::support::{LIMIT, RelayProcess, TestEnv, observe_for};
+use crate::support::{LIMIT, RelayProcess, TestEnv, assert_no_secrets, observe_for};
 
 /// Starts a relay and checks that it waits for the broker, with all `phrases` in its log and status.
 async fn expect_wait(program: &Program, phrases: &[&str]) -> Result<RelayProcess> {
@@ -51,6 +51,7 @@ async fn relay_recovers_from_a_wrong_broker_password() -> Result<()> {
     let relay =
         expect_wait(&with_fast_retries(&env).set("rabbitmq.url", url), &["403", "ACCESS_REFUSED", &phrases])
             .await?;
+    assert_no_secrets(&relay.log_text());
     ctl.run(&["change_password", user, "br0ker-secret"]).await?;
     expect_recovery(&env, relay).await
 }
@@ -61,7 +62,12 @@ async fn relay_waits_for_a_missing_vhost() -> Result<()> {
     // Deleting the default vhost would delete its queues, so use a vhost that does not exist yet.
     let url = env.scope.amqp_url().replace("/%2F", &format!("/{}", env.name()));
     let phrases = format!("on vhost {:?}", env.name());
-    let relay = expect_wait(&with_fast_retries(&env).set("rabbitmq.url", url), &[&phrases]).await?;
+    let relay =
+        expect_wait(&with_fast_retries(&env).set("rabbitmq.url", url), &[&phrases, "530", "not found"])
+            .await?;
+    // The user has no permissions in the new vhost, which is logged as a new reason.
+    env.scope.ctl().add_vhost(env.name()).await?;
+    relay.wait_log("refused for user", LIMIT).await?;
     env.scope.take_vhost().await?;
     env.queue = testenv::consumer::Queue::bound(
         &env.scope.amqp_url(),

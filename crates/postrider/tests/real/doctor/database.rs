@@ -98,30 +98,34 @@ const CASES: [Case; 34] = [
     case("PR-046", &["restore", "set postgres.url = {url}"], &[]),
 ];
 
-#[tokio::test]
-async fn database_problems_are_found_and_fixed() -> Result<()> {
-    let env = TestEnv::new("doctor database").await?;
-    let port = env.scope.addresses().postgres_port;
-    let (name, role) = (env.name().to_owned(), env.scope.named("role"));
-    env.execute(&format!(
-        "create role {role} login replication password '{PASSWORD}' in role postrider_relay"
-    ))
-    .await?;
-    let url = env.scope.postgres_url(&role, PASSWORD);
-    let mut doctor = Doctor::new(env);
-    doctor.define("{other}", url.replace(&format!(":{port}/"), &format!(":{port}/new_")));
-    doctor.define(
-        "{publish}",
-        format!("create publication {name} for table postrider.outbox, postrider.command"),
-    );
-    doctor.define("{url}", url);
-    doctor.define("{role}", role);
-    for case in &CASES {
-        doctor.check_case(case).await?;
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn database_problems_are_found_and_fixed() -> Result<()> {
+        let env = TestEnv::new("doctor database").await?;
+        let port = env.scope.addresses().postgres_port;
+        let (name, role) = (env.name().to_owned(), env.scope.named("role"));
+        env.execute(&format!(
+            "create role {role} login replication password '{PASSWORD}' in role postrider_relay"
+        ))
+        .await?;
+        let url = env.scope.postgres_url(&role, PASSWORD);
+        let mut doctor = Doctor::new(env);
+        doctor.define("{other}", url.replace(&format!(":{port}/"), &format!(":{port}/new_")));
+        doctor.define(
+            "{publish}",
+            format!("create publication {name} for table postrider.outbox, postrider.command"),
+        );
+        doctor.define("{url}", url);
+        doctor.define("{role}", role);
+        for case in &CASES {
+            doctor.check_case(case).await?;
+        }
+        // PR-043 remains because the shared server runs without fsync.
+        let left = doctor.findings().await?;
+        let others = |finding: &&Value| finding["level"] != "note" && finding["number"] != "PR-043";
+        ensure!(left.iter().filter(others).count() == 0, "{left:#?}");
+        doctor.env.expect_delivery().await
     }
-    // PR-043 remains because the shared server runs without fsync.
-    let left = doctor.findings().await?;
-    let others = |finding: &&Value| finding["level"] != "note" && finding["number"] != "PR-043";
-    ensure!(left.iter().filter(others).count() == 0, "{left:#?}");
-    doctor.env.expect_delivery().await
 }

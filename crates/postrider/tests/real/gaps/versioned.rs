@@ -182,11 +182,15 @@ async fn recover_drains_a_readable_slot_whose_rows_are_deleted() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn random_maintenance_under_load_loses_nothing_silently() -> Result<()> {
-    // On a private server, no transaction of another test holds back pruning.
-    let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
-    let env = TestEnv::on_server(&server, "maintenance").await?;
-    assert!(testenv::maintenance::run(&env, 1, 2).await? > 100);
-    Ok(())
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn random_maintenance_under_load_loses_nothing_silently() -> Result<()> {
+        // On a private server, no transaction of another test holds back pruning.
+        let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
+        let env = TestEnv::on_server(&server, "maintenance").await?;
+        assert!(testenv::maintenance::run(&env, 1, 2).await? > 100);
+        Ok(())
+    }
 }

@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use testenv::relay::Program;
-use testenv::{Postgres, Scope, eventually};
+use testenv::{Postgres, eventually};
 
 use super::fixture::stock_server;
-use crate::support::{LIMIT, RelayProcess, TestEnv, command, expect, with_shared_broker};
+use crate::support::{LIMIT, RelayProcess, TestEnv, command, expect};
 
 /// Applies the fixes that `doctor` prints, after checking that it names `cause`.
 async fn apply_doctors_fixes(env: &TestEnv, cause: &str) -> Result<()> {
@@ -22,8 +22,7 @@ async fn apply_doctors_fixes(env: &TestEnv, cause: &str) -> Result<()> {
 
 /// Returns an empty database whose owner `app` is no superuser, and the binary that connects as that role.
 async fn owned_by_app(server: &Postgres) -> Result<(TestEnv, Program)> {
-    let env =
-        TestEnv::uninitialized(Scope::create(with_shared_broker(server).await?, "owner").await?).await?;
+    let env = TestEnv::uninitialized_on(server, "owner").await?;
     env.execute(&format!(
         "create role app login password 'relay-secret'; alter database {} owner to app",
         env.name()
@@ -141,8 +140,7 @@ async fn the_lease_is_kept_during_a_slow_startup_scan() -> Result<()> {
 #[tokio::test]
 async fn init_displaces_autovacuum() -> Result<()> {
     let server = stock_server().await?;
-    let env =
-        TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "vacuum").await?).await?;
+    let env = TestEnv::uninitialized_on(&server, "vacuum").await?;
     env.execute(
         "create table public.events (id uuid, aggregate_type text, aggregate_id text, event_type text, payload json)
              with (autovacuum_vacuum_cost_delay = 100, autovacuum_vacuum_cost_limit = 1);

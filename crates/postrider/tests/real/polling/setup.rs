@@ -1,17 +1,16 @@
 //! Polling on a stock server, with ordinary roles and through a transaction pooler.
 
 use anyhow::Result;
+use testenv::Sql;
 use testenv::writer::create_shop;
-use testenv::{Scope, Sql};
 
 use super::fixture::{event, load, stock_server};
-use crate::support::{LIMIT, RelayProcess, TestEnv, command, expect, with_shared_broker};
+use crate::support::{LIMIT, RelayProcess, TestEnv, command, expect};
 
 #[tokio::test]
 async fn a_stock_server_suggests_polling_and_needs_only_the_documented_roles() -> Result<()> {
     let server = stock_server().await?;
-    let env =
-        TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "stock").await?).await?;
+    let env = TestEnv::uninitialized_on(&server, "stock").await?;
     // From version 19 on, a stock server can also stream.
     let can_stream = env.postgres_version().await? >= 19;
     for args in ["init", "doctor"].into_iter().filter(|_| !can_stream) {
@@ -66,8 +65,7 @@ async fn features_that_need_the_wal_are_refused() -> Result<()> {
 #[tokio::test]
 async fn errors_suggest_fixes_that_apply_to_polling() -> Result<()> {
     let server = stock_server().await?;
-    let mut env =
-        TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "fixes").await?).await?;
+    let mut env = TestEnv::uninitialized_on(&server, "fixes").await?;
     env.execute(&format!(
         "create role app login password 'relay-secret'; alter database {} owner to app;
          create table public.events (id uuid, aggregate_type text, aggregate_id text, event_type text, payload json)",
@@ -101,9 +99,7 @@ mod extended {
     #[tokio::test]
     async fn the_database_owner_can_do_everything_through_a_pooler() -> Result<()> {
         let server = stock_server().await?;
-        let mut env =
-            TestEnv::uninitialized(Scope::create(with_shared_broker(&server).await?, "pooled").await?)
-                .await?;
+        let mut env = TestEnv::uninitialized_on(&server, "pooled").await?;
         env.execute(&format!(
             "create role owner login password 'relay-secret'; alter database {} owner to owner",
             env.name()

@@ -113,27 +113,6 @@ async fn interrupted_backfill_must_finish_before_the_relay_runs() -> Result<()> 
     relay.expect_drain().await
 }
 
-/// An old poller, a cleanup job or a table rewrite may change the rows during the backfill.
-#[tokio::test]
-async fn concurrent_table_changes_do_not_affect_the_backfill() -> Result<()> {
-    let env = with_existing_rows("existing changed", 6000).await?;
-    let consumer = Consumer::start(&env.queue).await?;
-    let mut backfill = env.admin.start(&["init", "--existing", "publish"])?;
-    consumer.wait_distinct(500, LIMIT).await.with_context(|| backfill.log_text())?;
-    let (_, stderr) = expect(&env.admin, "init --existing skip", 1).await?;
-    ensure!(stderr.contains("they are being sent"), "{stderr}");
-    env.execute("update postrider.outbox set event_version = 2 where aggregate_seq % 2 = 0").await?;
-    backfill.kill().await?;
-    let rows = "alter table postrider.outbox add column done boolean default false;
-        create table kept as select * from postrider.outbox; delete from postrider.outbox where aggregate_seq % 3 = 0";
-    env.execute(rows).await?;
-    env.execute("vacuum full postrider.outbox").await?;
-    expect(&env.admin, "init --existing publish", 0).await?;
-    consumer.wait_distinct(6000, LIMIT).await?;
-    env.execute("truncate postrider.outbox; insert into postrider.outbox select * from kept").await?;
-    check_deliveries(&env, &consumer.deliveries()).await.map(drop)
-}
-
 #[tokio::test]
 async fn interrupted_backfill_can_be_skipped() -> Result<()> {
     let env = with_existing_rows("existing skipped", 12_000).await?;
@@ -167,4 +146,29 @@ async fn rows_with_equal_timestamps_are_ordered_by_numeric_id() -> Result<()> {
         assert_eq!(env.next_message().await?.message_id(), id);
     }
     Ok(())
+}
+
+mod extended {
+    use super::*;
+
+    /// An old poller, a cleanup job or a table rewrite may change the rows during the backfill.
+    #[tokio::test]
+    async fn concurrent_table_changes_do_not_affect_the_backfill() -> Result<()> {
+        let env = with_existing_rows("existing changed", 6000).await?;
+        let consumer = Consumer::start(&env.queue).await?;
+        let mut backfill = env.admin.start(&["init", "--existing", "publish"])?;
+        consumer.wait_distinct(500, LIMIT).await.with_context(|| backfill.log_text())?;
+        let (_, stderr) = expect(&env.admin, "init --existing skip", 1).await?;
+        ensure!(stderr.contains("they are being sent"), "{stderr}");
+        env.execute("update postrider.outbox set event_version = 2 where aggregate_seq % 2 = 0").await?;
+        backfill.kill().await?;
+        let rows = "alter table postrider.outbox add column done boolean default false;
+            create table kept as select * from postrider.outbox; delete from postrider.outbox where aggregate_seq % 3 = 0";
+        env.execute(rows).await?;
+        env.execute("vacuum full postrider.outbox").await?;
+        expect(&env.admin, "init --existing publish", 0).await?;
+        consumer.wait_distinct(6000, LIMIT).await?;
+        env.execute("truncate postrider.outbox; insert into postrider.outbox select * from kept").await?;
+        check_deliveries(&env, &consumer.deliveries()).await.map(drop)
+    }
 }

@@ -72,20 +72,6 @@ async fn expect_round_trip(env: &TestEnv, word: &str) -> Result<()> {
     relay.expect_drain().await
 }
 
-#[tokio::test]
-async fn any_encoding_is_delivered_as_utf8() -> Result<()> {
-    for (options, word) in [
-        ("encoding 'LATIN1' locale 'C'", "Größe"),
-        ("encoding 'EUC_JP' locale 'C'", "注文"),
-        ("encoding 'SQL_ASCII' locale 'C'", "Größe"),
-        ("encoding 'UTF8' locale 'C' locale_provider icu icu_locale 'de-u-kn'", "Größe"),
-    ] {
-        let env = setup("encoding", ["d", "r"], options).await.with_context(|| options.to_owned())?;
-        expect_round_trip(&env, word).await.with_context(|| options.to_owned())?;
-    }
-    Ok(())
-}
-
 /// JSON escapes can express characters that the database encoding lacks.
 #[tokio::test]
 async fn quarantine_preserves_characters_outside_the_database_encoding() -> Result<()> {
@@ -168,4 +154,22 @@ async fn invalid_utf8_is_quarantined() -> Result<()> {
     expect(&env.admin, "init --existing publish", 0).await?;
     assert_eq!(env.next_message().await?.body, b"2");
     env.expect_empty_queue().await
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn any_encoding_is_delivered_as_utf8() -> Result<()> {
+        for (options, word) in [
+            ("encoding 'LATIN1' locale 'C'", "Größe"),
+            ("encoding 'EUC_JP' locale 'C'", "注文"),
+            ("encoding 'SQL_ASCII' locale 'C'", "Größe"),
+            ("encoding 'UTF8' locale 'C' locale_provider icu icu_locale 'de-u-kn'", "Größe"),
+        ] {
+            let env = setup("encoding", ["d", "r"], options).await.with_context(|| options.to_owned())?;
+            expect_round_trip(&env, word).await.with_context(|| options.to_owned())?;
+        }
+        Ok(())
+    }
 }

@@ -66,6 +66,11 @@ impl TestEnv {
         Self::with_queue(scope, queue).await
     }
 
+    /// Like [`Self::uninitialized`], but on a private PostgreSQL server.
+    pub(crate) async fn uninitialized_on(server: &Postgres, test: &str) -> Result<Self> {
+        Self::uninitialized(Scope::create(with_shared_broker(server).await?, test).await?).await
+    }
+
     /// Like [`Self::uninitialized`], but with an existing queue.
     pub(crate) async fn with_queue(scope: Scope, queue: Queue) -> Result<Self> {
         Self::connect(testenv::TestEnv::without_objects(scope, BINARY, queue)).await
