@@ -54,25 +54,24 @@ findings! {
     "PostgreSQL is unreachable, starting up, out of connections, or a standby."
     "Start the server, or correct the host in `postgres.url`."
 3 Pooler "pooler" "error" [FindingCode::Stop(Reason::Pooler)]
-    "The URL points to a pooler such as PgBouncer, through which the relay cannot stream a slot."
-    "Point `postgres.url` directly at the server, or use [polling](polling.md)."
+    "The URL points to a pooler, which cannot stream a slot."
+    "Connect directly, or use [polling](polling.md)."
 4 Password "postgres_password" "error" [FindingCode::Stop(Reason::Password)]
     "The server rejected the password."
     "`alter role … password`"
 5 Login "postgres_login" "error" [FindingCode::Stop(Reason::Login)]
     "The role does not exist, lacks `LOGIN`, or is rejected by `pg_hba.conf`. As a warning: its connection \
      limit is too low."
-    "`create role`, `alter role … login`, a line in `pg_hba.conf`, or `alter role … connection limit`"
+    "`create role`, `alter role`, or a line in `pg_hba.conf`"
 6 NoDatabase "database_missing" "error" [FindingCode::Stop(Reason::NoDatabase)]
     "The database does not exist."
     "`create database`, `postrider init`"
 7 ServerCertificate "certificate_ends" "warning"
     "A certificate in the server's chain has expired, or has less than 30 days and less than a quarter of \
      its validity left."
-    "Install a new certificate, then run `select pg_reload_conf()` or `rabbitmqctl eval \
-     'ssl:clear_pem_cache().'`"
+    "Install a new certificate, and run the printed reload command."
 8 ClientCertificate "client_certificate_ends" "warning"
-    "The relay's client certificate has expired or expires soon, by the same rule as PR-007."
+    "The same applies to the relay's client certificate."
     "Replace the file named in the URL."
 9 Clock "clock" "warning" [FindingCode::Clock]
     "A server's clock differs from this machine's by 5 seconds or more."
@@ -81,12 +80,11 @@ findings! {
     "The role may not connect to the database, or may not set the `options` in `postgres.url`."
     "`grant connect on database`, `grant set on parameter`"
 11 ReplicationRight "replication_right" "error" [FindingCode::Replication]
-    "The role cannot open a replication connection. The `REPLICATION` attribute is not inherited, so the \
-     login role needs it."
+    "The login role lacks the `REPLICATION` attribute, which is not inherited, or cannot replicate for another reason."
     "`alter role … replication`; on Amazon RDS `grant rds_replication`"
 12 MissingRight "rights" "error" [FindingCode::MissingRight]
     "The role lacks a required privilege in the schema `postrider`, or row-level security hides rows there."
-    "The printed `grant`, or `alter table … disable row level security`"
+    "The printed `grant` or `alter table`"
 13 UsefulRight "rights_to_delete" "warning" [FindingCode::UsefulRight]
     "The role lacks a privilege that is needed only to delete old rows or to create slots."
     "The printed `grant`"
@@ -101,7 +99,7 @@ findings! {
     "An outbox table does not exist."
     "`create table`, `alter publication … add table`. With polling, `postrider recover`."
 17 MissingColumn "column_missing" "error" [FindingCode::Stop(Reason::MissingColumn)]
-    "A required column of an outbox table is missing, or is generated and therefore not replicated."
+    "A required column is missing, or is generated and therefore not replicated."
     "`alter table`, or correct the column name in `[outbox]`"
 18 TableNotLogged "outbox_unlogged" "error" [FindingCode::Stop(Reason::TableNotLogged)]
     "An outbox table is unlogged or temporary, so its rows are not in the WAL."
@@ -111,8 +109,7 @@ findings! {
      rejects those statements."
     "Add a primary key, or `alter table … replica identity full`"
 20 FullReplicaIdentity "replica_identity_full" "note" [FindingCode::FullReplicaIdentity]
-    "An outbox table has an unnecessary `REPLICA IDENTITY FULL`, which writes every deleted row to the WAL \
-     in full."
+    "An unnecessary `REPLICA IDENTITY FULL` writes every deleted outbox row to the WAL."
     "`alter table … replica identity default`"
 21 NoPublication "publication_missing" "error" [FindingCode::Stop(Reason::NoPublication)]
     "The publication does not exist."
@@ -124,8 +121,7 @@ findings! {
     "The slot is not recorded in `postrider.relay` and may be older than the publication."
     "[`postrider recover`](recovery.md). Do not drop the slot, which may hold the only copy of an event."
 24 PublicationWithoutTable "publication_without_outbox" "error" [FindingCode::Stop(Reason::PublicationWithoutTable)]
-    "The publication omits an outbox table. As a warning: it omits `postrider.command`, so the relay \
-     receives no retry or replay requests. With polling, the table's trigger is missing or disabled."
+    "The publication omits an outbox table. As a warning: it omits `postrider.command`, which carries retries and replays. With polling, the table's trigger is missing or disabled."
     "`alter publication … add table`. With polling, `postrider recover`."
 25 PublicationWithoutInsert "publication_without_insert" "error" [FindingCode::Stop(Reason::PublicationWithoutInsert)]
     "The publication does not send inserts."
@@ -147,7 +143,7 @@ findings! {
      relay has an unused slot."
     "Change `postgres.slot` and run `postrider init`. For the warning, `postrider slot drop --yes`."
 31 SlotUnrecorded "slot_unrecorded" "error" [FindingCode::Stop(Reason::SlotUnrecorded)]
-    "The slot was not created by Postrider, so it is unknown whether it missed events."
+    "The slot was not created by Postrider, and may have missed events."
     "`postrider init`"
 32 SlotReplaced "slot_replaced" "error" [FindingCode::Stop(Reason::SlotReplaced)]
     "The slot was moved, or dropped and created again, since a relay last used it. With polling, the sequence was \
@@ -160,7 +156,7 @@ findings! {
     "A backfill of existing rows was interrupted."
     "`postrider init --existing publish`"
 35 Gap "gap" "warning" [FindingCode::Gap]
-    "Some rows may be missing from the stream: there is a [gap](recovery.md#gaps), or an outbox table has inheritance children."
+    "There is a [gap](recovery.md#gaps), or an outbox table has inheritance children."
     "`postrider recover`"
 36 SlotFilling "slot_filling" "warning" [FindingCode::SlotFilling]
     "The slot retains more than half of `max_slot_wal_keep_size`. With polling, an event has been pending for a minute."
@@ -188,10 +184,10 @@ findings! {
     "`fsync` or `full_page_writes` is off."
     "`alter system set`"
 44 OpenTransaction "open_transaction" "warning" [FindingCode::OpenTransaction | FindingCode::Stop(Reason::OpenTransactions)]
-    "A writing transaction has been open for over a minute. The slot retains all WAL since it began."
+    "A writing transaction has been open for over a minute, which retains WAL."
     "Identify the session, then `select pg_terminate_backend`"
 45 PreparedTransaction "prepared_transaction" "warning" [FindingCode::PreparedTransaction]
-    "A prepared transaction has been pending for over a minute, with the same effect as PR-044."
+    "The same applies to a prepared transaction."
     "`commit prepared` or `rollback prepared`"
 46 HiddenTransactions "hidden_transactions" "note" [FindingCode::HiddenTransactions]
     "The role cannot see the age of other roles' transactions."
@@ -209,19 +205,18 @@ findings! {
     "`synchronous_standby_names` matches the relay, so a commit can succeed although no real standby has it."
     "List only the real standbys by name."
 51 TwoPrimaries "two_primaries" "warning" [FindingCode::TwoPrimaries]
-    "Two hosts in `postgres.url` accept writes. The relay reads only the one with the higher timeline."
-    "Shut the other down, or rewind it and make it a standby."
+    "Two hosts in `postgres.url` accept writes."
+    "Stop the one with the lower timeline."
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
     "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
     "Set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
-    "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work, because of a \
-     missing privilege, row-level security or an unsuitable table. As a warning: `outbox.only` disables `recover.auto`."
-    "The printed `grant`, `alter role … bypassrls` or `rabbitmqctl set_permissions`"
+    "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work. As a warning: `outbox.only` disables `recover.auto`."
+    "Grant the printed privileges."
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
      quarantined."
-    "Name another column, or give a numeric time its unit. `postrider preview` also checks the values."
+    "Name another column, or give a numeric time its unit."
 59 MessageIdCollision "message_id_collision" "warning" [FindingCode::MessageIdCollision]
     "Several outbox tables have independent numeric ids, so different events get the same `message_id`."
     "`message.id = \"{schema}.{table}/{id}\"`, a shared sequence, or a `uuid` column"
@@ -259,8 +254,7 @@ findings! {
     "The broker's `channel_max` is below `rabbitmq.lanes`, so some lanes are unused."
     "Lower `rabbitmq.lanes`."
 71 SmallFrames "frame_max" "warning"
-    "The broker's `frame_max` is below 8192, the minimum since RabbitMQ 4.1. The relay works, but `doctor` \
-     cannot check the exchange."
+    "The broker's `frame_max` is below 8192, so `doctor` cannot check the exchange."
     "Raise `frame_max` in `rabbitmq.conf`."
 72 QueuesNotChecked "queues_unseen" "note"
     "`rabbitmq.management_url` is not set, so the queues were not checked."
@@ -273,7 +267,7 @@ findings! {
     "The management API has no statistics for a queue, so its effective policy is unknown."
     "Review `rabbitmqctl list_policies`."
 75 Unbound "exchange_unbound" "warning"
-    "No queue is bound to the exchange, so every event is returned and then quarantined."
+    "No queue is bound to the exchange."
     "Bind a queue."
 76 QueueDrops "queue_drops" "warning"
     "A queue drops confirmed messages through `expires`, or through `message-ttl` or `max-length` without a \
@@ -283,7 +277,7 @@ findings! {
     "A queue is not durable, or is deleted when its last consumer leaves."
     "Recreate it as a durable queue."
 78 DeliveryLimit "queue_delivery_limit" "warning"
-    "A quorum queue has a delivery limit (20 by default in RabbitMQ 4) but no dead-letter exchange."
+    "A quorum queue has a delivery limit but no dead-letter exchange."
     "`rabbitmqctl set_policy` with a dead-letter exchange"
 79 NoDeadLetters "queue_dead_letters" "note"
     "A queue lacks a dead-letter exchange or a delivery limit, so rejected messages are dropped or \
@@ -296,11 +290,10 @@ findings! {
     "One node of a cluster leads all quorum queues."
     "`rabbitmq-queues rebalance quorum`"
 82 Unsendable "unsendable" "error" [FindingCode::Stop(Reason::Unsendable)]
-    "PostgreSQL cannot send the slot's next transaction, because a row has no UTF-8 representation or \
-     exceeds 1 GiB as text."
+    "PostgreSQL [cannot send](limits.md#encodings-and-oversized-rows) the slot's next transaction."
     "`postrider slot advance`, then insert the corrected rows again"
 95 ParkedEvents "parked_events" "warning"
-    "Events are parked in the quarantine, and later events of their aggregates may be waiting behind them."
+    "Events are parked in the quarantine."
     "`postrider quarantine list`, and after [fixing the cause](quarantine.md), `postrider quarantine retry`"
 96 ReadingPaused "reading_paused" "warning"
     "The relay at `http.listen` has paused reading, because one aggregate or route fills its buffer."
@@ -312,9 +305,8 @@ findings! {
     "A quorum queue delays returned messages (`delayed-retry-type`, RabbitMQ 4.3), so later events overtake them."
     "The printed `rabbitmqctl set_policy`"
 112 UntrustedFunction "untrusted_code" "warning"
-    "Reading or marking an outbox table would run another role's code, so Postrider refuses to. Or another role may \
-     create functions in the schema `postrider`."
-    "Review the function, then `alter function … owner to`; see [Code of other roles](security.md#code-of-other-roles)."
+    "Using an outbox table would run another role's code, or another role may create functions in the schema `postrider`."
+    "See [Code of other roles](security.md#code-of-other-roles)."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.
