@@ -5,6 +5,7 @@ mod log_messages;
 pub(crate) mod main_loop;
 mod maintenance;
 mod quarantine_worker;
+pub(crate) mod recovery;
 pub(crate) mod source;
 mod systemd;
 

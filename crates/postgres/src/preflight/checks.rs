@@ -30,7 +30,10 @@ impl Inspection {
         for (table, exists) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
             if !exists {
                 let what = format!("the table postrider.{table} does not exist");
-                let why = "the schema postrider is incomplete; init creates what is missing";
+                let mut why = "the schema postrider is incomplete; init creates what is missing".to_owned();
+                if !self.schema && self.slot.is_none() {
+                    why += "; if the relay is to poll, add --source polling";
+                }
                 return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
             }
         }
@@ -237,8 +240,7 @@ impl Inspection {
             let what = format!("the slot {name} does not exist");
             return Err(FatalProblem::new(Reason::NoSlot, what, why).fix(cure));
         };
-        let invalid = slot.wal_status.as_deref() == Some("lost") || slot.conflicting == Some(true);
-        if invalid || slot.invalidation_reason.is_some() {
+        if slot.is_ours(&self.database) && slot.is_invalidated() {
             let reason = slot.invalidation_reason.as_deref().unwrap_or("max_slot_wal_keep_size");
             let what = format!("the slot {name} is lost ({reason})");
             let why = format!("the server has removed the WAL that the slot still needed; {}", self.loss());

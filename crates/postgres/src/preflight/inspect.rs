@@ -131,6 +131,24 @@ pub struct SlotFacts {
     pub sent_lsn: Option<Lsn>,
 }
 
+impl SlotFacts {
+    /// Whether a relay in `database` can have created the slot. Any other slot belongs to another consumer.
+    #[doc(hidden)]
+    pub fn is_ours(&self, database: &str) -> bool {
+        self.plugin.as_deref() == Some("pgoutput")
+            && !self.temporary
+            && self.database.as_deref() == Some(database)
+    }
+
+    /// Whether the server reports that the slot can no longer be read.
+    #[doc(hidden)]
+    pub fn is_invalidated(&self) -> bool {
+        self.wal_status.as_deref() == Some("lost")
+            || self.conflicting == Some(true)
+            || self.invalidation_reason.is_some()
+    }
+}
+
 /// A row of `pg_publication`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct PublicationFacts {
@@ -200,7 +218,8 @@ pub struct RelayRow {
     /// The slot's position when it was created.
     #[serde(deserialize_with = "lsn_or_zero")]
     pub slot_lsn: Lsn,
-    /// The slot's position after the last clean shutdown. None while a relay runs or after it was killed.
+    /// The slot's position after the last clean shutdown. While a relay runs or after it was killed, it is `None`, or
+    /// the last stored position if the slot has passed that.
     #[serde(default, deserialize_with = "lsn")]
     pub watermark: Option<Lsn>,
     /// A lower bound for the transactions decoded since `stats_epoch`.
@@ -225,7 +244,7 @@ pub struct RelayRow {
     pub gap_from: Option<String>,
     /// The first transaction after the gap.
     pub gap_to: Option<String>,
-    /// The slot's position at the last checkpoint or session start. `None` if the table lacks the column.
+    /// The last position that was stored as delivered. `None` if the table lacks the column.
     #[serde(default, deserialize_with = "lsn")]
     pub delivered_lsn: Option<Lsn>,
     /// The row is older than its table's catalog entry. Only `pg_upgrade` causes that: it recreates the catalog and

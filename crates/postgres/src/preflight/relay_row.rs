@@ -2,11 +2,31 @@
 //! slot.
 //!
 //! They run when the slot is created, when a relay starts or stops, and whenever the number of decoded
-//! transactions has doubled. An idle relay writes nothing, so it never generates WAL that it then has to
-//! acknowledge.
+//! transactions has doubled. `source/failover/acknowledged.rs` also stores each acknowledged position.
+
+use postrider_relay::Lsn;
 
 use crate::preflight::inspect::Inspection;
 use crate::sql::quote::literal;
+
+/// An SQL expression for the position that a running or killed relay last stored in the row `r`, on any schema.
+///
+/// A relay of release 0.1 acknowledges without storing, which makes the column meaningless. It is therefore valid only
+/// while `delivered_lsn` is one byte lower, which the start or the first checkpoint of such a relay changes.
+pub(crate) const ACKNOWLEDGED: &str = "(select a.acknowledged_lsn
+  from jsonb_to_record(to_jsonb(r)) a (acknowledged_lsn pg_lsn, delivered_lsn pg_lsn)
+  where a.acknowledged_lsn = a.delivered_lsn + 1)";
+
+/// An SQL expression for the position that the slot of the row `r` can have passed only through another client. It is
+/// null if that is unknown.
+pub(crate) fn limit() -> String {
+    format!("coalesce(r.watermark, {ACKNOWLEDGED})")
+}
+
+/// An SQL assignment that records `lsn` as delivered, unless the relay stores every position anyway.
+fn set_delivered(lsn: Option<Lsn>) -> String {
+    lsn.map_or_else(String::new, |lsn| format!(", delivered_lsn = coalesce({ACKNOWLEDGED} - 1, '{lsn}')"))
+}
 
 /// Records a new or adopted slot ($1) and its publication ($2). Does nothing if either is missing.
 ///
@@ -38,15 +58,15 @@ on conflict (slot) do update set
 pub(crate) fn opened(inspection: &Inspection) -> String {
     let position = inspection.slot_position();
     let delivered = inspection.record.as_ref().and_then(|record| record.delivered_lsn).and(position);
-    let delivered = delivered.map_or_else(String::new, |lsn| format!(", delivered_lsn = '{lsn}'"));
+    let delivered = set_delivered(delivered);
     let timeline = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
     format!(
-        "update postrider.relay set watermark = null, timeline = {timeline}{delivered}
+        "update postrider.relay r set watermark = null, timeline = {timeline}{delivered}
          where slot = $1::text and (watermark is not null or timeline <> {timeline})"
     )
 }
 
-/// Records the slot's position after a clean shutdown, unless another relay has taken over. The statements
+/// Records the slot's position after a clean shutdown, unless another client has taken or moved it. The statements
 /// run as one transaction and lock the row first, so that a concurrent [`opened`] is applied afterwards.
 pub(crate) fn drained(slot: &str) -> String {
     let slot = literal(slot);
@@ -54,7 +74,18 @@ pub(crate) fn drained(slot: &str) -> String {
         "select from postrider.relay where slot = {slot} for update;
          update postrider.relay r set watermark = s.confirmed_flush_lsn, drained_at = now()
          from pg_replication_slots s
-         where r.slot = {slot} and s.slot_name = r.slot and s.active_pid is null"
+         where r.slot = {slot} and {}",
+        is_in_place()
+    )
+}
+
+/// Stores a checkpoint ($1 slot, $2 xid, $3 time), unless a quarantine job has locked the row. `delivered` is the
+/// slot's position, if the table has a column for it.
+pub(crate) fn checkpoint(delivered: Option<Lsn>) -> String {
+    format!(
+        "update postrider.relay r set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{}
+         where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)",
+        set_delivered(delivered)
     )
 }
 
@@ -66,11 +97,35 @@ from pg_stat_replication_slots t
 where t.slot_name = r.slot
   and r.slot in (select slot from postrider.relay where slot = $1::text for update skip locked)";
 
-/// Records the position of slot $1 after `postrider slot advance`.
-pub(crate) const ADVANCED: &str = "
-update postrider.relay r set watermark = s.confirmed_flush_lsn
-from pg_replication_slots s
-where r.slot = $1::text and s.slot_name = r.slot and s.active_pid is null and r.watermark is not null";
+/// Allows slot $1 to be advanced to `to`. It runs first, so that no check takes the advance for another client's. If
+/// the slot is in use, it returns the holder's pid instead.
+pub(crate) fn advancing(to: &str) -> String {
+    let (limit, is_in_place) = (limit(), is_in_place());
+    format!(
+        "with s as materialized (select * from pg_replication_slots where slot_name = $1::text),
+         allowed as (
+           update postrider.relay r set watermark = greatest({limit}, least({to}, pg_current_wal_flush_lsn()))
+           from s where {limit} < {to} and {is_in_place})
+         select active_pid from s where active_pid is not null"
+    )
+}
+
+/// Records the exact position of slot $1 after an attempt to advance it.
+pub(crate) fn advanced() -> String {
+    format!(
+        "update postrider.relay r set watermark = s.confirmed_flush_lsn from pg_replication_slots s
+         where r.slot = $1::text and r.watermark > s.confirmed_flush_lsn and {}",
+        is_in_place()
+    )
+}
+
+/// An SQL condition that holds if `s` is the slot of the row `r`, is not in use, and was not moved by another client.
+pub(crate) fn is_in_place() -> String {
+    format!(
+        "s.slot_name = r.slot and s.active_pid is null and (s.confirmed_flush_lsn > {}) is not true",
+        limit()
+    )
+}
 
 /// Whether to run [`COUNTED`]: the count has doubled, or the statistics were reset.
 pub(crate) fn should_record_count(inspection: &Inspection) -> bool {

@@ -1,5 +1,8 @@
 //! Runs the inspection query and the checks, and records the relay's progress after each successful check.
 
+use postrider_relay::Lsn;
+use serde::Deserialize;
+
 use super::inspect::{self, Inspection};
 use super::relay_row;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -8,7 +11,8 @@ use crate::error::{Error, Reason, SESSION_OVER};
 use crate::preflight::coverage::Mode;
 use crate::preflight::coverage::poller::PollerFacts;
 use crate::preflight::source_kind::Source;
-use crate::sql::checkpoint;
+use crate::sql::position::lsn;
+use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
 impl Admin {
@@ -43,8 +47,7 @@ impl Admin {
         let json = json.ok_or_else(|| Error::outage(what, "the relay has no row in postrider.poller"))?;
         let mut poller: Box<PollerFacts> =
             serde_json::from_str(json).map_err(|error| Error::outage(what, error))?;
-        poller.has_slot =
-            inspection.slot.take().is_some_and(|slot| slot.database.as_ref() == Some(&inspection.database));
+        poller.has_slot = inspection.slot.take().is_some_and(|slot| slot.is_ours(&inspection.database));
         inspection.publication = None;
         if let Some(checkpoint) = &mut inspection.mark {
             checkpoint.wal_lsn = poller.end;
@@ -84,7 +87,7 @@ impl Admin {
             // If `postrider.relay` is missing, everything else can still be reported.
             Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
                 let text = inspect::statement(self.0.version, self.0.logical, false, target);
-                self.query_inspection(self.0.client.query_typed_one(&text, &[])).await
+                self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await
             }
             result => result,
         }
@@ -141,6 +144,7 @@ impl Admin {
     /// Records the target's slot in `postrider.relay`. See [`relay_row::WRITE`].
     pub(crate) async fn record_slot(&self, operation: Operation, target: &RelayTarget) -> Result<(), Error> {
         let names = [target.slot(), target.publication()];
+        self.renumber_restored_rows(target.slot()).await?;
         self.query("record the slot", operation, relay_row::WRITE, &names).await.map(drop)
     }
 
@@ -171,18 +175,21 @@ impl Admin {
         let confirmed = inspection.slot_position().or(inspection.poller().map(|poller| poller.confirmed));
         let row = inspection.record.as_ref().filter(|row| row.marks);
         let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
+        if inspection.is_beyond_limit() {
+            return Ok(());
+        }
         let due =
             self.0.checkpoints.due(confirmed, row.confirmed_xid.as_deref(), inspection.mark.as_ref(), last);
         let Some(checkpoint) = due else { return Ok(()) };
         let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
-        let statement = checkpoint::write(row.delivered_lsn.and(Some(confirmed)));
+        let statement = relay_row::checkpoint(row.delivered_lsn.and(Some(confirmed)));
         self.query("record a checkpoint", Operation::Relay, &statement, &parameters).await.map(drop)
     }
 
     async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {
         let text = inspect::statement(self.0.version, self.0.logical, true, target);
         if self.0.client.pooled {
-            return self.query_inspection(self.0.client.query_typed_one(&text, &[])).await;
+            return self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await;
         }
         let mut prepared = self.0.inspect.lock().await;
         let statement = match &*prepared {
@@ -195,14 +202,50 @@ impl Admin {
             }
         };
         drop(prepared);
-        self.query_inspection(self.0.client.raw.query_one(&statement, &[])).await
+        self.query_inspection(target, self.0.client.raw.query_one(&statement, &[])).await
     }
 
     async fn query_inspection(
         &self,
+        target: &RelayTarget,
         query: impl Future<Output = Result<tokio_postgres::Row, tokio_postgres::Error>>,
     ) -> Result<Inspection, Error> {
         let row = self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await?;
-        serde_json::from_str(row.get(0)).map_err(|e| Error::outage("inspect: read the server's answer", e))
+        let invalid = |e| Error::outage("inspect: read the server's answer", e);
+        let mut inspection: Inspection = serde_json::from_str(row.get(0)).map_err(invalid)?;
+        let stored: Stored = serde_json::from_str(row.get(0)).map_err(invalid)?;
+        let position = inspection.slot_position();
+        if let Some(record) = &mut inspection.record
+            && let Some(acknowledged) = stored.record.and_then(|record| record.acknowledged_lsn)
+            && record.delivered_lsn.is_some_and(|delivered| delivered.0 + 1 == acknowledged.0)
+        {
+            record.delivered_lsn = Some(acknowledged);
+            if record.watermark.is_none() && position > Some(acknowledged) {
+                record.watermark = Some(acknowledged);
+            }
+        }
+        if inspection.is_beyond_limit() {
+            // The row was read before the slot, so a relay may have stored and acknowledged a position in between.
+            let slot = literal(target.slot());
+            let limit = format!("(select {} from postrider.relay r where slot = {slot})", relay_row::limit());
+            let limit = self.position(&limit).await?;
+            if let Some(record) = inspection.record.as_mut().filter(|_| limit.is_none() || position <= limit)
+            {
+                record.watermark = None;
+            }
+        }
+        Ok(inspection)
     }
+}
+
+/// The part of the inspection's result that [`Inspection`] has no field for; see [`relay_row::ACKNOWLEDGED`].
+#[derive(Deserialize)]
+struct Stored {
+    record: Option<StoredPosition>,
+}
+
+#[derive(Deserialize)]
+struct StoredPosition {
+    #[serde(default, deserialize_with = "lsn")]
+    acknowledged_lsn: Option<Lsn>,
 }

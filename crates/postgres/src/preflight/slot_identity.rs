@@ -119,33 +119,32 @@ impl Inspection {
         }
     }
 
+    /// Whether the slot has passed every position that a relay has stored.
+    pub(crate) fn is_beyond_limit(&self) -> bool {
+        let limit = self.record.as_ref().and_then(|record| record.watermark);
+        limit.is_some() && self.slot_position() > limit
+    }
+
     /// Returns evidence that the slot was recreated or advanced by someone else. There are two independent
     /// signs:
     ///
-    /// - After a clean shutdown, the slot's position is recorded. A server crash can move it back, but only
-    ///   another consumer or a new slot can be ahead of it.
+    /// - A relay stores each position before it acknowledges it. A server crash can move the slot back, but only
+    ///   another consumer or a new slot can be ahead of that position.
     ///
-    /// - While a relay runs, or after it was killed, the position is unknown, because recording it would
-    ///   write WAL and move it. However, the number of decoded transactions only grows, and a new slot starts
-    ///   at 0. A server crash or statistics reset also clears that number, so it is ignored if the reset time
-    ///   has changed.
-    ///
-    /// A replacement goes unnoticed if the relay was killed and the server then crashed. PostgreSQL 14 also
-    /// updates its statistics half a second late.
+    /// - The number of decoded transactions only grows, and a new slot starts at 0. A server crash or statistics
+    ///   reset also clears that number, so it is ignored if the reset time has changed. This is the only sign
+    ///   after a relay of release 0.1 was killed, or before `init` has upgraded the schema.
     fn replaced(&self, record: &RelayRow, slot: &SlotFacts) -> Option<String> {
-        if let (Some(left), Some(current)) = (record.watermark, slot.confirmed_flush_lsn)
-            && current > left
-        {
-            return Some(format!("it is at {current}, but the last relay left it at {left}"));
-        }
+        let position =
+            record.watermark.zip(slot.confirmed_flush_lsn).filter(|(left, current)| current > left);
+        let position = position
+            .map(|(left, current)| format!("it is at {current}, but the last relay left it at {left}"));
         let counted = record.decoded_txns;
-        match slot.decoded_txns {
-            Some(now)
-                if now < counted && record.stats_epoch == self.stats_epoch && slot.stats_reset.is_none() =>
-            {
-                Some(format!("it has decoded {now} transactions, but the recorded one had decoded {counted}"))
-            }
-            _ => None,
-        }
+        let is_comparable = record.stats_epoch == self.stats_epoch && slot.stats_reset.is_none();
+        let count = slot.decoded_txns.filter(|&now| is_comparable && now < counted);
+        let count = count.map(|now| {
+            format!("it has decoded {now} transactions, but the recorded one had decoded {counted}")
+        });
+        position.into_iter().chain(count).reduce(|position, count| format!("{position}, and {count}"))
     }
 }

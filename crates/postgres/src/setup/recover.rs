@@ -143,6 +143,12 @@ impl Admin {
         self.backfill_slot(target, &recovery.backfill, recovery.slot == SlotRepair::Keep).await.map(drop)
     }
 
+    /// Records everything since the last checkpoint as a gap, because another client has moved the slot.
+    #[doc(hidden)]
+    pub async fn record_moved_slot(&self, slot: &str) -> Result<(), Error> {
+        self.record_slot_gap(slot, "true").await
+    }
+
     /// Closes the gaps for which `dismiss` returns true, without sending their rows. Returns those gaps.
     pub async fn dismiss_gaps(
         &self,

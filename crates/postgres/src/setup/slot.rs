@@ -119,24 +119,30 @@ impl Admin {
     /// Advances a slot, skipping the events in between. Returns its new position.
     pub async fn slot_advance(&self, slot: &str, to: AdvanceTo) -> Result<Lsn, Error> {
         let position = match to {
-            AdvanceTo::Lsn(lsn) => format!("{}::pg_lsn", literal(&lsn.to_string())),
-            AdvanceTo::End => "pg_current_wal_lsn()".to_owned(),
+            AdvanceTo::Lsn(lsn) => lsn,
+            AdvanceTo::End => self.position("pg_current_wal_lsn()").await?.unwrap_or_default(),
         };
+        let position = format!("'{position}'::pg_lsn");
+        self.record_advance(slot, &relay_row::advancing(&position)).await?;
         let statement =
             format!("select end_lsn::text from pg_replication_slot_advance({}, {position})", literal(slot));
         let advanced = self.0.client.query_typed_one(&statement, &[]);
         let advanced =
             self.with_timeout("advance the slot", Operation::Replicate, ADVANCE_LIMIT, advanced).await;
+        let recorded = self.record_advance(slot, &relay_row::advanced()).await;
         let row = match advanced {
             Ok(row) => row,
             Err(e) => return Err(self.with_holder_pid(e, slot).await),
         };
-        let new_position: &str = row.get(0);
-        match self.execute("record the advance", Operation::Relay, relay_row::ADVANCED, slot).await {
-            Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {}
-            recorded => drop(recorded?),
+        recorded?;
+        row.get::<_, &str>(0).parse().map_err(|e| Error::outage("advance the slot", e))
+    }
+
+    async fn record_advance(&self, slot: &str, statement: &str) -> Result<(), Error> {
+        match self.query("record the advance", Operation::Relay, statement, &[slot]).await {
+            Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => Ok(()),
+            rows => rows?.first().map_or(Ok(()), |row| Err(Error::Standby { pid: row.get(0) })),
         }
-        new_position.parse().map_err(|e| Error::outage("advance the slot", e))
     }
 
     /// Adds the pid that holds the slot to an [`Error::Standby`].

@@ -32,8 +32,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Autovacuum yields one table or partition per `deadlock_timeout`. Each wait ends at `lock_timeout`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
-/// The longest transaction assumed when the rows of a lost slot have to be selected by time.
-const MARGIN: Duration = Duration::from_secs(3600);
 
 /// Returns a row if slot $1 has no insert for publication $2. It consumes nothing.
 const NOTHING_TO_DECODE: &str = "
@@ -60,7 +58,7 @@ impl Admin {
         self.check_no_generated_column(target, inspection).await?;
         // Lowering wal_level requires dropping the slot, so it is handled as a lost slot.
         let decodable = Inspection { wal_level: "logical".to_owned(), ..inspection.clone() };
-        let missed = &match decodable.recovery(target, target.mapping().clone(), MARGIN)? {
+        let missed = &match decodable.recovery(target, target.mapping().clone(), Duration::MAX)? {
             Some(Recovery { slot: SlotRepair::Replace, backfill, .. }) => Some(backfill),
             Some(recovery) => return Err(recovery.problem.into()),
             None => None,
@@ -142,7 +140,6 @@ impl Admin {
         self.lock_relay_row(target).await?;
 
         self.inspect(target).await?.check_no_gap(target)?;
-        self.check_quarantine_is_below_wal(target).await?;
         // If the publication already had the tables, the slot holds events that polling has delivered.
         let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
         observer.execute(WHAT, Operation::Replicate, advance, slot).await?;
@@ -300,25 +297,6 @@ impl Admin {
             }
             _ => Ok(()),
         }
-    }
-
-    /// After a restore into another cluster, the WAL position can be below positions in the quarantine.
-    async fn check_quarantine_is_below_wal(&self, target: &RelayTarget) -> Result<(), Error> {
-        let rows = format!(
-            "from postrider.quarantine where slot = {} and greatest(commit_lsn, command_lsn) >= pg_current_wal_lsn()",
-            literal(target.slot())
-        );
-        if !self.exists(WHAT, Operation::Relay, &format!("select {rows} limit 1"), &[]).await? {
-            return Ok(());
-        }
-        let what = "the quarantine has positions beyond the end of this server's WAL";
-        let why = "new events would overtake them, so the source was not switched; retry or discard those events, send \
-            or cancel the scheduled ones, then delete their rows";
-        let delete = format!("delete {rows} and state in ('delivered', 'discarded', 'cancelled')");
-        Err(FatalProblem::new(Reason::SlotElsewhere, what, why)
-            .fix("postrider quarantine list")
-            .fix(&delete)
-            .into())
     }
 
     /// A PostgreSQL 18 publication can send generated columns, but polling does not.

@@ -103,22 +103,62 @@ impl Admin {
         backfill: &Backfill,
     ) -> Result<BackfillProgress, Error> {
         let selection = self.select_rows(target, backfill).await?;
-        let (mut rows, mut all) = (0, 0);
+        let (rows, all) = self.count_rows(&selection, |_| "true".to_owned()).await?;
+        Ok(BackfillProgress { rows: all, sent: all - rows })
+    }
+
+    /// Counts the rows that the backfill would send, and those of them that were probably delivered before.
+    #[doc(hidden)]
+    pub async fn measure_backfill(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+    ) -> Result<(u64, u64), Error> {
+        let selection = self.select_rows(target, backfill).await?;
+        let delivered = |outbox: &Outbox| {
+            format!("({}) and ({})", selection.condition(outbox), selection.probably_delivered(outbox))
+        };
+        self.count_rows(&selection, delivered).await
+    }
+
+    /// Counts the selected rows, and the rows that satisfy `other`.
+    async fn count_rows(
+        &self,
+        selection: &Selection,
+        other: impl Fn(&Outbox) -> String,
+    ) -> Result<(u64, u64), Error> {
+        let mut counts = (0, 0);
         for outbox in &selection.outboxes {
             let statement = format!(
-                "select count(*) filter (where {})::text, count(*)::text from {} o",
+                "select count(*) filter (where {}), count(*) filter (where {}) from {} o",
                 selection.condition(outbox),
+                other(outbox),
                 outbox.from()
             );
-            self.create_helper_functions("count the outbox", &statement).await?;
-            let counted = self.0.client.query_typed_one(&statement, &[]);
-            let counted =
-                self.with_timeout("count the outbox", Operation::Backfill, COPY_TIMEOUT, counted).await?;
-            let number = |column| counted.get::<_, &str>(column).parse::<u64>().unwrap_or_default();
-            rows += number(0);
-            all += number(1);
+            let counted = self.scan(&statement).await?;
+            counts.0 += counted.get::<_, i64>(0).cast_unsigned();
+            counts.1 += counted.get::<_, i64>(1).cast_unsigned();
         }
-        Ok(BackfillProgress { rows: all, sent: all - rows })
+        Ok(counts)
+    }
+
+    /// Whether the table lacks the evidence to send some aggregate's rows in commit order.
+    #[doc(hidden)]
+    pub async fn is_backfill_order_approximate(
+        &self,
+        target: &RelayTarget,
+        backfill: &Backfill,
+    ) -> Result<bool, Error> {
+        let selection = self.select_rows(target, backfill).await?;
+        let rows = order::in_order(&selection.outboxes, |outbox| selection.condition(outbox));
+        Ok(self.scan(&format!("select exists (select from ({rows}) e where e.approximate)")).await?.get(0))
+    }
+
+    /// Runs a query that reads the outbox tables and returns one row.
+    async fn scan(&self, statement: &str) -> Result<tokio_postgres::Row, Error> {
+        self.create_helper_functions("count the outbox", statement).await?;
+        let row = self.0.client.query_typed_one(statement, &[]);
+        self.with_timeout("count the outbox", Operation::Backfill, COPY_TIMEOUT, row).await
     }
 
     /// Creates the slot, then copies the older rows and records the slot in one transaction.
@@ -259,7 +299,8 @@ impl Admin {
     }
 
     /// Whether `postrider.existing` holds rows for this slot.
-    pub(crate) async fn has_started_backfill(&self, target: &RelayTarget) -> Result<bool, Error> {
+    #[doc(hidden)]
+    pub async fn has_started_backfill(&self, target: &RelayTarget) -> Result<bool, Error> {
         // The table is usually empty, and reading its size needs no privilege.
         let used = "select where pg_relation_size('postrider.existing') > 0";
         if !self.exists("check for a backfill", Operation::Backfill, used, &[]).await? {

@@ -1,6 +1,9 @@
-//! Continuing with a slot after a promotion, an upgrade or a restore.
+//! Continuing with a slot after a crash, a promotion, an upgrade or a restore.
 
+mod acknowledged;
 pub(crate) mod adopt;
+mod dropped_schema;
 pub(crate) mod history;
 pub(crate) mod lock;
 pub(crate) mod proof;
+mod restore;

@@ -50,24 +50,16 @@ impl Checkpoints {
         let checkpoint = passed?;
         let is_due = last || written_at.is_none_or(|at| at.elapsed() >= INTERVAL);
         let number = |xid: &str| xid.parse::<u64>().unwrap_or(0);
-        // Storing a checkpoint uses one transaction id, which must not trigger the next write.
-        let is_newer = stored_xid.is_none_or(|stored| number(&checkpoint.xid) > number(stored) + 1);
+        // Storing a checkpoint uses one transaction id and storing the position after it another. They must not trigger
+        // the next write.
+        let own_xids = if last { 1 } else { 2 };
+        let is_newer = stored_xid.is_none_or(|stored| number(&checkpoint.xid) > number(stored) + own_xids);
         if !(is_due && is_newer) {
             return None;
         }
         *written_at = Some(Instant::now());
         Some(checkpoint)
     }
-}
-
-/// Stores a checkpoint ($1 slot, $2 xid, $3 time), unless a quarantine job has locked the row. `delivered` is the
-/// slot's position, if the table has a column for it.
-pub(crate) fn write(delivered: Option<Lsn>) -> String {
-    let delivered = delivered.map_or_else(String::new, |lsn| format!(", delivered_lsn = '{lsn}'"));
-    format!(
-        "update postrider.relay set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{delivered}
-         where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)"
-    )
 }
 
 #[cfg(test)]

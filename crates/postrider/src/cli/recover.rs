@@ -22,9 +22,9 @@ pub(crate) struct Recover {
     /// Also send rows that do not match `outbox.only` now
     #[arg(long)]
     pub(crate) include_filtered: bool,
-    /// When recovering by event time, start this long before the last checkpoint
-    #[arg(long, value_name = "AGE", default_value = "1h", value_parser = age)]
-    pub(crate) margin: Duration,
+    /// After a restore into another cluster, skip rows whose event time is this long before the last checkpoint
+    #[arg(long, value_name = "AGE", value_parser = age)]
+    pub(crate) margin: Option<Duration>,
     #[command(flatten)]
     pub(crate) creation: SlotCreation,
 }

@@ -6,26 +6,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair};
+use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair, Source};
 
 use super::failure;
 use super::setup_progress::print_progress;
 use crate::cli::SlotCreation;
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::health::HealthState;
 use crate::metrics::Metrics;
 use crate::output::progress::Progress;
 use crate::output::{notice, print};
 use crate::run::main_loop::{Exit, MainLoop};
+pub(super) use crate::run::recovery::driver::APPROXIMATE_ORDER;
+use crate::run::recovery::driver::Driver;
+use crate::run::recovery::plan::{Policy, Step};
 use crate::run::source::EventSource;
-use crate::run::source::backfill::BackfillSource;
 use crate::run::source::polling::Polling;
 use crate::run::source::replication::Replication;
 use crate::signals::Signals;
 
-/// The notice for rows that can be sorted only by their event time.
-pub(super) const APPROXIMATE_ORDER: &str = "the order within an aggregate is approximate: these rows have no \
-    aggregate_seq, serial column or commit timestamp, so they are sorted by event time";
+/// The driver of a command that may create a slot.
+pub(super) fn driver(config: &Config, policy: Policy, creation: SlotCreation) -> Driver {
+    let mut driver = Driver::new(config, policy);
+    (driver.options, driver.on_progress) = (creation.options(), print_progress);
+    driver
+}
 
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
 pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
@@ -47,7 +52,7 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
         }
     } else if sent < rows {
         tokio::select! {
-            result = run_source(config, BackfillSource::new(config)?, Arc::clone(&health_state)) => result?,
+            result = run_source(config, replication(config, Policy::SendBackfill)?, Arc::clone(&health_state)) => result?,
             never = show_progress(&health_state, rows - sent) => match never {},
         }
     }
@@ -65,20 +70,28 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
     Ok(ExitCode::SUCCESS)
 }
 
-/// Carries out the recovery and sends its rows.
+/// Carries out the recovery that `driver` has previewed, and sends its rows.
 pub(super) async fn repair(
     config: &Config,
     admin: &Admin,
     target: &RelayTarget,
     recovery: &Recovery,
-    creation: SlotCreation,
+    driver: &Driver,
 ) -> anyhow::Result<ExitCode> {
-    let on_progress = &mut |progress| print_progress(&progress);
-    let prepared = admin.prepare_recovery(target, recovery, creation.options(), on_progress).await;
-    if let Err(Error::Standby { pid: Some(pid) }) = prepared {
+    let is_approximate = admin.is_backfill_order_approximate(target, &recovery.backfill).await?;
+    let holder = match driver.run(admin, target, None).await {
+        Ok((Step::Stop, seen)) => return Err(seen.into_error().into()),
+        Ok((Step::StandBy(holder), _)) => Some(holder.pid()),
+        Ok(_) => None,
+        Err(Error::Standby { pid: Some(pid) }) => Some(pid),
+        Err(error) => return Err(error.into()),
+    };
+    if let Some(pid) = holder {
         bail!("send the rows: server pid {pid} is reading the slot {}; stop that relay first", target.slot());
     }
-    prepared?;
+    if is_approximate {
+        notice(APPROXIMATE_ORDER);
+    }
     if recovery.slot == SlotRepair::None {
         notice("later events of the same aggregates may already have been delivered");
     }
@@ -92,12 +105,21 @@ pub(super) async fn drain_slot(
     target: &RelayTarget,
 ) -> anyhow::Result<ExitCode> {
     let end = admin.inspect(target).await?.wal_lsn;
-    run_source(config, Replication::new(config)?.until(end), Arc::new(HealthState::new())).await?;
+    run_source(
+        config,
+        replication(config, Policy::Run { source: Source::Wal, auto: false })?.until(end),
+        Arc::new(HealthState::new()),
+    )
+    .await?;
     if admin.confirmed(target).await? < Some(end) {
         return Ok(failure("the slot still holds events; postrider run delivers them"));
     }
     print(&format!("slot {}: kept, and delivered up to {end}\n", target.slot()))?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn replication(config: &Config, policy: Policy) -> Result<Replication, ConfigError> {
+    Replication::new(config, Arc::new(Driver::new(config, policy)))
 }
 
 async fn run_source(

@@ -1,7 +1,6 @@
 //! `postrider init`: creates or upgrades the database objects.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::bail;
 use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Source};
@@ -11,6 +10,7 @@ use super::setup_progress::print_progress;
 use crate::cli::{self, Init};
 use crate::config::{Config, build};
 use crate::output::{notice, print, print_stderr};
+use crate::run::recovery::plan::{Policy, Step};
 
 /// Prints each object as `created` or `present`, followed by the next command to run.
 pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
@@ -31,16 +31,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let publishes = init.existing == Some(cli::Existing::Publish);
     let rows = Backfill { columns: config.outbox.columns(), delivered: None };
     let recorded = admin.source(target.slot()).await?;
-    let source = match init.source {
-        Some(cli::Source::Wal) => Source::Wal,
-        Some(cli::Source::Polling) => Source::Polling,
-        None if admin.has_polling_triggers(target.slot()).await?
-            && admin.inspect(&target).await?.record.is_none() =>
-        {
-            Source::Polling
-        }
-        None => recorded,
-    };
+    let source = choose_source(init, &admin, &target, recorded).await?;
     if source == Source::Polling {
         build::check_polling(config).map_err(postrider_postgres::Error::from)?;
     }
@@ -81,13 +72,13 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     }
     let on_progress = &mut |progress| print_progress(&progress);
     match source {
+        _ if switches => switch(config, init, &admin, &target, source).await?,
         Source::Polling => admin.init_polling(&target, backfill, on_progress).await?,
-        Source::Wal if switches => admin.switch_to_wal(&target, options, on_progress).await?,
         Source::Wal => admin.init_with_backfill(&target, options, backfill, on_progress).await?,
     }
-    if switches {
-        let name = if source == Source::Wal { "wal" } else { "polling" };
-        print(&format!("source: switched to {name}\n"))?;
+    // A plain init of a second relay must not remove the note of one that polls the same table.
+    if source == Source::Polling || init.source.is_some() {
+        admin.note_source(&target, source).await?;
     }
     if source == Source::Polling {
         for warning in admin.polling_warnings().await? {
@@ -97,7 +88,48 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if init.roles {
         admin.init_roles(&target, on_progress).await?;
     }
-    handle_existing_rows(config, init, &admin, target, rows).await
+    handle_existing_rows(config, init, &admin, target).await
+}
+
+/// The source that `--source` names, or else the one that the relay has used.
+async fn choose_source(
+    init: &Init,
+    admin: &Admin,
+    target: &RelayTarget,
+    recorded: Source,
+) -> anyhow::Result<Source> {
+    // Later steps explain a failed inspection better.
+    let inspection = admin.inspect(target).await.ok();
+    let mut dropped = None;
+    if let Some(inspection) = &inspection {
+        dropped = admin.dropped_polling_schema(target, inspection, false).await?;
+    }
+    let is_new = inspection.is_some_and(|inspection| inspection.record.is_none());
+    Ok(match (init.source, dropped) {
+        // Skipping the rows that were written without the triggers must be explicit.
+        (_, Some(problem)) if init.existing.is_none() => {
+            return Err(postrider_postgres::Error::from(problem).into());
+        }
+        (Some(cli::Source::Wal), _) => Source::Wal,
+        (Some(cli::Source::Polling), _) | (None, Some(_)) => Source::Polling,
+        (None, None) if is_new && admin.has_polling_triggers(target.slot()).await? => Source::Polling,
+        (None, None) => recorded,
+    })
+}
+
+async fn switch(
+    config: &Config,
+    init: &Init,
+    admin: &Admin,
+    target: &RelayTarget,
+    source: Source,
+) -> anyhow::Result<()> {
+    let driver = backfill::driver(config, Policy::Switch(source), init.creation);
+    let (step, seen) = driver.run(admin, target, None).await?;
+    if step != Step::Done {
+        return Err(seen.into_error().into());
+    }
+    print(if source == Source::Wal { "source: switched to wal\n" } else { "source: switched to polling\n" })
 }
 
 /// Applies `--existing` once all objects exist, and prints the next command.
@@ -106,7 +138,6 @@ async fn handle_existing_rows(
     init: &Init,
     admin: &Admin,
     target: RelayTarget,
-    rows: Backfill,
 ) -> anyhow::Result<ExitCode> {
     let inspection = admin.inspect(&target).await?;
     let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
@@ -120,11 +151,11 @@ async fn handle_existing_rows(
         } else if let Err(gap) = inspection.check_no_gap(&target) {
             notice(&format!("{}: {}", gap.what, gap.why));
         }
-    } else if has_added_rows
-        && inspection.check_backfill_done(&target).is_ok()
-        && let Some(recovery) = inspection.recovery(&target, rows.columns, Duration::ZERO)?
-    {
-        if backfill::repair(config, admin, &target, &recovery, init.creation).await? != ExitCode::SUCCESS {
+    } else if has_added_rows && inspection.check_backfill_done(&target).is_ok() {
+        let driver = backfill::driver(config, Policy::Recover, init.creation);
+        if let Some(recovery) = inspection.recovery(&target, config.outbox.columns(), driver.margin)?
+            && backfill::repair(config, admin, &target, &recovery, &driver).await? != ExitCode::SUCCESS
+        {
             return Ok(ExitCode::FAILURE);
         }
     } else if inspection.backfill().is_none() {

@@ -14,6 +14,7 @@ use crate::cli::Recover;
 use crate::config::{Config, build};
 use crate::output::table::escape;
 use crate::output::{notice, print};
+use crate::run::recovery::plan::{Policy, Step};
 
 /// Resumes an interrupted backfill, then repairs the slot and its gaps.
 pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<ExitCode> {
@@ -27,8 +28,10 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         backfill_config.outbox.only.clear();
         backfill_config.routes.iter_mut().for_each(|route| route.config.outbox.only.clear());
     }
-    let mut inspection = admin.inspect(&target).await?;
-    let interrupted = inspection.check(&target).is_ok() && inspection.check_backfill_done(&target).is_err();
+    let mut driver = backfill::driver(config, Policy::Recover, args.creation);
+    driver.margin = args.margin.unwrap_or(driver.margin);
+    let (mut step, mut seen) = driver.preview(&admin, &target).await?;
+    let interrupted = step == Step::SendBackfill;
     if interrupted {
         if args.dry_run || args.dismiss {
             print(
@@ -40,22 +43,32 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         if backfill::send(&backfill_config, &admin, &target).await? != ExitCode::SUCCESS {
             return Ok(ExitCode::FAILURE);
         }
-        inspection = admin.inspect(&target).await?;
+        (step, seen) = driver.preview(&admin, &target).await?;
     }
-    let Some(recovery) =
-        inspection.recovery(&target, config.outbox.columns(), args.margin).map_err(Error::from)?
-    else {
-        let healthy =
-            format!("{} is healthy: there is nothing to recover\n", inspection.source_name(&target));
-        print(if interrupted { "next: postrider run\n" } else { &healthy })?;
-        return Ok(ExitCode::SUCCESS);
+    let recovery = match step {
+        Step::Prepare(slot) => driver.recovery(&seen, slot),
+        Step::DropSlot => driver.recovery(&seen, SlotRepair::Replace),
+        Step::Done => {
+            let healthy =
+                format!("{} is healthy: there is nothing to recover\n", seen.inspection.source_name(&target));
+            print(if interrupted { "next: postrider run\n" } else { &healthy })?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        _ => return Err(seen.into_error().into()),
     };
+    let inspection = seen.inspection;
+    let has_time = inspection.record.as_ref().is_some_and(|record| record.confirmed_at.is_some());
     if args.dismiss && recovery.slot != SlotRepair::None {
         return Err(Error::from(recovery.problem).into());
     }
     print_plan(&admin, &target, &recovery).await?;
     if args.dismiss {
         return dismiss(&admin, &target, args.yes).await;
+    }
+    if has_time && recovery.backfill.delivered == Some(DeliveredBefore::None) {
+        notice(
+            "every row is sent; if you trust the event times, --margin 1h skips those more than an hour before the last checkpoint",
+        );
     }
     notice(if inspection.poller().is_some() {
         "an event that the trigger has missed cannot be recovered if its row was deleted"
@@ -68,12 +81,15 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         );
     }
     if args.dry_run {
+        if admin.is_backfill_order_approximate(&target, &recovery.backfill).await? {
+            notice(backfill::APPROXIMATE_ORDER);
+        }
         return Ok(ExitCode::SUCCESS);
     }
     if args.include_filtered && inspection.poller().is_some_and(|poller| poller.leased) {
         anyhow::bail!("send filtered rows: the running relay would apply outbox.only to them; stop it first");
     }
-    let mut exit = backfill::repair(&backfill_config, &admin, &target, &recovery, args.creation).await?;
+    let mut exit = backfill::repair(&backfill_config, &admin, &target, &recovery, &driver).await?;
     if exit == ExitCode::SUCCESS && recovery.slot == SlotRepair::Keep {
         exit = backfill::drain_slot(config, &admin, &target).await?;
     }
@@ -103,11 +119,11 @@ async fn print_plan(admin: &Admin, target: &RelayTarget, recovery: &Recovery) ->
             format!("not known to be delivered (selected by transaction id, starting at {xid})")
         }
         Some(DeliveredBefore::Time { at, margin }) => format!(
-            "not known to be delivered (selected and ordered by event time, starting {} s before {at})",
+            "not known to be delivered (selected by event time, starting {} s before {at})",
             margin.as_secs()
         ),
         Some(DeliveredBefore::None) | None => {
-            "not known to be delivered (no checkpoint is recorded)".to_owned()
+            "not known to be delivered (no checkpoint is recorded for this cluster)".to_owned()
         }
     };
     print(&format!("in the outbox: {rows} events, {} of them {selection}\n", rows - sent))

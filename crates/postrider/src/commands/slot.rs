@@ -6,8 +6,8 @@ mod adopt;
 
 use std::process::ExitCode;
 
-use anyhow::{anyhow, bail};
-use postrider_postgres::{Admin, AdvanceTo, Progress, Slot, SlotOptions, Source, UnsendableLock};
+use anyhow::bail;
+use postrider_postgres::{Admin, AdvanceTo, Error, Progress, Slot, SlotOptions, Source};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
@@ -17,6 +17,9 @@ use crate::cli;
 use crate::config::{Config, ConfigError, build};
 use crate::output::table::{self, or_dash, print_table, size_cell};
 use crate::output::{notice, print, print_json};
+use crate::run::recovery::facts::Holder;
+use crate::run::recovery::named_slot::NamedSlot;
+use crate::run::recovery::plan::{Policy, Step};
 
 pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result<ExitCode> {
     let server = build::server(config)?;
@@ -34,13 +37,13 @@ pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result
             let mut config = config.clone();
             config.postgres.slot = name(wanted);
             let target = build::target(&config)?;
-            adopt::adopt(&Admin::connect(&server).await?, &target, *yes, output.json).await
+            adopt::adopt(&config, &Admin::connect(&server).await?, &target, *yes, output.json).await
         }
         cli::Slot::Drop { name: wanted, yes, output } => {
-            drop_slot(&Admin::connect(&server).await?, &name(wanted), *yes, output.json).await
+            drop_slot(config, &Admin::connect(&server).await?, wanted.as_deref(), *yes, output.json).await
         }
         cli::Slot::Advance { name: wanted, to, yes, output } => {
-            advance(&Admin::connect(&server).await?, &name(wanted), *to, *yes, output.json).await
+            advance(config, &Admin::connect(&server).await?, wanted.as_deref(), *to, *yes, output.json).await
         }
     }
 }
@@ -167,15 +170,15 @@ struct DropJson<'a> {
     lost_bytes: Option<i64>,
 }
 
-async fn drop_slot(admin: &Admin, name: &str, yes: bool, json: bool) -> anyhow::Result<ExitCode> {
-    let slot = find(admin, name, "drop").await?;
-    if slot.elsewhere {
-        let database = slot.database.as_deref().unwrap_or_default();
-        bail!(
-            "drop the slot {name}: it belongs to the database {database}; connect to that database to drop \
-             it"
-        );
-    }
+async fn drop_slot(
+    config: &Config,
+    admin: &Admin,
+    name: Option<&str>,
+    yes: bool,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
+    let slot = change(admin, &mut NamedSlot::new(admin, name, config), Policy::Drop, yes).await?;
+    let name = &slot.name;
     let lost = slot.lag_bytes.map_or_else(|| "an unknown amount".to_owned(), table::bytes);
     if !yes {
         let position = slot.confirmed_flush_lsn.map_or_else(String::new, |lsn| format!(" after {lsn}"));
@@ -183,8 +186,6 @@ async fn drop_slot(admin: &Admin, name: &str, yes: bool, json: bool) -> anyhow::
             "dropping the slot {name} loses every event that it has not delivered: {lost} of \
              WAL{position}; add --yes to confirm"
         ));
-    } else if !admin.slot_drop(name).await? {
-        bail!("drop the slot {name}: it does not exist");
     } else if !json {
         print(&format!("slot {name}: dropped, with {lost} of WAL undelivered\n"))?;
     }
@@ -207,30 +208,26 @@ struct AdvanceJson<'a> {
 }
 
 async fn advance(
+    config: &Config,
     admin: &Admin,
-    name: &str,
+    name: Option<&str>,
     to: AdvanceTo,
     yes: bool,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let slot = find(admin, name, "advance").await?;
+    let mut named = NamedSlot::new(admin, name, config);
+    named.position = to;
+    let slot = change(admin, &mut named, Policy::Advance, yes).await?;
+    let name = &slot.name;
     let from = or_dash(slot.confirmed_flush_lsn);
-    let mut new_lsn = match to {
+    let new_lsn = match named.position {
         AdvanceTo::Lsn(lsn) => Some(lsn),
         AdvanceTo::End => None,
     };
     let description = new_lsn.map_or_else(|| "the end of the WAL".to_owned(), |lsn| lsn.to_string());
     if yes {
-        if let Some(UnsendableLock { pid, is_settled: false, .. }) = admin.unsendable_lock(name).await? {
-            bail!(
-                "advance the slot {name}: a relay (pid {pid}) has read events that are not delivered yet \
-                 and could be lost; wait until the relay logs the command to run"
-            );
-        }
-        let now = admin.slot_advance(name, to).await?;
-        new_lsn = Some(now);
         if !json {
-            print(&format!("slot {name}: advanced from {from} to {now}\n"))?;
+            print(&format!("slot {name}: advanced from {from} to {description}\n"))?;
         }
     } else {
         notice(&format!(
@@ -276,13 +273,48 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-async fn find(admin: &Admin, name: &str, action: &str) -> anyhow::Result<Slot> {
-    let slot = admin.slot_list().await?.into_iter().find(|slot| slot.name == name);
-    if slot.is_none() && matches!(admin.source(name).await, Ok(Source::Polling)) {
-        bail!(
-            "{action} the slot {name}: this relay polls and has no slot; if you want to remove the relay and its \
-             triggers, run: select postrider.stop_polling('{name}')"
-        );
-    }
-    slot.ok_or_else(|| anyhow!("{action} the slot {name}: it does not exist"))
+/// Drops or advances the slot if that is `confirmed`, or explains why it cannot. Returns the slot as it was.
+async fn change(
+    admin: &Admin,
+    named: &mut NamedSlot<'_>,
+    policy: Policy,
+    confirmed: bool,
+) -> anyhow::Result<Slot> {
+    let step = named.run(policy, confirmed).await?;
+    let (name, action) = (named.name, if policy == Policy::Drop { "drop" } else { "advance" });
+    let Some(slot) = named.found.take() else {
+        if matches!(admin.source(name).await, Ok(Source::Polling)) {
+            bail!(
+                "{action} the slot {name}: this relay polls and has no slot; if you want to remove the relay and its \
+                 triggers, run: select postrider.stop_polling('{name}')"
+            );
+        }
+        bail!("{action} the slot {name}: it does not exist");
+    };
+    let kind = match slot.plugin.as_deref() {
+        None => "it is a physical slot".to_owned(),
+        Some("pgoutput") => "it is not recorded in postrider.relay".to_owned(),
+        Some(plugin) => format!("it uses the plugin {plugin}"),
+    };
+    let why = match step {
+        Step::StandBy(Holder::Reading(pid)) => return Err(Error::Standby { pid: Some(pid) }.into()),
+        Step::StandBy(Holder::Blocked { pid, .. }) => format!(
+            "a relay (pid {pid}) has read events that are not delivered yet and could be lost; wait until the relay logs \
+             the command to run"
+        ),
+        Step::Stop if slot.elsewhere => format!(
+            "it belongs to the database {}; connect to that database to {action} it",
+            slot.database.unwrap_or_default()
+        ),
+        Step::Stop => format!(
+            "{kind} and belongs to another consumer; check postgres.slot, or name the slot on the command line if you mean it"
+        ),
+        _ => {
+            if !slot.recorded || slot.plugin.as_deref() != Some("pgoutput") {
+                notice(&format!("the slot {name} may belong to another consumer: {kind}"));
+            }
+            return Ok(slot);
+        }
+    };
+    bail!("{action} the slot {name}: {why}")
 }

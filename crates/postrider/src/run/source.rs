@@ -1,14 +1,12 @@
 //! Event sources: where the main loop gets its frames.
 //!
-//! [`replication`] streams the slot. [`backfill`] wraps it, and first sends any rows that were copied from the
-//! outbox table. [`polling`] needs no slot, and [`recorded`] chooses between the WAL and polling. The main loop
+//! [`replication`] streams the slot, or sends rows that were copied from the outbox table for a
+//! recovery. [`polling`] needs no slot, and [`recorded`] chooses between the WAL and polling. The main loop
 //! sees only [`EventSource`].
 
-pub(crate) mod backfill;
 pub(crate) mod polling;
 mod reconnect;
 pub(crate) mod recorded;
-mod repair;
 pub(crate) mod replication;
 
 use std::time::Duration;

@@ -73,26 +73,32 @@ impl Gap {
     /// An SQL condition that holds if the row `o` may be in the gap. `time` is the row's event time, and
     /// `checkpoint` is the slot's.
     ///
-    /// An UPDATE or a table rewrite gives a row a newer `xmin`. A row past the end of the gap is therefore
-    /// excluded only if its event time is also later, and its table shows no sign of either operation.
+    /// An UPDATE or a table rewrite gives a row a newer `xmin`. A row past the end of the gap is therefore excluded
+    /// only if its table has had neither since, according to statistics that have not been reset by a crash, a
+    /// promotion or a command. Statistics arrive late, so the row must also be older than the checkpoint. An event time
+    /// that is not after the gap includes the row in any case.
     pub(crate) fn condition(&self, time: Option<&str>, checkpoint: u64) -> String {
         let (xid, from) = (full_xid("o.xmin"), self.from);
         let mut terms = vec![if from == 0 { "true".to_owned() } else { format!("{xid} >= {from}") }];
         terms.extend(self.relation.map(|oid| format!("o.tableoid = {oid}")));
-        // If the publication was missing, the relay may still have to skip WAL that includes later commits.
-        let is_final = |to: &u64| self.cause != GapCause::PublicationChanged || checkpoint >= *to;
-        if let (Some(to), Some(at), Some(time)) = (self.to.filter(is_final), &self.at, time) {
+        if let (Some(to), Some(at), Some(time)) = (self.to, &self.at, time) {
             let relations = self.relation.map_or("relkind = 'r'".to_owned(), |oid| format!("oid = {oid}"));
             terms.push(format!(
-                "({xid} < {to} or ({time} > {}::timestamptz) is not true or o.tableoid = any (array(
-                   select oid from pg_class where {relations}
-                     and (pg_stat_get_tuples_updated(oid) > 0 or (postrider.table_history(oid)).stored >= {to}))))",
-                literal(at)
+                "({xid} < {to} or {xid} >= {checkpoint} or ({time} > {at}::timestamptz) is not true
+                  or (select not current_setting('track_counts')::boolean or {STATISTICS_SINCE} >= {at}::timestamptz)
+                  or o.tableoid = any (array(select oid from pg_class where {relations}
+                    and (pg_stat_get_tuples_updated(oid) > 0 or (postrider.table_history(oid)).stored >= {to}))))",
+                at = literal(at)
             ));
         }
         format!("({})", terms.join(" and "))
     }
 }
+
+/// An SQL expression for the time since which this server has counted every update in the database.
+const STATISTICS_SINCE: &str = "greatest(pg_postmaster_start_time(), pg_last_xact_replay_timestamp(),
+    (select stats_reset from pg_stat_archiver),
+    (select stats_reset from pg_stat_database where datname = current_database()))";
 
 /// Statements that lock the slot's row and replace its gaps with `expression` for each gap `g` that satisfies
 /// `keep`.

@@ -27,15 +27,21 @@ pub enum DeliveredBefore {
 
 impl DeliveredBefore {
     /// Derives the evidence from the slot's row in `postrider.relay`.
+    ///
+    /// Where transaction ids prove nothing, `margin` is the caller's promise about event times. With
+    /// [`Duration::MAX`], they are not trusted at all.
     pub fn of(inspection: &Inspection, margin: Duration) -> DeliveredBefore {
         let Some(record) = &inspection.record else { return DeliveredBefore::None };
-        let at = record.confirmed_at.clone();
+        let at = record.confirmed_at.clone().filter(|_| margin != Duration::MAX);
+        // A dump can be restored into an older copy of its own cluster, which has yet to assign these ids.
+        let is_past = |xid: &str| {
+            let number = |xid: &str| xid.parse::<u64>().ok();
+            inspection.mark.as_ref().is_none_or(|now| number(xid) <= number(&now.xid))
+        };
+        let same_cluster =
+            record.system_identifier == inspection.system_identifier || inspection.is_upgraded();
         match (&record.confirmed_xid, at) {
-            (Some(xid), _)
-                if record.system_identifier == inspection.system_identifier || inspection.is_upgraded() =>
-            {
-                DeliveredBefore::Transaction(xid.clone())
-            }
+            (Some(xid), _) if same_cluster && is_past(xid) => DeliveredBefore::Transaction(xid.clone()),
             // Transaction ids mean nothing after a dump is restored into another cluster.
             (_, Some(at)) => DeliveredBefore::Time { at, margin },
             _ => DeliveredBefore::None,

@@ -9,7 +9,9 @@ use super::outbox_table::Outbox;
 use super::published_column::PublishedColumn;
 use crate::connect::admin::Admin;
 use crate::error::Error;
+use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
+use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 
 /// Selects the rows to backfill. The rows of the slot's open gaps are always included.
@@ -30,6 +32,7 @@ pub(crate) struct Selection {
     delivered: Option<DeliveredBefore>,
     gaps: Vec<Gap>,
     checkpoint: u64,
+    checkpoint_at: Option<String>,
     /// With `outbox.published_at`, the condition for unmarked rows, by table OID.
     unmarked: BTreeMap<u32, String>,
 }
@@ -46,6 +49,37 @@ impl Selection {
             None => selected,
         }
     }
+
+    /// An SQL condition that holds if the selected row `o` was probably not inserted during a gap: a table rewrite or an
+    /// update gave it its transaction id, or the relay has streamed it since. This is a guess, so it never excludes a row.
+    pub(super) fn probably_delivered(&self, outbox: &Outbox) -> String {
+        let (xid, table) = (full_xid("o.xmin"), outbox.oid);
+        let time = outbox.time().unwrap_or_else(|| "null::timestamptz".to_owned());
+        let times = self.gaps.iter().filter_map(|gap| gap.at.as_deref()).chain(self.checkpoint_at.as_deref());
+        let start =
+            format!("least({})::timestamptz", comma_list(times.map(timestamp).chain(["null".to_owned()])));
+        // The hour allows for long transactions.
+        let mut terms = vec![format!(
+            "({time} < {start} - interval '1 hour' and pg_stat_get_tuples_updated(o.tableoid) > 0)"
+        )];
+        if self.has_coverage {
+            terms.push(format!(
+                "(({time} >= {start}) is not true and (o.tableoid, {xid}) in (
+                   select t.oid, h.stored from (select {table}::oid union select relid from pg_partition_tree({table}::oid)) t,
+                     postrider.table_history(t.oid) h where h.stored > h.created))"
+            ));
+        }
+        if let (None, Some(end)) =
+            (&self.delivered, self.gaps.iter().map(|gap| gap.to.unwrap_or(u64::MAX)).max())
+        {
+            terms.push(format!("({xid} >= {end} and {xid} < {})", self.checkpoint));
+        }
+        terms.join(" or ")
+    }
+}
+
+fn timestamp(text: &str) -> String {
+    format!("{}::timestamptz", literal(text))
 }
 
 impl Admin {
@@ -73,6 +107,7 @@ impl Admin {
                 outboxes.extend(found.map(|outbox| outbox.sent_as(configured)));
             }
         }
+        let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
         let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
         let mut unmarked = BTreeMap::new();
         if let Some(setting) = target.published_at() {
@@ -81,6 +116,6 @@ impl Admin {
             }
         }
         let has_coverage = inspection.has_coverage;
-        Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, unmarked })
+        Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, checkpoint_at, unmarked })
     }
 }

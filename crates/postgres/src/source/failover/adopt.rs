@@ -119,10 +119,14 @@ impl Admin {
                 position,
                 ", gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()",
             ),
-            Continuity::Gap => {
-                (position, ", gap_from = '0', gap_to = pg_current_xact_id(), confirmed_xid = null")
-            }
+            // The position of an unfinished backfill also belongs to the other cluster.
+            Continuity::Gap => (
+                position,
+                ", gap_from = '0', gap_to = pg_current_xact_id(), confirmed_xid = null,
+                   existing_lsn = case when existing_lsn is not null then s.confirmed_flush_lsn - 1 end",
+            ),
         };
+        self.renumber_restored_rows(target.slot()).await?;
         let coverage = inspection.reset_coverage_after_upgrade();
         let statement = format!(
             "update postrider.relay r set system_identifier = {}, timeline = {timeline}, publication_oid = {},

@@ -32,6 +32,16 @@ impl DeliveredPosition {
         })
     }
 
+    /// Whether the server no longer has all the WAL before this position, as after a point-in-time restore or a
+    /// failover to a standby that lagged.
+    #[doc(hidden)]
+    pub fn is_rolled_back(&self, inspection: &Inspection, history: &TimelineHistory) -> bool {
+        let end = history.switch_point(self.timeline).unwrap_or(inspection.wal_lsn);
+        self.system_identifier == inspection.system_identifier
+            && inspection.timeline.is_some()
+            && self.lsn > end
+    }
+
     /// The part of this position that still holds on a promoted server.
     pub(super) fn after_promotion(&self, system_identifier: &str, history: &TimelineHistory) -> Option<Lsn> {
         let switch_point = history.switch_point(self.timeline)?;

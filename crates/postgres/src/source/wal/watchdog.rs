@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+
 /// Tracks the time that [`crate::SlotStream::next`] has waited without receiving anything.
 pub(crate) struct StreamWatchdog {
     limit: Duration,
@@ -37,6 +41,20 @@ impl StreamWatchdog {
 
     pub(crate) fn is_too_long(&self) -> bool {
         self.so_far() > self.limit
+    }
+}
+
+impl Admin {
+    /// Whether the walsender `pid` is reading or decoding WAL. Otherwise it waits for more WAL or for the network, and
+    /// has sent everything up to its position, or at least a keepalive.
+    ///
+    /// While it works through a large transaction of other tables, it advances without sending anything.
+    #[doc(hidden)]
+    pub async fn is_walsender_busy(&self, pid: i32) -> Result<bool, Error> {
+        // The state is null if the role may not see the activity.
+        let statement = "select from pg_stat_get_activity($1::text::integer)
+            where state is not null and (wait_event_type in ('Client', 'Activity')) is not true";
+        self.exists("inspect the walsender", Operation::Relay, statement, &[&pid.to_string()]).await
     }
 }
 

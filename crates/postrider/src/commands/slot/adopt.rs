@@ -2,12 +2,15 @@
 
 use std::process::ExitCode;
 
-use anyhow::ensure;
-use postrider_postgres::{Admin, Continuity, Error, Reason, RelayTarget};
+use anyhow::bail;
+use postrider_postgres::{Admin, Continuity, RelayTarget};
 use serde::Serialize;
 
 use crate::commands::EXIT_USAGE;
+use crate::config::Config;
 use crate::output::{notice, print, print_json};
+use crate::run::recovery::driver::Driver;
+use crate::run::recovery::plan::{Policy, Step};
 
 /// The output of `slot adopt --json`.
 #[derive(Serialize)]
@@ -20,23 +23,25 @@ struct AdoptJson<'a> {
 }
 
 pub(super) async fn adopt(
+    config: &Config,
     admin: &Admin,
     target: &RelayTarget,
     yes: bool,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
     let slot = target.slot();
-    let inspection = admin.inspect(target).await?;
-    let problem = match inspection.check(target) {
-        Ok(()) if json => return print_json(&AdoptJson { slot, adopted: false, gap: false }),
-        Ok(()) => {
+    let driver = Driver::new(config, Policy::Adopt);
+    let (step, seen) = driver.preview(admin, target).await?;
+    let problem = match (step, &seen.problem) {
+        (Step::Done, _) if json => return print_json(&AdoptJson { slot, adopted: false, gap: false }),
+        (Step::Done, _) => {
             print(&format!("slot {slot}: already recorded, nothing to adopt\n"))?;
             return Ok(ExitCode::SUCCESS);
         }
-        Err(problem) if matches!(problem.reason, Reason::SlotElsewhere | Reason::SlotReplaced) => problem,
-        Err(problem) => return Err(Error::from(problem).into()),
+        (Step::Adopt, Some(problem)) => problem,
+        _ => return Err(seen.into_error().into()),
     };
-    let continuity = admin.assess_slot(target, &inspection).await?;
+    let continuity = admin.assess_slot(target, &seen.inspection).await?;
     let gap = continuity == Continuity::Gap;
     let effect = if gap {
         "the slot may skip events, so adopting it records a gap, which `postrider recover` repairs from the outbox"
@@ -44,8 +49,16 @@ pub(super) async fn adopt(
         "the slot skips no row that is in the outbox, so adopting it records no gap"
     };
     if yes {
-        let adopted = admin.adopt_slot(target, &inspection, continuity).await?;
-        ensure!(adopted, "adopt the slot {slot}: it changed meanwhile; stop whatever reads it and try again");
+        match driver.run(admin, target, None).await? {
+            (Step::Done, _) => {}
+            (Step::StandBy(holder), _) => {
+                bail!(
+                    "adopt the slot {slot}: server pid {} is reading it; stop that and try again",
+                    holder.pid()
+                )
+            }
+            (_, seen) => return Err(seen.into_error().into()),
+        }
         if !json {
             print(&format!("found: {}\nslot {slot}: adopted; {effect}\n", problem.what))?;
         }

@@ -15,13 +15,13 @@ use postrider_postgres::{
 use postrider_relay::{CheckId, CheckOutcome, Frame, Lsn, Watermark};
 use tokio::sync::watch;
 use tokio::time::sleep_until;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::reconnect::Reconnect;
-use super::repair::Repair;
 use super::{EventSource, Fence, IdScope, NoSession, Session, SourceEvent, check_at_startup};
 use crate::config::{self, Config, ConfigError, build};
 use crate::health::{self, HealthState, NotReady};
+use crate::run::recovery::driver::{Driver, GONE_BACK_ADVICE};
 use crate::run::reuse_or_connect;
 
 /// Polls while it has the lease, and reconnects with backoff.
@@ -44,7 +44,7 @@ struct Settings {
     stalled_after: Duration,
     /// An error if the configuration needs the WAL.
     supported: Result<(), FatalProblem>,
-    repair: Option<Arc<Repair>>,
+    repair: Option<Arc<Driver>>,
     health_state: Arc<HealthState>,
     /// The source is finished once this position is acknowledged.
     end: Option<Lsn>,
@@ -92,6 +92,9 @@ impl Settings {
             }
             lease => lease?,
         };
+        if admin.record_polled_timeline(target.slot()).await? {
+            warn!("the database may have gone back: it was restored, copied or promoted; {GONE_BACK_ADVICE}");
+        }
         admin.check_captured_numbers(target).await?;
         let inspection = monitor::check(&self, &admin).await?;
         let tables = inspection.poller().map(|poller| poller.followed_tables(target)).unwrap_or_default();
@@ -156,7 +159,7 @@ impl Polling {
     }
 
     /// Applies `recover.auto`.
-    pub(super) fn with_repair(mut self, repair: Option<Arc<Repair>>) -> Self {
+    pub(super) fn with_repair(mut self, repair: Option<Arc<Driver>>) -> Self {
         self.settings.repair = repair;
         self
     }

@@ -1,25 +1,33 @@
 //! The event source of `postrider run`: whichever source the database records.
 //!
-//! Each source verifies the record when it connects and at every check. If it finds the other source there, it ends
-//! with an error that this module turns into a switch. The relay never changes the record itself.
+//! Each source verifies the record when it connects and at every check. The WAL source runs the recovery loop, which
+//! decides whether to switch, so polling hands over to it whenever its record is in doubt. The relay never changes the
+//! record itself.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_postgres::Error;
+use postrider_postgres::{Error, FatalProblem, Reason};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
+use tracing::warn;
 
-use super::backfill::BackfillSource;
 use super::polling::Polling;
+use super::replication::Replication;
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError};
 use crate::health::{HealthState, NotReady, Source};
 use crate::metrics::Metrics;
+use crate::run::recovery::driver::{Driver, GONE_BACK_ADVICE};
 
 pub(crate) struct RecordedSource {
-    wal: Box<BackfillSource>,
+    wal: Box<Replication>,
+    driver: Arc<Driver>,
     polling: Box<Polling>,
     polls: bool,
+    /// A part of the schema that polling lacks. It is fatal if the database still records polling.
+    missing: Option<Box<FatalProblem>>,
+    /// The position that polling had confirmed at its latest check.
+    polled: Lsn,
     health_state: Arc<HealthState>,
 }
 
@@ -36,25 +44,55 @@ impl RecordedSource {
         health_state: &Arc<HealthState>,
         metrics: &Arc<Metrics>,
     ) -> Result<Self, ConfigError> {
-        let repair = super::repair::Repair::new(config, metrics).map(Arc::new);
+        let (driver, repair) = Driver::for_run(config, metrics);
+        let driver = Arc::new(driver);
         Ok(Self {
-            wal: Box::new(BackfillSource::then_stream(config, repair.clone())?),
-            polling: Box::new(Polling::new(config, health_state)?.with_repair(repair)),
+            wal: Box::new(Replication::new(config, Arc::clone(&driver))?),
+            driver,
+            polling: Box::new(Polling::new(config, health_state)?.with_repair(repair.map(Arc::new))),
             polls: false,
+            missing: None,
+            polled: Lsn(0),
             health_state: Arc::clone(health_state),
         })
+    }
+
+    fn switch(&mut self, why: String) -> SourceEvent {
+        self.polls = !self.polls;
+        self.health_state.set_source(if self.polls { Source::Polling(None) } else { Source::Wal });
+        SourceEvent::Disconnected(NoSession::Switching(why))
     }
 }
 
 impl EventSource for RecordedSource {
     async fn next(&mut self, accepting: bool) -> SourceEvent {
-        match current!(self.next(accepting).await) {
-            SourceEvent::Fatal(problem) if problem.is_other_source() => {
-                // This leaves the old source ready to connect, in case the record changes back.
-                self.disconnect(&problem.what);
-                self.polls = !self.polls;
-                self.health_state.set_source(if self.polls { Source::Polling(None) } else { Source::Wal });
-                SourceEvent::Disconnected(NoSession::Switching(problem.what))
+        let event = current!(self.next(accepting).await);
+        match &event {
+            SourceEvent::Connected(_) if self.polls => {
+                self.driver.on_session_start(postrider_postgres::Source::Polling);
+            }
+            SourceEvent::Connected(_) => (self.missing, self.polled) = (None, Lsn(0)),
+            SourceEvent::Checked(_, _, Some(inspection)) => {
+                if let Some(poller) = inspection.poller()
+                    && poller.confirmed < std::mem::replace(&mut self.polled, poller.confirmed)
+                {
+                    warn!(
+                        "the database has gone back: it lacks what this relay has already stored; {GONE_BACK_ADVICE}"
+                    );
+                }
+            }
+            _ => {}
+        }
+        match event {
+            SourceEvent::Disconnected(NoSession::Switching(why)) => {
+                self.missing.take().map_or_else(|| self.switch(why), SourceEvent::Fatal)
+            }
+            SourceEvent::Fatal(problem)
+                if self.polls && matches!(problem.reason, Reason::SlotKind | Reason::NoSchema) =>
+            {
+                let why = problem.what.clone();
+                self.missing = Some(problem).filter(|problem| problem.reason == Reason::NoSchema);
+                self.switch(why)
             }
             event => event,
         }

@@ -2,7 +2,12 @@
 //!
 //! A session consists of a replication connection and an SQL connection that checks the slot and the publication.
 //! At most one connection attempt and one check run at a time, and each has its own timeout.
+//!
+//! A backfill session holds the slot without reading it, and sends the rows of `postrider.existing` instead. That keeps
+//! other relays in standby, so that newer events cannot overtake those rows. Its positions are page numbers and are never
+//! acknowledged to the slot.
 
+mod acknowledge;
 mod check;
 mod connect;
 mod stall;
@@ -12,15 +17,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, OptionFuture};
-use postrider_postgres::{Admin, AdvanceTo, DeliveredPosition, Error, RelayTarget, Server, SlotStream};
+use postrider_postgres::{
+    Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, FatalProblem, Reason, RelayTarget, Server,
+    SlotStream,
+};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tokio::time::{sleep_until, timeout};
 
 use super::reconnect::Reconnect;
-use super::repair::{Repair, SlotStart};
 use super::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::health::NotReady;
+use crate::run::recovery::driver::{Driver, SlotStart};
+use crate::run::recovery::plan::Policy;
+use acknowledge::Acknowledger;
 use check::CheckResult;
 use connect::Outcome;
 use stall::StallDetector;
@@ -28,6 +38,8 @@ use unsendable::Unsendable;
 
 /// How long to wait for the error of a walsender that is known to have exited.
 const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
+/// If the end of a backfill is not stored within this time, its last rows are sent again.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Streams the slot, and reconnects with backoff.
 pub(crate) struct Replication {
@@ -37,11 +49,11 @@ pub(crate) struct Replication {
     target: RelayTarget,
     report_every: Duration,
     stalled_after: Duration,
-    /// The slot is held for a backfill and is not read.
-    backfilling: bool,
-    /// Another relay holds the slot and has completed the backfill.
-    pub(super) backfill_sent_elsewhere: bool,
-    repair: Option<Arc<Repair>>,
+    driver: Arc<Driver>,
+    /// The rows that the session sends in place of the slot's events.
+    backfill: Option<BackfillReader>,
+    /// The driver's policy is fulfilled.
+    is_done: bool,
     /// Set from the moment the slot is opened until the session ends.
     opened_slot: Option<SlotStart>,
     state: State,
@@ -58,8 +70,6 @@ pub(crate) struct Replication {
     delivered: Option<DeliveredPosition>,
     /// How many of the next checks must update [`DeliveredPosition::quarantine_lsn`].
     checks_after_quarantine_job: u8,
-    /// When this relay first found a promoted slot that it cannot verify.
-    unproven_since: Option<Instant>,
     synchronous_warning: Option<String>,
     /// The coverage problems that have been logged.
     coverage_warnings: Vec<String>,
@@ -73,13 +83,20 @@ enum State {
     /// Waiting for the time of the next connection attempt.
     Waiting(Instant),
     Connecting(BoxFuture<'static, Result<Outcome, Error>>),
-    Streaming(Box<SlotStream>),
+    Streaming(Box<Streaming>),
     /// The walsender has exited, and the rest of the stream is being read to learn why.
     Ending(BoxFuture<'static, Result<Unsendable, Error>>),
     /// The server cannot send the next transaction.
     Blocked(Unsendable),
+    /// The end of a backfill is being stored.
+    Finishing(BoxFuture<'static, ()>),
     /// A fatal problem was reported.
     Failed,
+}
+
+struct Streaming {
+    stream: SlotStream,
+    acks: Acknowledger,
 }
 
 /// What a [`State`] has been waiting for.
@@ -89,6 +106,7 @@ enum Step {
     Frame(Frame),
     Blocked(Unsendable),
     Event(SourceEvent),
+    Finished,
 }
 
 impl State {
@@ -100,10 +118,21 @@ impl State {
                 Ok(Step::Connect)
             }
             Self::Connecting(attempt) => attempt.await.map(Step::Attempted),
-            Self::Streaming(stream) if accepting => match stream.next().await {
-                Ok(frame) => Ok(Step::Frame(frame)),
-                Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Step::Blocked),
+            Self::Streaming(streaming) => loop {
+                let Streaming { stream, acks } = &mut **streaming;
+                tokio::select! {
+                    biased;
+                    watermark = acks.stored() => acks.on_stored(stream, watermark),
+                    frame = stream.next(), if accepting && !backfilling => break match frame {
+                        Ok(frame) => Ok(Step::Frame(frame)),
+                        Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Step::Blocked),
+                    },
+                }
             },
+            Self::Finishing(finishing) => {
+                finishing.await;
+                Ok(Step::Finished)
+            }
             Self::Ending(ending) => ending.await.map(Step::Blocked),
             Self::Blocked(unsendable) if !backfilling => Ok(Step::Event(unsendable.next(accepting).await)),
             _ => std::future::pending().await,
@@ -113,7 +142,7 @@ impl State {
 
 impl Replication {
     /// Creates the source. It connects when it is first polled.
-    pub(crate) fn new(config: &Config) -> Result<Self, ConfigError> {
+    pub(crate) fn new(config: &Config, driver: Arc<Driver>) -> Result<Self, ConfigError> {
         let server = build::server(config)?;
         Ok(Self {
             session_server: server.clone(),
@@ -121,9 +150,9 @@ impl Replication {
             target: build::target(config)?,
             report_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,
-            backfilling: false,
-            backfill_sent_elsewhere: false,
-            repair: None,
+            driver,
+            backfill: None,
+            is_done: false,
             opened_slot: None,
             state: State::Waiting(Instant::now()),
             admin: None,
@@ -134,7 +163,6 @@ impl Replication {
             stall: StallDetector::default(),
             delivered: None,
             checks_after_quarantine_job: 0,
-            unproven_since: None,
             synchronous_warning: None,
             coverage_warnings: Vec::new(),
             end: None,
@@ -148,48 +176,49 @@ impl Replication {
         Self { end: Some(end), ..self }
     }
 
-    /// Makes the source hold the slot for a backfill. The caller must not accept frames from it.
-    pub(super) fn for_backfill(self) -> Self {
-        Self { backfilling: true, ..self }
-    }
-
-    /// Enables `recover.auto` if `repair` is set. A session that follows a repair may hold the slot for a
-    /// backfill instead of reading it; see [`Self::is_backfilling`].
-    pub(super) fn with_repair(self, repair: Option<Arc<Repair>>) -> Self {
-        Self { repair, ..self }
-    }
-
-    /// Whether the latest session holds the slot for a backfill.
-    pub(super) fn is_backfilling(&self) -> bool {
-        self.backfilling
-    }
-
-    /// Ends the session and reconnects, which takes the next step of a recovery.
-    pub(super) fn restart(&mut self, why: &str) -> SourceEvent {
+    /// Ends the session and reconnects, so that the recovery loop takes its next step.
+    fn restart(&mut self, why: &str) -> SourceEvent {
         SourceEvent::Disconnected(self.retry_later(NoSession::Recovering(why.to_owned())))
     }
 
-    /// The session's SQL connection, unless a check is using it.
-    pub(super) fn connection(&self) -> Option<(Admin, RelayTarget)> {
-        Some((self.admin.clone()?, self.target.clone()))
-    }
-
-    /// Ends the session or the connection attempt, and schedules the next attempt unless `error` is fatal.
-    pub(super) fn fail(&mut self, error: Error) -> SourceEvent {
-        let repair = self.repair.as_ref().zip(self.opened_slot);
+    /// Ends the session or the connection attempt, and schedules the next attempt unless `error` is fatal. Whether a
+    /// problem with the slot is fatal is for the recovery loop to decide.
+    fn fail(&mut self, error: Error) -> SourceEvent {
         match error {
-            Error::Stop(problem)
-                if repair.is_some_and(|(repair, slot)| repair.on_fatal(problem.reason, slot)) =>
-            {
-                self.restart(&problem.what)
-            }
-            Error::Stop(problem) => {
-                self.end_session(State::Failed);
-                SourceEvent::Fatal(problem)
-            }
+            Error::Stop(problem) => match (problem.reason, self.opened_slot) {
+                (Reason::SlotLost, Some(slot)) => {
+                    self.driver.on_unreadable(slot, (*problem).clone());
+                    self.restart(&problem.what)
+                }
+                (
+                    Reason::NoSlot
+                    | Reason::SlotLost
+                    | Reason::SlotKind
+                    | Reason::SlotReplaced
+                    | Reason::SlotElsewhere,
+                    _,
+                ) => self.restart(&problem.what),
+                _ => self.stop(problem),
+            },
             Error::Standby { pid } => SourceEvent::Disconnected(self.retry_later(NoSession::Standby { pid })),
             Error::Outage(why) => SourceEvent::Disconnected(self.retry_later(NoSession::Outage(why))),
         }
+    }
+
+    fn stop(&mut self, problem: Box<FatalProblem>) -> SourceEvent {
+        self.end_session(State::Failed);
+        SourceEvent::Fatal(problem)
+    }
+
+    /// Once a backfill is sent, stores that while still holding the slot. A command does so when it closes the source.
+    fn finish_sent_backfill(&mut self) {
+        let continues = self.driver.policy() != Policy::SendBackfill;
+        let Some(rows) = self.backfill.take_if(|rows| continues && rows.is_sent()) else { return };
+        let holding = std::mem::replace(&mut self.state, State::Failed);
+        self.state = State::Finishing(Box::pin(async move {
+            rows.close(FINISH_TIMEOUT).await;
+            drop(holding);
+        }));
     }
 
     fn retry_later(&mut self, cause: NoSession) -> NoSession {
@@ -200,7 +229,7 @@ impl Replication {
 
     /// Drops all connections of the session.
     fn end_session(&mut self, next: State) {
-        (self.state, self.opened_slot) = (next, None);
+        (self.state, self.opened_slot, self.backfill) = (next, None, None);
         (self.admin, self.running_check, self.superseded) = (None, None, None);
     }
 
@@ -211,7 +240,9 @@ impl Replication {
 
 impl EventSource for Replication {
     async fn next(&mut self, accepting: bool) -> SourceEvent {
-        if !accepting {
+        self.finish_sent_backfill();
+        let backfilling = self.backfill.is_some();
+        if !accepting || backfilling {
             self.stall.on_backpressure();
         }
         loop {
@@ -228,7 +259,7 @@ impl EventSource for Replication {
                     }
                 }
                 Some(why) = OptionFuture::from(self.superseded.as_mut()) => return self.fail(Error::Outage(why)),
-                step = self.state.step(accepting, self.backfilling) => match step {
+                step = self.state.step(accepting, backfilling) => match step {
                     Ok(Step::Connect) => self.connect(None),
                     Ok(Step::Attempted(outcome)) => {
                         if let Some(event) = self.on_attempt(outcome) {
@@ -241,15 +272,22 @@ impl EventSource for Replication {
                     }
                     Ok(Step::Blocked(unsendable)) => return self.on_blocked(unsendable),
                     Ok(Step::Event(event)) => return event,
+                    Ok(Step::Finished) => return self.restart("the missing rows are sent, resuming the stream"),
                     Err(error) => return self.fail(error),
                 },
+                Some(frame) = OptionFuture::from(self.backfill.as_mut().map(BackfillReader::next)), if accepting => {
+                    return frame.map_or_else(|error| self.fail(error), SourceEvent::Frame);
+                }
             }
         }
     }
 
     fn try_next(&mut self) -> Option<Frame> {
-        let State::Streaming(stream) = &mut self.state else { return None };
-        stream.try_next().inspect(|frame| self.stall.on_frame(frame))
+        if let Some(rows) = &mut self.backfill {
+            return rows.try_next();
+        }
+        let State::Streaming(streaming) = &mut self.state else { return None };
+        streaming.stream.try_next().inspect(|frame| self.stall.on_frame(frame))
     }
 
     fn check(&mut self, id: CheckId) {
@@ -257,11 +295,14 @@ impl EventSource for Replication {
     }
 
     fn acknowledge(&mut self, watermark: Watermark) {
+        if let Some(rows) = &mut self.backfill {
+            return rows.report(watermark);
+        }
         match &mut self.state {
-            State::Streaming(stream) => stream.report(watermark),
+            State::Streaming(streaming) => streaming.acks.acknowledge(&streaming.stream, watermark),
             State::Blocked(unsendable) => unsendable.ack_pending = true,
             State::Ending(_) => {}
-            State::Waiting(_) | State::Connecting(_) | State::Failed => return,
+            State::Waiting(_) | State::Connecting(_) | State::Finishing(_) | State::Failed => return,
         }
         if let Some(delivered) = &mut self.delivered {
             delivered.lsn = delivered.lsn.max(watermark.lsn());
@@ -281,7 +322,8 @@ impl EventSource for Replication {
     /// into the same problem.
     fn on_fenced(&mut self, error: Error) {
         self.state = match std::mem::replace(&mut self.state, State::Failed) {
-            State::Streaming(mut stream) => {
+            State::Streaming(streaming) => {
+                let mut stream = streaming.stream;
                 self.running_check = None;
                 State::Ending(Box::pin(async move {
                     let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
@@ -294,7 +336,10 @@ impl EventSource for Replication {
     }
 
     fn is_finished(&self) -> bool {
-        matches!(self.state, State::Streaming(_)) && self.end.is_some_and(|end| self.acknowledged() >= end)
+        let is_sent = self.driver.policy() == Policy::SendBackfill
+            && self.backfill.as_ref().is_some_and(BackfillReader::is_sent);
+        let is_at_end = self.end.is_some_and(|end| self.acknowledged() >= end);
+        self.is_done || is_sent || (matches!(self.state, State::Streaming(_)) && is_at_end)
     }
 
     fn on_caught_up(&mut self) -> bool {
@@ -303,6 +348,9 @@ impl EventSource for Replication {
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
         match &self.state {
+            state if self.backfill.is_some() || matches!(state, State::Finishing(_)) => {
+                Some((NotReady::Postgres, "recovering: sending missing rows from the outbox".to_owned()))
+            }
             State::Blocked(unsendable) => Some((NotReady::Postgres, unsendable.describe())),
             State::Ending(_) => Some((NotReady::Postgres, "the walsender has exited".to_owned())),
             _ => Some((NotReady::Stalled, self.stall.describe(self.stalled_after)?)),
@@ -310,8 +358,19 @@ impl EventSource for Replication {
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
+        if let Some(rows) = self.backfill {
+            rows.close(limit).await;
+            if let State::Streaming(streaming) = self.state {
+                streaming.stream.close(None, limit).await;
+            }
+            return last.map(Watermark::lsn);
+        }
         match self.state {
-            State::Streaming(stream) => stream.close(last, limit).await,
+            State::Streaming(streaming) => {
+                let (Streaming { stream, acks }, started) = (*streaming, Instant::now());
+                let last = OptionFuture::from(last.map(|last| acks.finish(&stream, last, limit / 2))).await;
+                stream.close(last.flatten(), limit.saturating_sub(started.elapsed())).await
+            }
             State::Blocked(unsendable) if unsendable.ack_pending => {
                 // There is no walsender to acknowledge to, so advance the slot with SQL.
                 let to = AdvanceTo::Lsn(last?.lsn());
@@ -321,7 +380,11 @@ impl EventSource for Replication {
                 timeout(limit, advance).await.ok()?.ok()
             }
             State::Blocked(_) => last.map(Watermark::lsn),
-            State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed => None,
+            State::Waiting(_)
+            | State::Connecting(_)
+            | State::Ending(_)
+            | State::Finishing(_)
+            | State::Failed => None,
         }
     }
 }

@@ -104,6 +104,20 @@ async fn generated_ids_are_the_same_after_a_promotion() -> Result<()> {
 
 mod extended {
     use super::*;
+    use crate::recovery::scheduled::Reminders;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn scheduled_events_and_cancellations_survive_a_promotion() -> Result<()> {
+        let mut cluster = with_copied_slot("scheduled").await?;
+        let mut relay = cluster.start_relay().await?;
+        let mut reminders = Reminders::store(&cluster.env).await?;
+        relay.kill().await?;
+        reminders.add_unread(&cluster.env).await?;
+        cluster.fail_over(1, Stop::Immediate).await?;
+        (cluster.env.sql, cluster.env.base.admin) = (cluster.sql(1).await?, cluster.admin());
+        let _relay = cluster.start_relay().await?;
+        reminders.verify(&cluster.env).await.map(drop)
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_switchover_and_back_continues_on_the_first_primarys_own_slot() -> Result<()> {

@@ -1,10 +1,13 @@
 //! Commands that read or delete rows of the outbox table: backfill, recover, replay and prune.
 
 mod backfill;
+mod blind_spots;
 mod order;
 mod own_poller;
 mod prune;
 mod recover;
 mod replay;
 mod replay_filter;
+mod restore;
+pub(crate) mod scheduled;
 mod server_moves;

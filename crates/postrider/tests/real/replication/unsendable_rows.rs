@@ -140,6 +140,7 @@ async fn slot_advance_is_refused_while_earlier_events_are_outstanding() -> Resul
     env.queue.bind(env.name(), "#").await?;
     assert_eq!(bodies::<3>(&env).await?, ["0", "1", "2"]);
     relay.expect_drain().await?;
+    assert_eq!(env.gap_causes().await?, "slot_replaced");
     env.expect_empty_queue().await
 }
 

@@ -17,7 +17,7 @@ pub(super) async fn check(settings: &Settings, admin: &Admin) -> Result<Box<Insp
     let target = &settings.target;
     let mut inspection = admin.check_polling(target, true).await?;
     if let Some(repair) = settings.repair.as_ref().filter(|repair| repair.is_due(target, &inspection)) {
-        Box::pin(repair.run(admin, target)).await?;
+        Box::pin(repair.run(admin, target, None)).await?;
         inspection = admin.check_polling(target, true).await?;
     }
     let pending = inspection.poller().map(|poller| Pending {

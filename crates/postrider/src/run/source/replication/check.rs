@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, Error, Inspection};
+use postrider_postgres::{Admin, Continuity, Error, Inspection, Reason, RelayTarget};
 use postrider_relay::{CheckId, CheckOutcome};
+use tracing::warn;
 
-use super::{Replication, State};
+use super::{Replication, State, Streaming};
 use crate::run::reuse_or_connect;
 use crate::run::source::{EventSource as _, SourceEvent};
 
@@ -19,7 +20,18 @@ pub(super) struct CheckResult {
     admin: Option<Admin>,
     /// The check has signalled to `slot advance` that an unsendable transaction may be skipped.
     allowed_skip: bool,
+    /// Whether the walsender is working. This is asked only while the stream is behind.
+    is_busy: Option<bool>,
     inspection: Result<Box<Inspection>, Error>,
+}
+
+/// Records a gap for a slot that was advanced with SQL while the relay waited at an unsendable transaction, and checks
+/// again. Stopping would discard the outstanding events, which the slot no longer holds.
+async fn accept_moved_slot(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
+    if admin.adopt_slot(target, &admin.inspect(target).await?, Continuity::Gap).await? {
+        warn!("another client has moved the slot: recorded a gap");
+    }
+    admin.check(target, None).await
 }
 
 impl Replication {
@@ -27,37 +39,47 @@ impl Replication {
     pub(super) fn start_check(&mut self, id: CheckId) {
         self.last_check = Some(id);
         let (walsender_pid, upkeep) = match &self.state {
-            State::Streaming(stream) => (Some(stream.walsender_pid()), None),
+            State::Streaming(streaming) => (Some(streaming.stream.walsender_pid()), None),
             State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged()))),
-            State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed => return,
+            _ => return,
         };
         let (server, target, mut admin) =
             (self.session_server.clone(), self.target.clone(), self.admin.take());
+        let lagging = walsender_pid.filter(|_| self.stall.is_waiting());
         let check = async move {
+            let mut is_busy = None;
             let inspection = async {
                 let connection = reuse_or_connect(admin.take(), &server).await?;
                 if let Some(upkeep) = upkeep {
                     upkeep.run(&connection, target.slot()).await?;
                 }
-                let inspection = connection.check(&target, walsender_pid).await;
+                let mut inspection = connection.check(&target, walsender_pid).await;
+                if let (Some(_), Err(Error::Stop(problem))) = (upkeep, &inspection)
+                    && problem.reason == Reason::SlotReplaced
+                {
+                    inspection = accept_moved_slot(&connection, &target).await;
+                }
+                if let (Some(pid), Ok(_)) = (lagging, &inspection) {
+                    is_busy = connection.is_walsender_busy(pid).await.ok();
+                }
                 if !matches!(inspection, Err(Error::Outage(_))) {
                     admin = Some(connection);
                 }
                 inspection.map(Box::new)
             }
             .await;
-            CheckResult { admin, allowed_skip: upkeep.is_some_and(|upkeep| upkeep.allow_skip), inspection }
+            CheckResult {
+                admin,
+                allowed_skip: upkeep.is_some_and(|upkeep| upkeep.allow_skip),
+                is_busy,
+                inspection,
+            }
         };
         self.running_check = Some((id, Box::pin(check)));
     }
 
-    fn needs_repair(&self, inspection: &Inspection) -> bool {
-        !self.backfilling
-            && self.repair.as_ref().is_some_and(|repair| repair.is_due(&self.target, inspection))
-    }
-
-    fn observe(&mut self, inspection: &Inspection) {
-        self.stall.on_checked(inspection);
+    fn observe(&mut self, inspection: &Inspection, is_busy: Option<bool>) {
+        self.stall.on_checked(inspection, is_busy);
         self.warn_if_synchronous(inspection);
         if self.checks_after_quarantine_job > 0
             && let Some(delivered) = &mut self.delivered
@@ -71,12 +93,19 @@ impl Replication {
         self.running_check = None;
         self.admin = result.admin;
         if let Ok(inspection) = &result.inspection {
-            self.observe(inspection);
+            self.observe(inspection, result.is_busy);
         }
         let acknowledged = self.acknowledged();
         let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);
         Some(match (&mut self.state, result.inspection) {
-            (State::Waiting(_) | State::Connecting(_) | State::Ending(_) | State::Failed, _) => return None,
+            (
+                State::Waiting(_)
+                | State::Connecting(_)
+                | State::Ending(_)
+                | State::Finishing(_)
+                | State::Failed,
+                _,
+            ) => return None,
             (State::Blocked(unsendable), Ok(inspection)) => {
                 unsendable.on_checked(&inspection, acknowledged, result.allowed_skip);
                 SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))
@@ -86,13 +115,18 @@ impl Replication {
             (State::Blocked(_), Err(error)) | (State::Streaming(_), Err(error @ Error::Stop(_))) => {
                 self.fail(error)
             }
-            (State::Streaming(stream), Ok(inspection)) => {
+            (State::Streaming(streaming), Ok(inspection)) => {
+                let Streaming { stream, acks } = &mut **streaming;
+                if let Some(admin) = &self.admin {
+                    acks.on_checked(stream, admin);
+                }
                 self.checks_failing_since = None;
-                let problem = stream.dead_link(&inspection).or_else(|| stream.tables_changed(&inspection));
+                let dead_link = stream.dead_link(&inspection).filter(|_| self.stall.is_overdue(&inspection));
+                let problem = dead_link.or_else(|| stream.tables_changed(&inspection));
                 self.warn_about_coverage(&inspection);
                 match problem {
                     Some(error) => self.fail(error),
-                    None if self.needs_repair(&inspection) => {
+                    None if self.backfill.is_none() && self.driver.is_due(&self.target, &inspection) => {
                         self.restart("pausing the stream to repair a gap")
                     }
                     None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
@@ -105,9 +139,9 @@ impl Replication {
                 self.on_fenced(error);
                 return None;
             }
-            (State::Streaming(stream), Err(_)) => {
+            (State::Streaming(streaming), Err(_)) => {
                 let failing_for = self.checks_failing_since.get_or_insert_with(Instant::now).elapsed();
-                if failing_for.min(stream.silence()) <= DEAD_AFTER {
+                if failing_for.min(streaming.stream.silence()) <= DEAD_AFTER {
                     return Some(unreachable);
                 }
                 let why = "neither the slot stream nor the admin connection has answered for a while";

@@ -7,6 +7,8 @@ use postrider_relay::{Frame, Lsn};
 
 /// PostgreSQL's default WAL page size.
 const WAL_PAGE_BYTES: u64 = 8192;
+/// How long something that was sent may take to arrive if `wal_sender_timeout` is off.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Compares what the stream has delivered with the server's WAL position.
 #[derive(Default)]
@@ -23,6 +25,10 @@ struct Waiting {
     wal_lsn: Lsn,
     /// The standby that holds the stream back, if that is the cause.
     standby: Option<String>,
+    /// The walsender was working at the latest check.
+    is_busy: bool,
+    /// When the walsender was first seen waiting after it had passed what has arrived. It has then sent something.
+    due_since: Option<Instant>,
 }
 
 impl StallDetector {
@@ -41,7 +47,19 @@ impl StallDetector {
         self.waiting = None;
     }
 
-    pub(super) fn on_checked(&mut self, inspection: &Inspection) {
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    /// Whether a message should have arrived long ago. The walsender's position alone does not show that, because it
+    /// passes the changes of other tables in silence.
+    pub(super) fn is_overdue(&self, inspection: &Inspection) -> bool {
+        let due_since = self.waiting.as_ref().and_then(|waiting| waiting.due_since);
+        due_since
+            .is_some_and(|since| since.elapsed() > inspection.wal_sender_timeout.unwrap_or(DEFAULT_TIMEOUT))
+    }
+
+    pub(super) fn on_checked(&mut self, inspection: &Inspection, is_busy: Option<bool>) {
         let Some(slot) = &inspection.slot else { return };
         let position = self.received.max(slot.confirmed_flush_lsn.unwrap_or_default());
         let lag = inspection.wal_lsn.0.saturating_sub(position.0);
@@ -58,7 +76,13 @@ impl StallDetector {
             since: Instant::now(),
             wal_lsn: inspection.wal_lsn,
             standby: None,
+            is_busy: false,
+            due_since: None,
         });
+        waiting.is_busy = is_busy == Some(true);
+        if is_busy == Some(false) && slot.sent_lsn > Some(position) {
+            waiting.due_since.get_or_insert_with(Instant::now);
+        }
         waiting.standby = unavailable.or_else(|| standbys?.lagging(waiting.wal_lsn));
     }
 
@@ -67,6 +91,10 @@ impl StallDetector {
         let waiting = self.waiting.as_ref().filter(|waiting| waiting.since.elapsed() > limit)?;
         let cause = match &waiting.standby {
             Some(standby) => format!("{standby}; {}", StandbyFacts::BLOCKED_ADVICE),
+            None if waiting.is_busy => {
+                "the walsender is busy decoding a large transaction or WAL of other tables, and delivery continues when it \
+                 has finished".to_owned()
+            }
             None => format!(
                 "the server has WAL up to {} that it has not sent; check the walsender in pg_stat_activity, the \
                  server's log and the network",

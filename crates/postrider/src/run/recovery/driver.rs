@@ -1,0 +1,382 @@
+//! Runs the loop against PostgreSQL: gathers the facts and performs the steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use postrider_postgres::{
+    Admin, Continuity, DeliveredBefore, DeliveredPosition, Error, FatalProblem, Inspection, Progress, Reason,
+    Recovery, RelayTarget, SlotOptions, SlotRepair, Source, TimelineHistory,
+};
+use postrider_relay::{Columns, Lsn};
+use tracing::{info, warn};
+
+use super::facts::{Backfill, Facts, Holder, Promotion, Slot};
+use super::plan::{Known, Outcome, Policy, Step, wanted_step};
+use super::{Database, drive};
+use crate::config::Config;
+use crate::metrics::Metrics;
+
+/// How long one automatic attempt waits for open transactions.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(60);
+
+/// The consequences of a database that has gone back in time, for warnings.
+pub(crate) const GONE_BACK_ADVICE: &str =
+    "it may reuse event ids or resend the original's events; see Restores and copies in the manual";
+
+/// The notice for rows that can be sorted only by their event time.
+pub(crate) const APPROXIMATE_ORDER: &str = "the order within an aggregate is approximate: these rows have no \
+    aggregate_seq, serial column or commit timestamp, so they are sorted by event time";
+
+/// A policy with its settings, and the process's memory.
+pub(crate) struct Driver {
+    policy: Policy,
+    columns: Columns,
+    pub(crate) options: SlotOptions,
+    /// See [`DeliveredBefore::of`].
+    pub(crate) margin: Duration,
+    pub(crate) on_progress: fn(&Progress),
+    metrics: Option<Arc<Metrics>>,
+    known: Mutex<Known>,
+    memory: Mutex<Memory>,
+}
+
+/// What the process knows and the server does not report.
+#[derive(Default)]
+struct Memory {
+    /// A slot whose WAL turned out to be missing, although `pg_replication_slots` may show it as valid.
+    unreadable: Option<(SlotStart, FatalProblem)>,
+    /// The latest session was a polling one.
+    has_polled: bool,
+    /// The warning that the database has gone back is logged, and no session has started since.
+    has_warned: bool,
+}
+
+/// Where decoding of a slot starts. This distinguishes the slot from a replacement with the same name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SlotStart {
+    timeline: i32,
+    restart_lsn: Lsn,
+}
+
+impl SlotStart {
+    pub(crate) fn of(inspection: &Inspection) -> Option<Self> {
+        Some(Self { timeline: inspection.timeline?, restart_lsn: inspection.slot.as_ref()?.restart_lsn? })
+    }
+}
+
+/// One observation, with the details behind its facts.
+pub(crate) struct Seen {
+    pub(crate) inspection: Box<Inspection>,
+    /// What an operator must fix, or what a recovery repairs.
+    pub(crate) problem: Option<FatalProblem>,
+    /// The assessment of a promoted slot.
+    continuity: Option<Continuity>,
+}
+
+impl Seen {
+    /// The error for [`Step::Stop`].
+    pub(crate) fn into_error(self) -> Error {
+        self.problem
+            .map_or_else(|| Error::Outage("check the slot: it has just changed".to_owned()), Error::from)
+    }
+}
+
+impl Driver {
+    pub(crate) fn new(config: &Config, policy: Policy) -> Self {
+        Self {
+            policy,
+            columns: config.outbox.columns(),
+            options: SlotOptions { wait: TRANSACTION_WAIT, failover: config.recover.failover },
+            margin: Duration::MAX,
+            on_progress: |_| {},
+            metrics: None,
+            known: Mutex::default(),
+            memory: Mutex::default(),
+        }
+    }
+
+    /// The drivers of `postrider run` for the WAL and for polling. The second is needed only with `recover.auto`.
+    pub(crate) fn for_run(config: &Config, metrics: &Arc<Metrics>) -> (Self, Option<Self>) {
+        let auto = config.recover.auto && config.outbox.only.is_empty();
+        if config.recover.auto && !auto {
+            warn!(
+                "recover.auto is ignored because outbox.only is set: the filtered columns may change after the insert, \
+                 so only `postrider recover` can select the rows"
+            );
+        }
+        let new = |source| Self {
+            metrics: Some(Arc::clone(metrics)),
+            ..Self::new(config, Policy::Run { source, auto })
+        };
+        (new(Source::Wal), auto.then(|| new(Source::Polling)))
+    }
+
+    pub(crate) fn policy(&self) -> Policy {
+        self.policy
+    }
+
+    pub(crate) fn on_session_start(&self, source: Source) {
+        let mut memory = self.memory.lock();
+        (memory.has_polled, memory.has_warned) = (source == Source::Polling, false);
+    }
+
+    /// Remembers that streaming from `slot` has failed for lack of WAL.
+    pub(crate) fn on_unreadable(&self, slot: SlotStart, problem: FatalProblem) {
+        self.memory.lock().unreadable = Some((slot, problem));
+    }
+
+    /// Whether the relay that made this inspection during its session has something to repair.
+    pub(crate) fn is_due(&self, target: &RelayTarget, inspection: &Inspection) -> bool {
+        !wanted_step(&Facts::of(inspection, target), &self.known.lock(), self.policy).is_final()
+    }
+
+    /// Returns the step that the policy calls for, without changing anything.
+    pub(crate) async fn preview(&self, admin: &Admin, target: &RelayTarget) -> Result<(Step, Seen), Error> {
+        let (facts, seen) = self.observe(admin, target, None).await?;
+        Ok((wanted_step(&facts, &Known::default(), self.policy), seen))
+    }
+
+    /// Runs the loop, and returns its final step and the observation that led to it. `delivered` can prove that a promoted
+    /// slot skips nothing. After an error, close the connection to release the lock.
+    pub(crate) async fn run(
+        &self,
+        admin: &Admin,
+        target: &RelayTarget,
+        delivered: Option<&DeliveredPosition>,
+    ) -> Result<(Step, Seen), Error> {
+        let mut run = Run { driver: self, admin, target, delivered, seen: None, has_lock: false };
+        let mut known = *self.known.lock();
+        let step = Box::pin(drive(&mut run, &mut known, self.policy)).await;
+        *self.known.lock() = known;
+        let step = step?;
+        if run.has_lock {
+            admin.unlock_recovery(target.slot()).await?;
+        }
+        Ok((step, run.seen.expect("a step follows an observation")))
+    }
+
+    /// Describes the recovery that treats the slot as `slot` says.
+    pub(crate) fn recovery(&self, seen: &Seen, slot: SlotRepair) -> Recovery {
+        let delivered = match slot {
+            SlotRepair::None => seen.inspection.gap(),
+            SlotRepair::Keep | SlotRepair::Replace => {
+                Some(DeliveredBefore::of(&seen.inspection, self.margin))
+            }
+        };
+        Recovery {
+            problem: seen.problem.clone().expect("a recovery follows a problem or a gap"),
+            slot,
+            backfill: postrider_postgres::Backfill { columns: self.columns.clone(), delivered },
+        }
+    }
+
+    async fn observe(
+        &self,
+        admin: &Admin,
+        target: &RelayTarget,
+        delivered: Option<&DeliveredPosition>,
+    ) -> Result<(Facts, Seen), Error> {
+        let slot = target.slot();
+        let streams = matches!(self.policy, Policy::Run { source: Source::Wal, .. } | Policy::SendBackfill);
+        let inspection = Box::new(admin.inspect(target).await?);
+        let mut facts = Facts::of(&inspection, target);
+        let mut problem = (inspection.check(target).and_then(|()| inspection.check_backfill_done(target)))
+            .and_then(|()| inspection.check_no_gap(target))
+            .err();
+        let mut continuity = None;
+        if facts.source == Source::Polling {
+            if inspection
+                .record
+                .as_ref()
+                .is_some_and(|row| row.system_identifier != inspection.system_identifier)
+            {
+                self.warn_once("the database may have gone back: it was restored into another cluster");
+            }
+            return Ok((facts, Seen { inspection, problem, continuity }));
+        }
+        let (unreadable, has_polled) = {
+            let memory = self.memory.lock();
+            (memory.unreadable.clone(), memory.has_polled)
+        };
+        if let Some(dropped) = admin.dropped_polling_schema(target, &inspection, has_polled).await? {
+            (facts.problem, problem) = (Some(dropped.reason), Some(dropped));
+            return Ok((facts, Seen { inspection, problem, continuity }));
+        }
+        if streams {
+            if inspection.in_recovery {
+                return Err(Error::Outage(format!("{} is a standby now", admin.endpoint())));
+            }
+            // This also rules out a pooler, and a switch that dropped the slot during the inspection.
+            admin.require_source(slot, Source::Wal).await?;
+        }
+        if facts.slot == Slot::Foreign {
+            problem = inspection.recovery(target, self.columns.clone(), self.margin).err().or(problem);
+        }
+        if let Some((_, lost)) = unreadable.filter(|(start, _)| Some(*start) == SlotStart::of(&inspection))
+            && (facts.slot, facts.problem) == (Slot::Readable, None)
+        {
+            (facts.slot, facts.problem, problem) = (Slot::Invalidated, Some(Reason::SlotLost), Some(lost));
+        }
+        if facts.holder.is_none() {
+            facts.holder = blocked_relay(admin, slot).await?;
+        }
+        if matches!(self.policy, Policy::Run { auto: true, .. } | Policy::Recover)
+            && facts.backfill.is_none()
+            && inspection.backfill().is_some()
+            && admin.has_started_backfill(target).await?
+        {
+            facts.backfill = Some(Backfill::Sent);
+        }
+        let is_promoted = streams && facts.slot == Slot::Readable && inspection.awaits_adoption(target);
+        let mut history = TimelineHistory::default();
+        if is_promoted || (delivered.is_some() && facts.slot == Slot::Missing) {
+            history = admin.timeline_history(target).await?;
+        }
+        if is_promoted {
+            continuity = Some(inspection.continuity(delivered, &history));
+            facts.promotion = Some(if continuity == Some(Continuity::Gap) {
+                Promotion::Unproven
+            } else {
+                Promotion::Proven
+            });
+        }
+        if delivered.is_some_and(|delivered| delivered.is_rolled_back(&inspection, &history)) {
+            self.warn_once("the database has gone back: it lacks WAL that this relay has already read");
+        } else if matches!(facts.problem, Some(Reason::NoSlot | Reason::SlotElsewhere))
+            && !inspection.awaits_adoption(target)
+            && admin.has_moved_since(&inspection).await?
+        {
+            self.warn_once(
+                "the database may have gone back: its slot is gone, as after a restore, a copy or a failover",
+            );
+        }
+        Ok((facts, Seen { inspection, problem, continuity }))
+    }
+
+    fn warn_once(&self, what: &str) {
+        if !std::mem::replace(&mut self.memory.lock().has_warned, true) {
+            warn!("{what}; {GONE_BACK_ADVICE}");
+        }
+    }
+}
+
+pub(super) async fn blocked_relay(admin: &Admin, slot: &str) -> Result<Option<Holder>, Error> {
+    Ok(admin
+        .unsendable_lock(slot)
+        .await?
+        .map(|lock| Holder::Blocked { pid: lock.pid, is_settled: lock.is_settled }))
+}
+
+/// One run of the loop for a relay's source.
+struct Run<'a> {
+    driver: &'a Driver,
+    admin: &'a Admin,
+    target: &'a RelayTarget,
+    delivered: Option<&'a DeliveredPosition>,
+    seen: Option<Seen>,
+    has_lock: bool,
+}
+
+impl Database for Run<'_> {
+    async fn observe(&mut self) -> Result<Facts, Error> {
+        let (facts, seen) = self.driver.observe(self.admin, self.target, self.delivered).await?;
+        self.seen = Some(seen);
+        Ok(facts)
+    }
+
+    async fn perform(&mut self, step: Step) -> Result<Outcome, Error> {
+        let (admin, target, slot) = (self.admin, self.target, self.target.slot());
+        let seen = self.seen.as_ref().expect("a step follows an observation");
+        match step {
+            Step::Lock => {
+                admin.lock_recovery(slot).await?;
+                self.has_lock = true;
+            }
+            Step::RecordGap => admin.record_moved_slot(slot).await?,
+            Step::Adopt => self.adopt(seen).await?,
+            Step::Measure => return self.measure(seen).await,
+            Step::DropSlot => drop(admin.slot_drop(slot).await?),
+            Step::Prepare(repair) => Box::pin(self.prepare(seen, repair)).await?,
+            Step::FinishBackfill => drop(admin.finish_backfill(target).await?),
+            Step::RecordSource(source) => Box::pin(self.record_source(source)).await?,
+            _ => unreachable!("{step:?} is final or belongs to a named slot"),
+        }
+        Ok(Outcome::Done)
+    }
+}
+
+impl Run<'_> {
+    async fn adopt(&self, seen: &Seen) -> Result<(), Error> {
+        let Seen { inspection, problem, .. } = seen;
+        let continuity = match seen.continuity {
+            Some(continuity) => continuity,
+            None => self.admin.assess_slot(self.target, inspection).await?,
+        };
+        if !self.admin.adopt_slot(self.target, inspection, continuity).await? {
+            let slot = self.target.slot();
+            return Err(Error::Outage(format!("adopt the slot {slot}: it changed meanwhile")));
+        }
+        let timeline = inspection.timeline;
+        match (seen.continuity, problem) {
+            (Some(Continuity::Gap), _) => {
+                warn!(timeline, "the server was promoted and its slot may skip events: recorded a gap");
+            }
+            (Some(_), _) => info!(timeline, "the server was promoted and its slot skips no event"),
+            (None, Some(problem)) if self.driver.policy != Policy::Adopt => {
+                warn!("adopting the slot because recover.auto is set: {}", problem.what);
+            }
+            (None, _) => {}
+        }
+        Ok(())
+    }
+
+    /// The transaction that switches repeats the checks of the decision, because a relay may be running until then.
+    async fn record_source(&self, source: Source) -> Result<(), Error> {
+        let on_progress = &mut |progress| (self.driver.on_progress)(&progress);
+        match source {
+            Source::Wal => self.admin.switch_to_wal(self.target, self.driver.options, on_progress).await,
+            Source::Polling => self.admin.init_polling(self.target, None, on_progress).await,
+        }
+    }
+
+    async fn measure(&self, seen: &Seen) -> Result<Outcome, Error> {
+        let is_gap = seen.problem.as_ref().is_some_and(|problem| problem.reason == Reason::ExistingRows);
+        let recovery =
+            self.driver.recovery(seen, if is_gap { SlotRepair::None } else { SlotRepair::Replace });
+        let (rows, probably_delivered) = self.admin.measure_backfill(self.target, &recovery.backfill).await?;
+        let outcome = Outcome::Measured { rows, probably_delivered };
+        if outcome.is_excessive() {
+            warn!(
+                "automatic recovery is left to an operator, because {probably_delivered} of its {rows} rows were probably \
+                 delivered before, as after a table rewrite or a mass update: {}; run postrider recover to send them all",
+                recovery.problem.what
+            );
+        }
+        Ok(outcome)
+    }
+
+    async fn prepare(&self, seen: &Seen, repair: SlotRepair) -> Result<(), Error> {
+        let (Driver { options, on_progress, metrics, .. }, admin, target) =
+            (self.driver, self.admin, self.target);
+        let recovery = self.driver.recovery(seen, repair);
+        let what = &recovery.problem.what;
+        if metrics.is_some() {
+            info!("preparing a recovery: {what}");
+            if admin.is_backfill_order_approximate(target, &recovery.backfill).await? {
+                warn!("{APPROXIMATE_ORDER}");
+            }
+        }
+        admin.prepare_recovery(target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
+        if let Some(metrics) = metrics {
+            metrics.count_recovery();
+            let rows = admin.inspect(target).await?.backfill().map_or(0, |backfill| backfill.rows);
+            warn!(
+                rows,
+                "recovering automatically because {what}: rows not known to be delivered are sent from the outbox; events \
+                 whose rows were deleted cannot be recovered"
+            );
+        }
+        Ok(())
+    }
+}

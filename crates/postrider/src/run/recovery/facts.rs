@@ -1,0 +1,134 @@
+//! What the server reports, reduced to what a decision depends on.
+
+use std::time::{Duration, Instant};
+
+use postrider_postgres::{DeliveredBefore, GapCause, Inspection, Reason, RelayTarget, Source};
+
+/// The state of a relay's source at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Facts {
+    pub(crate) at: Instant,
+    /// The source that the database records.
+    pub(crate) source: Source,
+    /// The first check that fails, if any.
+    pub(crate) problem: Option<Reason>,
+    pub(crate) slot: Slot,
+    pub(crate) holder: Option<Holder>,
+    pub(crate) promotion: Option<Promotion>,
+    pub(crate) backfill: Option<Backfill>,
+    pub(crate) gaps: Option<Gaps>,
+    /// A checkpoint from this cluster is stored. Otherwise the slot is new, or the database is a copy.
+    pub(crate) has_checkpoint: bool,
+}
+
+/// The slot that has the relay's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Slot {
+    Missing,
+    /// It belongs to another consumer.
+    Foreign,
+    /// The WAL that it needs is gone.
+    Invalidated,
+    Readable,
+}
+
+/// Another process that has the slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Holder {
+    /// This server process reads or creates it.
+    Reading(i32),
+    /// A relay waits at a transaction that the server cannot send. It `is_settled` once it has delivered all before it.
+    Blocked { pid: i32, is_settled: bool },
+}
+
+impl Holder {
+    pub(crate) fn pid(self) -> i32 {
+        let (Self::Reading(pid) | Self::Blocked { pid, .. }) = self;
+        pid
+    }
+}
+
+/// The server was promoted since a relay last used the slot. The variants say whether the slot is known to skip nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Promotion {
+    Proven,
+    Unproven,
+}
+
+/// Rows that were copied from the outbox for sending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Backfill {
+    Unsent,
+    /// All are sent, but the copies remain and their gaps are open.
+    Sent,
+}
+
+/// The open gaps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Gaps {
+    /// The end of the latest gap, which changes when another one opens.
+    pub(crate) end: Option<u64>,
+    pub(crate) has_replaced_slot: bool,
+    pub(crate) has_added_table: bool,
+}
+
+impl Facts {
+    /// A healthy source that nobody uses.
+    pub(crate) fn healthy(source: Source) -> Self {
+        Self {
+            at: Instant::now(),
+            source,
+            problem: None,
+            slot: if source == Source::Wal { Slot::Readable } else { Slot::Missing },
+            holder: None,
+            promotion: None,
+            backfill: None,
+            gaps: None,
+            has_checkpoint: true,
+        }
+    }
+
+    /// The facts that an inspection shows by itself. A promotion, a blocked relay and a backfill that is sent take further
+    /// queries.
+    pub(crate) fn of(inspection: &Inspection, target: &RelayTarget) -> Self {
+        let slot = match &inspection.slot {
+            None => Slot::Missing,
+            Some(slot) if !slot.is_ours(&inspection.database) => Slot::Foreign,
+            Some(slot) if slot.is_invalidated() => Slot::Invalidated,
+            Some(_) => Slot::Readable,
+        };
+        let gaps = inspection.gaps();
+        let has = |cause| gaps.iter().any(|gap| gap.cause == cause);
+        Self {
+            problem: inspection.check(target).err().map(|problem| problem.reason),
+            slot,
+            holder: inspection.slot.as_ref().and_then(|slot| slot.active_pid).map(Holder::Reading),
+            backfill: inspection.check_backfill_done(target).is_err().then_some(Backfill::Unsent),
+            gaps: gaps.iter().map(|gap| gap.to).max().map(|end| Gaps {
+                end,
+                has_replaced_slot: has(GapCause::SlotReplaced),
+                has_added_table: has(GapCause::TableAdded),
+            }),
+            has_checkpoint: matches!(
+                DeliveredBefore::of(inspection, Duration::MAX),
+                DeliveredBefore::Transaction(_)
+            ),
+            ..Self::healthy(if inspection.poller().is_some() { Source::Polling } else { Source::Wal })
+        }
+    }
+
+    /// The facts about the slot of `slot drop` or `slot advance`. This needs no schema. Another consumer's slot counts as
+    /// ours only if the operator has chosen it by name, and never if it is in another database.
+    pub(crate) fn of_listed(slot: Option<&postrider_postgres::Slot>, is_named: bool) -> Self {
+        let kind = match slot {
+            None => Slot::Missing,
+            Some(slot) if slot.elsewhere || !(is_named || slot.plugin.as_deref() == Some("pgoutput")) => {
+                Slot::Foreign
+            }
+            Some(slot) if slot.wal_status.as_deref() == Some("lost") => Slot::Invalidated,
+            Some(_) => Slot::Readable,
+        };
+        let holder = slot.and_then(|slot| slot.active_pid).map(Holder::Reading);
+        Self { slot: kind, holder, ..Self::healthy(Source::Wal) }
+    }
+}

@@ -1,0 +1,299 @@
+//! Decides the next step of connecting or recovering. `docs/architecture.md` shows the decision as a table.
+
+use std::time::{Duration, Instant};
+
+use postrider_postgres::{Reason, SlotRepair, Source};
+
+use super::facts::{Backfill, Facts, Gaps, Holder, Promotion, Slot};
+
+/// How long a relay that cannot prove a promoted slot complete waits before it records a gap. The relay that was
+/// active may have the proof, and reconnects several times within this period.
+const PROOF_GRACE: Duration = Duration::from_secs(2);
+/// The pause after an automatic recovery has failed for a reason that needs an operator. Each attempt interrupts the
+/// stream.
+const RETRY_AFTER: Duration = Duration::from_secs(300);
+
+/// What the caller wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Policy {
+    /// Deliver from `source`. `auto` is `recover.auto`.
+    Run { source: Source, auto: bool },
+    /// Send the copied rows of a backfill, and nothing else.
+    SendBackfill,
+    /// `postrider recover`, up to copying the rows.
+    Recover,
+    /// `postrider slot adopt`.
+    Adopt,
+    /// `postrider slot drop`.
+    Drop,
+    /// `postrider slot advance`.
+    Advance,
+    /// `postrider init --source`, if it names another source than the recorded one.
+    Switch(Source),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Take the lock that keeps other processes from changing the slot or its record.
+    Lock,
+    /// Record that another client has moved the slot.
+    RecordGap,
+    /// Record the slot as it is, with a gap unless it is known to skip nothing.
+    Adopt,
+    /// Count how many of the rows to recover were probably delivered before.
+    Measure,
+    DropSlot,
+    AdvanceSlot,
+    /// Repair the slot and copy the missed rows.
+    Prepare(SlotRepair),
+    /// Delete the copies and close their gaps.
+    FinishBackfill,
+    /// Pause the writers until the recorded source has delivered everything, and record this one.
+    RecordSource(Source),
+
+    Stream,
+    /// Hold the slot without reading it, and send the copied rows.
+    SendBackfill,
+    StandBy(Holder),
+    /// Give another relay the time to prove that a promoted slot skips nothing.
+    WaitForProof,
+    SwitchSource,
+    /// A command has nothing more to do.
+    Done,
+    /// An operator must act.
+    Stop,
+}
+
+impl Step {
+    /// Whether the step ends the loop and is left to its caller.
+    pub(crate) fn is_final(self) -> bool {
+        matches!(
+            self,
+            Self::Stream
+                | Self::SendBackfill
+                | Self::StandBy(_)
+                | Self::WaitForProof
+                | Self::SwitchSource
+                | Self::Done
+                | Self::Stop
+        )
+    }
+}
+
+/// How a step has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Done,
+    /// The result of [`Step::Measure`].
+    Measured {
+        rows: u64,
+        probably_delivered: u64,
+    },
+    /// An automatic step has met a problem that needs an operator.
+    Failed,
+}
+
+impl Outcome {
+    /// Whether a recovery would resend far more than the gap can hold. A hundred duplicates are not worth a manual step.
+    pub(crate) fn is_excessive(self) -> bool {
+        matches!(self, Self::Measured { rows, probably_delivered }
+            if probably_delivered >= 100 + 4 * rows.saturating_sub(probably_delivered))
+    }
+}
+
+/// What the process remembers. Forgetting it never loses an event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Known {
+    /// When the wait of [`PROOF_GRACE`] began.
+    unproven_since: Option<Instant>,
+    failed_at: Option<Instant>,
+    /// The problem and the gaps of a recovery that was left to an operator for its size.
+    excessive: Option<(Option<Reason>, Option<Gaps>)>,
+    attempt: Attempt,
+}
+
+/// What the current run of the loop has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent steps")]
+struct Attempt {
+    has_lock: bool,
+    has_measured: bool,
+    has_dropped: bool,
+    /// The step that a command exists for has been performed.
+    is_complete: bool,
+}
+
+impl Known {
+    pub(super) fn start_attempt(&mut self) {
+        self.attempt = Attempt::default();
+    }
+
+    /// Remembers that `step` was taken because of `facts`.
+    pub(super) fn note(&mut self, step: Step, outcome: Outcome, facts: &Facts) {
+        match (step, outcome) {
+            (_, Outcome::Failed) => self.failed_at = Some(facts.at),
+            (Step::Lock, _) => self.attempt.has_lock = true,
+            (Step::Measure, _) if outcome.is_excessive() => {
+                self.excessive = Some((facts.problem, facts.gaps));
+            }
+            (Step::Measure, _) => self.attempt.has_measured = true,
+            (Step::WaitForProof, _) => self.unproven_since = self.unproven_since.or(Some(facts.at)),
+            (Step::Adopt | Step::AdvanceSlot | Step::Prepare(_), _) => self.attempt.is_complete = true,
+            (Step::DropSlot, _) => self.attempt.has_dropped = true,
+            _ => {}
+        }
+        if facts.promotion.is_none() {
+            self.unproven_since = None;
+        }
+    }
+
+    /// Whether `recover.auto` applies at the moment.
+    pub(super) fn may_recover(&self, policy: Policy, now: Instant) -> bool {
+        matches!(policy, Policy::Run { auto: true, .. })
+            && self.failed_at.is_none_or(|at| now.saturating_duration_since(at) >= RETRY_AFTER)
+    }
+}
+
+/// The next step. Whatever the policy wants, nothing is changed on a slot that is not ours or that another process has.
+pub(crate) fn next_step(facts: &Facts, known: &Known, policy: Policy) -> Step {
+    let step = wanted_step(facts, known, policy);
+    if step.is_final() {
+        return step;
+    }
+    let holder = facts.holder.filter(|holder| match (policy, holder) {
+        // A switch needs the running relay, and a blocked relay waits for exactly the other two commands.
+        (Policy::Switch(_), _)
+        | (Policy::Drop, Holder::Blocked { .. })
+        | (Policy::Advance, Holder::Blocked { is_settled: true, .. }) => false,
+        // The client that has moved the slot may still be reading it.
+        _ => step != Step::RecordGap,
+    });
+    // A polling relay has the lease instead, a switch locks the tables, and the server serializes dropping and advancing.
+    let needs_lock =
+        facts.source == Source::Wal && !matches!(policy, Policy::Drop | Policy::Advance | Policy::Switch(_));
+    match holder {
+        Some(holder) => Step::StandBy(holder),
+        None if needs_lock && !known.attempt.has_lock => Step::Lock,
+        None => step,
+    }
+}
+
+/// The step that the policy calls for if no other process is in the way.
+pub(crate) fn wanted_step(facts: &Facts, known: &Known, policy: Policy) -> Step {
+    match policy {
+        Policy::Run { source, .. } if source != facts.source => Step::SwitchSource,
+        _ if facts.slot == Slot::Foreign => Step::Stop,
+        Policy::Run { auto, .. } => run(facts, known, auto, known.may_recover(policy, facts.at)),
+        Policy::SendBackfill => send_backfill(facts, known),
+        _ if known.attempt.is_complete => Step::Done,
+        Policy::Recover => recover(facts),
+        Policy::Adopt => match facts.problem {
+            None => Step::Done,
+            Some(Reason::SlotReplaced | Reason::SlotElsewhere) => Step::Adopt,
+            Some(_) => Step::Stop,
+        },
+        Policy::Drop if known.attempt.has_dropped => Step::Done,
+        Policy::Drop | Policy::Advance if facts.slot == Slot::Missing => Step::Stop,
+        Policy::Drop => Step::DropSlot,
+        Policy::Advance => Step::AdvanceSlot,
+        Policy::Switch(source) => switch(facts, source),
+    }
+}
+
+fn run(facts: &Facts, known: &Known, auto: bool, may_recover: bool) -> Step {
+    if let Some(step) = follow_promotion(facts, known) {
+        return step;
+    }
+    let is_automatic = may_recover
+        && facts.gaps.is_none_or(|gaps| !gaps.has_added_table)
+        && known.excessive != Some((facts.problem, facts.gaps));
+    let measured = |step| if known.attempt.has_measured { step } else { Step::Measure };
+    let is_recoverable = is_automatic && facts.has_checkpoint && facts.source == Source::Wal;
+    match (facts.problem, facts.backfill) {
+        (Some(Reason::NoSlot | Reason::SlotLost), _) if is_recoverable => measured(repair_slot(facts)),
+        (Some(Reason::SlotReplaced | Reason::SlotElsewhere), _) if is_recoverable => Step::Adopt,
+        (Some(Reason::SlotReplaced), _)
+            if facts.source == Source::Wal
+                && facts.has_checkpoint
+                && facts.gaps.is_none_or(|gaps| !gaps.has_replaced_slot) =>
+        {
+            Step::RecordGap
+        }
+        // The slot can look wrong while another relay is still creating it.
+        (Some(Reason::NoSlot | Reason::SlotLost | Reason::SlotReplaced | Reason::SlotElsewhere), _)
+            if auto =>
+        {
+            facts.holder.map_or(Step::Stop, Step::StandBy)
+        }
+        (None, Some(Backfill::Unsent)) if auto => facts.holder.map_or(Step::SendBackfill, Step::StandBy),
+        (Some(_), _) | (None, Some(Backfill::Unsent)) => Step::Stop,
+        (None, Some(Backfill::Sent)) if may_recover => Step::FinishBackfill,
+        (None, _) if is_automatic && facts.gaps.is_some() => measured(Step::Prepare(SlotRepair::None)),
+        (None, _) => facts.holder.map_or(Step::Stream, Step::StandBy),
+    }
+}
+
+fn send_backfill(facts: &Facts, known: &Known) -> Step {
+    follow_promotion(facts, known).unwrap_or(match (facts.problem, facts.backfill) {
+        (Some(_), _) => Step::Stop,
+        (None, Some(Backfill::Unsent)) => facts.holder.map_or(Step::SendBackfill, Step::StandBy),
+        (None, _) => Step::Done,
+    })
+}
+
+fn follow_promotion(facts: &Facts, known: &Known) -> Option<Step> {
+    let has_waited =
+        known.unproven_since.is_some_and(|since| facts.at.saturating_duration_since(since) >= PROOF_GRACE);
+    Some(match facts.promotion? {
+        Promotion::Unproven if !has_waited => Step::WaitForProof,
+        Promotion::Unproven | Promotion::Proven => Step::Adopt,
+    })
+}
+
+fn recover(facts: &Facts) -> Step {
+    match (facts.source, facts.problem) {
+        (_, None) if facts.backfill.is_some() => Step::SendBackfill,
+        (_, None) if facts.gaps.is_none() => Step::Done,
+        (_, None) | (Source::Polling, Some(Reason::PublicationWithoutTable)) => {
+            Step::Prepare(SlotRepair::None)
+        }
+        (
+            Source::Wal,
+            Some(
+                Reason::NoSlot
+                | Reason::SlotLost
+                | Reason::SlotReplaced
+                | Reason::SlotElsewhere
+                | Reason::NoPublication
+                | Reason::PublicationReplaced
+                | Reason::PublicationYounger,
+            ),
+        ) => repair_slot(facts),
+        (_, Some(_)) => Step::Stop,
+    }
+}
+
+/// A switch ends with dropping the slot, so whatever a readable slot may have skipped is recovered first. The rows that a
+/// lost slot has missed are copied by the switch itself.
+fn switch(facts: &Facts, source: Source) -> Step {
+    match (facts.problem, facts.backfill) {
+        _ if facts.source == source => Step::Done,
+        (_, Some(Backfill::Unsent)) => Step::Stop,
+        (None, _) if facts.gaps.is_some() => Step::Stop,
+        _ if recover(facts) == Step::Prepare(SlotRepair::Keep) => Step::Stop,
+        _ => Step::RecordSource(source),
+    }
+}
+
+/// A readable slot is kept, because it may hold the only copy of events whose rows have been deleted.
+fn repair_slot(facts: &Facts) -> Step {
+    match facts.slot {
+        Slot::Readable => Step::Prepare(SlotRepair::Keep),
+        Slot::Invalidated => Step::DropSlot,
+        Slot::Missing => Step::Prepare(SlotRepair::Replace),
+        Slot::Foreign => Step::Stop,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,154 @@
+//! Stored events keep their order and their state when the database is restored or copied.
+
+use anyhow::{Result, ensure};
+use testenv::{Postgres, PostgresOptions, Scope, Source};
+use tokio::process::Command;
+
+use super::scheduled::Reminders;
+use crate::support::{BINARY, LIMIT, TestEnv, expect, with_shared_broker};
+
+const GONE_BACK: &str = "the database may have gone back";
+
+async fn start_server() -> Result<Postgres> {
+    Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::for_source(Source::Wal) }).await
+}
+
+/// Writes an event whose body is its aggregate and number. Its time is far before any checkpoint.
+async fn emit(env: &TestEnv, aggregate: &str, number: u8) -> Result<()> {
+    let body = format!("'\"{aggregate}{number}\"'");
+    env.execute(&format!(
+        "select postrider.emit('order', '{aggregate}', 'placed', {body}, occurred_at => '2001-01-01')"
+    ))
+    .await
+}
+
+/// Points the test and its commands at the copy of its database on `server`.
+async fn move_to(env: &mut TestEnv, server: &Postgres) -> Result<()> {
+    env.scope = env.scope.on_postgres_port(server.port());
+    env.sql = env.scope.connect().await?;
+    env.grant().await?;
+    env.admin = env.admin.clone().set("postgres.url", env.scope.admin_url());
+    env.program = env.program.clone().set("postgres.url", env.relay_url());
+    Ok(())
+}
+
+async fn dump_into(env: &TestEnv, server: &Postgres) -> Result<()> {
+    server.create_database(env.name()).await?;
+    for (program, url, arguments) in [
+        ("pg_dump", env.scope.admin_url(), &["--no-privileges"][..]),
+        ("psql", server.admin_url(env.name()), &["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1"]),
+    ] {
+        let mut command = Command::new(server.bin().join(program));
+        command
+            .args(arguments)
+            .args(["--dbname", &url, "--file"])
+            .arg(server.socket_folder().join("dump.sql"));
+        let done = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await??;
+        ensure!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
+    }
+    Ok(())
+}
+
+/// Restores parked, spilled, scheduled and cancelled rows into a cluster with less WAL, and runs `command` there.
+async fn restore_and_continue(source: Source, command: &str) -> Result<()> {
+    let (old, new) = tokio::try_join!(start_server(), start_server())?;
+    let scope = Scope::create(with_shared_broker(&old).await?, "restore").await?;
+    let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
+    env.set("retry.attempts", "1");
+    for _ in 0..3 {
+        env.execute("select pg_current_xact_id(), pg_switch_wal()").await?;
+    }
+    if source == Source::Polling {
+        env.execute("select setval('postrider.captured_seq_seq', (pg_current_wal_lsn() - '0/0')::bigint)")
+            .await?;
+    }
+    env.queue.unbind(env.name(), "#").await?;
+    let mut relay = env.start_relay().await?;
+    for aggregate in ["parked", "spilled", "discarded"] {
+        emit(&env, aggregate, 1).await?;
+    }
+    env.wait_rows("three parked rows", |rows| rows.len() == 3).await?;
+    expect(&env.admin, "quarantine discard --aggregate order/discarded --yes", 0).await?;
+    let mut reminders = Reminders::store(&env).await?;
+    relay.expect_drain().await?;
+    env.execute(
+        "update postrider.quarantine set state = 'waiting', reason = 'follower' where aggregate_id = 'spilled';
+         delete from postrider.outbox where aggregate_type = 'order'",
+    )
+    .await?;
+    env.queue.bind(env.name(), "#").await?;
+    reminders.add_unread(&env).await?;
+    for aggregate in ["parked", "spilled"] {
+        emit(&env, aggregate, 2).await?;
+    }
+
+    dump_into(&env, &new).await?;
+    move_to(&mut env, &new).await?;
+    if source == Source::Polling {
+        env.execute("grant select on postrider.cancellation to public").await?;
+        let mut relay = env.start_relay().await?;
+        relay.wait_log(GONE_BACK, LIMIT).await?;
+        env.wait_acknowledged().await?;
+        relay.expect_drain().await?;
+        env.execute("alter role postrider_relay replication").await?;
+    }
+    let (_, warnings) = expect(&env.admin, command, 0).await?;
+    ensure!(source == Source::Polling || warnings.contains(GONE_BACK), "{warnings}");
+    env.grant().await?;
+    let mut relay = env.start_relay().await?;
+    for aggregate in ["parked", "spilled"] {
+        emit(&env, aggregate, 3).await?;
+    }
+    env.wait_acknowledged().await?;
+    env.retry("--all").await?;
+    env.wait_rows("the orders to be sent", |rows| {
+        rows.iter().all(|row| {
+            row["aggregate_type"] != "order" || row["state"] == "delivered" || row["state"] == "discarded"
+        })
+    })
+    .await?;
+    let mut bodies = reminders.verify(&env).await?;
+    bodies.sort_by_key(|body| body.contains("spilled"));
+    assert_eq!(bodies.concat().replace('"', ""), "parked1parked2parked3spilled1spilled2spilled3");
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn stored_events_stay_ahead_of_new_ones_after_a_restore() -> Result<()> {
+    restore_and_continue(Source::Wal, "recover").await
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_restored_database_can_switch_to_polling() -> Result<()> {
+        restore_and_continue(Source::Wal, "init --source polling").await
+    }
+
+    #[tokio::test]
+    async fn a_restored_polling_relay_can_switch_to_the_wal() -> Result<()> {
+        restore_and_continue(Source::Polling, "init --source wal").await
+    }
+
+    /// Follows the manual's steps for a staging copy.
+    #[tokio::test]
+    async fn a_base_backup_is_reported_and_can_start_afresh() -> Result<()> {
+        let server = start_server().await?;
+        let mut env = TestEnv::on_server(&server, "staging").await?;
+        env.write_event().await?;
+        let mut copy = server.base_backup().await?;
+        copy.start_again().await?;
+        move_to(&mut env, &copy).await?;
+        let (_, log) = expect(&env.program, "run", 1).await?;
+        ensure!(log.contains(GONE_BACK), "{log}");
+        expect(&env.admin, "slot forget --yes", 0).await?;
+        env.execute("truncate postrider.quarantine").await?;
+        expect(&env.admin, "init --existing skip", 0).await?;
+        env.set("recover.auto", "true");
+        let mut relay = env.start_relay().await?;
+        let id = env.write_event().await?;
+        assert_eq!(env.next_message().await?.message_id(), id);
+        relay.expect_drain().await
+    }
+}
