@@ -1,6 +1,10 @@
 //! The crate's errors, grouped by how the caller reacts.
 
+mod condition;
+
 use std::fmt;
+
+pub(crate) use condition::{Condition, SqlState};
 
 /// Why a Postgres operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -35,16 +39,26 @@ impl Error {
         self
     }
 
-    /// Whether the server rejected a parameter value (SQLSTATE class 22), so that other values may still
-    /// work.
-    pub fn is_about_a_value(&self) -> bool {
-        self.sqlstate().is_some_and(|code| code.starts_with("22"))
+    /// An outage that callers can recognize by its `condition`.
+    pub(crate) fn with_condition(condition: Condition, message: impl fmt::Display) -> Error {
+        Error::Outage(condition.attach_to(message))
+    }
+
+    fn condition(&self) -> Option<Condition> {
+        let Error::Outage(text) = self else { return None };
+        Condition::of(text)
     }
 
     /// The SQLSTATE of an outage that the server reported.
-    fn sqlstate(&self) -> Option<&str> {
-        let Error::Outage(text) = self else { return None };
-        split_sqlstate(text).map(|(_, code)| code)
+    fn sqlstate(&self) -> Option<SqlState> {
+        let Condition::Server(code) = self.condition()? else { return None };
+        Some(code)
+    }
+
+    /// Whether the server rejected a parameter value (SQLSTATE class 22), so that other values may still
+    /// work.
+    pub fn is_about_a_value(&self) -> bool {
+        self.sqlstate().is_some_and(SqlState::is_data_exception)
     }
 
     /// Whether the server reported that it is shutting down (SQLSTATE 57P01, 57P02 or 57P03).
@@ -52,37 +66,27 @@ impl Error {
     /// `pg_terminate_backend` on the admin connection looks the same. In that case the relay reconnects at
     /// once.
     pub fn is_shutdown(&self) -> bool {
-        match self {
-            Error::Outage(text) => ["57P01", "57P02", "57P03"].iter().any(|code| text.contains(code)),
-            Error::Stop(_) | Error::Standby { .. } => false,
-        }
+        matches!(
+            self.sqlstate(),
+            Some(SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW)
+        )
     }
 
     /// Whether the cause is a lock timeout, a deadlock or a serialization failure, so that a retry may succeed.
     pub(crate) fn is_conflict(&self) -> bool {
-        self.sqlstate() == Some("55P03") || self.is_transaction_rollback()
+        self.sqlstate() == Some(SqlState::LOCK_NOT_AVAILABLE) || self.is_transaction_rollback()
     }
 
     /// Whether the server rolled the transaction back in favor of another, after a deadlock or a serialization failure.
     pub(crate) fn is_transaction_rollback(&self) -> bool {
-        matches!(self.sqlstate(), Some("40P01" | "40001"))
+        matches!(self.sqlstate(), Some(SqlState::DEADLOCK_DETECTED | SqlState::SERIALIZATION_FAILURE))
     }
 
     /// Whether the server has ended the replication session, although the stream has not noticed yet.
     pub fn is_session_over(&self) -> bool {
-        matches!(self, Error::Outage(text) if text.starts_with(SESSION_OVER))
+        self.condition() == Some(Condition::SessionOver)
     }
 }
-
-/// Splits an error text that ends in `(SQLSTATE 42704)` into its message and code.
-pub(crate) fn split_sqlstate(text: &str) -> Option<(&str, &str)> {
-    let (message, rest) = text.rsplit_once(" (SQLSTATE ")?;
-    let code = rest.strip_suffix(')')?;
-    (code.len() == 5).then_some((message, code))
-}
-
-/// The message prefix that [`Error::is_session_over`] recognizes.
-pub(crate) const SESSION_OVER: &str = "the server has ended our session";
 
 impl From<FatalProblem> for Error {
     fn from(problem: FatalProblem) -> Error {

@@ -35,7 +35,7 @@ use crate::connect::admin::{Admin, Session};
 use crate::connect::client::{Parameter, SqlClient};
 use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
-use crate::error::{Error, SESSION_OVER};
+use crate::error::{Condition, Error};
 use crate::preflight::source_kind::{POLLS, Source};
 use crate::source::polling::lease::LeaseHolder;
 use crate::sql::position::{self, RowError};
@@ -219,14 +219,17 @@ impl Quarantine {
             }),
             (recorded, _) => {
                 self.admin.end(what, "rollback").await?;
-                Err(Error::Outage(if polls {
-                    format!("{SESSION_OVER}: {what}: this relay no longer has the lease")
+                Err(if polls {
+                    Error::with_condition(
+                        Condition::SessionOver,
+                        format!("{what}: this relay no longer has the lease"),
+                    )
                 } else if holder == self.walsender_pid && !recorded {
-                    format!("{what}: the slot {} is not recorded in postrider.relay", self.slot)
+                    Error::outage(what, format!("the slot {} is not recorded in postrider.relay", self.slot))
                 } else {
                     let held = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
-                    format!("{SESSION_OVER}: {what}: the slot is {held}")
-                }))
+                    Error::with_condition(Condition::SessionOver, format!("{what}: the slot is {held}"))
+                })
             }
         }
     }

@@ -13,7 +13,7 @@ use super::server::{Host, Server, Writable};
 use super::socket::Endpoint;
 use super::sqlstate::Operation;
 use super::timeline::Primary;
-use crate::error::{Error, SESSION_OVER};
+use crate::error::{Condition, Error};
 
 /// How long the other hosts may take once a primary has answered. A slower host on a higher timeline is found
 /// later by [`Admin::wait_until_superseded`].
@@ -105,10 +105,10 @@ impl Admin {
         let Some(primary) = &self.0.primary else { return Ok(self) };
         let timelines = &self.0.server.timelines;
         if timelines.pinned.as_ref().is_some_and(|pinned| !pinned.has_timeline_of(primary)) {
-            return Err(Error::Outage(format!(
-                "{SESSION_OVER}: {} is now another cluster or timeline",
-                self.endpoint()
-            )));
+            return Err(Error::with_condition(
+                Condition::SessionOver,
+                format!("{} is now another cluster or timeline", self.endpoint()),
+            ));
         }
         match timelines.record(primary) {
             highest if highest > primary.timeline => Err(Error::Outage(format!(

@@ -4,7 +4,7 @@
 use crate::connect::privileges;
 use crate::connect::server::Server;
 use crate::connect::wire::WireError;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::{Condition, Error, FatalProblem, Reason, SqlState};
 use crate::sql::quote::quoted;
 
 /// What the session was doing. It determines which grants are suggested for SQLSTATE 42501.
@@ -175,9 +175,10 @@ pub(crate) fn replication(what: &str, error: &WireError, server: &Server) -> Err
 pub(crate) fn refused(what: &str, operation: Operation, code: &str, message: &str, server: &Server) -> Error {
     let description = format!("{what}: {message} (SQLSTATE {code})");
     let Some(reason) = fatal_reason(operation, code) else {
-        return match meaning(code) {
-            Meaning::Standby => Error::Standby { pid: None },
-            _ => Error::Outage(description),
+        return match (meaning(code), SqlState::parse(code)) {
+            (Meaning::Standby, _) => Error::Standby { pid: None },
+            (_, Some(code)) => Error::with_condition(Condition::Server(code), format!("{what}: {message}")),
+            (_, None) => Error::Outage(description),
         };
     };
     explain(reason, description, operation, message, server).into()

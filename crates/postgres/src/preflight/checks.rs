@@ -9,6 +9,7 @@ use crate::error::{FatalProblem, Reason};
 use crate::preflight::cloud;
 use crate::preflight::coverage::Coverage;
 use crate::preflight::inspect::{Inspection, SlotFacts, TableFacts};
+use crate::preflight::source_kind::SourceFacts;
 use crate::sql::quote::quoted;
 use crate::sql::schema;
 use crate::sql::target::{RelayTarget, TableName};
@@ -24,7 +25,7 @@ const NOT_STREAMED: &str =
 impl Inspection {
     /// Checks that a relay may read its source. Retrying does not resolve an error.
     pub fn check(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        if self.poller().is_none() {
+        if let SourceFacts::Wal(_) = self.source() {
             self.check_wal_level()?;
         }
         for (table, exists) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
@@ -38,7 +39,7 @@ impl Inspection {
             }
         }
         self.check_tables(target)?;
-        if let (Some(coverage), Some(poller)) = (&self.coverage, self.poller()) {
+        if let (Some(coverage), SourceFacts::Polling(poller)) = (&self.coverage, self.source()) {
             return coverage.check().and(poller.check_sequence());
         }
         self.check_publication(target)?;
@@ -75,7 +76,10 @@ impl Inspection {
              so restart it after the first step; {POLLING_HINT}"
         );
         let problem = FatalProblem::new(Reason::WalLevel, what, why).fix(cloud::decode(self.provider));
-        let init = if self.poller().is_some() { INIT_WAL } else { INIT };
+        let init = match self.source() {
+            SourceFacts::Wal(_) => INIT,
+            SourceFacts::Polling(_) => INIT_WAL,
+        };
         Err(problem.fixes(self.slot.is_none().then_some(init)))
     }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use super::checks::RECOVER;
 use super::inspect::Inspection;
-use super::source_kind::Source;
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::coverage::gap::{Gap, GapCause};
 use crate::sql::target::RelayTarget;
@@ -33,8 +32,7 @@ impl Inspection {
 
     /// Names the target's source in messages, such as `the slot postrider`.
     pub fn source_name(&self, target: &RelayTarget) -> String {
-        let source = if self.poller().is_some() { Source::Polling } else { Source::Wal };
-        format!("the {} {}", source.reader_name(), target.slot())
+        format!("the {} {}", self.source().kind().reader_name(), target.slot())
     }
 
     /// Fails if there is a gap. A gap does not prevent the relay from running.

@@ -7,7 +7,7 @@ use super::inspect::{self, Inspection};
 use super::relay_row;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, Reason, SESSION_OVER};
+use crate::error::{Condition, Error, Reason};
 use crate::preflight::coverage::Mode;
 use crate::preflight::coverage::poller::PollerFacts;
 use crate::preflight::source_kind::Source;
@@ -60,9 +60,7 @@ impl Admin {
     /// checkpoints.
     pub async fn check_polling(&self, target: &RelayTarget, has_lease: bool) -> Result<Inspection, Error> {
         let mut inspection = self.inspect(target).await?;
-        if inspection.poller().is_none() {
-            return Err(Source::Wal.unexpected(target.slot()));
-        }
+        inspection.require_source(target.slot(), Source::Polling)?;
         if has_lease {
             self.record_coverage(target, &mut inspection, Mode::Stream).await?;
         }
@@ -102,9 +100,7 @@ impl Admin {
         if inspection.in_recovery {
             return Err(Error::Outage(format!("{} is a standby now", self.endpoint())));
         }
-        if inspection.poller().is_some() {
-            return Err(Source::Polling.unexpected(target.slot()));
-        }
+        inspection.require_source(target.slot(), Source::Wal)?;
         let holder = inspection.slot_holder();
         // Record first, so that the gap is stored even if its cause stops the relay.
         if walsender.is_some() && holder == walsender {
@@ -130,7 +126,7 @@ impl Admin {
         if let Some(ours) = walsender {
             if holder != Some(ours) {
                 let state = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
-                return Err(Error::Outage(format!("{SESSION_OVER}: the slot is {state}")));
+                return Err(Error::with_condition(Condition::SessionOver, format!("the slot is {state}")));
             }
             if relay_row::should_record_count(&inspection) {
                 let what = "record the transactions decoded";
@@ -172,7 +168,7 @@ impl Admin {
         inspection: &Inspection,
         last: bool,
     ) -> Result<(), Error> {
-        let confirmed = inspection.slot_position().or(inspection.poller().map(|poller| poller.confirmed));
+        let confirmed = inspection.source().confirmed();
         let row = inspection.record.as_ref().filter(|row| row.marks);
         let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
         if inspection.is_beyond_limit() {

@@ -10,6 +10,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
+use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::literal;
@@ -44,7 +45,7 @@ impl Admin {
         let inspection = self
             .install_schema(Component::Polling(target), target, init_command(backfill), on_progress)
             .await?;
-        if inspection.record.is_some() && inspection.poller().is_none() {
+        if inspection.record.is_some() && inspection.source().kind() == Source::Wal {
             Box::pin(self.switch_to_polling(target, &inspection, on_progress)).await?;
         } else {
             let step =

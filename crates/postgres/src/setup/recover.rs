@@ -70,7 +70,7 @@ impl Inspection {
             let problem = self.check_no_gap(target).err();
             return Ok(problem.map(|problem| Recovery { problem, slot: SlotRepair::None, backfill }));
         };
-        if self.poller().is_some() {
+        if self.source().kind() == Source::Polling {
             if problem.reason != Reason::PublicationWithoutTable {
                 return Err(problem);
             }

@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use postrider_postgres::{
-    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair,
+    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair, SourceFacts,
 };
 
 use super::{backfill, connect, exit_code, unconfirmed};
@@ -70,10 +70,13 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
             "every row is sent; if you trust the event times, --margin 1h skips those more than an hour before the last checkpoint",
         );
     }
-    notice(if inspection.poller().is_some() {
-        "an event that the trigger has missed cannot be recovered if its row was deleted"
-    } else {
-        "an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message"
+    notice(match inspection.source() {
+        SourceFacts::Wal(_) => {
+            "an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message"
+        }
+        SourceFacts::Polling(_) => {
+            "an event that the trigger has missed cannot be recovered if its row was deleted"
+        }
     });
     if !backfill_config.outbox.only.is_empty() {
         notice(

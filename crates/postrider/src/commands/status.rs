@@ -138,7 +138,7 @@ async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
     let runnable = inspection.check(target).and_then(|()| inspection.check_backfill_done(target));
     Ok(Report {
         slot: slot_status(target.slot(), &inspection),
-        source: Some(if inspection.poller().is_some() { Source::Polling } else { Source::Wal }),
+        source: Some(inspection.source().kind()),
         polling: inspection.poller().map(|poller| PollingStatus {
             active: poller.leased,
             confirmed: poller.confirmed.to_string(),

@@ -1,17 +1,4 @@
 use super::*;
-use crate::error::split_sqlstate;
-
-#[test]
-fn the_sqlstate_is_the_end_of_the_text() {
-    for (text, expected) in [
-        ("server error: x (SQLSTATE 42704)", Some(("server error: x", "42704"))),
-        ("x (SQLSTATE 1) (SQLSTATE 55006)", Some(("x (SQLSTATE 1)", "55006"))),
-        ("x (SQLSTATE 5500)", None),
-        ("x SQLSTATE 55006", None),
-    ] {
-        assert_eq!(split_sqlstate(text), expected, "{text}");
-    }
-}
 
 #[test]
 fn every_listed_sqlstate_is_classified_as_listed() {

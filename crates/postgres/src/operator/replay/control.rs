@@ -79,7 +79,6 @@ impl Admin {
     /// Whether a relay holds the slot or the lease.
     #[doc(hidden)]
     pub async fn has_active_relay(&self, target: &RelayTarget) -> Result<bool, Error> {
-        let inspection = self.inspect(target).await?;
-        Ok(inspection.poller().map_or(inspection.slot_holder().is_some(), |poller| poller.leased))
+        Ok(self.inspect(target).await?.source().is_active())
     }
 }

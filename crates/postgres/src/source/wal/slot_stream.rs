@@ -20,6 +20,7 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::{Coverage, Mode};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
+use crate::preflight::source_kind::Source;
 use crate::source::wal::unsendable;
 use crate::source::wal::watchdog::StreamWatchdog;
 use crate::sql::quote::{double_quoted, quoted};
@@ -290,7 +291,9 @@ async fn classify_error(
         };
     }
     let inspection = match timeout(QUERY_TIMEOUT, admin.inspect(target)).await {
-        Ok(Ok(inspection)) if !inspection.in_recovery && inspection.poller().is_none() => inspection,
+        Ok(Ok(inspection)) if !inspection.in_recovery && inspection.source().kind() == Source::Wal => {
+            inspection
+        }
         _ => return outage(),
     };
     if let Err(problem) = inspection.check(target) {

@@ -113,7 +113,7 @@ impl Facts {
                 DeliveredBefore::of(inspection, Duration::MAX),
                 DeliveredBefore::Transaction(_)
             ),
-            ..Self::healthy(if inspection.poller().is_some() { Source::Polling } else { Source::Wal })
+            ..Self::healthy(inspection.source().kind())
         }
     }
 
