@@ -35,12 +35,21 @@ from postrider.command where verb in ('retry', 'park', 'discard') and argument -
     then (argument ->> 'before')::pg_lsn > pg_current_wal_insert_lsn() end";
 
 impl Admin {
+    /// Renumbers the rows of a restore that an earlier release has recovered. Call it before streaming. If the table is
+    /// locked, this is left to the next session, so that the relay can report the lock.
+    #[doc(hidden)]
+    pub async fn repair_earlier_restore(&self, slot: &str) -> Result<(), Error> {
+        match self.renumber_restored_rows(slot).await {
+            Err(error) if error.is_conflict() => Ok(()),
+            result => result,
+        }
+    }
+
     /// Moves the slot's quarantine rows to the start of the WAL, if they were restored from a cluster whose WAL had
     /// grown further. Otherwise new events would overtake them, and no request could change them.
     ///
     /// The rows keep their order, whatever their state. No relay may be streaming from the slot.
-    #[doc(hidden)]
-    pub async fn renumber_restored_rows(&self, slot: &str) -> Result<(), Error> {
+    pub(crate) async fn renumber_restored_rows(&self, slot: &str) -> Result<(), Error> {
         if self.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await?
             && self
                 .exists(WHAT, Operation::Relay, &format!("select {FOREIGN_REQUESTS} limit 1"), &[slot])

@@ -85,7 +85,6 @@ async fn restore_and_continue(source: Source, command: &str) -> Result<()> {
     dump_into(&env, &new).await?;
     move_to(&mut env, &new).await?;
     if source == Source::Polling {
-        env.execute("grant select on postrider.cancellation to public").await?;
         let mut relay = env.start_relay().await?;
         relay.wait_log(GONE_BACK, LIMIT).await?;
         env.wait_acknowledged().await?;

@@ -150,7 +150,7 @@ impl Replication {
         let (target, report_every) = (self.target.clone(), self.report_every);
         self.state = State::Connecting(Box::pin(async move {
             let history = admin.timeline_history(&target).await?;
-            admin.renumber_restored_rows(target.slot()).await?;
+            admin.repair_earlier_restore(target.slot()).await?;
             let limit = admin.start_storing_positions(target.slot()).await?;
             let stream = SlotStream::connect(&admin, &target, report_every).await?;
             let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot(), limit) };
