@@ -121,7 +121,8 @@ findings! {
     "The slot is not recorded in `postrider.relay` and may be older than the publication."
     "[`postrider recover`](recovery.md). Do not drop the slot, which may hold the only copy of an event."
 24 PublicationWithoutTable "publication_without_outbox" "error" [FindingCode::Stop(Reason::PublicationWithoutTable)]
-    "The publication omits an outbox table. As a warning: it omits `postrider.command`, which carries retries and replays. With polling, the table's trigger is missing or disabled."
+    "The publication omits an outbox table. As a warning: it omits `postrider.command`, which carries \
+     retries and replays. With polling, the table's trigger is missing or disabled."
     "`alter publication … add table`. With polling, `postrider recover`."
 25 PublicationWithoutInsert "publication_without_insert" "error" [FindingCode::Stop(Reason::PublicationWithoutInsert)]
     "The publication does not send inserts."
@@ -148,7 +149,8 @@ findings! {
 32 SlotReplaced "slot_replaced" "error" [FindingCode::Stop(Reason::SlotReplaced)]
     "The slot was moved, or dropped and created again, since a relay last used it. With polling, the sequence was \
      reset."
-    "`postrider slot adopt --yes`. If that records a gap, [`postrider recover`](recovery.md). With polling, `postrider init`."
+    "`postrider slot adopt --yes`. If that records a gap, [`postrider recover`](recovery.md). With polling, \
+     `postrider init`."
 33 SlotElsewhere "slot_elsewhere" "error" [FindingCode::Stop(Reason::SlotElsewhere)]
     "The slot was recorded on another server, or before a promotion, an upgrade or a restore."
     "`postrider slot adopt --yes`. If that records a gap, [`postrider recover`](recovery.md)."
@@ -211,7 +213,8 @@ findings! {
     "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
     "Set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
-    "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work. As a warning: `outbox.only` disables `recover.auto`."
+    "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work. \
+     As a warning: `outbox.only` disables `recover.auto`."
     "Grant the printed privileges."
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
