@@ -55,52 +55,53 @@ fn metrics_reference() -> String {
 fn cli_reference() -> String {
     let mut cli = Cli::command().disable_help_subcommand(true);
     cli.build();
-    let global = cli.get_arguments().filter(|arg| arg.is_global_set()).map(option_cells);
+    let global = cli.get_arguments().filter(|arg| arg.is_global_set()).map(option_item);
     let sections: String = cli.get_subcommands().map(command_section).collect();
-    format!("## Global options\n{}{sections}", table(["Option", "Description"], global))
+    format!("## Global options\n{}{sections}", list(global))
 }
+
+/// A term and its description.
+type Item = (String, String);
 
 /// Describes a top-level command and its subcommands.
 fn command_section(command: &Command) -> String {
-    let tables = if command.has_subcommands() {
-        let row = |command: &Command| [format!("`{}`", command.get_name()), about(command)];
-        table(["Command", "Description"], command.get_subcommands().map(row)) + &subcommand_options(command)
+    let lists = if command.has_subcommands() {
+        let item = |command: &Command| (format!("`{}`", command.get_name()), about(command));
+        format!("{}\nOptions:\n{}", list(command.get_subcommands().map(item)), subcommand_options(command))
     } else {
-        table(["Option", "Description"], own_options(command))
+        list(own_options(command))
     };
-    format!("\n## `postrider {}`\n\n{}\n{tables}", command.get_name(), about(command))
+    format!("\n## `postrider {}`\n\n{}\n{lists}", command.get_name(), about(command))
 }
 
-/// Lists each option once, with the subcommands that take it.
+/// Lists each option once, with the subcommands that take it unless all of them do.
 fn subcommand_options(group: &Command) -> String {
-    let mut options: Vec<([String; 2], Vec<&str>)> = Vec::new();
+    let mut options: Vec<(Item, Vec<&str>)> = Vec::new();
     for command in group.get_subcommands() {
         assert!(!command.has_subcommands(), "the page has only two levels of commands");
-        for cells in own_options(command) {
-            match options.iter_mut().find(|(known, _)| *known == cells) {
+        for item in own_options(command) {
+            match options.iter_mut().find(|(known, _)| *known == item) {
                 Some((_, names)) => names.push(command.get_name()),
-                None => options.push((cells, vec![command.get_name()])),
+                None => options.push((item, vec![command.get_name()])),
             }
         }
     }
     options.sort_by_key(|(_, names)| std::cmp::Reverse(names.len()));
-    let rows = options.into_iter().map(|([usage, description], names)| {
-        let is_common = names.len() > 1 && names.len() == group.get_subcommands().count();
-        [usage, if is_common { "All".to_owned() } else { format!("`{}`", names.join("`, `")) }, description]
-    });
-    table(["Option", "Commands", "Description"], rows)
+    list(options.into_iter().map(|((usage, description), names)| {
+        let is_common = names.len() == group.get_subcommands().count();
+        (if is_common { usage } else { format!("{usage} ({})", names.join(", ")) }, description)
+    }))
 }
 
 fn about(command: &Command) -> String {
     format!("{}.", command.get_about().expect("every command has a description"))
 }
 
-fn own_options(command: &Command) -> impl Iterator<Item = [String; 2]> {
-    command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help").map(option_cells)
+fn own_options(command: &Command) -> impl Iterator<Item = Item> {
+    command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help").map(option_item)
 }
 
-/// Returns the usage and the description of an option.
-fn option_cells(arg: &Arg) -> [String; 2] {
+fn option_item(arg: &Arg) -> Item {
     let mut sentences = vec![arg.get_help().expect("every option has help text").to_string()];
     if arg.is_required_set() {
         sentences.push("Required".to_owned());
@@ -114,18 +115,13 @@ fn option_cells(arg: &Arg) -> [String; 2] {
         let default = arg.get_default_values().first().filter(|value| !value.is_empty());
         sentences.extend(default.map(|value| format!("Default: `{}`", value.display())));
     }
-    [format!("`{arg}`"), format!("{}.", sentences.join(". "))]
+    (format!("`{arg}`"), format!("{}.", sentences.join(". ")))
 }
 
-/// Formats a Markdown table, or nothing if there are no rows.
-fn table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let line =
-        |cells: [String; N]| format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "));
-    let rows: String = rows.map(line).collect();
-    if rows.is_empty() {
-        return rows;
-    }
-    format!("\n| {} |\n|{}\n{rows}", headings.join(" | "), " --- |".repeat(N))
+/// Formats a Markdown list, or nothing if there are no items.
+fn list(items: impl Iterator<Item = Item>) -> String {
+    let lines: Vec<_> = items.map(|(term, description)| format!("\n- {term}: {description}")).collect();
+    if lines.is_empty() { String::new() } else { lines.concat() + "\n" }
 }
 
 /// Returns the names in the first column of the table under a heading.
