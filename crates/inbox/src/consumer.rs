@@ -10,12 +10,14 @@
 //!
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
+mod batch;
 mod compat;
 mod connect;
 mod counters;
 mod event;
 mod handle;
 mod liveness;
+mod outcome;
 mod parking;
 mod retry;
 mod scheduler;
@@ -35,11 +37,14 @@ pub use connect::{BoxError, Connect, Database, Urls};
 pub use counters::{ConsumerMetrics, Counts};
 pub use event::Event;
 pub use handle::{Gap, GapAnswer, Handle, HandleError};
+pub use outcome::Outcome;
 pub use postrider_amqp::connect as connect_broker;
 pub use retry::Retry;
 
 use crate::inbox::Inbox;
+use batch::Batches;
 use liveness::Liveness;
+use outcome::Listener;
 use session::{End, Session};
 
 /// The timeout for a single request to the broker or the database.
@@ -128,6 +133,8 @@ impl Settings {
 /// State shared by all sessions and workers.
 struct Shared<C, H> {
     settings: Settings,
+    batches: Batches,
+    listener: Option<Listener>,
     inbox: Inbox,
     connect: C,
     handler: H,
@@ -196,6 +203,8 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
         Self(Arc::new(Shared {
             settings,
+            batches: Batches { size: 1, wait: Duration::ZERO },
+            listener: None,
             inbox,
             connect,
             handler,
@@ -203,6 +212,33 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
             liveness: Liveness::new(),
             turn: RwLock::default(),
         }))
+    }
+
+    /// Lets up to `size` messages share a transaction. A message waits at most `wait` for its batch to fill. Raise
+    /// [`Settings::prefetch`] to two batches for each worker, because it also limits a batch.
+    ///
+    /// If a batch fails or exceeds [`Settings::handle_limit`], its messages are handled singly, so the handler can
+    /// be called again for a message on which it succeeded. Redelivered messages are always handled singly.
+    #[must_use]
+    pub fn batches(mut self, size: usize, wait: Duration) -> Self {
+        self.unshared().batches = Batches { size: size.max(1), wait: wait.min(LONGEST) };
+        self
+    }
+
+    /// Calls `listener` when a message has been handled, skipped or parked, and after each failure that will be
+    /// retried. It receives the duration of the attempt from claim to commit, or the message's share of its batch.
+    /// Several workers can call it at once, and it must not block.
+    #[must_use]
+    pub fn on_outcome(
+        mut self,
+        listener: impl Fn(&Event, Outcome, Duration) + Send + Sync + 'static,
+    ) -> Self {
+        self.unshared().listener = Some(Box::new(listener));
+        self
+    }
+
+    fn unshared(&mut self) -> &mut Shared<C, H> {
+        Arc::get_mut(&mut self.0).expect("only `run` shares the state, and it takes the consumer")
     }
 
     /// Returns the consumer's counters.

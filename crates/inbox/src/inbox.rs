@@ -166,6 +166,31 @@ impl Inbox {
         Verdict::parse(verdict.try_get(0)?)
     }
 
+    /// Claims messages in order, in one statement.
+    #[cfg(feature = "consumer")]
+    pub(crate) async fn claim_all(
+        &self,
+        transaction: &Transaction<'_>,
+        messages: &[Message<'_>],
+    ) -> Result<Vec<Verdict>, Error> {
+        let call = "select postrider.inbox_claim($1, id, source, null, aggregate, seq, $2, hash)
+            from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)";
+        let (ids, sources): (Vec<_>, Vec<_>) = messages.iter().map(|it| (it.id, it.source)).unzip();
+        let (aggregates, seqs): (Vec<_>, Vec<_>) = messages.iter().map(|it| it.sequence.unzip()).unzip();
+        let hashes: Vec<_> = messages.iter().map(Message::hash).collect();
+        let parameters: &Parameters<'_> = &[
+            (&self.consumer, Type::TEXT),
+            (&self.start_at_one, Type::BOOL),
+            (&ids, Type::TEXT_ARRAY),
+            (&sources, Type::TEXT_ARRAY),
+            (&aggregates, Type::TEXT_ARRAY),
+            (&seqs, Type::INT8_ARRAY),
+            (&hashes, Type::BYTEA_ARRAY),
+        ];
+        let verdicts = transaction.query_typed(call, parameters).await?;
+        verdicts.iter().map(|verdict| Verdict::parse(verdict.try_get(0)?)).collect()
+    }
+
     /// Records a failed attempt after its transaction was rolled back. Returns `None` if the message is in
     /// fact completed, for example because only the reply to the commit was lost.
     pub async fn record_failure(

@@ -1,13 +1,16 @@
 //! Runs a client program as a child process and collects its output.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::process::guard::Guard;
 use crate::process::log::Log;
 use crate::process::seed;
+use crate::wait::{LIMIT, eventually};
 
 /// A running program. It is killed on drop or when the test process exits.
 #[derive(Debug)]
@@ -44,6 +47,29 @@ impl Worker {
     /// The lines written to stdout and stderr so far.
     pub fn log(&self) -> Vec<String> {
         self.log.lines()
+    }
+
+    /// The exit status, if the process has ended.
+    pub fn status(&mut self) -> Result<Option<ExitStatus>> {
+        self.child.try_wait().context("check on the worker")
+    }
+
+    /// Sends SIGSTOP.
+    pub fn freeze(&self) -> Result<()> {
+        self.signal(Signal::SIGSTOP)
+    }
+
+    /// Sends SIGTERM and waits for the process to exit.
+    pub async fn terminate(&mut self) -> Result<ExitStatus> {
+        if self.status()?.is_none() {
+            self.signal(Signal::SIGTERM)?;
+        }
+        eventually("the worker to exit", LIMIT, async || self.status()).await
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        let pid = Pid::from_raw(self.child.id().cast_signed());
+        kill(pid, signal).with_context(|| format!("send {signal} to the worker"))
     }
 
     /// Sends SIGKILL and waits for the process to exit.

@@ -58,6 +58,12 @@ impl Event {
         }
     }
 
+    /// The W3C trace context of the span that emitted the event. See [`Handle::span`](super::Handle::span).
+    pub fn traceparent(&self) -> Option<&str> {
+        let header = self.properties.headers().as_ref()?.inner().get("traceparent")?;
+        str::from_utf8(header.as_long_string()?.as_bytes()).ok()
+    }
+
     /// Returns the aggregate's name in the inbox, `type/id`. Slashes in the type are escaped to keep names
     /// unique.
     pub(super) fn aggregate(&self) -> Option<String> {

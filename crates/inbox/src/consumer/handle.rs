@@ -1,6 +1,7 @@
 //! The handler trait that applications implement, and its errors.
 
 use tokio_postgres::Transaction;
+use tracing::Span;
 
 use super::connect::BoxError;
 use super::event::Event;
@@ -19,6 +20,15 @@ pub trait Handle: Send + Sync + 'static {
         event: &Event,
         transaction: &Transaction<'_>,
     ) -> impl Future<Output = Result<(), HandleError>> + Send;
+
+    /// Creates the span in which [`handle`](Self::handle) runs. The default has the fields `message_id` and
+    /// `traceparent`.
+    ///
+    /// To continue the sender's trace with `tracing-opentelemetry`, create a span, extract a context from
+    /// [`Event::traceparent`] with `TraceContextPropagator`, and pass that to the span's `set_parent`.
+    fn span(&self, event: &Event) -> Span {
+        tracing::info_span!("process", message_id = event.message_id, traceparent = event.traceparent())
+    }
 
     /// Decides what to do when earlier messages of an aggregate have not arrived in time. The default is
     /// [`GapAnswer::Park`].

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use super::connect::BoxError;
 use super::event::Event;
+use super::outcome::Outcome;
 use super::{REQUEST_TIMEOUT, Settings};
 
 /// The reason and failure history recorded on a parked message.
@@ -45,18 +46,6 @@ pub(super) enum Reason {
     Poison,
     Exhausted,
     Early,
-}
-
-impl Reason {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::BadProperty => "bad_property",
-            Self::Mismatch => "mismatch",
-            Self::Poison => "poison",
-            Self::Exhausted => "exhausted",
-            Self::Early => "early",
-        }
-    }
 }
 
 /// Publishes parked messages on a dedicated channel, which is replaced after any failure.
@@ -199,7 +188,7 @@ fn properties(settings: &Settings, consumer: &str, event: &Event, parking: &Park
     headers.remove("CC");
     let since = parking.first_failed_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let values = [
-        text(parking.reason.as_str()),
+        text(Outcome::parked(parking.reason).as_str()),
         text(truncate(&parking.error)),
         AMQPValue::LongInt(parking.attempts),
         AMQPValue::Timestamp(since),

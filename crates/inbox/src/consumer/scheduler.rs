@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::batch::Batches;
 use super::event::Event;
 use super::parking::Parking;
 
@@ -41,6 +42,43 @@ pub(super) struct Delivery {
     pub(super) alone: bool,
     /// Whether the last attempt lost its database connection.
     pub(super) lost: bool,
+    /// Whether the message may join a batch. That ends with its first attempt.
+    pub(super) batchable: bool,
+    /// How long the last attempt took.
+    pub(super) duration: Duration,
+}
+
+impl Delivery {
+    pub(super) fn new(tag: u64, event: Arc<Event>, now: Instant) -> Self {
+        let parking = event.not_utf8().as_deref().map(Parking::bad_property);
+        Self {
+            tag,
+            since: now,
+            not_before: now,
+            early_since: None,
+            outages: 0,
+            alone: false,
+            lost: false,
+            // A redelivered message may have caused a crash, which must be attributed to it alone.
+            batchable: parking.is_none() && !event.redelivered && !event.has_invalid_sequence(),
+            duration: Duration::ZERO,
+            parking,
+            event,
+        }
+    }
+
+    fn key(&self) -> Key {
+        self.event.aggregate().map_or(Key::Alone(self.tag), Key::Aggregate)
+    }
+}
+
+/// The answer of [`Scheduler::next_batch`].
+pub(super) enum Batch {
+    Ready(Vec<Delivery>),
+    /// The batch waits for more messages until this time.
+    Filling(Instant),
+    /// The next message, if there is one, is handled singly.
+    None,
 }
 
 #[derive(Debug, Default)]
@@ -62,7 +100,7 @@ pub(super) struct Scheduler {
 
 impl Scheduler {
     pub(super) fn push(&mut self, delivery: Delivery) {
-        let key = delivery.event.aggregate().map_or(Key::Alone(delivery.tag), Key::Aggregate);
+        let key = delivery.key();
         self.waiting.insert(delivery.tag, (key.clone(), delivery.since));
         self.aggregates.entry(key).or_default().queue.push_back(delivery);
     }
@@ -78,12 +116,63 @@ impl Scheduler {
             .find_map(|(tag, (key, _))| (self.aggregates[key].next(now)?.tag == *tag).then_some(*tag))?;
         let (key, _) = self.waiting.remove(&tag)?;
         let aggregate = self.aggregate(&key);
-        let delivery = aggregate.take_next(now)?;
+        let delivery = Delivery { batchable: false, ..aggregate.take_next(now)? };
         aggregate.busy = true;
         if aggregate.held.is_empty() {
             self.with_gaps.remove(&key);
         }
         Some((key, delivery))
+    }
+
+    /// Takes the due messages that can share a transaction, in delivery order. Their aggregates stay busy until
+    /// [`Self::finish_batch`].
+    pub(super) fn next_batch(&mut self, now: Instant, limits: Batches) -> Batch {
+        let mut tags = Vec::new();
+        let mut taken = HashMap::<&Key, usize>::new();
+        let mut may_grow = true;
+        for (tag, (key, _)) in &self.waiting {
+            let aggregate = &self.aggregates[key];
+            let position = taken.entry(key).or_default();
+            let next = if *position == 0 { aggregate.next(now) } else { aggregate.queue.get(*position) };
+            let Some(delivery) = next.filter(|delivery| delivery.tag == *tag) else { continue };
+            if delivery.batchable && aggregate.held.is_empty() && tags.len() < limits.size {
+                *position += 1;
+                tags.push(*tag);
+            } else {
+                may_grow = false;
+                break;
+            }
+        }
+        let Some(first) = tags.first() else { return Batch::None };
+        let full_at = self.waiting[first].1 + limits.wait;
+        if may_grow && tags.len() < limits.size && now < full_at {
+            return Batch::Filling(full_at);
+        }
+        if tags.len() == 1 {
+            return Batch::None;
+        }
+        let batch = tags.iter().filter_map(|tag| {
+            let (key, _) = self.waiting.remove(tag)?;
+            let aggregate = self.aggregate(&key);
+            aggregate.busy = true;
+            Some(Delivery { batchable: false, ..aggregate.queue.pop_front()? })
+        });
+        Batch::Ready(batch.collect())
+    }
+
+    /// Frees the aggregates of a batch. Unless it was committed, its messages are queued again.
+    pub(super) fn finish_batch(&mut self, batch: Vec<Delivery>, committed: bool, now: Instant) {
+        let mut by_aggregate = HashMap::<Key, Vec<Delivery>>::new();
+        for delivery in batch {
+            by_aggregate.entry(delivery.key()).or_default().push(delivery);
+        }
+        for (key, deliveries) in by_aggregate {
+            if committed {
+                self.settled(&key, now);
+            } else {
+                self.reschedule(&key, deliveries);
+            }
+        }
     }
 
     /// Takes the messages of an aggregate whose gap has lasted for `wait`. The aggregate stays busy until
@@ -190,7 +279,9 @@ impl AggregateQueue {
         if self.busy {
             return None;
         }
-        let retry = self.queue.front().map(|delivery| delivery.not_before);
+        // A new message needs no timer: it starts at once, or waits for its batch to fill.
+        let retry =
+            self.queue.front().filter(|delivery| !delivery.batchable).map(|delivery| delivery.not_before);
         let early = self.held.first_key_value().map(|(_, delivery)| delivery.not_before);
         [retry, early, self.gap_at(early_wait)].into_iter().flatten().min()
     }

@@ -7,29 +7,33 @@
 //! too many. A session therefore subscribes only when the database works and whatever blocked the previous
 //! session is fixed. An outage of any length then costs at most one delivery.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
 use futures_util::stream::BoxStream;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Connection};
+use lapin::{Channel, Connection, ErrorKind};
 use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::batch::Batches;
 use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
 use super::handle::Handle;
-use super::parking::{Parking, ParkingPublisher};
-use super::scheduler::{Delivery, Key, Scheduler};
-use super::worker::{Outcome, Worker};
-use super::{REQUEST_TIMEOUT, Shared};
+use super::parking::ParkingPublisher;
+use super::scheduler::{Batch, Delivery, Key, Scheduler};
+use super::worker::{Next, Worker};
+use super::{REQUEST_TIMEOUT, Settings, Shared};
 
 const ONE_YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
+
+const PRECONDITION_FAILED: u16 = 406;
 
 /// Why a session ended.
 pub(super) enum End {
@@ -50,7 +54,8 @@ struct Draining {
 
 /// The result of a worker task.
 enum TaskResult {
-    Processed { key: Key, delivery: Box<Delivery>, outcome: Outcome, database: Option<Database> },
+    Processed { key: Key, delivery: Box<Delivery>, next: Next, database: Option<Database> },
+    Batch { batch: Vec<Delivery>, committed: bool, database: Option<Database> },
     GapResolved { key: Key, deliveries: Vec<Delivery> },
 }
 
@@ -64,6 +69,10 @@ pub(super) struct Session<C, H> {
     scheduler: Scheduler,
     idle: Vec<Database>,
     tasks: JoinSet<TaskResult>,
+    /// When the batch that is waiting for more messages must start.
+    batch_due: Option<Instant>,
+    /// The delivery tags of all messages that this session holds.
+    unacknowledged: BTreeSet<u64>,
     acknowledged_anything: bool,
     /// The messages whose last try failed because of an outage, by delivery tag.
     blocked: BTreeMap<u64, Delivery>,
@@ -96,21 +105,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 blocked.take().filter(|delivery| delivery.parking.is_some()).map(|delivery| delivery.event);
         }
         let events = connection.events_listener().boxed();
-        let (channel, deliveries) = open_step(async {
-            let channel = connection.create_channel().await?;
-            channel.basic_qos(shared.settings.prefetch, BasicQosOptions::default()).await?;
-            let queue = ShortString::try_new(shared.settings.queue.as_str())?;
-            let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
-            let mut arguments = FieldTable::default();
-            if shared.settings.prefetch > 1 {
-                // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next
-                // consumer, which then overtakes the others.
-                arguments.insert("x-consumer-timeout".into(), AMQPValue::LongLongInt(ONE_YEAR_MS));
-            }
-            let deliveries = channel.basic_consume(queue, tag, options, arguments).await?;
-            Ok((channel, deliveries))
-        })
-        .await?;
+        let (channel, deliveries) = open_step(subscribe(&connection, &shared.settings)).await?;
         Ok(Self {
             shared,
             connection,
@@ -121,6 +116,8 @@ impl<C: Connect, H: Handle> Session<C, H> {
             scheduler: Scheduler::default(),
             idle: database.into_iter().collect(),
             tasks: JoinSet::new(),
+            batch_due: None,
+            unacknowledged: BTreeSet::new(),
             acknowledged_anything: false,
             blocked: BTreeMap::new(),
             already_parked,
@@ -170,42 +167,35 @@ impl<C: Connect, H: Handle> Session<C, H> {
         // While all workers are busy, a due retry must not wake the loop.
         let free = self.tasks.len() < settings.workers;
         let deadline = if free { self.scheduler.deadline(settings.early_wait) } else { None };
+        let deadline = deadline.into_iter().chain(self.batch_due).min();
         select! {
-                    biased;
-                    () = stop => *draining = Some(self.stopped()),
-                    // Finish work before accepting deliveries, to free workers.
-                    Some(done) = self.tasks.join_next() => if let Some(tag) = self.settle(done?) {
-                        // The next handler runs while lapin's thread writes the acknowledgement.
-                        self.start_workers();
-                        self.acknowledge(tag).await?;
-                    },
-                    event = self.events.next() => check_event(event)?,
-                    () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
-                        let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
-                        *draining = Some(Draining { end: End::Renewed, until });
-                    }
-                    delivery = self.deliveries.next() => {
-                        let delivery = delivery.ok_or("the broker has cancelled the consumer")??;
-                        let (tag, now) = (delivery.delivery_tag, Instant::now());
-                        let event = Arc::new(Event::of(delivery));
-                        if self.already_parked.take_if(|parked| event.is_redelivery_of(parked)).is_some() {
-                            return self.acknowledge(tag).await;
-                        }
-                        self.scheduler.push(Delivery {
-                            tag,
-                            parking: event.not_utf8().as_deref().map(Parking::bad_property),
-                            event,
-                            since: now,
-                            not_before: now,
-                            early_since: None,
-                            outages: 0,
-        alone: false,
-        lost: false,
-                        });
-                    }
-                    // A retry or a gap is due.
-                    () = sleep_until(deadline.unwrap_or(far)), if free => {}
+            biased;
+            () = stop => *draining = Some(self.stopped()),
+            // Finish work before accepting deliveries, to free workers.
+            Some(done) = self.tasks.join_next() => {
+                let tags = self.settle(done?);
+                // The next handler runs while lapin's thread writes the acknowledgement.
+                self.start_workers();
+                self.acknowledge(&tags).await?;
+            }
+            event = self.events.next() => check_event(event)?,
+            () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
+                let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
+                *draining = Some(Draining { end: End::Renewed, until });
+            }
+            delivery = self.deliveries.next() => {
+                let delivery = delivery.ok_or("the broker has cancelled the consumer")??;
+                let tag = delivery.delivery_tag;
+                let event = Arc::new(Event::of(delivery));
+                self.unacknowledged.insert(tag);
+                if self.already_parked.take_if(|parked| event.is_redelivery_of(parked)).is_some() {
+                    return self.acknowledge(&[tag]).await;
                 }
+                self.scheduler.push(Delivery::new(tag, event, Instant::now()));
+            }
+            // A retry, a gap or a batch is due.
+            () = sleep_until(deadline.unwrap_or(far)), if free => {}
+        }
         Ok(())
     }
 
@@ -225,9 +215,10 @@ impl<C: Connect, H: Handle> Session<C, H> {
             Some(done) = self.tasks.join_next() => match done {
                 // The task was aborted at the deadline below.
                 Err(ended) if ended.is_cancelled() => {}
-                done => if let Some(tag) = self.settle(done?) {
-                    self.acknowledge(tag).await?;
-                },
+                done => {
+                    let tags = self.settle(done?);
+                    self.acknowledge(&tags).await?;
+                }
             },
             event = self.events.next() => check_event(event)?,
             () = sleep_until(draining.until) => self.tasks.abort_all(),
@@ -242,9 +233,10 @@ impl<C: Connect, H: Handle> Session<C, H> {
         let _ = timeout(limit, self.connection.close(200, ShortString::default())).await;
     }
 
-    /// Starts a worker for each due message, up to the concurrency limit.
+    /// Starts a worker for each due message or batch, up to the concurrency limit.
     fn start_workers(&mut self) {
         let now = Instant::now();
+        self.batch_due = None;
         while self.tasks.len() < self.shared.settings.workers {
             let worker = Worker {
                 shared: Arc::clone(&self.shared),
@@ -255,47 +247,89 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 self.tasks.spawn(async move {
                     TaskResult::GapResolved { key, deliveries: worker.close_gap(deliveries).await }
                 });
-            } else if let Some((key, mut delivery)) = self.scheduler.next(now) {
-                let mut database = self.idle.pop();
-                self.tasks.spawn(async move {
-                    let outcome = worker.work(&mut delivery, &mut database).await;
-                    TaskResult::Processed { key, delivery: Box::new(delivery), outcome, database }
-                });
-            } else {
-                return;
+                continue;
+            }
+            match self.next_batch(now) {
+                Batch::Ready(mut batch) => {
+                    let mut database = self.idle.pop();
+                    self.tasks.spawn(async move {
+                        let committed = worker.work_on_batch(&mut batch, &mut database).await;
+                        TaskResult::Batch { batch, committed, database }
+                    });
+                }
+                Batch::Filling(until) => {
+                    self.batch_due = Some(until);
+                    return;
+                }
+                Batch::None => {
+                    let Some((key, mut delivery)) = self.scheduler.next(now) else { return };
+                    let mut database = self.idle.pop();
+                    self.tasks.spawn(async move {
+                        let next = worker.work(&mut delivery, &mut database).await;
+                        TaskResult::Processed { key, delivery: Box::new(delivery), next, database }
+                    });
+                }
             }
         }
     }
 
-    async fn acknowledge(&mut self, tag: u64) -> Result<(), BoxError> {
-        timeout(REQUEST_TIMEOUT, self.channel.basic_ack(tag, BasicAckOptions::default())).await??;
+    fn next_batch(&mut self, now: Instant) -> Batch {
+        let Batches { size, wait } = self.shared.batches;
+        if size == 1 {
+            return Batch::None;
+        }
+        // Waiting is pointless if the broker may deliver nothing more.
+        let is_full = self.unacknowledged.len() >= usize::from(self.shared.settings.prefetch);
+        self.scheduler.next_batch(now, Batches { size, wait: if is_full { Duration::ZERO } else { wait } })
+    }
+
+    /// Acknowledges messages, whose tags must be in ascending order. One frame covers the oldest ones.
+    async fn acknowledge(&mut self, tags: &[u64]) -> Result<(), BoxError> {
+        if tags.is_empty() {
+            return Ok(());
+        }
+        let oldest =
+            std::iter::zip(tags, &self.unacknowledged).take_while(|(ours, held)| ours == held).count();
+        let frames = tags.iter().enumerate().skip(oldest.saturating_sub(1)).map(|(index, tag)| {
+            self.channel.basic_ack(*tag, BasicAckOptions { multiple: index > 0 && index < oldest })
+        });
+        timeout(REQUEST_TIMEOUT, try_join_all(frames)).await??;
+        for tag in tags {
+            self.unacknowledged.remove(tag);
+        }
         self.acknowledged_anything = true;
         Ok(())
     }
 
-    /// Applies a worker's result. Returns the delivery tag to acknowledge, if any.
-    fn settle(&mut self, done: TaskResult) -> Option<u64> {
+    /// Applies a worker's result. Returns the delivery tags to acknowledge, in ascending order.
+    fn settle(&mut self, done: TaskResult) -> Vec<u64> {
         let now = Instant::now();
         match done {
             TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
-            TaskResult::Processed { key, delivery, outcome, database } => {
+            TaskResult::Batch { batch, committed, database } => {
+                self.idle.extend(database);
+                let tags = batch.iter().filter(|_| committed).map(|delivery| delivery.tag).collect();
+                self.scheduler.finish_batch(batch, committed, now);
+                return tags;
+            }
+            TaskResult::Processed { key, delivery, next, database } => {
                 self.idle.extend(database);
                 if delivery.outages > 0 {
                     self.blocked.insert(delivery.tag, (*delivery).clone());
                 } else {
                     self.blocked.remove(&delivery.tag);
                 }
-                match outcome {
-                    Outcome::Settled => {
+                match next {
+                    Next::Settled => {
                         self.scheduler.settled(&key, now);
-                        return Some(delivery.tag);
+                        return vec![delivery.tag];
                     }
-                    Outcome::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
-                    Outcome::Early => self.scheduler.hold(&key, *delivery, now),
+                    Next::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
+                    Next::Early => self.scheduler.hold(&key, *delivery, now),
                 }
             }
         }
-        None
+        Vec::new()
     }
 }
 
@@ -305,6 +339,40 @@ impl<C, H> Drop for Session<C, H> {
         self.shared.metrics.set_in_progress(0);
         self.shared.metrics.connected(false);
     }
+}
+
+/// Opens a channel and subscribes to the queue.
+async fn subscribe(
+    connection: &Connection,
+    settings: &Settings,
+) -> Result<(Channel, lapin::Consumer), BoxError> {
+    let queue = ShortString::try_new(settings.queue.as_str())?;
+    if settings.prefetch > 1 {
+        // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
+        // which then overtakes the others.
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-consumer-timeout".into(), AMQPValue::LongLongInt(ONE_YEAR_MS));
+        match consume(connection, queue.clone(), settings.prefetch, arguments).await {
+            // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
+            Err(error) if matches!(error.kind(), ErrorKind::ProtocolError(it) if it.get_id() == PRECONDITION_FAILED) =>
+                {}
+            subscribed => return Ok(subscribed?),
+        }
+    }
+    Ok(consume(connection, queue, settings.prefetch, FieldTable::default()).await?)
+}
+
+async fn consume(
+    connection: &Connection,
+    queue: ShortString,
+    prefetch: u16,
+    arguments: FieldTable,
+) -> lapin::Result<(Channel, lapin::Consumer)> {
+    let channel = connection.create_channel().await?;
+    channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
+    let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
+    let deliveries = channel.basic_consume(queue, tag, options, arguments).await?;
+    Ok((channel, deliveries))
 }
 
 /// Runs one step of opening a session with a timeout, and formats its error for the log.

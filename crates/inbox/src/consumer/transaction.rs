@@ -70,6 +70,25 @@ impl Database {
         overridden?;
         Ok((transaction, verdict?))
     }
+
+    /// Like [`Self::begin_claim`], for a batch.
+    pub(super) async fn begin_claims(
+        &mut self,
+        inbox: &Inbox,
+        messages: &[Message<'_>],
+    ) -> Result<(Transaction<'_>, Vec<Verdict>), Error> {
+        let transaction = start(&mut self.client).await?;
+        let setup = format!("{};{GUARD}", self.overrides);
+        let (overridden, verdicts) =
+            join(transaction.batch_execute(&setup), inbox.claim_all(&transaction, messages)).await;
+        overridden?;
+        Ok((transaction, verdicts?))
+    }
+}
+
+/// Fails if the transaction that `begin_claims` began has failed or ended.
+pub(super) async fn check_guard(transaction: &Transaction<'_>) -> Result<(), tokio_postgres::Error> {
+    transaction.batch_execute("move 0 in postrider_guard").await
 }
 
 /// Commits a transaction that `begin_claim` began, in one round trip.

@@ -8,12 +8,15 @@ use futures_util::FutureExt as _;
 use lapin::Connection;
 use tokio::select;
 use tokio::time::{Instant, timeout};
+use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
+use tracing::Instrument as _;
 
 use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
 use super::handle::{Gap, GapAnswer, Handle, HandleError};
 use super::liveness::Start;
+use super::outcome::Outcome;
 use super::parking::{Parking, ParkingPublisher, Reason};
 use super::scheduler::Delivery;
 use super::transaction::{State, commit, roll_back};
@@ -30,7 +33,7 @@ pub(super) struct Worker<C, H> {
 
 /// What the session should do with a message next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum Next {
     /// Acknowledge it.
     Settled,
     /// Retry it at its `not_before` time.
@@ -40,8 +43,9 @@ pub(super) enum Outcome {
 }
 
 /// How an attempt ended.
-enum AttemptResult {
-    Settled,
+pub(super) enum AttemptResult {
+    /// The work is committed, now or earlier.
+    Settled(Outcome),
     Stale,
     Early,
     /// The message may have crashed a process, so its handler must run while no other does.
@@ -56,6 +60,14 @@ enum AttemptResult {
     Permanent(Reason, String),
     /// The database is unavailable. This does not count as an attempt.
     Outage(String),
+}
+
+/// The state of a message once the result of its attempt is recorded.
+pub(super) enum Recorded {
+    Settled(Outcome),
+    Early,
+    /// It is marked for a retry or for parking.
+    Marked,
 }
 
 impl<C: Connect, H> Shared<C, H> {
@@ -101,11 +113,11 @@ impl<C: Connect, H> Shared<C, H> {
 
 impl<C: Connect, H: Handle> Worker<C, H> {
     /// Like [`Self::step`], but schedules a retry after an outage.
-    pub(super) async fn work(self, delivery: &mut Delivery, idle: &mut Option<Database>) -> Outcome {
+    pub(super) async fn work(self, delivery: &mut Delivery, idle: &mut Option<Database>) -> Next {
         match self.step(delivery, idle).await {
-            Ok(outcome) => {
+            Ok(next) => {
                 delivery.outages = 0;
-                outcome
+                next
             }
             Err(outage) => {
                 delivery.outages += 1;
@@ -117,7 +129,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                         describe(&*outage)
                     );
                 }
-                Outcome::Retry
+                Next::Retry
             }
         }
     }
@@ -129,16 +141,16 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         &self,
         delivery: &mut Delivery,
         idle: &mut Option<Database>,
-    ) -> Result<Outcome, BoxError> {
+    ) -> Result<Next, BoxError> {
         let settings = &self.shared.settings;
         if delivery.parking.is_none() {
             let was_lost = std::mem::take(&mut delivery.lost);
-            // The server or a pooler may have closed the connection while it was idle.
-            let mut database = match idle.take().filter(|database| !database.client.is_closed()) {
-                Some(database) => database,
-                None => self.shared.database().await?,
-            };
-            let result = match self.attempt_in_turn(delivery, &mut database).await {
+            let mut database = self.take_database(idle).await?;
+            let (started, alone) = (Instant::now(), delivery.alone || settings.workers == 1);
+            let result =
+                self.in_turn(delivery.alone, self.attempt(&delivery.event, &mut database, alone)).await;
+            delivery.duration = started.elapsed();
+            let result = match result {
                 Some(AttemptResult::Lost(error)) if !was_lost => {
                     delivery.lost = true;
                     return Err(error.into());
@@ -154,48 +166,61 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                     AttemptResult::Failed(format!("it was not handled within {:?}", settings.handle_limit))
                 }
             };
-            let outcome = self.record_result(delivery, &mut database, result).await?;
+            let recorded = self.record_result(delivery, &mut database, result).await?;
             *idle = Some(database);
-            if let Some(outcome) = outcome {
-                return Ok(outcome);
+            match recorded {
+                Recorded::Settled(outcome) => {
+                    self.shared.report(&delivery.event, outcome, delivery.duration);
+                    return Ok(Next::Settled);
+                }
+                Recorded::Early => return Ok(Next::Early),
+                Recorded::Marked => {}
             }
         }
 
-        let Some(parking) = &delivery.parking else { return Ok(Outcome::Retry) };
+        let Some(parking) = &delivery.parking else { return Ok(Next::Retry) };
         self.parking
             .park(&self.connection, settings, self.shared.inbox.consumer(), &delivery.event, parking)
             .await?;
-        self.shared.metrics.parked.increment();
+        self.shared.report(&delivery.event, Outcome::parked(parking.reason), delivery.duration);
         let (id, reason) = (&delivery.event.message_id, parking.reason);
         tracing::warn!(message_id = id, ?reason, "parked: {}", parking.error);
-        Ok(Outcome::Settled)
+        Ok(Next::Settled)
     }
 
-    /// Records the result of an attempt. Returns `None` after marking the message for a retry or for parking.
-    async fn record_result(
+    /// Takes the idle connection, unless the server or a pooler has closed it, or else opens one.
+    pub(super) async fn take_database(&self, idle: &mut Option<Database>) -> Result<Database, BoxError> {
+        match idle.take().filter(|database| !database.client.is_closed()) {
+            Some(database) => Ok(database),
+            None => self.shared.database().await,
+        }
+    }
+
+    /// Records the result of an attempt in the inbox and in `delivery`.
+    pub(super) async fn record_result(
         &self,
         delivery: &mut Delivery,
         database: &mut Database,
         result: AttemptResult,
-    ) -> Result<Option<Outcome>, BoxError> {
+    ) -> Result<Recorded, BoxError> {
         let (shared, event) = (&self.shared, Arc::clone(&delivery.event));
         let (mut reason, error) = match result {
-            AttemptResult::Settled => {
+            AttemptResult::Settled(outcome) => {
                 shared.liveness.noted().remove(&event.message_id);
-                return Ok(Some(Outcome::Settled));
+                return Ok(Recorded::Settled(outcome));
             }
             AttemptResult::Stale | AttemptResult::Early => {
                 timeout(REQUEST_TIMEOUT, shared.cancel_note(database, &event.message_id)).await??;
                 let is_early = matches!(result, AttemptResult::Early);
-                return Ok(Some(if is_early { Outcome::Early } else { Outcome::Settled }));
+                return Ok(if is_early { Recorded::Early } else { Recorded::Settled(Outcome::Stale) });
             }
             AttemptResult::Alone => {
                 delivery.alone = true;
-                return Ok(Some(Outcome::Retry));
+                return Ok(Recorded::Marked);
             }
             AttemptResult::Exhausted(parking) => {
                 delivery.parking = Some(parking);
-                return Ok(None);
+                return Ok(Recorded::Marked);
             }
             AttemptResult::Outage(error) | AttemptResult::Lost(error) => return Err(error.into()),
             AttemptResult::Failed(error) => (None, error),
@@ -211,7 +236,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             match timeout(REQUEST_TIMEOUT, recorded).await? {
                 Ok(None) if reason.is_none() => {
                     shared.liveness.noted().remove(&event.message_id);
-                    return Ok(Some(Outcome::Settled));
+                    return Ok(Recorded::Settled(Outcome::Duplicate));
                 }
                 Ok(None) => {}
                 Ok(Some(failed)) => (attempts, first_failed_at) = (failed.attempts, failed.first_at),
@@ -228,7 +253,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             let reason = reason.unwrap_or(Reason::Exhausted);
             delivery.parking = Some(Parking { reason, error, attempts, first_failed_at });
         } else {
-            shared.metrics.retries.increment();
+            shared.report(&event, Outcome::Retry, delivery.duration);
             tracing::info!(
                 message_id = event.message_id,
                 failures,
@@ -236,21 +261,20 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             );
             delivery.not_before = Instant::now() + shared.settings.retry.delay(failures);
         }
-        Ok(None)
+        Ok(Recorded::Marked)
     }
 
     /// Makes an attempt as soon as other handlers allow it. Returns `None` if it exceeds its time limit.
-    async fn attempt_in_turn(&self, delivery: &Delivery, database: &mut Database) -> Option<AttemptResult> {
+    pub(super) async fn in_turn<T>(&self, exclusive: bool, attempt: impl Future<Output = T>) -> Option<T> {
         let shared = &self.shared;
-        let _turn = if delivery.alone {
+        let _turn = if exclusive {
             (None, Some(shared.turn.write().await))
         } else {
             (Some(shared.turn.read().await), None)
         };
-        let alone = delivery.alone || shared.settings.workers == 1;
         select! {
             biased;
-            result = timeout(shared.settings.handle_limit, self.attempt(&delivery.event, database, alone)) => result.ok(),
+            result = timeout(shared.settings.handle_limit, attempt) => result.ok(),
             never = shared.send_heartbeats() => match never {},
         }
     }
@@ -275,14 +299,8 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         let message = event.message(aggregate.as_deref().zip(event.aggregate_seq));
         let transaction = match database.begin_claim(&shared.inbox, message).await {
             Ok((transaction, Verdict::Process)) => transaction,
-            Ok((_, Verdict::Duplicate)) => {
-                metrics.duplicates.increment();
-                return AttemptResult::Settled;
-            }
-            Ok((_, Verdict::Stale)) => {
-                metrics.stale.increment();
-                return AttemptResult::Stale;
-            }
+            Ok((_, Verdict::Duplicate)) => return AttemptResult::Settled(Outcome::Duplicate),
+            Ok((_, Verdict::Stale)) => return AttemptResult::Stale,
             Ok((_, Verdict::Early)) => {
                 metrics.early.increment();
                 return AttemptResult::Early;
@@ -297,22 +315,35 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             }
             Err(error) => return AttemptResult::Outage(describe(&error)),
         };
-        let started = Instant::now();
-        // A panic fails only this message.
-        let handled = AssertUnwindSafe(shared.handler.handle(event, &transaction)).catch_unwind().await;
-        metrics.handler_took(started.elapsed());
-        let (error, state) = match handled {
-            Ok(Ok(())) => match commit(transaction).await {
-                Ok(()) => {
-                    metrics.handled.increment();
-                    return AttemptResult::Settled;
-                }
+        let (error, state) = match self.call_handler(event, &transaction).await {
+            Ok(()) => match commit(transaction).await {
+                Ok(()) => return AttemptResult::Settled(Outcome::Process),
                 // After a connection error the outcome is unknown, and the next claim reveals it.
                 Err((error, state)) => (HandleError::from(error), state),
             },
-            Ok(Err(error)) => (error, roll_back(transaction).await),
-            Err(_) => (HandleError::transient("the handler panicked"), roll_back(transaction).await),
+            Err(error) => (error, roll_back(transaction).await),
         };
+        self.classify(error, state)
+    }
+
+    /// Runs the handler in its span. A panic fails only this message.
+    pub(super) async fn call_handler(
+        &self,
+        event: &Event,
+        transaction: &Transaction<'_>,
+    ) -> Result<(), HandleError> {
+        let (handler, started) = (&self.shared.handler, Instant::now());
+        let call = async {
+            let span = handler.span(event);
+            async { handler.handle(event, transaction).await }.instrument(span).await
+        };
+        let result = AssertUnwindSafe(call).catch_unwind().await;
+        self.shared.metrics.handler_took(started.elapsed());
+        result.unwrap_or_else(|_| Err(HandleError::transient("the handler panicked")))
+    }
+
+    /// Decides what a handler's failure means, given the state in which it left the transaction.
+    pub(super) fn classify(&self, error: HandleError, state: State) -> AttemptResult {
         match error {
             // Another attempt could repeat what the handler wrote outside the transaction.
             _ if state == State::Ended => {
@@ -325,7 +356,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             HandleError::Transient(error) => {
                 let code = error.downcast_ref().and_then(tokio_postgres::Error::code);
                 if code == Some(&SqlState::UNIQUE_VIOLATION) {
-                    metrics.unique_violations.increment();
+                    self.shared.metrics.unique_violations.increment();
                 }
                 AttemptResult::Failed(describe(&*error))
             }

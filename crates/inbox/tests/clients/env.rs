@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::INBOX_SQL;
 use testenv::consumer::{Delivery, Message, Properties, Queue, QueueKind, Value, publish};
 use testenv::{LIMIT, Pair, PostgresOptions, RabbitMqOptions, Scope, Sql, Worker, eventually};
@@ -138,8 +138,10 @@ impl TestEnv {
 
     /// Checks which ids were handled, in order and separated by spaces, and that nothing else was parked.
     ///
-    /// With a prefetch of 1, the marker sent here arrives only after all earlier messages were acknowledged.
+    /// The marker sent here has the aggregate of [`message`], so it is handled after all earlier messages.
     pub(crate) async fn expect_handled(&self, ids: &str) -> Result<()> {
+        // It could overtake a message that is waiting for a predecessor, or that the broker has yet to requeue.
+        self.wait_handled(ids.split_whitespace().count()).await?;
         self.send([message("marker")]).await?;
         self.wait_until("select count(*) > 0 from handled where id = 'marker'").await?;
         let handled = "select string_agg(id, ' ' order by position) from handled where id <> 'marker'";
@@ -152,6 +154,15 @@ impl TestEnv {
 
 /// A child process whose last output is shown if the test fails.
 pub(crate) struct Program(pub(crate) Worker);
+
+impl Program {
+    /// Sends SIGTERM and expects a clean exit. The JVM reports 143 after it has run its shutdown hooks.
+    pub(crate) async fn stop(&mut self) -> Result<()> {
+        let status = self.0.terminate().await?;
+        ensure!(matches!(status.code(), Some(0 | 143)), "the program did not stop cleanly: {status}");
+        Ok(())
+    }
+}
 
 impl Drop for Program {
     fn drop(&mut self) {
@@ -166,7 +177,8 @@ pub(crate) fn message(id: &str) -> Message {
     typed(id, "placed")
 }
 
-/// A persistent message with the body `{}`. An empty id is left out.
+/// A persistent message with the body `{}`. An empty id is left out. All have one aggregate, to keep them in order
+/// with several workers.
 pub(crate) fn typed(id: &str, event_type: &str) -> Message {
     let properties = Properties {
         message_id: (!id.is_empty()).then(|| id.to_owned()),
@@ -175,7 +187,12 @@ pub(crate) fn typed(id: &str, event_type: &str) -> Message {
         delivery_mode: Some(2),
         ..Properties::default()
     };
-    Message { properties, headers: Vec::new(), body: b"{}".to_vec() }
+    Message { properties, headers: aggregate("42"), body: b"{}".to_vec() }
+}
+
+/// The headers of an aggregate whose type needs escaping.
+pub(crate) fn aggregate(id: &str) -> Vec<(String, Value)> {
+    vec![text_header("aggregate_type", r"a/b\"), text_header("aggregate_id", id)]
 }
 
 pub(crate) fn text_header(name: &str, value: &str) -> (String, Value) {
@@ -184,6 +201,11 @@ pub(crate) fn text_header(name: &str, value: &str) -> (String, Value) {
 
 async fn shared_servers() -> Result<&'static Pair> {
     static SERVERS: OnceCell<Pair> = OnceCell::const_new();
-    let postgres = PostgresOptions { fsync: false, ..PostgresOptions::default() };
-    SERVERS.get_or_try_init(async || Pair::start(postgres, RabbitMqOptions::current()?).await).await
+    // Several tests at a time can run six loops with eight workers each.
+    let settings = vec![("max_connections".to_owned(), "500".to_owned())];
+    let postgres = PostgresOptions { fsync: false, settings, ..PostgresOptions::default() };
+    let is_chosen = std::env::var("TESTENV_SERVERS")
+        .is_ok_and(|servers| servers == "next" || servers.contains("rabbitmq="));
+    let rabbitmq = || if is_chosen { Ok(RabbitMqOptions::default()) } else { RabbitMqOptions::current() };
+    SERVERS.get_or_try_init(async || Pair::start(postgres, rabbitmq()?).await).await
 }

@@ -14,18 +14,18 @@
 //! - `crash`: ends the process. The Rust driver is not a process and hangs instead.
 //! - `sleep`: waits for the milliseconds in the body, and fails if the loop is stopped meanwhile.
 //!
-//! Except in Rust, it prints `outcome ID OUTCOME` for each attempt at a type other than `placed`.
+//! It prints `outcome ID OUTCOME` for each attempt at a type other than `placed`.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use testenv::{Direction, LIMIT, Link, Protocol, Worker, eventually};
+use testenv::{Direction, LIMIT, Link, Pooler, Protocol, Worker, eventually};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::env::{Program, TestEnv, typed};
-use crate::project::{Language, Project, run};
+use crate::env::{PASSWORD, Program, TestEnv, typed};
+use crate::modes::Mode;
+use crate::project::{Language, Project};
 use crate::rust_driver::{DriverSettings, RustDriver};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,13 @@ pub(crate) enum Loop {
     Go,
     Java,
     Rust,
+}
+
+/// A loop and the mode in which a scenario runs it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Subject {
+    pub(crate) kind: Loop,
+    pub(crate) mode: Mode,
 }
 
 enum Driver {
@@ -49,11 +56,13 @@ pub(crate) struct Consumer {
     pub(crate) database: Link,
     pub(crate) broker: Link,
     driver: Driver,
+    _pooler: Option<Pooler>,
 }
 
-impl Loop {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Python, Self::Asyncio, Self::TypeScript, Self::Go, Self::Java, Self::Rust];
+impl Subject {
+    pub(crate) fn new(kind: Loop, scenario: &str) -> Result<Self> {
+        Ok(Self { kind, mode: Mode::choose(scenario, kind as usize)? })
+    }
 
     pub(crate) async fn start(self, env: &TestEnv) -> Result<Consumer> {
         self.start_with(env, |_| {}).await
@@ -64,20 +73,29 @@ impl Loop {
         env: &TestEnv,
         adjust: impl FnOnce(&mut DriverSettings),
     ) -> Result<Consumer> {
-        let database = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+        let Mode { workers, batch_size, prefetch, pooled } = self.mode;
+        let port = env.scope.addresses().postgres_port;
+        let pooler = if pooled { Some(Pooler::start(port, &env.role, PASSWORD, "").await?) } else { None };
+        let database = Link::start(pooler.as_ref().map_or(port, Pooler::port), Protocol::Postgres)?;
         let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
         let mut settings = DriverSettings {
             queue: env.queue.name().to_owned(),
             database_url: database.through(&env.database_url()),
             amqp_url: broker.through(env.queue.url()),
-            prefetch: 1,
+            prefetch,
             early_wait: Duration::from_millis(200),
-            workers: 1,
-            batch_size: 1,
+            workers,
+            batch_size,
+            variable: None,
         };
         adjust(&mut settings);
-        Ok(Consumer { database, broker, driver: self.start_driver(settings).await? })
+        Ok(Consumer { database, broker, driver: self.kind.start_driver(settings).await?, _pooler: pooler })
     }
+}
+
+impl Loop {
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Python, Self::Asyncio, Self::TypeScript, Self::Go, Self::Java, Self::Rust];
 
     async fn start_driver(self, settings: DriverSettings) -> Result<Driver> {
         let (language, line) = match self {
@@ -90,6 +108,7 @@ impl Loop {
         };
         let mut command = Project::of_library(language).await?.program(line);
         command
+            .envs(settings.variable)
             .env("QUEUE", settings.queue)
             .env("DATABASE_URL", settings.database_url)
             .env("AMQP_URL", settings.amqp_url)
@@ -124,11 +143,30 @@ impl Consumer {
         Ok(())
     }
 
-    /// The driver's process, unless it is the Rust driver.
-    pub(crate) fn process(&self) -> Option<&Worker> {
+    /// Waits until the driver has printed a line that contains `text`.
+    pub(crate) async fn wait_line(&self, text: &str) -> Result<()> {
         match &self.driver {
-            Driver::Process(program) => Some(&program.0),
-            Driver::Task(_) => None,
+            Driver::Process(program) => program.0.wait_log(text, LIMIT).await.map(drop),
+            Driver::Task(task) => {
+                eventually(text, LIMIT, async || Ok(task.output.contains(text).then_some(()))).await
+            }
+        }
+    }
+
+    pub(crate) fn has_crashed(&mut self) -> Result<bool> {
+        Ok(match &mut self.driver {
+            Driver::Process(program) => program.0.status()?.is_some(),
+            Driver::Task(task) => task.output.contains("crashed"),
+        })
+    }
+
+    /// Sends SIGSTOP. The stalled links stand in for it if the driver is not a process.
+    pub(crate) fn freeze(&self) -> Result<()> {
+        self.database.stall();
+        self.broker.stall();
+        match &self.driver {
+            Driver::Process(program) => program.0.freeze(),
+            Driver::Task(_) => Ok(()),
         }
     }
 
@@ -136,10 +174,8 @@ impl Consumer {
     pub(crate) async fn stop(self) -> Result<()> {
         match self.driver {
             Driver::Task(task) => task.stop().await,
-            Driver::Process(program) => {
-                let mut kill = Command::new("sh");
-                kill.args(["-c", &format!("kill -TERM {}", program.0.pid())]);
-                run(kill).await?;
+            Driver::Process(mut program) => {
+                program.stop().await?;
                 program.0.wait_log("driver stopped", LIMIT).await.map(drop)
             }
         }

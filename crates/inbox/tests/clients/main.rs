@@ -5,6 +5,7 @@ mod env;
 mod frameworks;
 mod git_urls;
 mod loops;
+mod modes;
 mod packages;
 mod project;
 mod rust_driver;

@@ -12,7 +12,6 @@ use crate::project::{Example, LIBRARIES, Language, Project, run};
 async fn python() -> Result<()> {
     let project = Project::of_library(Language::Python).await?;
     let checks = r#". .venv/bin/activate
-        pip install --requirement "$CLIENTS/python/requirements-lint.txt"
         python -m unittest discover "$CLIENTS/python/tests"
         cd "$CLIENTS/python"
         ruff check && ruff format --check && mypy"#;
@@ -56,7 +55,9 @@ async fn java() -> Result<()> {
     let checks = r#"cd "$CLIENTS/java"
         mvn -q -B checkstyle:check test dependency:copy-dependencies -DoutputDirectory=jars
         javac -Xlint:all,-classfile -Werror -cp 'jars/*' -d target/lint $(find . -name '*.java')"#;
+    let maven = Language::Java.lock().await;
     run_with_database(project.shell(checks)).await?;
+    drop(maven);
     check_example(project.program(&project.example.run)).await?;
     check_worker(&project, "java", "java -cp 'jars/*' Worker.java").await
 }
@@ -91,16 +92,18 @@ async fn run_with_database(mut script: Command) -> Result<TestEnv> {
 
 async fn check_example(example: Command) -> Result<()> {
     let env = TestEnv::for_examples(&[]).await?;
-    let _example = env.start_example(example, &env.database_url())?;
-    expect_counted_once(&env).await
+    let mut example = env.start_example(example, &env.database_url())?;
+    expect_counted_once(&env).await?;
+    example.stop().await
 }
 
 async fn check_worker(project: &Project, folder: &str, line: &str) -> Result<()> {
     let env = TestEnv::new().await?;
     let command = project.shell(&format!(r#"cd "$CLIENTS/{folder}" && exec {line} {}"#, env.queue.name()));
-    let worker = env.start_example(command, &env.database_url())?;
+    let mut worker = env.start_example(command, &env.database_url())?;
     expect_counted_once(&env).await?;
-    worker.0.wait_log("E-1: duplicate", LIMIT).await.map(drop)
+    worker.0.wait_log("E-1: duplicate", LIMIT).await?;
+    worker.stop().await
 }
 
 async fn expect_counted_once(env: &TestEnv) -> Result<()> {

@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::install;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::task::spawn_blocking;
 
 const CRATE: &str = env!("CARGO_MANIFEST_DIR");
 const BUILD_OUTPUT: [&str; 8] =
     ["__pycache__", "bin", "dist", "jars", "node_modules", "obj", "target", "worker"];
-pub(crate) const LIBRARIES: &str = "inbox-libraries.md";
+pub(crate) const LIBRARIES: &str = "../../docs/inbox-libraries.md";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Language {
@@ -34,6 +34,18 @@ impl Language {
             Self::Java => ("java", "Java"),
             Self::CSharp => ("csharp", "C#"),
         }
+    }
+
+    /// Lets one test at a time use the language's package manager, whose cache all projects share.
+    pub(crate) async fn lock(self) -> MutexGuard<'static, ()> {
+        static LOCKS: [Mutex<()>; 5] = [const { Mutex::const_new(()) }; 5];
+        LOCKS[self as usize].lock().await
+    }
+
+    async fn toolchain(self) -> Result<Option<PathBuf>> {
+        static FOUND: [OnceCell<Option<PathBuf>>; 5] = [const { OnceCell::const_new() }; 5];
+        let install = async || spawn_blocking(move || self.install_toolchain()).await?;
+        FOUND[self as usize].get_or_try_init(install).await.cloned()
     }
 
     /// Installs the toolchain if it is missing. Returns its folder if that is not on `PATH`.
@@ -67,8 +79,9 @@ pub(crate) struct Example {
 }
 
 impl Example {
+    /// Reads an example from a page, whose path is relative to this crate.
     pub(crate) fn read(page: &str, heading: &str) -> Result<Self> {
-        let text = fs::read_to_string(Path::new(CRATE).join("../../docs").join(page))?;
+        let text = fs::read_to_string(Path::new(CRATE).join(page))?;
         let (_, rest) = text
             .split_once(&format!("## {heading}\n"))
             .with_context(|| format!("find {heading} in {page}"))?;
@@ -102,7 +115,11 @@ impl Project {
     pub(crate) async fn of_library(language: Language) -> Result<Self> {
         // The conformance driver goes into the project, so that it uses the installed package.
         let add_driver = match language {
-            Language::Python => r#"cp "$CLIENTS/python/tests/driver.py" ."#,
+            // Installing the linters later could change the packages under a driver that is starting.
+            Language::Python => {
+                r#"cp "$CLIENTS/python/tests/driver.py" .
+                .venv/bin/pip install --requirement "$CLIENTS/python/requirements-lint.txt""#
+            }
             Language::TypeScript => r#"cp "$CLIENTS/node/tests/driver.mjs" ."#,
             Language::Go => "go build postrider/internal/driver",
             Language::Java => r#"cp -r "$CLIENTS/java/target/test-classes" driver"#,
@@ -116,8 +133,10 @@ impl Project {
 
     /// An empty project, with the toolchain of `language` if that is not Rust.
     pub(crate) async fn empty(language: Option<Language>, name: &str) -> Result<Self> {
-        let toolchain =
-            spawn_blocking(move || language.map_or(Ok(None), Language::install_toolchain)).await??;
+        let toolchain = match language {
+            Some(language) => language.toolchain().await?,
+            None => None,
+        };
         let root = project_root(name);
         if root.exists() {
             fs::remove_dir_all(&root)?;
@@ -128,14 +147,13 @@ impl Project {
 
     /// Builds the example, unless an earlier test has built it from the same sources.
     pub(crate) async fn build(language: Language, name: &str, example: Example) -> Result<Self> {
-        // One build per language at a time, because projects share the package manager's cache.
-        static BUILDING: [Mutex<()>; 5] = [const { Mutex::const_new(()) }; 5];
-        let _building = BUILDING[language as usize].lock().await;
-        let toolchain = spawn_blocking(move || language.install_toolchain()).await??;
+        let toolchain = language.toolchain().await?;
         let root = project_root(name);
         let sources = sources(&Path::new("clients").join(language.names().0))?;
         let stamp = root.join(format!("built-{:x}", hash((&sources, &example))));
         let project = Self { root, toolchain, example };
+        // A scenario that starts a second process must not wait for minutes behind the build of another project.
+        let _building = if stamp.exists() { None } else { Some(language.lock().await) };
         if !stamp.exists() {
             if project.root.exists() {
                 fs::remove_dir_all(&project.root)?;

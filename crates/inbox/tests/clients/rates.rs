@@ -6,12 +6,14 @@
 
 mod env;
 mod loops;
+mod modes;
 mod project;
 mod rust_driver;
 
 use anyhow::{Context as _, Result};
-use env::{TestEnv, typed};
-use loops::Loop;
+use env::{TestEnv, aggregate, typed};
+use loops::{Loop, Subject};
+use modes::Mode;
 use testenv::consumer::Message;
 use testenv::{Pair, PostgresOptions, RabbitMqOptions};
 
@@ -20,13 +22,17 @@ async fn main() -> Result<()> {
     let chosen = std::env::args().skip(1).map(|name| parse_loop(&name)).collect::<Result<Vec<_>>>()?;
     let postgres = PostgresOptions { fsync: true, ..PostgresOptions::default() };
     let servers = Pair::start(postgres, RabbitMqOptions::current()?).await?;
-    println!("| Loop | 20 ms handler | 8 workers | Fast handler | Batches of 100 |");
-    println!("| --- | ---: | ---: | ---: | ---: |");
+    println!("| Loop | 20 ms handler | 8 workers | Fast handler | Batches of 100 | Batches, 4 workers |");
+    println!("| --- | ---: | ---: | ---: | ---: | ---: |");
     for subject in Loop::ALL.into_iter().filter(|subject| chosen.is_empty() || chosen.contains(subject)) {
         print!("| {subject:?} |");
-        for (kind, messages, workers, batch_size) in
-            [("sleep", 100, 1, 1), ("sleep", 800, 8, 1), ("placed", 3000, 1, 1), ("placed", 10_000, 1, 100)]
-        {
+        for (kind, messages, workers, batch_size) in [
+            ("sleep", 100, 1, 1),
+            ("sleep", 800, 8, 1),
+            ("placed", 3000, 1, 1),
+            ("placed", 10_000, 1, 100),
+            ("placed", 15_000, 4, 100),
+        ] {
             print!(" {} |", measure(&servers, subject, kind, messages, workers, batch_size).await?);
         }
         println!();
@@ -49,13 +55,22 @@ async fn measure(
     batch_size: usize,
 ) -> Result<String> {
     let env = TestEnv::on_servers(servers, &[]).await?;
-    env.send((0..messages).map(|id| Message { body: b"20".to_vec(), ..typed(&id.to_string(), kind) }))
-        .await?;
-    let _consumer = subject
+    env.send((0..messages).map(|id| Message {
+        body: b"20".to_vec(),
+        headers: aggregate(&(id % 1000).to_string()),
+        ..typed(&id.to_string(), kind)
+    }))
+    .await?;
+    let mode = Mode {
+        workers,
+        batch_size,
+        prefetch: u16::try_from(200.max(2 * workers * batch_size))?,
+        pooled: false,
+    };
+    let _consumer = Subject { kind: subject, mode }
         .start_with(&env, |settings| {
             // The direct URLs bypass the links that inject faults.
             (settings.database_url, settings.amqp_url) = (env.database_url(), env.scope.amqp_url());
-            (settings.prefetch, settings.workers, settings.batch_size) = (200, workers, batch_size);
         })
         .await?;
     env.wait_until(&format!("select last_value >= {messages} from handled_position_seq")).await?;

@@ -1,5 +1,6 @@
 //! The conformance driver of the Rust consumer, which runs as a task. `loops.rs` describes its behaviour.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -21,13 +22,29 @@ pub(crate) struct DriverSettings {
     pub(crate) prefetch: u16,
     pub(crate) early_wait: Duration,
     pub(crate) workers: usize,
-    /// The Rust loop has no batches and ignores this.
     pub(crate) batch_size: usize,
+    /// An environment variable for the drivers that are processes.
+    pub(crate) variable: Option<(&'static str, String)>,
 }
 
 pub(crate) struct RustDriver {
     task: JoinSet<Result<()>>,
     stop: oneshot::Sender<()>,
+    pub(crate) output: Output,
+}
+
+/// The lines that a process would print, and `crashed` when it would die.
+#[derive(Clone, Default)]
+pub(crate) struct Output(Arc<Mutex<Vec<String>>>);
+
+impl Output {
+    fn print(&self, line: String) {
+        self.0.lock().expect("the mutex is not poisoned").push(line);
+    }
+
+    pub(crate) fn contains(&self, text: &str) -> bool {
+        self.0.lock().expect("the mutex is not poisoned").iter().any(|line| line.contains(text))
+    }
 }
 
 impl RustDriver {
@@ -45,12 +62,20 @@ impl RustDriver {
         };
         let (stop, stopped) = oneshot::channel();
         let mut task = JoinSet::new();
+        let output = Output::default();
+        let outcomes = output.clone();
+        let consumer = Consumer::new(settings, Inbox::new("report-worker"), urls, Handler(output.clone()))
+            .batches(driver.batch_size, Duration::from_millis(10))
+            .on_outcome(move |event, outcome, _| {
+                if event.event_type != "placed" {
+                    outcomes.print(format!("outcome {} {outcome}", event.message_id));
+                }
+            });
         task.spawn(async move {
-            let consumer = Consumer::new(settings, Inbox::new("report-worker"), urls, Handler);
             consumer.run(async { drop(stopped.await) }).await;
             Ok(())
         });
-        Self { task, stop }
+        Self { task, stop, output }
     }
 
     pub(crate) async fn stop(mut self) -> Result<()> {
@@ -59,7 +84,7 @@ impl RustDriver {
     }
 }
 
-struct Handler;
+struct Handler(Output);
 
 impl Handle for Handler {
     async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
@@ -76,7 +101,10 @@ impl Handle for Handler {
                 drop(transaction.batch_execute("commit").await);
                 return Err(HandleError::transient("the second half failed"));
             }
-            "crash" => std::future::pending().await,
+            "crash" => {
+                self.0.print("crashed".to_owned());
+                std::future::pending::<()>().await;
+            }
             "sleep" => {
                 let time = String::from_utf8_lossy(&event.body).parse().map_err(HandleError::poison)?;
                 tokio::time::sleep(Duration::from_millis(time)).await;

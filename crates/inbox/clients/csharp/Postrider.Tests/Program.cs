@@ -1,6 +1,7 @@
 // Needs DATABASE_URL: a fresh database with the outbox, the inbox and the table `report`.
 
 using System.Data;
+using System.Diagnostics;
 using Postrider;
 using Postrider.Tests;
 
@@ -20,6 +21,11 @@ var reminder = await Outbox.EmitAsync(transaction,
     new("order", 42, "due", "{}") { DueAt = DateTimeOffset.FromUnixTimeSeconds(5_000_000_000) });
 Equal("5000000000", db.Execute($"select extract(epoch from due_at)::bigint from postrider.outbox where id = '{reminder}'"));
 await Outbox.CancelAsync(transaction, reminder);
+using (var activity = new Activity("request").Start())
+{
+    var traced = await Outbox.EmitAsync(transaction, new("order", 42, "traced", "{}"));
+    Equal(activity.Id, db.Execute($"select traceparent from postrider.outbox where id = '{traced}'"));
+}
 transaction.Rollback();
 Equal("0", db.Execute("select count(*) from postrider.outbox"));
 

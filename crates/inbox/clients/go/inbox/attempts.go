@@ -47,7 +47,7 @@ var (
 // concurrent use, as long as each job has one caller at a time.
 type attempts[T any] struct {
 	inbox    Inbox
-	config   Config
+	config   Options
 	transact transactor[T]
 	process  int32
 	setup    []string
@@ -56,7 +56,7 @@ type attempts[T any] struct {
 	warned    sync.Map
 }
 
-func newAttempts[T any](inbox Inbox, transact transactor[T], config Config) (*attempts[T], error) {
+func newAttempts[T any](inbox Inbox, transact transactor[T], config Options) (*attempts[T], error) {
 	// The database would raise the same error as for a bad message id, and every message would be parked.
 	if inbox.Consumer == "" || max(len(inbox.Consumer), len(inbox.Source)) > 255 {
 		return nil, errors.New("the consumer name must have 1 to 255 bytes, and the source at most 255")
@@ -94,7 +94,7 @@ func (a *attempts[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T]
 	rows := make([]claimRow, len(jobs))
 	for i, j := range jobs {
 		var err error
-		if rows[i], err = a.inbox.claimRow(j.message); err != nil {
+		if rows[i], err = a.inbox.claimRow(j.message.Message); err != nil {
 			a.afterError(j, err)
 			a.report(j, 0)
 			return
@@ -200,7 +200,7 @@ func (a *attempts[T]) handle(ctx context.Context, jobs []*job, rows []claimRow, 
 }
 
 // call runs the handler in a span that is a child of the span that emitted the message.
-func (a *attempts[T]) call(ctx context.Context, handler HandlerOf[T], m Message, argument T) (err error) {
+func (a *attempts[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) (err error) {
 	if parent, traced := m.Headers["traceparent"].(string); traced {
 		ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{"traceparent": parent})
 		var span trace.Span

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// Config configures a consumer. A [Processor] ignores the settings of the queue, the workers and the batches.
+// Config configures a consumer. A [Processor] ignores AMQPURL, Queue and Prefetch.
 type Config struct {
 	DatabaseURL string
 	// AMQPURL is one URL, or several separated by commas, which are tried in turn.
@@ -25,6 +25,13 @@ type Config struct {
 	StatementTimeout time.Duration
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
+}
+
+// Options is a [Config] with further settings. It may gain fields, so name them in a literal. A processor ignores
+// the workers and the batches.
+type Options struct {
+	Config
+
 	// Workers is how many aggregates are handled concurrently, each on its own connection. The default is 1.
 	Workers int
 	// BatchSize is how many messages may share a transaction. The default is 1.
@@ -34,10 +41,10 @@ type Config struct {
 	BatchWait time.Duration
 	// OnOutcome receives the outcome and the duration of each attempt, for metrics. The outcome is a [Verdict],
 	// "retry", or the Reason of a [RejectedError]. Several workers can call it at once.
-	OnOutcome func(m Message, outcome string, duration time.Duration)
+	OnOutcome func(m Delivery, outcome string, duration time.Duration)
 }
 
-func (c Config) withDefaults() Config {
+func (c Options) withDefaults() Options {
 	c.Workers, c.BatchSize = min(max(c.Workers, 1), math.MaxUint16), min(max(c.BatchSize, 1), math.MaxUint16)
 	if c.Workers > 1 || c.BatchSize > 1 {
 		c.Prefetch = cmp.Or(c.Prefetch, uint16(min(c.Workers*max(8, 2*c.BatchSize), math.MaxUint16)))

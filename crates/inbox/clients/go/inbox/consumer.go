@@ -17,21 +17,26 @@ import (
 // connection is lost, Consume finishes the messages that it has begun before it subscribes again. An outage of
 // the database or the parking queue therefore costs at most one delivery, however long it lasts.
 func (i Inbox) Consume(ctx context.Context, handler Handler, config Config) error {
-	connections, err := newPool(config.DatabaseURL)
+	return i.ConsumeWith(ctx, handler.ofDeliveries(), Options{Config: config})
+}
+
+// ConsumeWith is like [Inbox.Consume], with more options and all properties of each message.
+func (i Inbox) ConsumeWith(ctx context.Context, handler HandlerOf[pgx.Tx], options Options) error {
+	connections, err := newPool(options.DatabaseURL)
 	if err != nil {
 		return err
 	}
 	defer connections.close()
-	return consume(ctx, i, connections.transact, HandlerOf[pgx.Tx](handler), config)
+	return consume(ctx, i, connections.transact, handler, options)
 }
 
-// ConsumeIn is like [Inbox.Consume], but the application supplies the transactions. It ignores DatabaseURL.
-func ConsumeIn[T any](ctx context.Context, inbox Inbox, database Database[T], handler HandlerOf[T], config Config) error {
-	return consume(ctx, inbox, database.transact, handler, config)
+// ConsumeIn is like [Inbox.ConsumeWith], but the application supplies the transactions. It ignores DatabaseURL.
+func ConsumeIn[T any](ctx context.Context, inbox Inbox, database Database[T], handler HandlerOf[T], options Options) error {
+	return consume(ctx, inbox, database.transact, handler, options)
 }
 
-func consume[T any](ctx context.Context, inbox Inbox, transact transactor[T], handler HandlerOf[T], config Config) error {
-	brokers, err := newBrokers(config)
+func consume[T any](ctx context.Context, inbox Inbox, transact transactor[T], handler HandlerOf[T], config Options) error {
+	brokers, err := newBrokers(config.Config)
 	if err != nil {
 		return err
 	}
@@ -43,7 +48,7 @@ func consume[T any](ctx context.Context, inbox Inbox, transact transactor[T], ha
 	for ctx.Err() == nil {
 		err := a.check(ctx)
 		if err == nil {
-			err = brokers.withChannel(func(channel *amqp.Channel) error { return c.subscribe(ctx, channel) })
+			err = c.connect(ctx)
 		}
 		if ctx.Err() == nil {
 			c.outages++
@@ -61,17 +66,29 @@ type consumer[T any] struct {
 	outages int
 }
 
-// subscribe returns the error that ended the subscription, once no worker is busy.
-func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel) error {
-	closed := channel.NotifyClose(make(chan *amqp.Error, 1))
-	if err := channel.Qos(int(c.config.Prefetch), 0, false); err != nil {
-		return err
+// connect returns the error that ended the subscription.
+func (c *consumer[T]) connect(ctx context.Context) error {
+	subscribe := func(arguments amqp.Table) error {
+		return c.brokers.withChannel(func(channel *amqp.Channel) error { return c.subscribe(ctx, channel, arguments) })
 	}
-	arguments := amqp.Table{}
 	if c.config.Prefetch > 1 {
 		// When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
 		// which then overtakes the others.
-		arguments["x-consumer-timeout"] = (365 * 24 * time.Hour).Milliseconds()
+		err := subscribe(amqp.Table{"x-consumer-timeout": (365 * 24 * time.Hour).Milliseconds()})
+		// RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
+		var refusal *amqp.Error
+		if !errors.As(err, &refusal) || refusal.Code != amqp.PreconditionFailed {
+			return err
+		}
+	}
+	return subscribe(nil)
+}
+
+// subscribe returns the error that ended the subscription, once no worker is busy.
+func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel, arguments amqp.Table) error {
+	closed := channel.NotifyClose(make(chan *amqp.Error, 1))
+	if err := channel.Qos(int(c.config.Prefetch), 0, false); err != nil {
+		return err
 	}
 	// ConsumeWithContext would cancel the consumer at shutdown, which can reorder a quorum queue.
 	deliveries, err := channel.Consume(c.config.Queue, "", false, false, false, false, arguments)
@@ -104,7 +121,7 @@ func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel) erro
 			settle(jobs)
 		case d, open := <-deliveries:
 			if open && !channel.IsClosed() {
-				s.add(&job{message: toMessage(d), delivery: d})
+				s.add(&job{message: toDelivery(d), delivery: d})
 			} else {
 				deliveries = nil
 				s.dropUntried()
@@ -139,9 +156,9 @@ func (c *consumer[T]) work(ctx context.Context, jobs []*job) {
 	j.due = time.Now().Add(backoff(j.outages, 5*time.Second))
 }
 
-func toMessage(d amqp.Delivery) Message {
-	return Message{
-		ID: d.MessageId, Type: d.Type, Headers: d.Headers, Body: d.Body,
+func toDelivery(d amqp.Delivery) Delivery {
+	return Delivery{
+		Message:     Message{ID: d.MessageId, Type: d.Type, Headers: d.Headers, Body: d.Body},
 		Redelivered: d.Redelivered, Exchange: d.Exchange, RoutingKey: d.RoutingKey,
 		CorrelationID: d.CorrelationId, ReplyTo: d.ReplyTo, ContentType: d.ContentType,
 		ContentEncoding: d.ContentEncoding, DeliveryMode: d.DeliveryMode, Priority: d.Priority,

@@ -4,11 +4,13 @@ package inbox_test
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"os"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"go.opentelemetry.io/otel/trace"
 
 	"postrider/inbox"
 	"postrider/outbox"
@@ -19,6 +21,32 @@ var (
 	url     = os.Getenv("DATABASE_URL")
 	message = inbox.Message{ID: "E-1", Body: []byte("one")}
 	changed = inbox.Message{ID: "E-1", Body: []byte("two")}
+)
+
+// These conversions stop compiling if a released struct changes, which would break literals without field names.
+var (
+	_ = inbox.Message(struct {
+		ID, Type string
+		Headers  map[string]any
+		Body     []byte
+	}{})
+	_ = inbox.Config(struct {
+		DatabaseURL, AMQPURL, Queue string
+		Prefetch                    uint16
+		Attempts                    int
+		EarlyWait, StatementTimeout time.Duration
+		Logger                      *slog.Logger
+	}{})
+	_ = outbox.Event(struct {
+		AggregateType, AggregateID, EventType                                      string
+		Payload                                                                    any
+		ID                                                                         string
+		EventVersion                                                               int32
+		Headers                                                                    map[string]any
+		OccurredAt                                                                 time.Time
+		AggregateSeq                                                               int64
+		CorrelationID, CausationID, Traceparent, RoutingKey, Exchange, ContentType string
+	}{})
 )
 
 func must[T any](value T, err error) T {
@@ -65,8 +93,8 @@ func TestEmitJoinsTheTransaction(t *testing.T) {
 func TestEmitTakesADueTimeAndCanBeCancelled(t *testing.T) {
 	db := connect(t)
 	tx := must(db.Begin(ctx))
-	event := outbox.Event{AggregateType: "o", AggregateID: "1", EventType: "due", Payload: 1, DueAt: time.Unix(5e9, 0)}
-	id := must(outbox.Emit(ctx, tx, event))
+	event := outbox.Event{AggregateType: "o", AggregateID: "1", EventType: "due", Payload: 1}
+	id := must(outbox.EmitAt(ctx, tx, event, time.Unix(5e9, 0)))
 	var dueAt time.Time
 	equal(t, tx.QueryRow(ctx, "select due_at from postrider.outbox where id = $1", id).Scan(&dueAt), nil)
 	equal(t, dueAt.Unix(), 5e9)
@@ -76,6 +104,25 @@ func TestEmitTakesADueTimeAndCanBeCancelled(t *testing.T) {
 	var wrote bool
 	equal(t, tx.QueryRow(ctx, "select pg_current_xact_id_if_assigned() is not null").Scan(&wrote), nil)
 	equal(t, wrote, true)
+}
+
+func TestTheTraceGoesFromEmitToTheHandler(t *testing.T) {
+	tx := must(connect(t).Begin(ctx))
+	span := trace.NewSpanContext(trace.SpanContextConfig{TraceID: trace.TraceID{7}, SpanID: trace.SpanID{8}})
+	event := outbox.Event{AggregateType: "o", AggregateID: "1", EventType: "traced", Payload: 1}
+	id := must(outbox.Emit(trace.ContextWithSpanContext(ctx, span), tx, event))
+	var parent string
+	equal(t, tx.QueryRow(ctx, "select traceparent from postrider.outbox where id = $1", id).Scan(&parent), nil)
+
+	processor := must(inbox.New("traced").NewProcessor(inbox.Config{DatabaseURL: url}))
+	defer processor.Close()
+	var seen trace.TraceID
+	traced := inbox.Message{ID: id, Headers: map[string]any{"traceparent": parent}}
+	must(processor.Process(ctx, traced, func(ctx context.Context, _ inbox.Message, _ pgx.Tx) error {
+		seen = trace.SpanContextFromContext(ctx).TraceID()
+		return nil
+	}))
+	equal(t, seen, span.TraceID())
 }
 
 func TestClaim(t *testing.T) {

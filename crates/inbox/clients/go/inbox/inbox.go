@@ -1,6 +1,7 @@
 // Package inbox handles each message once, by recording it in the transaction that does its work.
 //
-// [Inbox.Consume] is a complete consumer, and [ConsumeIn] is one for database/sql or an ORM.
+// [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds workers, batches and all AMQP properties, and
+// [ConsumeIn] does so for database/sql or an ORM.
 //
 // Inside a framework's handler, use a [Processor], or [Inbox.Claim]
 // if you manage the transaction. [Inbox.Begin] is for side effects outside the database.
@@ -27,6 +28,11 @@ type Message struct {
 	Type    string
 	Headers map[string]any
 	Body    []byte
+}
+
+// Delivery is a [Message] with its other AMQP properties. It may gain fields, so name them in a literal.
+type Delivery struct {
+	Message
 
 	// Redelivered is whether RabbitMQ has delivered it before. Only then does a crash count as an attempt.
 	Redelivered     bool

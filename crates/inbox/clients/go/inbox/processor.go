@@ -11,8 +11,12 @@ import (
 // Handler writes through the given transaction, and neither commits nor rolls back.
 type Handler func(ctx context.Context, m Message, tx pgx.Tx) error
 
-// HandlerOf is a [Handler] for the transactions of a [Database].
-type HandlerOf[T any] func(ctx context.Context, m Message, tx T) error
+// HandlerOf is a [Handler] that receives all properties of a message, and a transaction of any type.
+type HandlerOf[T any] func(ctx context.Context, m Delivery, tx T) error
+
+func (h Handler) ofDeliveries() HandlerOf[pgx.Tx] {
+	return func(ctx context.Context, m Delivery, tx pgx.Tx) error { return h(ctx, m.Message, tx) }
+}
 
 // RejectedError reports a message that was not handled. Park or dead-letter it instead of acknowledging it.
 type RejectedError struct {
@@ -29,27 +33,22 @@ func (e *RejectedError) Unwrap() error { return e.Err }
 // Processor runs handlers in inbox transactions, one at a time, on its own connection. It is safe for
 // concurrent use.
 type Processor struct {
-	inner       *ProcessorOf[pgx.Tx]
-	connections *pool
+	inner *ProcessorOf[pgx.Tx]
 }
 
 // NewProcessor validates the configuration. The processor connects on first use.
 func (i Inbox) NewProcessor(config Config) (*Processor, error) {
-	connections, err := newPool(config.DatabaseURL)
+	inner, err := i.NewProcessorWith(Options{Config: config})
 	if err != nil {
 		return nil, err
 	}
-	inner, err := newProcessor(i, connections.transact, config)
-	if err != nil {
-		return nil, err
-	}
-	return &Processor{inner, connections}, nil
+	return &Processor{inner}, nil
 }
 
 // Process returns no error when the message may be acknowledged. Otherwise the error is a [*RejectedError]
 // or that of ctx. It waits for as long as the database is unusable, because a requeue would use up a delivery.
 func (p *Processor) Process(ctx context.Context, m Message, handler Handler) (Verdict, error) {
-	return p.inner.Process(ctx, m, HandlerOf[pgx.Tx](handler))
+	return p.inner.Process(ctx, Delivery{Message: m}, handler.ofDeliveries())
 }
 
 // Check returns an error unless the database accepts a claim. The trial claim is rolled back.
@@ -59,33 +58,41 @@ func (p *Processor) Check(ctx context.Context) error {
 
 // Close waits for a running call and closes the connection.
 func (p *Processor) Close() {
-	p.inner.mutex.Lock()
-	defer p.inner.mutex.Unlock()
-	p.connections.close()
+	p.inner.Close()
 }
 
-// ProcessorOf is a [Processor] for the transactions of a [Database].
+// ProcessorOf is a [Processor] that takes a [Delivery], and so can count crashes.
 type ProcessorOf[T any] struct {
 	attempts *attempts[T]
+	release  func()
 	mutex    sync.Mutex
 }
 
-// NewProcessorIn is like [Inbox.NewProcessor], but the application supplies the transactions.
-func NewProcessorIn[T any](inbox Inbox, database Database[T], config Config) (*ProcessorOf[T], error) {
-	return newProcessor(inbox, database.transact, config)
-}
-
-func newProcessor[T any](inbox Inbox, transact transactor[T], config Config) (*ProcessorOf[T], error) {
-	config.Workers = 1
-	a, err := newAttempts(inbox, transact, config)
+// NewProcessorWith is like [Inbox.NewProcessor], with more options.
+func (i Inbox) NewProcessorWith(options Options) (*ProcessorOf[pgx.Tx], error) {
+	connections, err := newPool(options.DatabaseURL)
 	if err != nil {
 		return nil, err
 	}
-	return &ProcessorOf[T]{attempts: a}, nil
+	return newProcessor(i, connections.transact, connections.close, options)
+}
+
+// NewProcessorIn is like [Inbox.NewProcessorWith], but the application supplies the transactions.
+func NewProcessorIn[T any](inbox Inbox, database Database[T], options Options) (*ProcessorOf[T], error) {
+	return newProcessor(inbox, database.transact, func() {}, options)
+}
+
+func newProcessor[T any](inbox Inbox, transact transactor[T], release func(), options Options) (*ProcessorOf[T], error) {
+	options.Workers = 1
+	a, err := newAttempts(inbox, transact, options)
+	if err != nil {
+		return nil, err
+	}
+	return &ProcessorOf[T]{attempts: a, release: release}, nil
 }
 
 // Process is like [Processor.Process].
-func (p *ProcessorOf[T]) Process(ctx context.Context, m Message, handler HandlerOf[T]) (Verdict, error) {
+func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	j := &job{message: m}
@@ -107,4 +114,11 @@ func (p *ProcessorOf[T]) Check(ctx context.Context) error {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	return p.attempts.check(ctx)
+}
+
+// Close is like [Processor.Close]. It leaves a [Database] open.
+func (p *ProcessorOf[T]) Close() {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	p.release()
 }

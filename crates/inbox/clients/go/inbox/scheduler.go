@@ -10,7 +10,7 @@ import (
 
 // job is an unacknowledged message and its retry state.
 type job struct {
-	message  Message
+	message  Delivery
 	delivery amqp.Delivery
 
 	// These fields belong to the scheduler.
@@ -33,7 +33,7 @@ type job struct {
 
 // scheduler chooses the messages to handle next, keeping each aggregate in order. It performs no I/O.
 type scheduler struct {
-	config    Config
+	config    Options
 	jobs      []*job // In delivery order.
 	running   int    // How many workers are busy.
 	exclusive bool

@@ -34,8 +34,6 @@ type Event struct {
 	RoutingKey  string
 	Exchange    string
 	ContentType string
-	// DueAt is the time before which the event is not sent.
-	DueAt time.Time
 }
 
 const emit = `select postrider.emit($1, $2, $3, nullif($4, 'null')::json,
@@ -52,15 +50,27 @@ type SQLTx interface {
 
 // Emit writes an event in the caller's transaction and returns its id.
 func Emit(ctx context.Context, tx pgx.Tx, e Event) (string, error) {
-	return e.write(ctx, func(query string, arguments ...any) pgx.Row { return tx.QueryRow(ctx, query, arguments...) })
+	return EmitAt(ctx, tx, e, time.Time{})
+}
+
+// EmitAt writes an event that is not sent before dueAt. The zero time means at once.
+func EmitAt(ctx context.Context, tx pgx.Tx, e Event, dueAt time.Time) (string, error) {
+	return e.write(ctx, dueAt, func(query string, arguments ...any) pgx.Row { return tx.QueryRow(ctx, query, arguments...) })
 }
 
 // EmitSQL is like [Emit], for database/sql and the ORMs that are built on it.
 func EmitSQL(ctx context.Context, tx SQLTx, e Event) (string, error) {
+	return EmitAtSQL(ctx, tx, e, time.Time{})
+}
+
+// EmitAtSQL is like [EmitAt], for database/sql and the ORMs that are built on it.
+func EmitAtSQL(ctx context.Context, tx SQLTx, e Event, dueAt time.Time) (string, error) {
 	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
-		slog.WarnContext(ctx, "EmitSQL was called outside a transaction, so it commits even if your other writes do not")
+		slog.WarnContext(ctx, "an event was emitted outside a transaction, so it commits even if your other writes do not")
 	}
-	return e.write(ctx, func(query string, arguments ...any) pgx.Row { return tx.QueryRowContext(ctx, query, arguments...) })
+	return e.write(ctx, dueAt, func(query string, arguments ...any) pgx.Row {
+		return tx.QueryRowContext(ctx, query, arguments...)
+	})
 }
 
 // Cancel cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored.
@@ -73,7 +83,7 @@ func CancelSQL(ctx context.Context, tx SQLTx, id string) error {
 	return tx.QueryRowContext(ctx, cancel, id).Scan(new(any))
 }
 
-func (e Event) write(ctx context.Context, queryRow func(string, ...any) pgx.Row) (string, error) {
+func (e Event) write(ctx context.Context, dueAt time.Time, queryRow func(string, ...any) pgx.Row) (string, error) {
 	payload, err := json.Marshal(e.Payload)
 	if err != nil {
 		return "", fmt.Errorf("encode the payload: %w", err)
@@ -89,8 +99,8 @@ func (e Event) write(ctx context.Context, queryRow func(string, ...any) pgx.Row)
 		string(payload), orNull(e.ID), cmp.Or(e.EventVersion, 1), string(headers), orNull(e.OccurredAt),
 		orNull(e.AggregateSeq), orNull(e.CorrelationID), orNull(e.CausationID), orNull(e.Traceparent),
 		orNull(e.RoutingKey), orNull(e.Exchange), orNull(e.ContentType)}
-	if !e.DueAt.IsZero() { // Older schemas do not have this argument.
-		query, arguments = query+", due_at => $16", append(arguments, e.DueAt)
+	if !dueAt.IsZero() { // Older schemas do not have this argument.
+		query, arguments = query+", due_at => $16", append(arguments, dueAt)
 	}
 	var id string
 	err = queryRow(query+")::text", arguments...).Scan(&id)

@@ -7,6 +7,8 @@ import { within } from './retry';
 /** One year in milliseconds. */
 const NO_TIMEOUT = { '!': 'long', value: 365 * 24 * 3600 * 1000 };
 
+const PRECONDITION_FAILED = 406;
+
 /** A queue and its parking queue. */
 export class Queue {
   private urls: string[];
@@ -36,22 +38,33 @@ export class Queue {
     use: (acknowledge: (delivery: ConsumeMessage) => void) => Promise<void>,
   ): Promise<void> {
     return this.connected(async (connection) => {
-      const channel = await connection.createChannel();
-      let isOpen = true;
-      channel
-        .on('close', () => {
-          isOpen = false;
-        })
-        .on('error', receive);
       connection.on('close', (error) => receive(error ?? new Error('the connection was closed')));
-      await channel.prefetch(this.prefetch);
+      let isOpen = true;
+      const consume = async (consumerArguments: object) => {
+        const channel = await connection.createChannel();
+        let isConsuming = false;
+        // Before the subscription is confirmed, the failed call reports the error.
+        channel.on('error', (error) => isConsuming && receive(error));
+        channel.on('close', () => {
+          isOpen &&= !isConsuming;
+        });
+        await channel.prefetch(this.prefetch);
+        await channel.consume(
+          this.name,
+          (item) => receive(item ?? new Error('RabbitMQ cancelled the consumer')),
+          { arguments: consumerArguments },
+        );
+        isConsuming = true;
+        return channel;
+      };
       // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
       // which then overtakes the others.
-      const options = { arguments: this.prefetch > 1 ? { 'x-consumer-timeout': NO_TIMEOUT } : {} };
-      await channel.consume(
-        this.name,
-        (item) => receive(item ?? new Error('RabbitMQ cancelled the consumer')),
-        options,
+      const channel = await consume(this.prefetch > 1 ? { 'x-consumer-timeout': NO_TIMEOUT } : {}).catch(
+        (error) => {
+          // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
+          if (error.code !== PRECONDITION_FAILED) throw error;
+          return consume({});
+        },
       );
       try {
         await use((delivery) => isOpen && channel.ack(delivery));

@@ -1,9 +1,11 @@
 // Needs DATABASE_URL: a fresh database with the outbox and the inbox.
 
 import assert from 'node:assert/strict';
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { test } from 'node:test';
+import { context, ROOT_CONTEXT, trace } from '@opentelemetry/api';
 import pg from 'pg';
-import { begin, cancel, claim, consume, EarlyError, emit, MismatchError } from 'postrider';
+import { begin, cancel, claim, consume, EarlyError, emit, MismatchError, Processor } from 'postrider';
 
 const databaseUrl = process.env.DATABASE_URL;
 const message = { id: 'E-1', body: Buffer.from('one') };
@@ -44,6 +46,28 @@ test('emit takes a due time and can be cancelled', async (t) => {
   await db.query('begin');
   await cancel(db, id);
   assert.ok((await db.query('select pg_current_xact_id_if_assigned() as id')).rows[0].id);
+});
+
+test('the trace goes from emit to the handler', async (t) => {
+  // An application's SDK installs such a context manager.
+  const storage = new AsyncLocalStorage();
+  context.setGlobalContextManager({
+    active: () => storage.getStore() ?? ROOT_CONTEXT,
+    with: (active, call, self, ...values) => storage.run(active, () => call.apply(self, values)),
+  });
+  const db = await connect(t);
+  await db.query('begin');
+  const span = { traceId: '7'.repeat(32), spanId: '8'.repeat(16), traceFlags: 1 };
+  const event = { aggregateType: 'o', aggregateId: 1, eventType: 'traced', payload: {} };
+  const id = await context.with(trace.setSpanContext(ROOT_CONTEXT, span), () => emit(db, event));
+  const { rows } = await db.query('select traceparent from postrider.outbox where id = $1', [id]);
+  const processor = new Processor('traced', { databaseUrl });
+  t.after(() => processor.close());
+  let seen;
+  await processor.process({ ...message, headers: rows[0] }, async () => {
+    seen = trace.getActiveSpan()?.spanContext().traceId;
+  });
+  assert.equal(seen, span.traceId);
 });
 
 test('claim', async (t) => {

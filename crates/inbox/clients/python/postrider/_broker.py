@@ -11,8 +11,8 @@ from typing import Any
 
 import pika
 from pika.data import encode_value
-from pika.exceptions import AMQPError, UnroutableError
-from pika.spec import Basic, BasicProperties
+from pika.exceptions import AMQPError, ChannelClosedByBroker, UnroutableError
+from pika.spec import PRECONDITION_FAILED, Basic, BasicProperties
 
 from ._model import Message, RejectedError, describe
 from ._retry import Outage, log
@@ -138,16 +138,25 @@ class Subscription:
 
     def _run(self) -> None:
         try:
-            connection = self._queue.connect()
-            try:
-                self._consume(connection)
-            finally:
-                _disconnect(connection)
+            # When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next
+            # consumer, which then overtakes the others.
+            arguments = {"x-consumer-timeout": _NO_TIMEOUT} if self._queue.prefetch > 1 else None
+            if not self._connect_and_consume(arguments):
+                self._connect_and_consume(None)
         except Exception as error:
             if not self._closing.is_set():
                 self._receive(error)
 
-    def _consume(self, connection: pika.BlockingConnection) -> None:
+    def _connect_and_consume(self, arguments: dict[str, Any] | None) -> bool:
+        connection = self._queue.connect()
+        try:
+            return self._consume(connection, arguments)
+        finally:
+            _disconnect(connection)
+
+    def _consume(self, connection: pika.BlockingConnection, arguments: dict[str, Any] | None) -> bool:
+        """Returns false if the broker refuses the arguments, as RabbitMQ 4.3 does for a classic queue."""
+
         def on_message(_: object, method: Any, properties: BasicProperties, body: bytes) -> None:
             message = Message(
                 _text(properties.message_id),
@@ -163,15 +172,18 @@ class Subscription:
 
         self._channel = channel = connection.channel()
         channel.basic_qos(prefetch_count=self._queue.prefetch)
-        # When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
-        # which then overtakes the others.
-        arguments = {"x-consumer-timeout": _NO_TIMEOUT} if self._queue.prefetch > 1 else None
-        channel.basic_consume(self._queue.name, on_message, arguments=arguments)
+        try:
+            channel.basic_consume(self._queue.name, on_message, arguments=arguments)
+        except ChannelClosedByBroker as error:
+            if arguments and error.reply_code == PRECONDITION_FAILED:
+                return False
+            raise
         while not self._closing.is_set():
             connection.process_data_events(time_limit=0.2)
             if not channel.is_open or not channel.consumer_tags:
                 raise ConnectionError("RabbitMQ closed the channel or cancelled the consumer")
         connection.process_data_events(time_limit=0)  # Sends the last acknowledgement.
+        return True
 
 
 def _disconnect(connection: pika.BlockingConnection) -> None:

@@ -1,12 +1,12 @@
 //! Consumers that are killed or stopped in the middle of their work.
 
 use anyhow::Result;
-use testenv::consumer::{Message, Value};
+use testenv::consumer::Value;
 
-use crate::env::{TestEnv, message, text_header};
-use crate::loops::Loop;
+use crate::env::{TestEnv, message};
+use crate::loops::Subject;
 
-pub(super) async fn a_kill_before_the_commit_loses_nothing(subject: Loop) -> Result<()> {
+pub(super) async fn a_kill_before_the_commit_loses_nothing(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let blocker = env.block_handler().await?;
     let consumer = subject.start(&env).await?;
@@ -21,7 +21,7 @@ pub(super) async fn a_kill_before_the_commit_loses_nothing(subject: Loop) -> Res
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Loop) -> Result<()> {
+pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let blocker = env.block_handler().await?;
     let consumer = subject.start(&env).await?;
@@ -37,7 +37,7 @@ pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Loop) -> Re
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_kill_before_parking_loses_nothing(subject: Loop) -> Result<()> {
+pub(super) async fn a_kill_before_parking_loses_nothing(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let consumer = subject.start(&env).await?;
     consumer.send_unparkable(&env).await?;
@@ -47,7 +47,7 @@ pub(super) async fn a_kill_before_parking_loses_nothing(subject: Loop) -> Result
 }
 
 /// A standby process takes over twice, each time while the active one holds prefetched messages.
-pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Loop) -> Result<()> {
+pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Subject) -> Result<()> {
     let env = TestEnv::with_queue(&[
         ("x-single-active-consumer", Value::Bool(true)),
         ("x-delivery-limit", Value::Int(-1)),
@@ -55,13 +55,12 @@ pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Loop) -> Resul
     .await?;
     env.execute("alter table handled add slow text default pg_sleep(0.01)::text").await?;
     let start = async || subject.start_with(&env, |settings| settings.prefetch = 8).await;
-    let headers = vec![text_header("aggregate_type", "order"), text_header("aggregate_id", "42")];
     let ids: Vec<_> = (1..=80).map(|number: u32| number.to_string()).collect();
 
     let mut active = start().await?;
     for (round, batch) in ids.chunks(40).enumerate() {
         let blocker = env.block_handler().await?;
-        env.send(batch.iter().map(|id| Message { headers: headers.clone(), ..message(id) })).await?;
+        env.send(batch.iter().map(|id| message(id))).await?;
         env.wait_blocked(1).await?;
         let standby = start().await?;
         standby.wait_connected().await?;

@@ -4,10 +4,10 @@ use anyhow::Result;
 use testenv::consumer::Value;
 
 use crate::env::{TestEnv, message, typed};
-use crate::loops::Loop;
+use crate::loops::Subject;
 use crate::project::{Language, Project, run};
 
-pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: Loop) -> Result<()> {
+pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: Subject) -> Result<()> {
     // With this limit, a retry by requeuing would lose the message.
     let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(0))]).await?;
     let _consumer = subject.start(&env).await?;
@@ -25,7 +25,7 @@ pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: L
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_misbehaving_handler_has_failed(subject: Loop) -> Result<()> {
+pub(super) async fn a_misbehaving_handler_has_failed(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
     let behaviours = ["panic", "swallow", "disconnect"];
@@ -41,7 +41,7 @@ pub(super) async fn a_misbehaving_handler_has_failed(subject: Loop) -> Result<()
     env.expect_handled("next").await
 }
 
-pub(super) async fn poison_is_parked_at_once(subject: Loop) -> Result<()> {
+pub(super) async fn poison_is_parked_at_once(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
     env.send([typed("E-1", "poison")]).await?;
@@ -64,12 +64,12 @@ with pika.BlockingConnection(pika.URLParameters(os.environ["AMQP_URL"])) as conn
     channel = connection.channel()
     channel.confirm_delivery()
     for id, type in (("E-1", "poison"), (b"E-\xff", "placed")):
-        headers = {"price": 9.5, "nested": [{"prices": [9.5]}]}
+        headers = {"price": 9.5, "nested": [{"prices": [9.5]}], "aggregate_type": "a/b\\", "aggregate_id": "42"}
         properties = pika.BasicProperties(message_id=id, type=type, headers=headers)
         channel.basic_publish("", os.environ["QUEUE"], b"", properties)
 END"#;
 
-pub(super) async fn unusual_properties_can_be_parked(subject: Loop) -> Result<()> {
+pub(super) async fn unusual_properties_can_be_parked(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let mut publish = Project::of_library(Language::Python).await?.shell(PUBLISH_UNUSUAL);
     publish.env("AMQP_URL", env.queue.url()).env("QUEUE", env.queue.name());

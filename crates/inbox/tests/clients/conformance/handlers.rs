@@ -1,24 +1,23 @@
-//! Handlers that end their transaction, crash, freeze or take long. Each test runs all loops side by side.
+//! Handlers that end their transaction, crash, freeze or take long.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use testenv::consumer::{Message, Value};
+use testenv::consumer::{Message, Queue, QueueKind, Value};
 use testenv::{LIMIT, eventually};
 use tokio::time::sleep;
 
-use super::outages::side_by_side;
-use crate::env::{TestEnv, message, text_header, typed};
-use crate::loops::Loop;
-use crate::project::run;
+use crate::env::{TestEnv, aggregate, message, typed};
+use crate::loops::Subject;
 
 fn sleeping(id: &str, milliseconds: u32) -> Message {
     Message { body: milliseconds.to_string().into(), ..typed(id, "sleep") }
 }
 
-/// Waits until a handler has written its row and not yet committed.
-async fn wait_running(env: &TestEnv) -> Result<()> {
+/// Waits until the handler's call with this number has written its row and not yet committed.
+async fn wait_running(env: &TestEnv, call: u32) -> Result<()> {
+    // The session of an earlier call can outlive its process for a moment.
+    env.wait_until(&format!("select is_called and last_value >= {call} from handled_position_seq")).await?;
     env.wait_until(
         "select count(*) > 0 from pg_locks join pg_stat_activity using (pid)
          where datname = current_database() and relation = 'handled'::regclass and state = 'idle in transaction'",
@@ -26,81 +25,59 @@ async fn wait_running(env: &TestEnv) -> Result<()> {
     .await
 }
 
-#[tokio::test]
-async fn a_message_that_crashes_the_process_is_parked_and_no_other() -> Result<()> {
-    side_by_side(async |subject| {
-        let env = TestEnv::new().await?;
-        env.send([sleeping("innocent", 700), typed("E-1", "crash")]).await?;
-        // Two crashes are not counted: that of the first delivery, and one beside other handlers.
-        let mut crashes = 0;
-        let _consumer = loop {
-            let consumer = subject.start_with(&env, |it| (it.prefetch, it.workers) = (8, 8)).await?;
-            let calls = "select count(*) from pg_stat_activity where datname = current_database()
-                and state = 'idle in transaction' and query like 'select handle%'
-                and state_change < now() - interval '2.5 s'";
-            let parked = eventually("a crash or a parked message", LIMIT, async || {
-                let died = match consumer.process() {
-                    Some(process) => {
-                        let status = std::fs::read_to_string(format!("/proc/{}/stat", process.pid()));
-                        !status.is_ok_and(|status| !status.contains(") Z "))
-                    }
-                    None => env.text(calls).await? != "0",
-                };
-                let parked = env.parking.depth().await? > 0;
-                Ok((died || parked).then_some(parked))
-            });
-            if parked.await? {
-                break consumer;
-            }
-            crashes += 1;
-            assert!(crashes <= 5, "{subject:?}");
-        };
-        let parked = env.expect_parked("E-1", "exhausted").await?;
-        assert_eq!(parked.headers.get("inbox_parked_attempts"), Some(&Value::Int(3)));
-        env.wait_handled(1).await?;
-        let rows =
-            "select string_agg(concat_ws(' ', message_id, status, attempts, last_error ~ 'crashed'), ', '
+pub(super) async fn a_message_that_crashes_the_process_is_parked_and_no_other(
+    subject: Subject,
+) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let innocent = Message { headers: aggregate("other"), ..sleeping("innocent", 700) };
+    env.send([innocent, typed("E-1", "crash")]).await?;
+    // Two crashes are not counted: that of the first delivery, and one beside other handlers.
+    let mut crashes = 0;
+    let _consumer = loop {
+        let mut consumer = subject.start_with(&env, |it| (it.prefetch, it.workers) = (8, 8)).await?;
+        let parked = eventually("a crash or a parked message", LIMIT, async || {
+            let died = consumer.has_crashed()?;
+            let parked = env.parking.depth().await? > 0;
+            Ok((died || parked).then_some(parked))
+        });
+        if parked.await? {
+            break consumer;
+        }
+        crashes += 1;
+        assert!(crashes <= 5, "{subject:?}");
+    };
+    let parked = env.expect_parked("E-1", "exhausted").await?;
+    assert_eq!(parked.headers.get("inbox_parked_attempts"), Some(&Value::Int(3)));
+    env.wait_handled(1).await?;
+    let rows = "select string_agg(concat_ws(' ', message_id, status, attempts, last_error ~ 'crashed'), ', '
             order by attempts) from postrider.inbox";
-        assert_eq!(env.text(rows).await?, "innocent completed 1, E-1 failed 3 t");
-        Ok(())
-    })
-    .await
+    assert_eq!(env.text(rows).await?, "innocent completed 1, E-1 failed 3 t");
+    Ok(())
 }
 
-#[tokio::test]
-async fn a_shutdown_during_a_handler_costs_no_attempt() -> Result<()> {
-    side_by_side(async |subject| {
-        let env = TestEnv::new().await?;
-        env.send([sleeping("E-1", 600_000)]).await?;
-        // The second time, the message is a redelivery.
-        for _ in 0..2 {
-            let consumer = subject.start(&env).await?;
-            wait_running(&env).await?;
-            consumer.stop().await?;
-            assert_eq!(env.text("select count(*) from postrider.inbox").await?, "0");
-        }
-        Ok(())
-    })
-    .await
+pub(super) async fn a_shutdown_during_a_handler_costs_no_attempt(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    env.send([sleeping("E-1", 600_000)]).await?;
+    // The second time, the message is a redelivery.
+    for call in 1..=2 {
+        let consumer = subject.start(&env).await?;
+        wait_running(&env, call).await?;
+        consumer.stop().await?;
+        assert_eq!(env.text("select count(*) from postrider.inbox").await?, "0");
+    }
+    Ok(())
 }
 
 /// Two processes receive a copy of one message. The second ends the first's session only if that is frozen.
-#[tokio::test]
-async fn a_frozen_process_is_replaced_and_a_slow_one_is_not() -> Result<()> {
-    let check = async |subject: Loop, frozen: bool| {
+pub(super) async fn a_frozen_process_is_replaced_and_a_slow_one_is_not(subject: Subject) -> Result<()> {
+    let check = async |frozen: bool| {
         let env = TestEnv::new().await?;
         env.send([sleeping("E-1", 600_000)]).await?;
-        let first = subject.start(&env).await?;
-        wait_running(&env).await?;
+        // With a prefetch of 1, the copy must go to the second process.
+        let first = subject.start_with(&env, |it| it.prefetch = 1).await?;
+        wait_running(&env, 1).await?;
         if frozen {
-            first.database.stall();
-            // The links stand in for the signal if the driver is not a process.
-            first.broker.stall();
-            if let Some(process) = first.process() {
-                let mut kill = Command::new("sh");
-                kill.args(["-c", &format!("kill -STOP {}", process.pid())]);
-                run(kill).await?;
-            }
+            first.freeze()?;
         }
         let _second = subject.start(&env).await?;
         env.send([sleeping("E-1", 0)]).await?;
@@ -116,55 +93,53 @@ async fn a_frozen_process_is_replaced_and_a_slow_one_is_not() -> Result<()> {
         }
         anyhow::Ok(())
     };
-    side_by_side(async |subject| tokio::try_join!(check(subject, true), check(subject, false)).map(drop))
-        .await
+    tokio::try_join!(check(true), check(false)).map(drop)
 }
 
 /// RabbitMQ 4.3 enforces the timeout to the second, and returns only the messages that have exceeded it.
-#[tokio::test]
-async fn the_consumer_timeout_does_not_reorder_an_aggregate() -> Result<()> {
-    side_by_side(async |subject| {
-        let env = TestEnv::with_queue(&[
-            ("x-single-active-consumer", Value::Bool(true)),
-            ("x-consumer-timeout", Value::Long(3000)),
-        ])
-        .await?;
-        let first = subject.start_with(&env, |it| it.prefetch = 4).await?;
-        let second = subject.start_with(&env, |it| it.prefetch = 4).await?;
-        first.wait_connected().await?;
-        second.wait_connected().await?;
-        let headers = vec![text_header("aggregate_type", "order"), text_header("aggregate_id", "42")];
-        let times = [1500, 2500, 200, 200, 200, 200, 200].into_iter().enumerate();
-        env.send(
-            times.map(|(id, time)| Message { headers: headers.clone(), ..sleeping(&id.to_string(), time) }),
-        )
-        .await?;
-        env.wait_handled(7).await?;
-        env.expect_handled("0 1 2 3 4 5 6").await
-    })
-    .await
+pub(super) async fn the_consumer_timeout_does_not_reorder_an_aggregate(subject: Subject) -> Result<()> {
+    let env = TestEnv::with_queue(&[
+        ("x-single-active-consumer", Value::Bool(true)),
+        ("x-consumer-timeout", Value::Long(3000)),
+    ])
+    .await?;
+    let first = subject.start_with(&env, |it| it.prefetch = 4).await?;
+    let second = subject.start_with(&env, |it| it.prefetch = 4).await?;
+    first.wait_connected().await?;
+    second.wait_connected().await?;
+    let times = [1500, 2500, 200, 200, 200, 200, 200].into_iter().enumerate();
+    env.send(times.map(|(id, time)| sleeping(&id.to_string(), time))).await?;
+    env.expect_handled("0 1 2 3 4 5 6").await
 }
 
-#[tokio::test]
-async fn the_inbox_of_the_previous_release_and_a_second_broker_url_work() -> Result<()> {
-    side_by_side(async |subject| {
-        let env = TestEnv::new().await?;
-        env.execute(
+/// RabbitMQ 4.3 refuses to change the consumer timeout of a classic queue.
+pub(super) async fn a_classic_queue_works_with_a_prefetch(subject: Subject) -> Result<()> {
+    let mut env = TestEnv::new().await?;
+    env.queue = Queue::declare(env.queue.url(), &env.scope.named("classic"), QueueKind::Classic, &[]).await?;
+    let _consumer = subject.start_with(&env, |it| it.prefetch = 2).await?;
+    // The last of these arrive only if the first were acknowledged.
+    env.send(["a", "b", "c", "d"].map(message)).await?;
+    env.expect_handled("a b c d").await
+}
+
+pub(super) async fn the_inbox_of_the_previous_release_and_a_second_broker_url_work(
+    subject: Subject,
+) -> Result<()> {
+    let env = TestEnv::new().await?;
+    env.execute(
             "drop function postrider.inbox_start_attempt, postrider.inbox_cancel_attempt, postrider.inbox_heartbeat",
         )
         .await?;
-        let down = testenv::Link::start(env.scope.addresses().rabbitmq_port, testenv::Protocol::Amqp)?;
-        down.refuse().await?;
-        let blocker = env.block_handler().await?;
-        let consumer = subject
-            .start_with(&env, |it| it.amqp_url = format!("{},{}", down.through(env.queue.url()), it.amqp_url))
-            .await?;
-        env.send([message("E-1")]).await?;
-        env.wait_blocked(1).await?;
-        consumer.broker.cut().await?;
-        sleep(Duration::from_secs(1)).await;
-        blocker.batch_execute("commit").await?;
-        env.expect_handled("E-1").await
-    })
-    .await
+    let down = testenv::Link::start(env.scope.addresses().rabbitmq_port, testenv::Protocol::Amqp)?;
+    down.refuse().await?;
+    let blocker = env.block_handler().await?;
+    let consumer = subject
+        .start_with(&env, |it| it.amqp_url = format!("{},{}", down.through(env.queue.url()), it.amqp_url))
+        .await?;
+    env.send([message("E-1")]).await?;
+    env.wait_blocked(1).await?;
+    consumer.broker.cut().await?;
+    sleep(Duration::from_secs(1)).await;
+    blocker.batch_execute("commit").await?;
+    env.expect_handled("E-1").await
 }

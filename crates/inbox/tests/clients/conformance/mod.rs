@@ -5,11 +5,20 @@ mod failures;
 mod handlers;
 mod orms;
 mod outages;
+mod private_ca;
 mod sessions;
 mod verdicts;
 mod workers;
 
-/// Declares the tests `conformance::LOOP::SCENARIO`. The other tests run all loops side by side.
+use std::panic::AssertUnwindSafe;
+
+use anyhow::{Result, ensure};
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+
+use crate::loops::{Loop, Subject};
+
+/// Declares the tests `conformance::LOOP::SCENARIO`.
 macro_rules! suite {
     ($($group:ident::$scenario:ident,)*) => {
         suite!(python, Python, $($group::$scenario)*);
@@ -23,7 +32,9 @@ macro_rules! suite {
         mod $module {
             $(#[tokio::test]
             async fn $scenario() -> anyhow::Result<()> {
-                super::$group::$scenario(crate::loops::Loop::$subject).await
+                let subject = super::Subject::new(super::Loop::$subject, stringify!($scenario))?;
+                eprintln!("{subject:?}");
+                super::$group::$scenario(subject).await
             })*
         }
     };
@@ -45,4 +56,52 @@ suite! {
     crashes::order_survives_a_kill_and_a_shutdown,
     sessions::role_defaults_are_overridden,
     sessions::a_transaction_pooler_works_and_keeps_no_state,
+}
+
+/// Declares the tests `conformance::all::SCENARIO`, for scenarios that mostly wait.
+macro_rules! side_by_side {
+    ($($group:ident::$scenario:ident,)*) => {
+        mod all {
+            $(#[tokio::test]
+            async fn $scenario() -> anyhow::Result<()> {
+                super::side_by_side(stringify!($scenario), super::$group::$scenario).await
+            })*
+        }
+    };
+}
+
+side_by_side! {
+    outages::a_database_outage_costs_no_delivery,
+    outages::a_missing_privilege_or_inbox_costs_no_delivery,
+    outages::a_missing_parking_queue_costs_no_delivery,
+    outages::a_long_database_outage_costs_one_delivery,
+    outages::a_long_parking_outage_costs_one_delivery,
+    outages::a_deleted_queue_is_consumed_again_when_it_returns,
+    outages::heartbeats_continue_during_a_long_handler,
+    outages::a_silent_broker_is_detected,
+    outages::a_silent_broker_does_not_block_shutdown,
+    handlers::a_message_that_crashes_the_process_is_parked_and_no_other,
+    handlers::a_shutdown_during_a_handler_costs_no_attempt,
+    handlers::a_frozen_process_is_replaced_and_a_slow_one_is_not,
+    handlers::the_consumer_timeout_does_not_reorder_an_aggregate,
+    handlers::a_classic_queue_works_with_a_prefetch,
+    handlers::the_inbox_of_the_previous_release_and_a_second_broker_url_work,
+    workers::faults_with_one_worker,
+    workers::faults_with_eight_workers,
+    workers::faults_with_batches,
+    workers::aggregates_run_concurrently_and_batches_share_a_transaction,
+}
+
+/// Runs a scenario for every loop at once, and names all loops that fail.
+async fn side_by_side(scenario: &str, run: impl AsyncFn(Subject) -> Result<()>) -> Result<()> {
+    let subjects =
+        Loop::ALL.into_iter().map(|kind| Subject::new(kind, scenario)).collect::<Result<Vec<_>>>()?;
+    let results =
+        subjects.into_iter().map(async |subject| match AssertUnwindSafe(run(subject)).catch_unwind().await {
+            Ok(result) => result.err().map(|error| format!("{subject:?}: {error:#}")),
+            Err(_) => Some(format!("{subject:?}: an assertion failed")),
+        });
+    let failures: Vec<_> = join_all(results).await.into_iter().flatten().collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
 }

@@ -1,11 +1,12 @@
-//! Runs the examples of `docs/inbox-orms.md` as printed.
-
-use std::process::Command;
+//! Runs the examples of `docs/inbox-orms.md` as printed, and their variants in `more_orms.md`.
 
 use anyhow::Result;
 
 use crate::env::{TestEnv, message};
-use crate::project::{Example, Language, Project, run};
+use crate::project::{Example, Language, Project};
+
+const MANUAL: &str = "../../docs/inbox-orms.md";
+const MORE: &str = "tests/clients/conformance/more_orms.md";
 
 /// Makes the handler fail twice, after it has written through the ORM.
 const FAIL_TWICE: &str = "
@@ -21,30 +22,32 @@ const FAIL_TWICE: &str = "
     grant execute on all functions in schema postrider to ROLE";
 
 macro_rules! orms {
-    ($($name:ident: $language:ident, $heading:literal;)*) => {$(
+    ($($name:ident: $language:ident, $page:ident, $heading:literal;)*) => {$(
         #[tokio::test]
         async fn $name() -> Result<()> {
-            check(Language::$language, stringify!($name), $heading).await
+            check(Language::$language, stringify!($name), Example::read($page, $heading)?).await
         }
     )*};
 }
 
 orms! {
-    django: Python, "Django";
-    sqlalchemy: Python, "SQLAlchemy";
-    sqlalchemy_asyncio: Python, "SQLAlchemy with asyncio";
-    prisma: TypeScript, "Prisma";
-    drizzle: TypeScript, "Drizzle";
-    gorm: Go, "GORM and database/sql";
-    spring: Java, "Spring";
+    django: Python, MANUAL, "Django";
+    sqlalchemy: Python, MANUAL, "SQLAlchemy";
+    sqlalchemy_asyncio: Python, MANUAL, "SQLAlchemy with asyncio";
+    prisma: TypeScript, MANUAL, "Prisma";
+    drizzle: TypeScript, MANUAL, "Drizzle";
+    gorm: Go, MANUAL, "GORM and database/sql";
+    spring: Java, MANUAL, "Spring";
+    database_sql: Go, MORE, "database/sql";
+    jpa: Java, MORE, "JPA";
 }
 
-async fn check(language: Language, name: &str, heading: &str) -> Result<()> {
-    let project = Project::build(language, name, Example::read("inbox-orms.md", heading)?).await?;
+async fn check(language: Language, name: &str, example: Example) -> Result<()> {
+    let project = Project::build(language, name, example).await?;
     let env = TestEnv::for_examples(&[]).await?;
     env.admin.batch_execute(include_str!("../../../../../sql/schema.sql")).await?;
     env.execute(FAIL_TWICE).await?;
-    let example = env.start_example(project.program(&project.example.run), &env.database_url())?;
+    let mut example = env.start_example(project.program(&project.example.run), &env.database_url())?;
     env.send([message("E-1"), message("E-1"), message("E\0")]).await?;
     env.expect_parked("E\0", "poison").await?;
     let totals = "select concat_ws(' ', counter, (select count(*) from postrider.outbox),
@@ -64,8 +67,5 @@ async fn check(language: Language, name: &str, heading: &str) -> Result<()> {
     assert_eq!(env.text(totals).await?, "2 2 3");
     assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-2'").await?, "1");
 
-    let mut stop = Command::new("sh");
-    stop.args(["-c", &format!("kill -TERM {}", example.0.pid())]);
-    run(stop).await?;
-    env.wait_until(&format!("select count(*) = 0 from pg_stat_activity where usename = '{}'", env.role)).await
+    example.stop().await
 }

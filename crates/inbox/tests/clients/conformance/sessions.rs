@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use testenv::{Pooler, Sql};
+use testenv::Sql;
 use tokio::time::sleep;
 
-use crate::env::{PASSWORD, TestEnv, message, typed};
-use crate::loops::Loop;
+use crate::env::{TestEnv, message, typed};
+use crate::loops::Subject;
+use crate::modes::Mode;
 
-pub(super) async fn role_defaults_are_overridden(subject: Loop) -> Result<()> {
+pub(super) async fn role_defaults_are_overridden(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute(
         "alter role ROLE set default_transaction_read_only = on;
@@ -34,12 +35,9 @@ pub(super) async fn role_defaults_are_overridden(subject: Loop) -> Result<()> {
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_transaction_pooler_works_and_keeps_no_state(subject: Loop) -> Result<()> {
+pub(super) async fn a_transaction_pooler_works_and_keeps_no_state(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let server_port = env.scope.addresses().postgres_port;
-    let pooler = Pooler::start(server_port, &env.role, PASSWORD, "").await?;
-    let url = env.database_url().replace(&format!(":{server_port}/"), &format!(":{}/", pooler.port()));
-    let _consumer = subject.start_with(&env, |settings| settings.database_url.clone_from(&url)).await?;
+    let consumer = Subject { mode: Mode { pooled: true, ..subject.mode }, ..subject }.start(&env).await?;
     env.send([typed("E-1", "flaky")]).await?;
     // Some drivers prepare a statement after its fifth execution.
     env.send("abcdefgha".chars().map(|id| message(&id.to_string()))).await?;
@@ -48,6 +46,7 @@ pub(super) async fn a_transaction_pooler_works_and_keeps_no_state(subject: Loop)
     // The pooler hands the consumer's server connection to the next client.
     let state = "select array(select statement from pg_prepared_statements union all
         select name from pg_settings where source = 'session' and name ~ 'timeout|default_transaction')";
+    let url = consumer.database.through(&env.database_url());
     let rows = Sql::connect(&url).await?.query_typed(state, &[]).await?;
     assert_eq!(rows[0].get::<_, Vec<String>>(0), [""; 0]);
     Ok(())

@@ -7,14 +7,14 @@ use testenv::LIMIT;
 use testenv::consumer::{Message, Value};
 
 use crate::env::{TestEnv, message, text_header};
-use crate::loops::Loop;
+use crate::loops::Subject;
 
-pub(super) async fn a_duplicate_is_handled_once(subject: Loop) -> Result<()> {
+pub(super) async fn a_duplicate_is_handled_once(subject: Subject) -> Result<()> {
     const ID: &str = r#"it's-"-\-%s-?-$1-é"#;
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
-    let mut sent =
-        Message { headers: vec![text_header("tenant", "acme")], body: vec![0, 255], ..message(ID) };
+    let mut sent = Message { body: vec![0, 255], ..message(ID) };
+    sent.headers.push(text_header("tenant", "acme"));
     sent.properties.correlation_id = Some("C-1".to_owned());
     env.send([sent.clone(), sent]).await?;
     env.expect_handled(ID).await?;
@@ -24,7 +24,7 @@ pub(super) async fn a_duplicate_is_handled_once(subject: Loop) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn a_concurrent_copy_waits_for_the_first(subject: Loop) -> Result<()> {
+pub(super) async fn a_concurrent_copy_waits_for_the_first(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
     let other_consumer = env.scope.connect().await?;
@@ -39,7 +39,7 @@ pub(super) async fn a_concurrent_copy_waits_for_the_first(subject: Loop) -> Resu
     env.expect_handled("rollback").await
 }
 
-pub(super) async fn a_mismatch_is_parked(subject: Loop) -> Result<()> {
+pub(super) async fn a_mismatch_is_parked(subject: Subject) -> Result<()> {
     const ROW: &str = "select inbox from postrider.inbox where message_id = 'E-1'";
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
@@ -47,7 +47,8 @@ pub(super) async fn a_mismatch_is_parked(subject: Loop) -> Result<()> {
     env.wait_handled(1).await?;
     let row = env.text(ROW).await?;
 
-    let mut changed = Message { headers: vec![text_header("tenant", "acme")], ..message("E-1") };
+    let mut changed = message("E-1");
+    changed.headers.push(text_header("tenant", "acme"));
     changed.properties.expiration = Some("3600000".to_owned());
     env.send([changed]).await?;
     let parked = env.expect_parked("E-1", "mismatch").await?;
@@ -67,7 +68,7 @@ pub(super) async fn a_mismatch_is_parked(subject: Loop) -> Result<()> {
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_sequence_gap_parks_the_early_message(subject: Loop) -> Result<()> {
+pub(super) async fn a_sequence_gap_parks_the_early_message(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let _consumer = subject.start(&env).await?;
     env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
@@ -81,7 +82,7 @@ pub(super) async fn a_sequence_gap_parks_the_early_message(subject: Loop) -> Res
     env.expect_handled("first second third").await
 }
 
-pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Loop) -> Result<()> {
+pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let _consumer = subject.start_with(&env, |settings| settings.early_wait = LIMIT).await?;
     env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
@@ -97,10 +98,7 @@ pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Loop) ->
 }
 
 fn numbered(id: &str, seq: Value) -> Message {
-    let headers = vec![
-        text_header("aggregate_type", r"a/b\"),
-        text_header("aggregate_id", "42"),
-        ("aggregate_seq".to_owned(), seq),
-    ];
-    Message { headers, ..message(id) }
+    let mut numbered = message(id);
+    numbered.headers.push(("aggregate_seq".to_owned(), seq));
+    numbered
 }

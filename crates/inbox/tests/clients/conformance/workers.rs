@@ -1,12 +1,12 @@
-//! One worker, eight workers and batches, directly and through a pooler. Each test runs all loops side by side.
+//! One worker, eight workers and batches, directly and through a pooler.
 
 use anyhow::Result;
+use testenv::LIMIT;
 use testenv::consumer::Message;
-use testenv::{LIMIT, Pooler};
 
-use super::outages::side_by_side;
-use crate::env::{PASSWORD, TestEnv, text_header, typed};
-use crate::loops::Loop;
+use crate::env::{TestEnv, text_header, typed};
+use crate::loops::Subject;
+use crate::modes::Mode;
 
 fn of_aggregate(aggregate: &str, id: &str, kind: &str) -> Message {
     let headers = [("aggregate_type", "order"), ("aggregate_id", aggregate), ("tenant", aggregate)];
@@ -14,12 +14,7 @@ fn of_aggregate(aggregate: &str, id: &str, kind: &str) -> Message {
 }
 
 /// Mixes every kind of failure and a duplicate into a backlog of four aggregates.
-async fn check_faults(
-    subject: Loop,
-    workers: usize,
-    batch_size: usize,
-    through_pgbouncer: bool,
-) -> Result<()> {
+async fn check_faults(subject: Subject) -> Result<()> {
     const FAULTS: [(&str, &str); 8] = [
         ("fail", "exhausted"),
         ("panic", "exhausted"),
@@ -42,18 +37,7 @@ async fn check_faults(
         }
     }
     env.send(messages).await?;
-    let port = env.scope.addresses().postgres_port;
-    let pooler =
-        if through_pgbouncer { Some(Pooler::start(port, &env.role, PASSWORD, "").await?) } else { None };
-    let consumer = subject
-        .start_with(&env, |settings| {
-            (settings.prefetch, settings.workers, settings.batch_size) = (32, workers, batch_size);
-            if let Some(pooler) = &pooler {
-                settings.database_url =
-                    env.database_url().replace(&format!(":{port}/"), &format!(":{}/", pooler.port()));
-            }
-        })
-        .await?;
+    let consumer = subject.start_with(&env, |it| it.prefetch = 32).await?;
     for _ in FAULTS {
         let parked = env.parking.wait_take(LIMIT).await?;
         let found = (parked.message_id(), parked.text("inbox_parked_reason").unwrap_or_default());
@@ -69,51 +53,49 @@ async fn check_faults(
     let faulty =
         env.text("select string_agg(id, ' ') from handled where type not in ('placed', 'flaky')").await?;
     assert!(["", "restart"].contains(&faulty.as_str()), "{subject:?}: {faulty}");
-    if let Some(process) = consumer.process() {
-        for line in ["outcome 5 retry", "outcome 5 process", "outcome commit poison"] {
-            process.wait_log(line, LIMIT).await?;
-        }
-        let shared = env.text("select count(distinct transaction) < count(*) from handled").await?;
-        assert!(batch_size > 1 || shared == "false", "{subject:?}");
+    for line in ["outcome 5 retry", "outcome 5 process", "outcome commit poison", "outcome fail exhausted"] {
+        consumer.wait_line(line).await?;
     }
+    let shared = env.text("select count(distinct transaction) < count(*) from handled").await?;
+    assert!(subject.mode.batch_size > 1 || shared == "false", "{subject:?}");
     Ok(())
 }
 
+/// These run in every mode, whichever is selected.
 macro_rules! modes {
-    ($($name:ident: $workers:expr, $batch_size:expr;)*) => {$(
-        #[tokio::test]
-        async fn $name() -> Result<()> {
-            side_by_side(async |subject| check_faults(subject, $workers, $batch_size, false).await).await?;
-            side_by_side(async |subject| check_faults(subject, $workers, $batch_size, true).await).await
+    ($($name:ident: $mode:ident;)*) => {$(
+        pub(super) async fn $name(subject: Subject) -> Result<()> {
+            for pooled in [false, true] {
+                check_faults(Subject { mode: Mode { pooled, ..Mode::$mode }, ..subject }).await?;
+            }
+            Ok(())
         }
     )*};
 }
 
 modes! {
-    faults_with_one_worker: 1, 1;
-    faults_with_eight_workers: 8, 1;
-    faults_with_batches: 2, 10;
+    faults_with_one_worker: SINGLE;
+    faults_with_eight_workers: WORKERS;
+    faults_with_batches: BATCHES;
 }
 
-#[tokio::test]
-async fn aggregates_run_concurrently_and_batches_share_a_transaction() -> Result<()> {
-    side_by_side(async |subject| {
-        let env = TestEnv::new().await?;
-        let blocker = env.block_handler().await?;
-        env.send((0..8).map(|id| of_aggregate(&id.to_string(), &id.to_string(), "placed"))).await?;
-        let consumer = subject.start_with(&env, |it| (it.prefetch, it.workers) = (8, 8)).await?;
-        env.wait_blocked(8).await?;
-        blocker.batch_execute("commit").await?;
-        env.wait_handled(8).await?;
-        consumer.stop().await?;
-        if subject != Loop::Rust {
-            env.send((8..108).map(|id| of_aggregate("0", &id.to_string(), "placed"))).await?;
-            let _consumer = subject.start_with(&env, |it| (it.prefetch, it.batch_size) = (40, 10)).await?;
-            env.wait_handled(108).await?;
-            let largest = "select max(count) between 2 and 10 from (select count(*) from handled group by transaction) as sizes";
-            assert_eq!(env.text(largest).await?, "true");
-        }
-        Ok(())
-    })
-    .await
+pub(super) async fn aggregates_run_concurrently_and_batches_share_a_transaction(
+    subject: Subject,
+) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let blocker = env.block_handler().await?;
+    env.send((0..8).map(|id| of_aggregate(&id.to_string(), &id.to_string(), "placed"))).await?;
+    let consumer =
+        subject.start_with(&env, |it| (it.prefetch, it.workers, it.batch_size) = (8, 8, 1)).await?;
+    env.wait_blocked(8).await?;
+    blocker.batch_execute("commit").await?;
+    env.wait_handled(8).await?;
+    consumer.stop().await?;
+    env.queue.left().await?;
+    env.send((8..108).map(|id| of_aggregate("0", &id.to_string(), "placed"))).await?;
+    let _consumer = subject.start_with(&env, |it| (it.prefetch, it.batch_size) = (40, 10)).await?;
+    env.wait_handled(108).await?;
+    let largest = "select max(count) between 2 and 10 from (select count(*) from handled group by transaction) as sizes";
+    assert_eq!(env.text(largest).await?, "true");
+    Ok(())
 }

@@ -68,12 +68,7 @@ impl TestEnv {
     }
 
     pub(crate) fn run_as(&self, inbox: Inbox, connect: impl Connect, handler: impl Handle) -> Running {
-        let consumer = Consumer::new(self.settings.clone(), inbox, connect, handler);
-        let metrics = consumer.metrics();
-        let (stop, stopped) = oneshot::channel();
-        let mut tasks = JoinSet::new();
-        tasks.spawn(consumer.run(async move { drop(stopped.await) }));
-        Running { metrics, stop, tasks }
+        Running::start(Consumer::new(self.settings.clone(), inbox, connect, handler))
     }
 
     /// Takes a parked message.
@@ -112,6 +107,14 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    pub(crate) fn start(consumer: Consumer<impl Connect, impl Handle>) -> Self {
+        let metrics = consumer.metrics();
+        let (stop, stopped) = oneshot::channel();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(consumer.run(async move { drop(stopped.await) }));
+        Self { metrics, stop, tasks }
+    }
+
     pub(crate) fn counts(&self) -> Counts {
         self.metrics.counts()
     }

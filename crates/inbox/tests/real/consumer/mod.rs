@@ -1,6 +1,7 @@
 //! The consumer loop, with a real broker and database.
 
 mod bad_handlers;
+mod batches;
 mod crashes;
 mod delivery;
 mod failover;

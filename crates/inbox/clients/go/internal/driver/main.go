@@ -16,7 +16,7 @@ import (
 	"postrider/inbox"
 )
 
-func handle(ctx context.Context, m inbox.Message, tx pgx.Tx) error {
+func handle(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 	write := func() error {
 		_, err := tx.Exec(ctx, "select handle($1, $2, $3, $4, $5)", m.ID, m.Type, m.Headers["tenant"], m.Body, m.CorrelationID)
 		return err
@@ -61,17 +61,20 @@ func main() {
 		DatabaseURL: os.Getenv("DATABASE_URL"),
 		AMQPURL:     os.Getenv("AMQP_URL"),
 		Prefetch:    uint16(number("PREFETCH")),
-		Workers:     number("WORKERS"),
-		BatchSize:   number("BATCH_SIZE"),
 		Attempts:    3,
 		EarlyWait:   time.Duration(number("EARLY_WAIT_MS")) * time.Millisecond,
-		OnOutcome: func(m inbox.Message, outcome string, _ time.Duration) {
+	}
+	options := inbox.Options{
+		Config:    config,
+		Workers:   number("WORKERS"),
+		BatchSize: number("BATCH_SIZE"),
+		OnOutcome: func(m inbox.Delivery, outcome string, _ time.Duration) {
 			if m.Type != "placed" {
 				fmt.Println("outcome", m.ID, outcome)
 			}
 		},
 	}
-	check(inbox.Inbox{Consumer: "report-worker", CheckSequence: true}.Consume(ctx, handle, config))
+	check(inbox.Inbox{Consumer: "report-worker", CheckSequence: true}.ConsumeWith(ctx, handle, options))
 	fmt.Println("driver stopped")
 }
 

@@ -1,6 +1,8 @@
 package postrider;
 
+import com.rabbitmq.client.AMQP;
 import com.rabbitmq.client.Channel;
+import com.rabbitmq.client.Connection;
 import com.rabbitmq.client.ConnectionFactory;
 import com.rabbitmq.client.Delivery;
 import com.rabbitmq.client.LongString;
@@ -142,15 +144,9 @@ public final class Consumer {
         scheduler = jobs;
         var connection = broker.connect();
         try {
-            var channel = connection.createChannel();
+            var channel = openChannel(connection, count, jobs);
+            // A listener that is added to a closed channel is called at once.
             channel.addShutdownListener(cause -> jobs.end());
-            channel.basicQos(count);
-            // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
-            // which then overtakes the others.
-            Map<String, Object> arguments =
-                    count > 1 ? Map.of("x-consumer-timeout", Duration.ofDays(365).toMillis()) : Map.of();
-            channel.basicConsume(queue, false, arguments,
-                    (tag, delivery) -> jobs.add(new Job(toMessage(delivery), delivery)), tag -> jobs.end());
             if (stopping.getCount() > 0) {
                 runWorkers(jobs, () -> work(jobs, channel, handler, outage));
             }
@@ -161,6 +157,33 @@ public final class Consumer {
             processor.attempts.abandon(jobs.remaining());
             connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
         }
+    }
+
+    private Channel openChannel(Connection connection, int count, Scheduler jobs) throws IOException {
+        if (count > 1) {
+            try {
+                // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
+                // which then overtakes the others.
+                return consume(connection, count, jobs, Map.of("x-consumer-timeout", Duration.ofDays(365).toMillis()));
+            } catch (IOException error) {
+                // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
+                if (!(error.getCause() instanceof ShutdownSignalException signal
+                        && signal.getReason() instanceof AMQP.Channel.Close close
+                        && close.getReplyCode() == AMQP.PRECONDITION_FAILED)) {
+                    throw error;
+                }
+            }
+        }
+        return consume(connection, count, jobs, Map.of());
+    }
+
+    private Channel consume(Connection connection, int count, Scheduler jobs, Map<String, Object> arguments)
+            throws IOException {
+        var channel = connection.createChannel();
+        channel.basicQos(count);
+        channel.basicConsume(queue, false, arguments,
+                (tag, delivery) -> jobs.add(new Job(toMessage(delivery), delivery)), tag -> jobs.end());
+        return channel;
     }
 
     private interface Worker {

@@ -4,22 +4,42 @@ import com.rabbitmq.client.AMQP.BasicProperties;
 import com.rabbitmq.client.Envelope;
 import java.security.MessageDigest;
 import java.security.NoSuchAlgorithmException;
+import java.util.AbstractMap;
 import java.util.Map;
+import java.util.Set;
 
-/**
- * A delivered message. The inbox identifies it by its id and compares copies by their body.
- *
- * @param properties all AMQP properties, such as the correlation id
- * @param envelope the exchange, the routing key, and whether the message was delivered before
- */
-public record Message(String id, String type, Map<String, Object> headers, byte[] body, BasicProperties properties,
-        Envelope envelope) {
+/** A delivered message. The inbox identifies it by its id and compares copies by their body. */
+public record Message(String id, String type, Map<String, Object> headers, byte[] body) {
     private static final BasicProperties NO_PROPERTIES = new BasicProperties();
     private static final Envelope FIRST_DELIVERY = new Envelope(0, false, "", "");
 
-    /** A message without other properties. */
-    public Message(String id, String type, Map<String, Object> headers, byte[] body) {
-        this(id, type, headers, body, NO_PROPERTIES, FIRST_DELIVERY);
+    /** Headers that also carry the delivery's details. More components would break record patterns. */
+    private static final class Delivered extends AbstractMap<String, Object> {
+        private final Map<String, Object> headers;
+        private final BasicProperties properties;
+        private final Envelope envelope;
+
+        Delivered(Map<String, Object> headers, BasicProperties properties, Envelope envelope) {
+            this.headers = headers;
+            this.properties = properties;
+            this.envelope = envelope;
+        }
+
+        @Override
+        public Set<Entry<String, Object>> entrySet() {
+            return headers.entrySet();
+        }
+
+        @Override
+        public Object put(String name, Object value) {
+            return headers.put(name, value);
+        }
+    }
+
+    /** A message with all details of its delivery. */
+    public Message(String id, String type, Map<String, Object> headers, byte[] body, BasicProperties properties,
+            Envelope envelope) {
+        this(id, type, new Delivered(headers, properties, envelope), body);
     }
 
     /** A message without a type or headers. */
@@ -27,14 +47,25 @@ public record Message(String id, String type, Map<String, Object> headers, byte[
         this(id, "", Map.of(), body);
     }
 
+    /** All AMQP properties, such as the correlation id. */
+    public BasicProperties properties() {
+        return headers instanceof Delivered delivered ? delivered.properties : NO_PROPERTIES;
+    }
+
+    /** The exchange, the routing key, and whether the message was delivered before. */
+    public Envelope envelope() {
+        return headers instanceof Delivered delivered ? delivered.envelope : FIRST_DELIVERY;
+    }
+
     /** Whether RabbitMQ has delivered it before. Only then does a crash count as an attempt. */
     public boolean redelivered() {
-        return envelope.isRedeliver();
+        return envelope().isRedeliver();
     }
 
     /** A copy that says whether it was delivered before. */
     public Message withRedelivered(boolean redelivered) {
-        return new Message(id, type, headers, body, properties,
+        var envelope = envelope();
+        return new Message(id, type, headers, body, properties(),
                 new Envelope(envelope.getDeliveryTag(), redelivered, envelope.getExchange(), envelope.getRoutingKey()));
     }
 

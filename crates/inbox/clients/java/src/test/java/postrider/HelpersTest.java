@@ -6,10 +6,16 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import io.opentelemetry.api.trace.Span;
+import io.opentelemetry.api.trace.SpanContext;
+import io.opentelemetry.api.trace.TraceFlags;
+import io.opentelemetry.api.trace.TraceState;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.time.Instant;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -52,6 +58,31 @@ class HelpersTest {
         db.setAutoCommit(false);
         Outbox.cancel(db, id);
         assertEquals("t", new Query("select pg_current_xact_id_if_assigned() is not null").fetch(db)[0]);
+    }
+
+    @Test
+    void theTraceGoesFromEmitToTheHandler() throws SQLException, InterruptedException {
+        db.setAutoCommit(false);
+        var span = SpanContext.create("7".repeat(32), "8".repeat(16), TraceFlags.getSampled(), TraceState.getDefault());
+        var scope = Span.wrap(span).makeCurrent();
+        var id = Outbox.emit(db, "order", 42, "traced", "{}");
+        scope.close();
+        var parent = new Query("select traceparent from postrider.outbox where id = ?", id).fetch(db)[0];
+        var seen = new ArrayList<String>();
+        try (var processor = new Processor(new Inbox("traced"), System.getenv("DATABASE_URL"))) {
+            processor.process(new Message("E-1", "", Map.of("traceparent", parent), new byte[0]),
+                    (received, connection) -> seen.add(Span.current().getSpanContext().getTraceId()));
+        }
+        assertEquals(List.of(span.getTraceId()), seen);
+    }
+
+    @Test
+    void aMessageKeepsItsReleasedComponents() {
+        var redelivered = new Message("E-1", "", Map.of("tenant", "acme"), new byte[0]).withRedelivered(true);
+        assertEquals(4, Message.class.getRecordComponents().length);
+        assertEquals(Map.of("tenant", "acme"), redelivered.headers());
+        assertTrue(redelivered.redelivered());
+        assertFalse(message.redelivered());
     }
 
     @Test

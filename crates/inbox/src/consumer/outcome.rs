@@ -1,0 +1,91 @@
+//! The result of an attempt, as it is reported to the application.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use super::Shared;
+use super::event::Event;
+use super::parking::Reason;
+
+/// What became of a message. See [`Consumer::on_outcome`](super::Consumer::on_outcome).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Outcome {
+    /// The handler's work was committed.
+    Process,
+    /// The message was already handled.
+    Duplicate,
+    /// The aggregate was already past the message's sequence number.
+    Stale,
+    /// The handler failed and will be called again.
+    Retry,
+    /// The message was parked because no attempt can succeed.
+    Poison,
+    /// The message was parked after its last attempt.
+    Exhausted,
+    /// The message was parked because its id was handled with other content.
+    Mismatch,
+    /// The message was parked because its predecessors did not arrive.
+    Early,
+    /// The message was parked because a property is not UTF-8.
+    BadProperty,
+}
+
+impl Outcome {
+    /// A name that suits a metric's label, such as `process`. The libraries for other languages use the same.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Process => "process",
+            Self::Duplicate => "duplicate",
+            Self::Stale => "stale",
+            Self::Retry => "retry",
+            Self::Poison => "poison",
+            Self::Exhausted => "exhausted",
+            Self::Mismatch => "mismatch",
+            Self::Early => "early",
+            Self::BadProperty => "bad_property",
+        }
+    }
+
+    pub(super) fn parked(reason: Reason) -> Self {
+        match reason {
+            Reason::BadProperty => Self::BadProperty,
+            Reason::Mismatch => Self::Mismatch,
+            Reason::Poison => Self::Poison,
+            Reason::Exhausted => Self::Exhausted,
+            Reason::Early => Self::Early,
+        }
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+pub(super) type Listener = Box<dyn Fn(&Event, Outcome, Duration) + Send + Sync>;
+
+impl<C, H> Shared<C, H> {
+    /// Counts an outcome and passes it to the application's listener.
+    pub(super) fn report(&self, event: &Event, outcome: Outcome, duration: Duration) {
+        let counter = match outcome {
+            Outcome::Process => &self.metrics.handled,
+            Outcome::Duplicate => &self.metrics.duplicates,
+            Outcome::Stale => &self.metrics.stale,
+            Outcome::Retry => &self.metrics.retries,
+            Outcome::Poison
+            | Outcome::Exhausted
+            | Outcome::Mismatch
+            | Outcome::Early
+            | Outcome::BadProperty => &self.metrics.parked,
+        };
+        counter.increment();
+        if let Some(listener) = &self.listener
+            && catch_unwind(AssertUnwindSafe(|| listener(event, outcome, duration))).is_err()
+        {
+            tracing::error!(message_id = event.message_id, "the outcome listener panicked");
+        }
+    }
+}
