@@ -213,7 +213,8 @@ async fn relay_that_lost_its_slot_cannot_write_quarantine_rows() -> Result<()> {
     .await?;
     first.wait_log("event quarantined", LIMIT).await?;
     let waits = format!(
-        "select count(*)::text from pg_stat_activity where datname = '{name}' and wait_event_type = 'Lock'"
+        "select count(*)::text from pg_stat_activity where datname = '{name}' and wait_event_type = 'Lock'
+           and query not like '%acknowledged_lsn%'"
     );
     eventually("the insert to block", LIMIT, async || Ok((env.text(&waits).await? == "1").then_some(())))
         .await?;

@@ -54,7 +54,8 @@ async fn locked_table_does_not_block_other_events_until_the_buffer_is_full() -> 
     // Cancel the blocked statement instead of waiting 30 seconds for its timeout.
     let waiting = format!(
         "select coalesce(max(pid), 0)::text from pg_stat_activity
-         where datname = '{}' and usename = 'postrider_relay' and wait_event_type = 'Lock'",
+         where datname = '{}' and usename = 'postrider_relay' and wait_event_type = 'Lock'
+           and query not like '%acknowledged_lsn%'",
         env.name()
     );
     let pid = eventually("the store to wait", LIMIT, async || {
