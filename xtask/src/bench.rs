@@ -14,6 +14,7 @@ mod quantile;
 mod steady;
 mod table;
 mod throughput;
+mod traces;
 mod waiting;
 
 use std::os::unix::process::CommandExt as _;
@@ -50,6 +51,9 @@ pub(crate) struct Arguments {
     /// Measure other events behind this many spilled or scheduled ones instead, such as 100000,1000000
     #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["all", "skew", "polling", "against"], value_parser = clap::value_parser!(u32).range(1000..))]
     waiting: Vec<u32>,
+    /// Measure the cost of exporting a span for every event instead
+    #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "polling", "waiting", "against"])]
+    traces: bool,
     /// Events per second for the latency runs; --polling and --waiting use the last
     #[arg(long, default_value = "200,1000", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: Vec<u32>,
@@ -122,6 +126,9 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let machine = env.machine().await?;
     println!("{machine}");
     let (events, runs) = (arguments.events(), arguments.runs);
+    if arguments.traces {
+        return throughput::compare_traces(&env, &Case::new(events), runs).await;
+    }
     if arguments.polling {
         let steady = arguments.steady().last().context("choose a rate")?;
         return polling::compare(&env, Case::new(events), steady, runs, Some(events.saturating_mul(10)))

@@ -1,19 +1,22 @@
-//! A minimal HTTP client on hyper: one GET request per connection. Callers apply their own timeouts.
+//! A minimal HTTP client on hyper: one request per connection. Callers apply their own timeouts.
 
 pub(crate) mod management;
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
 
 /// The largest body that is read into memory.
 const BODY_BYTES_MAX: usize = 16 << 20;
@@ -32,6 +35,23 @@ pub(crate) async fn get(address: &str, path: &str, headers: &HeaderMap) -> io::R
     get_over(connect(address).await?, address, path, headers).await
 }
 
+/// Sends a request that has an absolute URI, with TLS if `tls` is given, and waits for the response headers.
+pub(crate) async fn send(
+    mut request: Request<Bytes>,
+    tls: Option<Arc<ClientConfig>>,
+) -> io::Result<Response> {
+    let uri = request.uri().clone();
+    let authority = uri.authority().ok_or_else(|| io::Error::other("the URL has no host"))?;
+    request.headers_mut().insert(HOST, authority.as_str().parse().map_err(io::Error::other)?);
+    *request.uri_mut() = uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
+    let port = authority.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
+    let stream = connect(&format!("{}:{port}", authority.host())).await?;
+    stream.set_nodelay(true)?;
+    let Some(tls) = tls else { return send_over(stream, request).await };
+    let name = authority.host().trim_matches(['[', ']']).to_owned().try_into().map_err(io::Error::other)?;
+    send_over(TlsConnector::from(tls).connect(name, stream).await?, request).await
+}
+
 async fn connect(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     postrider_credentials::Keepalive::default().apply(&stream).map(|()| stream)
@@ -44,9 +64,17 @@ async fn get_over(
     path: &str,
     headers: &HeaderMap,
 ) -> io::Result<Response> {
-    let request = Request::get(path).header(HOST, address).body(Empty::<Bytes>::new());
+    let request = Request::get(path).header(HOST, address).body(Bytes::new());
     let mut request = request.map_err(io::Error::other)?;
     request.headers_mut().extend(headers.clone());
+    send_over(stream, request).await
+}
+
+async fn send_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<Bytes>,
+) -> io::Result<Response> {
+    let request = request.map(Full::new);
     let stream = TokioIo::new(stream);
     let (mut sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
     let mut task = JoinSet::new();

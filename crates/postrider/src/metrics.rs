@@ -24,8 +24,8 @@ use list::{
     IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, OLDEST_PENDING_SECONDS, OLDEST_SPILLED_SECONDS,
     OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED,
     READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS, SCHEDULED_LATE_SECONDS, SESSIONS, SLOT_LAG_BYTES,
-    SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPILL_LIMIT_BYTES, SPILLED_BYTES, SPILLED_EVENTS,
-    UNREPORTED_EVENTS, UNROUTED,
+    SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPANS, SPILL_LIMIT_BYTES, SPILLED_BYTES,
+    SPILLED_EVENTS, UNREPORTED_EVENTS, UNROUTED,
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
@@ -43,6 +43,14 @@ impl Side {
             Side::Broker => "broker",
         }
     }
+}
+
+/// What became of an OpenTelemetry span.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SpanResult {
+    Exported,
+    Dropped,
+    Failed,
 }
 
 /// Every pair of labels that [`Metrics::count_outage`] is called with.
@@ -153,6 +161,15 @@ impl Metrics {
         self.counter(&RECOVERIES, &[]).increment(1);
     }
 
+    pub(crate) fn count_spans(&self, result: SpanResult, spans: usize) {
+        let result = match result {
+            SpanResult::Exported => "exported",
+            SpanResult::Dropped => "dropped",
+            SpanResult::Failed => "failed",
+        };
+        self.counter(&SPANS, &[("result", result)]).increment(spans as u64);
+    }
+
     /// Sets the gauges of spilled and scheduled events.
     pub(crate) fn set_waiting(&self, Waiting { spilled, scheduled }: Waiting) {
         self.set_gauge(&SPILLED_EVENTS, &[], float(spilled.events));
@@ -244,6 +261,9 @@ impl Metrics {
             for metric in [&RETRIED, &HELD, &QUARANTINED] {
                 self.counter(metric, &[("reason", reason.as_str())]).absolute(0);
             }
+        }
+        for result in [SpanResult::Exported, SpanResult::Dropped, SpanResult::Failed] {
+            self.count_spans(result, 0);
         }
         for op in Ignored::WORDS {
             self.counter(&IGNORED, &[("op", op)]).absolute(0);

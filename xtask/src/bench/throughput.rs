@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use testenv::Sql;
 use testenv::consumer::{Delivery, Queue};
-use testenv::relay::{Program, Usage};
+use testenv::relay::{Program, Relay, Usage};
 use tokio::process::Command;
 use tokio::time::sleep;
 use tokio_postgres::types::PgLsn;
@@ -17,6 +17,8 @@ use super::backlog::{Case, OUTBOX};
 use super::depth::Depth;
 use super::env::BenchEnv;
 use super::publisher::Child;
+use super::quantile::median;
+use super::traces::{Collector, TRACED_OUTBOX, exported};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// The number of kills, spread evenly over the backlog.
@@ -126,6 +128,49 @@ pub(super) async fn drain(
     Ok(all)
 }
 
+/// Drains a backlog of sampled events with and without exporting spans, and prints the medians.
+pub(super) async fn compare_traces(env: &BenchEnv, case: &Case, runs: u32) -> Result<()> {
+    let database = "traces";
+    let sql = env.database(database).await?;
+    // Swap the order in each run to cancel out drift in the machine's speed.
+    let order = (1..=runs).flat_map(|run| [(run, run % 2 == 0), (run, run % 2 == 1)]);
+    let order: Vec<_> = order.map(|(run, is_on)| (format!("traces_{run}_{is_on}"), is_on)).collect();
+    for (slot, _) in &order {
+        env.relay(database, slot).await?;
+    }
+    let (end, _) = case.write(&sql, TRACED_OUTBOX).await?;
+    let (drain, collector) = (Drain { env, database, sql, case, end }, Collector::start().await?);
+    let mut readings = [Vec::new(), Vec::new()];
+    for (slot, is_on) in order {
+        let program = if is_on { collector.configure(drain.program(&slot)) } else { drain.program(&slot) };
+        let (queue, depth) = drain.empty_queue().await?;
+        let arrived = async |relay: &Relay| {
+            let events_per_s = depth.fill(case.events).await?;
+            if is_on {
+                eprintln!(
+                    "{slot}: {} of {} spans exported",
+                    exported(relay, case.events).await?,
+                    case.events
+                );
+            }
+            Ok(events_per_s)
+        };
+        let reading = drain.relayed(&slot, &program, arrived).await?;
+        drain.close(queue, depth).await?;
+        eprintln!("{slot}: {reading}");
+        readings[usize::from(is_on)].push(reading);
+    }
+    println!("\n{case}; medians of {runs} runs");
+    for (name, readings) in ["without traces", "with traces"].into_iter().zip(readings) {
+        let of = |figure: fn(&Reading) -> f64| median(&readings.iter().map(figure).collect::<Vec<_>>());
+        let (rate, cpu, rss) = (of(|it| it.events_per_s), of(|it| it.own_us), of(|it| it.peak_rss_mib));
+        println!(
+            "{name}: {rate:.0} events/s, {cpu:.1} µs of the relay's CPU time per event, peak RSS {rss:.1} MiB"
+        );
+    }
+    env.remove(database).await
+}
+
 impl Drain<'_> {
     async fn recvlogical(&self, slot: &str) -> Result<Reading> {
         let postgres = &self.env.pair.postgres;
@@ -177,7 +222,7 @@ impl Drain<'_> {
 
     async fn relay(&self, slot: &str) -> Result<(Reading, Delivery)> {
         let (queue, depth) = self.empty_queue().await?;
-        let filled = depth.fill(self.case.events);
+        let filled = async |_: &Relay| depth.fill(self.case.events).await;
         let reading = self.relayed(slot, &self.program(slot), filled).await?;
         Ok((reading, self.close(queue, depth).await?))
     }
@@ -188,7 +233,7 @@ impl Drain<'_> {
         // By default each route would be retried for minutes.
         let program = self.program(slot).set("quarantine.unrouted", "accept").set("retry.attempts", "1");
         let started = Instant::now();
-        let acknowledged = async {
+        let acknowledged = async |_: &Relay| {
             self.env.acknowledged(&self.sql, slot, self.end).await?;
             Ok(f64::from(self.case.events) / started.elapsed().as_secs_f64())
         };
@@ -200,12 +245,12 @@ impl Drain<'_> {
         &self,
         slot: &str,
         program: &Program,
-        arrived: impl Future<Output = Result<f64>>,
+        arrived: impl AsyncFnOnce(&Relay) -> Result<f64>,
     ) -> Result<Reading> {
         let broker = self.env.broker_cpu()?;
         let mut relay = program.run()?;
         let events_per_s =
-            arrived.await.with_context(|| format!("the relay's log:\n{}", relay.log_text()))?;
+            arrived(&relay).await.with_context(|| format!("the relay's log:\n{}", relay.log_text()))?;
         let walsender = self.env.walsender(&self.sql, slot).await?;
         let (own, walsender) = (relay.usage()?, Usage::of(walsender)?.cpu);
         let broker = self.env.broker_cpu()?.saturating_sub(broker);

@@ -161,6 +161,7 @@ const ROWS: &[(&str, &[Panel])] = &[
             ),
         ],
     ),
+    ("OpenTelemetry", &[Panel("Spans by result", Unit::PerSecond, &["postrider_spans_total"])]),
 ];
 
 /// Writes the dashboard. With `check`, also validates it against Grafana's TypeScript types.

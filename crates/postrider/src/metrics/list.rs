@@ -161,6 +161,11 @@ declare_metrics! {
     );
     RECOVERIES =
         counter("postrider_recoveries_total", &[], "Recoveries from the outbox table started by recover.auto.");
+    SPANS = counter(
+        "postrider_spans_total",
+        &["result"],
+        "OpenTelemetry spans that were exported, dropped because the queue was full, or failed to be exported.",
+    );
     INFO = gauge(
         "postrider_info",
         &["database"],

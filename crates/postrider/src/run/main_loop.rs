@@ -5,10 +5,12 @@
 
 mod readiness;
 mod takeover;
+mod traces;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use futures_util::future::OptionFuture;
 use postrider_postgres::{Error, FatalProblem};
 use postrider_rabbitmq::{Event, Publisher, State};
 use postrider_relay::quarantine::JobId;
@@ -27,6 +29,7 @@ use crate::output::table::escape;
 use crate::signals::Signals;
 use readiness::PUBLISH_EVERY;
 use takeover::Takeover;
+use traces::Traces;
 
 /// The exit code after a second signal.
 const EXIT_INTERRUPTED: i32 = 130;
@@ -76,6 +79,7 @@ pub(crate) struct MainLoop<S> {
     takeover: Takeover,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
+    traces: Option<Traces>,
     stalled_after: Duration,
     drain_timeout: Duration,
     /// Set once shutdown has begun.
@@ -103,6 +107,10 @@ impl<S: EventSource> MainLoop<S> {
         relay.set_auto_retry(config.quarantine.auto_retry);
         relay.set_extra_lanes(config.rabbitmq.extra_lanes);
         relay.set_pipelining(true);
+        let traces = Traces::start(&config.postgres.slot, &metrics);
+        if traces.is_some() {
+            relay.enable_tracing();
+        }
         Ok(Self {
             relay,
             source,
@@ -117,6 +125,7 @@ impl<S: EventSource> MainLoop<S> {
             takeover: Takeover::start(config)?,
             health_state,
             metrics,
+            traces,
             stalled_after: config.http.stalled_after,
             drain_timeout: config.limits.drain_timeout,
             drain_deadline: None,
@@ -146,6 +155,9 @@ impl<S: EventSource> MainLoop<S> {
             if let Err(problem) = self.handle_next_input(&mut signals).await {
                 self.publish_final_health(&problem.what);
                 self.publisher.close(CLOSE_TIMEOUT).await;
+                if let Some(traces) = self.traces {
+                    traces.close(CLOSE_TIMEOUT).await;
+                }
                 return Exit::Fatal(problem);
             }
         }
@@ -192,6 +204,9 @@ impl<S: EventSource> MainLoop<S> {
                 }
                 Effect::Notice(notice) => log_messages::log_notice(&notice),
             }
+        }
+        if let Some(traces) = &mut self.traces {
+            traces.export(self.relay.take_traced());
         }
     }
 
@@ -384,7 +399,9 @@ impl<S: EventSource> MainLoop<S> {
         }
         let limit = self.close_timeout() + drain_deadline.saturating_duration_since(Instant::now());
         let last = snapshot.reported;
-        let (stored, ()) = tokio::join!(self.source.close(last, limit), self.publisher.close(limit));
+        let traces = OptionFuture::from(self.traces.map(|traces| traces.close(limit)));
+        let (stored, (), _) =
+            tokio::join!(self.source.close(last, limit), self.publisher.close(limit), traces);
         match (last, stored) {
             (Some(last), Some(stored)) if stored >= last.lsn() => {
                 let owner = if self.health_state.source() == Source::Wal { "slot" } else { "relay" };

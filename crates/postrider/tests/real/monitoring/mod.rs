@@ -1,4 +1,4 @@
-//! HTTP endpoints, logs, the status page, the canary and `postrider tail`.
+//! HTTP endpoints, logs, the status page, traces, the canary and `postrider tail`.
 
 mod canary;
 mod endpoints;
@@ -7,3 +7,4 @@ mod limiting_aggregate;
 mod secrets;
 mod status_page;
 mod tail;
+mod traces;
