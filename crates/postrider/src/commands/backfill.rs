@@ -15,7 +15,7 @@ use crate::config::{Config, ConfigError};
 use crate::health::HealthState;
 use crate::metrics::Metrics;
 use crate::output::progress::Progress;
-use crate::output::{notice, print};
+use crate::output::{notice, print, report};
 use crate::run::main_loop::{Exit, MainLoop};
 pub(super) use crate::run::recovery::driver::APPROXIMATE_ORDER;
 use crate::run::recovery::driver::Driver;
@@ -66,6 +66,8 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
         0 => String::new(),
         _ => format!(", {quarantined} in quarantine (postrider quarantine list)"),
     };
+    report::add("sent", rows.saturating_sub(quarantined));
+    report::add("quarantined", quarantined);
     print(&format!("existing rows: {} sent{in_quarantine}\n", rows.saturating_sub(quarantined)))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -9,7 +9,7 @@ use super::backfill;
 use super::setup_progress::print_progress;
 use crate::cli::{self, Init};
 use crate::config::{Config, build};
-use crate::output::{notice, print, print_stderr};
+use crate::output::{notice, print, print_stderr, report};
 use crate::run::recovery::plan::{Policy, Step};
 
 /// Prints each object as `created` or `present`, followed by the next command to run.
@@ -35,6 +35,8 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if source == Source::Polling {
         build::check_polling(config).map_err(postrider_postgres::Error::from)?;
     }
+    report::add("source", source);
+    let is_new = !admin.inspect(&target).await.is_ok_and(|inspection| inspection.record.is_some());
     let switches = source != recorded && admin.inspect(&target).await?.record.is_some();
     let backfill = publishes.then_some(&rows);
     if init.dry_run {
@@ -75,6 +77,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         _ if switches => switch(config, init, &admin, &target, source).await?,
         Source::Polling => admin.init_polling(&target, backfill, on_progress).await?,
         Source::Wal => admin.init_with_backfill(&target, options, backfill, on_progress).await?,
+    }
+    if is_new && !publishes {
+        admin.record_skipped(target.slot(), None, Some(0), None).await?;
     }
     // A plain init of a second relay must not remove the note of one that polls the same table.
     if source == Source::Polling || init.source.is_some() {
@@ -146,6 +151,7 @@ async fn handle_existing_rows(
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
         if has_added_rows && init.existing == Some(cli::Existing::Skip) {
             for gap in admin.dismiss_gaps(&target, is_added_table).await? {
+                admin.record_skipped(target.slot(), gap.relation, Some(gap.from), gap.to).await?;
                 print(&format!("skipped: {gap}\n"))?;
             }
         } else if let Err(gap) = inspection.check_no_gap(&target) {
@@ -219,6 +225,8 @@ async fn require_backfill_decision(
 /// Prints the plan as a script that an administrator can review and run with psql.
 fn print_plan(plan: &[Planned]) -> anyhow::Result<()> {
     for planned in plan {
+        let (state, sql) = if planned.present { ("present", None) } else { ("missing", Some(&planned.sql)) };
+        report::add("objects", serde_json::json!({"object": planned.object, "state": state, "sql": sql}));
         if planned.present {
             print(&format!("-- {}: present\n", planned.object))?;
         } else {

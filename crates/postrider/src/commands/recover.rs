@@ -12,8 +12,8 @@ use postrider_postgres::{
 use super::{backfill, connect, exit_code, unconfirmed};
 use crate::cli::Recover;
 use crate::config::{Config, build};
-use crate::output::table::escape;
-use crate::output::{notice, print};
+use crate::output::table::{count, escape};
+use crate::output::{notice, print, report};
 use crate::run::recovery::plan::{Policy, Step};
 
 /// Resumes an interrupted backfill, then repairs the slot and its gaps.
@@ -33,6 +33,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     let (mut step, mut seen) = driver.preview(&admin, &target).await?;
     let interrupted = step == Step::SendBackfill;
     if interrupted {
+        report::add("problem", "an interrupted backfill");
         if args.dry_run || args.dismiss {
             print(
                 "found: an interrupted backfill; postrider recover resumes it, and postrider init --existing skip abandons it\n",
@@ -108,7 +109,10 @@ async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow
             "these rows would never be sent, and prune could delete them; nothing was changed, add --yes to confirm",
         ));
     }
-    admin.dismiss_gaps(target, |_| true).await?;
+    for gap in admin.dismiss_gaps(target, |_| true).await? {
+        admin.record_skipped(target.slot(), gap.relation, Some(gap.from), gap.to).await?;
+        report::add("dismissed", gap);
+    }
     print("the gap is dismissed\n")?;
     Ok(ExitCode::SUCCESS)
 }
@@ -129,5 +133,7 @@ async fn print_plan(admin: &Admin, target: &RelayTarget, recovery: &Recovery) ->
             "not known to be delivered (no checkpoint is recorded for this cluster)".to_owned()
         }
     };
-    print(&format!("in the outbox: {rows} events, {} of them {selection}\n", rows - sent))
+    report::add("problem", &recovery.problem.what);
+    report::add("events", rows - sent);
+    print(&format!("in the outbox: {}, {} of them {selection}\n", count(rows, "event"), rows - sent))
 }

@@ -226,6 +226,7 @@ async fn advance(
     };
     let description = new_lsn.map_or_else(|| "the end of the WAL".to_owned(), |lsn| lsn.to_string());
     if yes {
+        admin.record_skipped(name, None, None, None).await?;
         if !json {
             print(&format!("slot {name}: advanced from {from} to {description}\n"))?;
         }

@@ -91,7 +91,21 @@ async fn rows_that_the_relay_may_have_missed_are_never_delivered() -> Result<()>
     env.wait_acknowledged().await?;
     let event = find(&operator, "--id 4").await?.remove(0);
     assert_eq!((&event["state"], &event["next_step"]), (&json!("unknown"), &json!("postrider recover")));
-    relay.expect_drain().await
+    relay.expect_drain().await?;
+
+    // Dismissing the gap lets `prune` delete the row, but does not deliver it.
+    let report: serde_json::Value =
+        serde_json::from_str(&expect(&env.admin, "recover --dismiss --yes --json", 0).await?.0)?;
+    assert!(
+        report["events"].as_u64() > Some(0) && report["dismissed"][0]["cause"] == "publication_changed",
+        "{report}"
+    );
+    let event = find(&operator, "--id 4").await?.remove(0);
+    assert_eq!(
+        (&event["state"], &event["next_step"]),
+        (&json!("unknown"), &json!("if a consumer lacks it: postrider replay --id 4"))
+    );
+    Ok(())
 }
 
 #[tokio::test]
