@@ -27,7 +27,7 @@ async fn expect_slot_before(
     let reached = |slot: &Slot| slot.confirmed_flush_lsn >= before.end_lsn;
     Slot::wait(&sql, scenario.env.name(), "at the commit before", LIMIT, reached).await?;
     let mut samples = 0;
-    while !until().await? {
+    while samples <= 3 || !until().await? {
         let position = scenario.env.slot().await?.confirmed_flush_lsn;
         // The slot is read first, so a missing row here was also missing at that position.
         if scenario.quarantine().await?.of(message_id).is_some() {
