@@ -47,7 +47,7 @@ async fn survives_a_cut_connection() -> Result<()> {
     survives("broker's link cut", Options::broker_link(), async |scenario| {
         for _ in 0..3 {
             // Throttle the connection so that the cut loses many messages in flight.
-            scenario.broker_link().rate(Some(100_000));
+            scenario.broker_link().rate(Some(10_000));
             scenario.wait_outstanding(100).await?;
             Scenario::cut(scenario.broker_link(), 1).await?;
             scenario.broker_link().rate(None);
