@@ -3,8 +3,9 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use testenv::{TestEnv, eventually};
+use anyhow::{Context as _, Result, bail};
+use testenv::TestEnv;
+use tokio::time::sleep;
 
 /// A nonexistent exchange. Publishing to it makes the broker close the channel.
 const NOWHERE: &str = "nowhere";
@@ -43,19 +44,25 @@ pub(super) async fn count(env: &TestEnv, states: &str) -> Result<i64> {
 }
 
 /// Retries until no row is parked or waiting. Returns the number of events that were ever quarantined.
+///
+/// `limit` applies to the time without progress, because tens of thousands of rows may belong to one aggregate, which
+/// is sent one event per round trip.
 pub(super) async fn release(env: &TestEnv, limit: Duration) -> Result<i64> {
-    let mut asked = None;
-    eventually("everything to leave the quarantine", limit, async || {
-        if count(env, "'parked', 'released', 'waiting', 'scheduled'").await? == 0 {
-            return Ok(Some(()));
+    const UNDELIVERED: &str = "'parked', 'released', 'waiting', 'scheduled'";
+    let (mut fewest, mut progressed) = (i64::MAX, Instant::now());
+    while let left @ 1.. = count(env, UNDELIVERED).await? {
+        if left < fewest {
+            (fewest, progressed) = (left, Instant::now());
         }
-        if asked.is_none_or(|asked: Instant| asked.elapsed() > RETRY_INTERVAL) {
-            asked = Some(Instant::now());
-            retry(env).await?;
+        if progressed.elapsed() > limit {
+            let states = "select string_agg(state || ' ' || reason || ': ' || rows, ', ')
+                from (select state, reason, count(*) as rows from postrider.quarantine group by 1, 2) counts";
+            let states: String = env.sql().await?.query_one(states, &[]).await?.get(0);
+            bail!("empty the quarantine: none of {left} rows has left it within {limit:?} ({states})");
         }
-        Ok(None)
-    })
-    .await?;
+        retry(env).await?;
+        sleep(RETRY_INTERVAL).await;
+    }
     count(env, "'delivered', 'discarded'").await
 }
 
