@@ -14,7 +14,13 @@ async fn recovered_events_are_placed_between_pending_ones() -> Result<()> {
     expect(&env.admin, "init", 0).await?;
     env.execute(&event("a", 3, "null")).await?;
     expect(&env.admin, "recover", 0).await?;
-    env.verify_polled(env.start_relay().await?).await
+    let mut relay = env.start_relay().await?;
+    let ledger = env.sql.query("select id::text from shop.ledger order by aggregate_seq", &[]).await?;
+    // The last row is newer than the checkpoint, so it may be an updated row of the gap, and a copy follows it.
+    for id in ledger.iter().map(|row| row.get::<_, &str>(0)) {
+        assert_eq!(env.next_message().await?.message_id(), id);
+    }
+    relay.expect_drain().await
 }
 
 #[tokio::test]
