@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 33] = [
+const METRICS: [&str; 34] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_delivery_seconds",
@@ -36,6 +36,7 @@ const METRICS: [&str; 33] = [
     "postrider_slot_retained_bytes",
     "postrider_slot_safe_bytes",
     "postrider_slot_wal_status",
+    "postrider_spans_total",
     "postrider_spill_limit_bytes",
     "postrider_spilled_bytes",
     "postrider_spilled_events",
