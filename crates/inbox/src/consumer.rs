@@ -42,9 +42,9 @@ pub use postrider_amqp::connect as connect_broker;
 pub use retry::Retry;
 
 use crate::inbox::Inbox;
-use batch::Batches;
 use liveness::Liveness;
 use outcome::Listener;
+use scheduler::Batches;
 use session::{End, Session};
 
 /// The timeout for a single request to the broker or the database.

@@ -63,7 +63,8 @@ pub use preflight::coverage::poller::PollerFacts;
 pub use preflight::inspect::{
     Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,
 };
-pub use preflight::source_kind::{Source, SourceFacts};
+pub use preflight::source_facts::SourceFacts;
+pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
 #[doc(hidden)]

@@ -9,6 +9,7 @@ pub(crate) mod inspect;
 pub(crate) mod relay_row;
 pub(crate) mod run;
 pub(crate) mod slot_identity;
+pub(crate) mod source_facts;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;
 pub(crate) mod untrusted_code;

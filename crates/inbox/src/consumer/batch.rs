@@ -2,8 +2,6 @@
 //!
 //! A batch deals only with success. After any other result it is rolled back, and its messages are handled singly.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use super::connect::{BoxError, Connect, Database, describe};
@@ -13,13 +11,6 @@ use super::scheduler::Delivery;
 use super::transaction::{check_guard, commit, roll_back};
 use super::worker::{AttemptResult, Worker};
 use crate::inbox::Verdict;
-
-/// The limits of a batch. A size of 1 turns batches off.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Batches {
-    pub(super) size: usize,
-    pub(super) wait: Duration,
-}
 
 enum BatchResult {
     Committed(Vec<Outcome>),

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::Shared;
 use super::event::Event;
-use super::parking::Reason;
 
 /// What became of a message. See [`Consumer::on_outcome`](super::Consumer::on_outcome).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -45,16 +44,6 @@ impl Outcome {
             Self::Mismatch => "mismatch",
             Self::Early => "early",
             Self::BadProperty => "bad_property",
-        }
-    }
-
-    pub(super) fn parked(reason: Reason) -> Self {
-        match reason {
-            Reason::BadProperty => Self::BadProperty,
-            Reason::Mismatch => Self::Mismatch,
-            Reason::Poison => Self::Poison,
-            Reason::Exhausted => Self::Exhausted,
-            Reason::Early => Self::Early,
         }
     }
 }

@@ -48,6 +48,18 @@ pub(super) enum Reason {
     Early,
 }
 
+impl Reason {
+    pub(super) fn outcome(self) -> Outcome {
+        match self {
+            Self::BadProperty => Outcome::BadProperty,
+            Self::Mismatch => Outcome::Mismatch,
+            Self::Poison => Outcome::Poison,
+            Self::Exhausted => Outcome::Exhausted,
+            Self::Early => Outcome::Early,
+        }
+    }
+}
+
 /// Publishes parked messages on a dedicated channel, which is replaced after any failure.
 #[derive(Default)]
 pub(super) struct ParkingPublisher {
@@ -188,7 +200,7 @@ fn properties(settings: &Settings, consumer: &str, event: &Event, parking: &Park
     headers.remove("CC");
     let since = parking.first_failed_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let values = [
-        text(Outcome::parked(parking.reason).as_str()),
+        text(parking.reason.outcome().as_str()),
         text(truncate(&parking.error)),
         AMQPValue::LongInt(parking.attempts),
         AMQPValue::Timestamp(since),

@@ -9,9 +9,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::batch::Batches;
 use super::event::Event;
 use super::parking::Parking;
+
+/// The limits of a batch. A size of 1 turns batches off.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Batches {
+    pub(super) size: usize,
+    pub(super) wait: Duration,
+}
 
 /// How often an early message is retried, in case another process has handled its predecessors.
 const EARLY_RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -22,12 +22,11 @@ use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::batch::Batches;
 use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
 use super::handle::Handle;
 use super::parking::ParkingPublisher;
-use super::scheduler::{Batch, Delivery, Key, Scheduler};
+use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
 use super::worker::{Next, Worker};
 use super::{REQUEST_TIMEOUT, Settings, Shared};
 

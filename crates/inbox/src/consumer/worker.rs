@@ -182,7 +182,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         self.parking
             .park(&self.connection, settings, self.shared.inbox.consumer(), &delivery.event, parking)
             .await?;
-        self.shared.report(&delivery.event, Outcome::parked(parking.reason), delivery.duration);
+        self.shared.report(&delivery.event, parking.reason.outcome(), delivery.duration);
         let (id, reason) = (&delivery.event.message_id, parking.reason);
         tracing::warn!(message_id = id, ?reason, "parked: {}", parking.error);
         Ok(Next::Settled)

@@ -9,7 +9,7 @@ use crate::error::{FatalProblem, Reason};
 use crate::preflight::cloud;
 use crate::preflight::coverage::Coverage;
 use crate::preflight::inspect::{Inspection, SlotFacts, TableFacts};
-use crate::preflight::source_kind::SourceFacts;
+use crate::preflight::source_facts::SourceFacts;
 use crate::sql::quote::quoted;
 use crate::sql::schema;
 use crate::sql::target::{RelayTarget, TableName};
