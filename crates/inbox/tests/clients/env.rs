@@ -140,7 +140,7 @@ impl TestEnv {
     ///
     /// The marker sent here has the aggregate of [`message`], so it is handled after all earlier messages.
     pub(crate) async fn expect_handled(&self, ids: &str) -> Result<()> {
-        // It could overtake a message that is waiting for a predecessor, or that the broker has yet to requeue.
+        // Wait first, because the marker could overtake a message that is early or not yet requeued.
         self.wait_handled(ids.split_whitespace().count()).await?;
         self.send([message("marker")]).await?;
         self.wait_until("select count(*) > 0 from handled where id = 'marker'").await?;

@@ -17,7 +17,7 @@ pub(crate) struct Facts {
     pub(crate) promotion: Option<Promotion>,
     pub(crate) backfill: Option<Backfill>,
     pub(crate) gaps: Option<Gaps>,
-    /// A checkpoint from this cluster is stored. Otherwise the slot is new, or the database is a copy.
+    /// Whether a checkpoint from this cluster is stored. A new slot and a copied database have none.
     pub(crate) has_checkpoint: bool,
 }
 

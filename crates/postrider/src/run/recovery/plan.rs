@@ -219,7 +219,7 @@ fn run(facts: &Facts, known: &Known, auto: bool, may_recover: bool) -> Step {
         {
             Step::RecordGap
         }
-        // The slot can look wrong while another relay is still creating it.
+        // While another relay is creating the slot, it is missing or does not match its record.
         (Some(Reason::NoSlot | Reason::SlotLost | Reason::SlotReplaced | Reason::SlotElsewhere), _)
             if auto =>
         {
