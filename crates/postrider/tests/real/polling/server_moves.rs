@@ -1,10 +1,9 @@
 //! The polling state is ordinary table data, so it survives a promotion and a dump without recovery.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use nix::sys::signal::Signal;
 use testenv::consumer::drain;
 use testenv::{Postgres, PostgresOptions, Source, Stop, eventually};
-use tokio::process::Command;
 
 use super::fixture::{event, load, stock_server};
 use crate::support::{LIMIT, TestEnv, expect};
@@ -92,7 +91,7 @@ mod extended {
 
         let server = stock_server().await?;
         server.create_database(env.name()).await?;
-        restore(&env, &server, &[]).await?;
+        env.dump_into(&server, &[]).await?;
         move_to(&mut env, &server).await?;
 
         env.write_some().await?;
@@ -116,8 +115,8 @@ mod extended {
 
         let server = stock_server().await?;
         server.create_database(env.name()).await?;
-        restore(&env, &server, &["--schema-only"]).await?;
-        restore(&env, &server, &["--data-only", "--disable-triggers"]).await?;
+        env.dump_into(&server, &["--schema-only"]).await?;
+        env.dump_into(&server, &["--data-only", "--disable-triggers"]).await?;
         move_to(&mut env, &server).await?;
         repair_triggers_and_verify(&env).await
     }
@@ -133,7 +132,7 @@ mod extended {
 
         let server = stock_server().await?;
         server.create_database(env.name()).await?;
-        restore(&env, &server, &["--schema-only"]).await?;
+        env.dump_into(&server, &["--schema-only"]).await?;
         env.execute("create publication everything for all tables").await?;
         let subscriber = server.connect(env.name()).await?;
         for statement in [
@@ -170,27 +169,6 @@ mod extended {
         let relay = env.start_relay().await?;
         assert_eq!(env.gap_causes().await?, "");
         env.verify_polled(relay).await
-    }
-
-    /// Dumps the test's database with these `pg_dump` options and loads it into `server`.
-    async fn restore(env: &TestEnv, server: &Postgres, options: &[&str]) -> Result<()> {
-        for (program, url, arguments) in [
-            ("pg_dump", env.scope.admin_url(), [&["--no-privileges"], options].concat()),
-            (
-                "psql",
-                server.admin_url(env.name()),
-                vec!["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1"],
-            ),
-        ] {
-            let mut command = Command::new(server.bin().join(program));
-            command
-                .args(arguments)
-                .args(["--dbname", &url, "--file"])
-                .arg(server.socket_folder().join("dump.sql"));
-            let done = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await??;
-            ensure!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
-        }
-        Ok(())
     }
 
     /// Points the test and its commands at the copy of its database on `server`.

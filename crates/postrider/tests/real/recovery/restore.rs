@@ -2,7 +2,6 @@
 
 use anyhow::{Result, ensure};
 use testenv::{Postgres, PostgresOptions, Scope, Source};
-use tokio::process::Command;
 
 use super::scheduled::Reminders;
 use crate::support::{BINARY, LIMIT, TestEnv, expect, with_shared_broker};
@@ -29,23 +28,6 @@ async fn move_to(env: &mut TestEnv, server: &Postgres) -> Result<()> {
     env.grant().await?;
     env.admin = env.admin.clone().set("postgres.url", env.scope.admin_url());
     env.program = env.program.clone().set("postgres.url", env.relay_url());
-    Ok(())
-}
-
-async fn dump_into(env: &TestEnv, server: &Postgres) -> Result<()> {
-    server.create_database(env.name()).await?;
-    for (program, url, arguments) in [
-        ("pg_dump", env.scope.admin_url(), &["--no-privileges"][..]),
-        ("psql", server.admin_url(env.name()), &["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1"]),
-    ] {
-        let mut command = Command::new(server.bin().join(program));
-        command
-            .args(arguments)
-            .args(["--dbname", &url, "--file"])
-            .arg(server.socket_folder().join("dump.sql"));
-        let done = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await??;
-        ensure!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
-    }
     Ok(())
 }
 
@@ -82,7 +64,8 @@ async fn restore_and_continue(source: Source, command: &str) -> Result<()> {
         emit(&env, aggregate, 2).await?;
     }
 
-    dump_into(&env, &new).await?;
+    new.create_database(env.name()).await?;
+    env.dump_into(&new, &[]).await?;
     move_to(&mut env, &new).await?;
     if source == Source::Polling {
         let mut relay = env.start_relay().await?;

@@ -1,6 +1,7 @@
 //! Fixtures and helpers shared by the tests of this binary.
 
 mod docs;
+mod dump;
 mod env;
 mod fatal_error;
 pub(crate) mod languages;
