@@ -8,11 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use crate::process::{Account, Daemon, Port, WorkDir};
+use crate::relay::http::request;
 use crate::wait::{LIMIT, eventually};
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
@@ -96,19 +94,9 @@ impl Prometheus {
     }
 
     async fn get(&self, path: &str) -> Result<String> {
-        let fetched = timeout(ANSWER_LIMIT, async {
-            let mut stream = TcpStream::connect(address(&self.port)).await?;
-            // HTTP/1.0 avoids chunked responses.
-            stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await?;
-            anyhow::Ok(answer)
-        });
-        let answer =
-            fetched.await.context("get a response from Prometheus in time")?.context("ask Prometheus")?;
-        let (head, body) = answer.split_once("\r\n\r\n").context("read Prometheus' answer")?;
-        ensure!(head.split(' ').nth(1) == Some("200"), "ask Prometheus for {path}: {head}");
-        Ok(body.to_owned())
+        let response = request(&address(&self.port), &format!("GET {path}"), "", ANSWER_LIMIT).await?;
+        ensure!(response.status == 200, "ask Prometheus for {path}: status {}", response.status);
+        Ok(response.body)
     }
 }
 
