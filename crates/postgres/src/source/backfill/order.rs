@@ -4,17 +4,18 @@
 //! sorted by the best evidence that they have:
 //!
 //! 1. `aggregate_seq`.
-//! 2. The commit timestamp, if the server records it and the table has not been updated.
-//! 3. `insert_order`, a column that a sequence fills, or else a numeric id. It follows commit order if the writers lock
-//!    the aggregate before they insert.
-//! 4. The event time, the transaction id and the physical location. These only approximate commit order, because a
-//!    transaction can take its timestamp and its id before it waits for a lock.
+//! 2. The commit timestamp, if the server records it and no update, rewrite or restore has replaced it.
+//! 3. `insert_order`, or a column that a sequence fills. It follows commit order if the writers lock the aggregate
+//!    before they insert.
+//! 4. A numeric id that the application assigns, the event time, the transaction id and the physical location. These
+//!    only approximate commit order, because a transaction can take them before it waits for a lock.
 
 use postrider_relay::Role;
 
+use super::evidence::CommitTimes;
 use super::outbox_table::Outbox;
 use crate::preflight::coverage::full_xid;
-use crate::sql::quote::double_quoted;
+use crate::sql::quote::{double_quoted, literal};
 
 /// A query that numbers the matching rows from 1 in sending order. Its columns are `outbox`, `relation` (the table or
 /// partition), `place` (the ctid), `xid`, `number`, and `approximate`, which marks a row whose place within its
@@ -22,25 +23,33 @@ use crate::sql::quote::double_quoted;
 ///
 /// Different aggregates are interleaved by event time, as are the rows of tables that use different sequences.
 pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
-    let has_commit_times = outboxes.iter().all(|outbox| outbox.order.has_commit_times);
+    let has_commit_times = outboxes.iter().all(|outbox| outbox.order.commit_times.is_some());
+    let sequence = |outbox: &Outbox| outbox.order.serial.as_ref().map(|(_, sequence)| *sequence);
+    let has_one_sequence =
+        outboxes.iter().all(|outbox| sequence(outbox).is_some_and(|oid| Some(oid) == sequence(&outboxes[0])));
     let table = |outbox: &Outbox| {
-        let (number, sequence) = match &outbox.order.serial {
-            Some((column, sequence)) => (Some(format!("o.{}", double_quoted(column))), *sequence),
-            None => (outbox.numeric_id(), 0),
+        let number = match &outbox.order.serial {
+            Some((column, _)) => Some(format!("o.{}", double_quoted(column))),
+            None => outbox.numeric_id().filter(|_| !outbox.order.has_scattered_numbers),
+        };
+        let is_serial = if has_commit_times { has_one_sequence } else { sequence(outbox).is_some() };
+        let (committed, is_verified) = match outbox.order.commit_times.as_ref().filter(|_| has_commit_times) {
+            Some(times) => commit_time(times, has_one_sequence),
+            None => ("null".to_owned(), "false".to_owned()),
         };
         format!(
             "select {}::oid as outbox, o.tableoid as relation, o.ctid as place, o.xmin as xid,
                ({})::text as type, ({})::text as id, ({})::numeric as seq, ({})::timestamptz as at,
-               {}::timestamptz as committed, ({})::numeric as nr, {}::bigint as series
+               ({committed})::timestamptz as committed, {is_verified} as verified, ({})::numeric as nr,
+               {is_serial} as serial, {}::bigint as series
              from {} o where {}",
             outbox.oid,
             outbox.value(Role::AggregateType),
             outbox.value(Role::AggregateId),
             outbox.column(Role::AggregateSeq).as_deref().unwrap_or("null"),
             outbox.time().as_deref().unwrap_or("null"),
-            if has_commit_times { "pg_xact_commit_timestamp(o.xmin)" } else { "null" },
             number.as_deref().unwrap_or("null"),
-            if has_commit_times { 0 } else { sequence },
+            sequence(outbox).filter(|_| !has_commit_times).unwrap_or(0),
             outbox.from(),
             condition(outbox)
         )
@@ -52,7 +61,8 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
            row_number() over (order by r.reached nulls first, r.type, r.id, r.run, r.nth) as number
          from (
            select r.*, max(r.at) over run as reached, row_number() over run as nth,
-             r.several and not r.sequenced and (r.mixed or (r.committed is null and r.nr is null)) as approximate
+             r.several and not r.sequenced
+               and (r.mixed or not (r.verified or (r.serial and r.nr is not null))) as approximate
            from (
              select r.*, count(*) over aggregate > 1 as several, every(r.seq is not null) over aggregate as sequenced,
                min(r.series) over aggregate <> max(r.series) over aggregate as mixed,
@@ -63,5 +73,17 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
                r.seq nulls first, r.at nulls first, {}, r.relation, r.place)) r",
         tables.join(" union all "),
         full_xid("r.xid")
+    )
+}
+
+/// Returns SQL expressions for the commit timestamp of the row `o`, and for whether it is certainly that of the insert.
+/// An uncertain timestamp is used only for want of a serial column.
+fn commit_time(CommitTimes { loaded, counted }: &CommitTimes, has_serial: bool) -> (String, String) {
+    let time = "pg_xact_commit_timestamp(o.xmin)";
+    let is_original = format!("{time} > {}", literal(loaded));
+    let is_verified = format!("({is_original} and {time} > {}) is true", literal(counted));
+    (
+        format!("case when {} then {time} end", if has_serial { &is_verified } else { &is_original }),
+        is_verified,
     )
 }
