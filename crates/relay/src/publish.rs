@@ -213,7 +213,7 @@ impl Scheduler {
     }
 
     pub(crate) fn partly_delivered(&self) -> usize {
-        self.aggregates.queued().filter(|(_, event)| event.partly_delivered).count()
+        self.aggregates.queued().filter(|(_, event)| event.messages_delivered > 0).count()
     }
 
     pub(crate) fn stats(&self) -> SchedulerStats {

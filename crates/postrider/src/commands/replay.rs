@@ -114,12 +114,12 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         Some(interruption) => {
             Ok(failure(&explain(&admin, &target, &submission, interruption, found.len()).await))
         }
-        None => conclude(&output, replay),
+        None => conclude(&output, &submission, replay),
     }
 }
 
 /// Reports the result of a replay that was not interrupted.
-fn conclude(output: &ResultJson, replay: &Replay) -> anyhow::Result<ExitCode> {
+fn conclude(output: &ResultJson, submission: &Submission<'_>, replay: &Replay) -> anyhow::Result<ExitCode> {
     let (parked, unrouted) = (output.parked.unwrap_or_default(), output.unrouted.unwrap_or_default());
     if let Some(queue) = replay.queue.as_ref().filter(|_| unrouted > 0) {
         let events = count(unrouted, "event");
@@ -148,7 +148,16 @@ fn conclude(output: &ResultJson, replay: &Replay) -> anyhow::Result<ExitCode> {
         )));
     }
     if output.settled.is_some() && !replay.output.json {
-        print(if unrouted > 0 {
+        let Submission { scheduled, withdrawn, .. } = *submission;
+        if scheduled > 0 {
+            print(&format!(
+                "events that will be sent when they are due, unless you run replay --cancel: {scheduled}\n"
+            ))?;
+        }
+        if withdrawn > 0 {
+            print(&format!("cancelled events, which were not sent: {withdrawn}\n"))?;
+        }
+        print(if unrouted + scheduled + withdrawn > 0 {
             "all other events were delivered\n"
         } else {
             "all events were delivered\n"

@@ -2,7 +2,7 @@
 
 use super::Mapping;
 use crate::message::{MappingError, Reason};
-use crate::outbox::{Row, Timestamp};
+use crate::outbox::{Cell, Row, Timestamp};
 
 const SECOND_US: i64 = 1_000_000;
 
@@ -10,35 +10,54 @@ impl Mapping {
     /// The row's due time in microseconds since the Unix epoch, or `None` for an ordinary event. `i64::MAX` is
     /// `infinity`.
     ///
-    /// A row is scheduled if it is due after its commit. For a copy in a backfill or a replay, the time of the event
-    /// stands in for the commit, so that a cancellation still applies when the due time has passed meanwhile.
+    /// A row is scheduled if it is due after its commit. For a copy in a backfill or a replay, the time of the insert,
+    /// or else that of the event, stands in for the commit. A cancellation therefore still applies when the due time has
+    /// passed meanwhile.
     pub(super) fn due(&self, row: &Row<'_>, is_copy: bool) -> Result<Option<i64>, MappingError> {
-        let column = self.settings.due.map(|number| row.extra(number));
-        let Some(cell) = column.or_else(|| row.default_due(self.settings.extras.len())) else {
-            return Ok(None);
-        };
-        let Some(text) = cell.text()?.filter(|text| !text.is_empty()) else { return Ok(None) };
+        let configured = self.settings.due.map(|number| row.extra(number));
+        for cell in configured.into_iter().chain(row.default_due(self.settings.extras.len())) {
+            if let Some(text) = cell.text()?.filter(|text| !text.is_empty()) {
+                return self.parse_due(row, cell, text, is_copy);
+            }
+        }
+        Ok(None)
+    }
+
+    fn parse_due(
+        &self,
+        row: &Row<'_>,
+        cell: Cell<'_>,
+        text: &str,
+        is_copy: bool,
+    ) -> Result<Option<i64>, MappingError> {
         let refuse = |why: &str| Err((Reason::Scheduled, cell.bad(why).1));
         let occurred_us = match row.occurred_at.parse("timestamp") {
-            Ok(Some(Timestamp::At { unix_s, micros })) if is_copy => Some(unix_us(unix_s, micros)),
+            Ok(Some(Timestamp::At { unix_s, micros })) => Some(unix_us(unix_s, micros)),
             _ => None,
         };
+        let inserted_us = row.inserted_us().or(occurred_us).filter(|_| is_copy);
         let (due_us, written_us) = match (text.parse(), delay_us(text)) {
             (Ok(Timestamp::Infinite), _) if text.starts_with('-') => return Ok(None),
             (Ok(Timestamp::Infinite), _) => (i64::MAX, self.committed_us),
             (Ok(Timestamp::At { unix_s, micros }), _) => {
-                let written_us = if is_copy { occurred_us.unwrap_or(0) } else { self.committed_us };
+                let written_us = if is_copy { inserted_us.unwrap_or(0) } else { self.committed_us };
                 (unix_us(unix_s, micros), written_us.min(self.committed_us))
             }
             (Err(_), Some(delay_us)) => {
-                let written_us = occurred_us.unwrap_or(self.committed_us);
+                let written_us = inserted_us.unwrap_or(self.committed_us);
                 (written_us.saturating_add(delay_us), written_us)
             }
             // Zero is no delay in any unit.
             (Err(_), None) if text.contains('0') && !text.contains(|digit| matches!(digit, '1'..='9')) => {
                 return Ok(None);
             }
-            (Err(_), None) => return refuse("contains neither a time nor a delay such as 01:30:00"),
+            // PostgreSQL prints a plus sign before a positive part that follows a negative one.
+            (Err(_), None) if text.starts_with('-') && !text.contains('+') => return Ok(None),
+            (Err(_), None) => {
+                return refuse(
+                    "contains neither a time nor a delay in days and hours, such as 2 days 01:30:00",
+                );
+            }
         };
         let has_seq = row.aggregate_seq.text().is_ok_and(|seq| seq.is_some());
         if due_us <= written_us || (has_seq && due_us <= self.committed_us) {
@@ -116,7 +135,8 @@ mod tests {
         assert_eq!(at("1970-01-01 00:01:40.000001+00"), Ok(Some(100 * SECOND_US + 1)));
         assert_eq!(at("00:00:05"), Ok(Some(105 * SECOND_US)));
         assert_eq!((at("infinity"), at("-infinity"), at("0")), (Ok(Some(i64::MAX)), Ok(None), Ok(None)));
-        assert_eq!(at("5"), Err(Reason::Scheduled));
+        assert_eq!((at("5"), at("1 mon")), (Err(Reason::Scheduled), Err(Reason::Scheduled)));
+        assert_eq!((at("-00:00:05"), at("-1 days +25:00:00")), (Ok(None), Err(Reason::Scheduled)));
         assert_eq!(due("events", &[("due_at", "infinity")], false), Ok(None), "another table");
         let numbered = due("outbox", &[("due_at", "infinity"), ("aggregate_seq", "1")], false);
         assert_eq!(numbered, Err(Reason::Scheduled));
@@ -128,5 +148,19 @@ mod tests {
         assert_eq!(copy("1970-01-01 00:00:10+00"), Ok(None));
         assert_eq!(copy("1970-01-01 00:00:20+00"), Ok(Some(20 * SECOND_US)));
         assert_eq!(copy("00:00:05"), Ok(Some(15 * SECOND_US)));
+    }
+
+    #[test]
+    fn the_time_of_the_insert_counts_before_that_of_the_event() {
+        let copy = |due_at, occurred_at| {
+            due(
+                "outbox",
+                &[("due_at", due_at), ("occurred_at", occurred_at), ("insert_order", "30000000")],
+                true,
+            )
+        };
+        assert_eq!(copy("1970-01-01 00:00:40+00", "1970-01-01 00:00:40+00"), Ok(Some(40 * SECOND_US)));
+        assert_eq!(copy("1970-01-01 00:00:20+00", "1970-01-01 00:00:10+00"), Ok(None));
+        assert_eq!(copy("00:00:05", "1970-01-01 00:00:10+00"), Ok(Some(35 * SECOND_US)));
     }
 }

@@ -57,6 +57,7 @@ mod tests {
             table: RelationName::new("public", "outbox"),
             columns: settings.columns.map(|source| place(&source.column, source.default.as_ref())),
             extras: settings.extras.iter().map(|extra| place(&extra.column, None)).collect(),
+            insert_order: None,
             width: present.len(),
             json_paths: Vec::new(),
         }

@@ -17,7 +17,14 @@ fn layout(payload: ColumnType) -> Layout {
         default: None,
     });
     let table = RelationName::new("postrider", "outbox");
-    Layout { table, columns, extras: Vec::new(), width: order.len(), json_paths: Vec::new() }
+    Layout {
+        table,
+        columns,
+        extras: Vec::new(),
+        insert_order: None,
+        width: order.len(),
+        json_paths: Vec::new(),
+    }
 }
 
 fn row<'a>(payload: Value<'a>, version: Value<'a>, correlation_id: Value<'a>) -> [Value<'a>; 7] {

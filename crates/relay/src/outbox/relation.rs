@@ -93,8 +93,10 @@ pub(crate) enum Relation {
 pub(crate) struct Layout {
     pub(crate) table: RelationName,
     pub(crate) columns: Columns<ColumnRef>,
-    /// The extra columns in the order of the settings, followed by `due_at` if the table is `postrider.outbox`.
+    /// The extra columns in the order of the settings, followed by `due_at` in `postrider.outbox` and in a logical message.
     pub(crate) extras: Vec<ColumnRef>,
+    /// The index of the column `insert_order` of `postrider.outbox`.
+    pub(crate) insert_order: Option<usize>,
     /// The number of columns in the table.
     pub(crate) width: usize,
     /// The values of these paths are appended to each row as virtual columns.
@@ -112,6 +114,9 @@ pub(crate) struct ColumnRef {
 }
 
 impl Layout {
+    /// The column that has the due time by default.
+    pub(crate) const DUE_AT: &str = "due_at";
+
     /// Locates `columns` and `extras` among the table's `present` columns.
     pub(crate) fn new(
         table: RelationName,
@@ -135,10 +140,13 @@ impl Layout {
         };
         let columns = columns.map(|source| locate(&source.column, source.default.as_deref()));
         let mut extras: Vec<_> = extras.iter().map(|extra| locate(&extra.column, None)).collect();
-        if (&*table.schema, &*table.name) == ("postrider", "outbox") {
-            extras.extend(Some(locate("due_at", None)).filter(|column| column.index.is_some()));
+        let is_standard = (&*table.schema, &*table.name) == ("postrider", "outbox");
+        // Only a logical message has no schema.
+        if is_standard || table.schema.is_empty() {
+            extras.extend(Some(locate(Self::DUE_AT, None)).filter(|column| column.index.is_some()));
         }
-        Layout { table, columns, extras, width: present.len(), json_paths }
+        let insert_order = locate("insert_order", None).index.filter(|_| is_standard);
+        Layout { table, columns, extras, insert_order, width: present.len(), json_paths }
     }
 
     /// The configured columns that `before` had and this layout lacks.

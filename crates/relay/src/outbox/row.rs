@@ -17,6 +17,7 @@ pub(crate) struct Row<'a> {
     pub(crate) table: &'a RelationName,
     cells: Columns<Cell<'a>>,
     extras: &'a [ColumnRef],
+    insert_order: Option<usize>,
     values: &'a [Value<'a>],
 }
 
@@ -46,7 +47,7 @@ impl Layout {
 
     fn row<'a>(&'a self, values: &'a [Value<'a>]) -> Row<'a> {
         let cells = self.columns.map(|column| column.cell(values));
-        Row { table: &self.table, cells, extras: &self.extras, values }
+        Row { table: &self.table, cells, extras: &self.extras, insert_order: self.insert_order, values }
     }
 }
 
@@ -77,9 +78,15 @@ impl<'a> Row<'a> {
         self.extras[number].cell(self.values)
     }
 
-    /// The column `due_at` of `postrider.outbox`, which follows the `configured` extra columns.
+    /// The column `due_at`, which follows the `configured` extra columns.
     pub(crate) fn default_due(&self, configured: usize) -> Option<Cell<'a>> {
         Some(self.extras.get(configured)?.cell(self.values))
+    }
+
+    /// When the row was inserted into `postrider.outbox`, in microseconds since the Unix epoch.
+    pub(crate) fn inserted_us(&self) -> Option<i64> {
+        let Value::Text(digits) = self.values.get(self.insert_order?)? else { return None };
+        std::str::from_utf8(digits).ok()?.parse().ok()
     }
 
     /// A copy of the row in which the `headers` column is NULL.

@@ -36,8 +36,8 @@ pub(crate) struct OutstandingEvent {
     pub(super) held: bool,
     /// Set once the event is known to be undeliverable.
     pub(crate) failure: Option<Box<DeliveryFailure>>,
-    /// An earlier message of this event has been delivered.
-    pub(super) partly_delivered: bool,
+    /// The number of its earlier messages that have been delivered.
+    pub(crate) messages_delivered: u16,
     /// The replay that the event belongs to.
     pub(crate) replay: Option<i64>,
     /// The event is replayed to another exchange, so its aggregate has no live events.
@@ -121,7 +121,7 @@ impl OutstandingEvent {
             send_alone: false,
             held: false,
             failure,
-            partly_delivered: false,
+            messages_delivered: 0,
             replay: None,
             is_redirected: false,
             was_rejected: false,
@@ -151,11 +151,19 @@ impl OutstandingEvent {
         let next = Self::new(self.position, message, self.more_messages, self.target, self.committed_us);
         Self {
             bytes: self.bytes,
-            partly_delivered: true,
+            messages_delivered: self.messages_delivered.saturating_add(1),
             replay: self.replay,
             is_redirected: self.is_redirected,
             ..next
         }
+    }
+
+    /// Moves past messages that were delivered before the event was read from its row again.
+    pub(crate) fn skip_delivered(mut self, messages: u16) -> Self {
+        while self.messages_delivered < messages && !self.is_last_message() {
+            self = self.into_next_message();
+        }
+        self
     }
 
     pub(super) fn count_attempt(&mut self) {

@@ -204,7 +204,7 @@ impl Handler<'_> {
     fn on_unrouted_replay(&mut self, id: AggregateId, event: OutstandingEvent) {
         self.scheduler.routes.cancel_probe(published(&event));
         self.exchange_exists(published(&event));
-        if let Some(replay) = event.replay.filter(|_| !event.partly_delivered) {
+        if let Some(replay) = event.replay.filter(|_| event.messages_delivered == 0) {
             self.cx.replays.count_unrouted(replay);
         }
         self.finish_message(id, event);

@@ -143,6 +143,8 @@ pub struct WaitingRow {
     pub failure: Option<(Reason, String)>,
     /// The replay that the event belongs to.
     pub replay: Option<i64>,
+    /// Whether the row has the cause [`RowCause::Replay`].
+    pub is_redirected: bool,
 }
 
 /// The questions of a [`Task::Survey`].

@@ -53,17 +53,18 @@ impl Quarantine {
                 continue;
             }
             let failure = head.failure.as_deref().cloned().expect("an undeliverable event has a failure");
+            let scope = scope_of(head, failure.reason, &cx.settings);
             match head.target {
                 AckTarget::Slot(_) => {
                     // The failures of a replay are no sign of a problem with live events.
                     let is_exempt = head.replay.is_some() && cx.settings.scope != QuarantineScope::Halt;
                     if is_exempt || !scheduler.try_hold(cx, now, id, &failure) {
-                        self.quarantine(cx, scheduler, id, failure);
+                        self.quarantine(cx, scheduler, id, scope, failure);
                     }
                 }
                 AckTarget::QuarantineRow(_) => self.park_again(cx, scheduler, id, failure),
                 AckTarget::WaitingRow(key) => {
-                    let scope = key.map_or(Scope::Event, |_| scope_of(failure.reason, &cx.settings));
+                    let scope = key.map_or(Scope::Event, |_| scope);
                     self.park_waiting_row(cx, scheduler, now, id, scope, failure);
                 }
                 AckTarget::Canary => scheduler.take_head(id).1.complete(cx),
@@ -100,9 +101,9 @@ impl Quarantine {
         cx: &mut Context,
         scheduler: &mut Scheduler,
         id: AggregateId,
+        scope: Scope,
         failure: DeliveryFailure,
     ) {
-        let scope = scope_of(failure.reason, &cx.settings);
         let (aggregate, mut queue) = take_failed(scheduler, id, scope);
         let head = queue.pop_front().expect("a failed aggregate has a head");
         let (position, followers) = (head.position, queue.len());
@@ -187,9 +188,11 @@ fn take_failed(
     }
 }
 
-fn scope_of(reason: Reason, settings: &Settings) -> Scope {
+fn scope_of(event: &OutstandingEvent, reason: Reason, settings: &Settings) -> Scope {
     let is_independent = match reason {
         Reason::Scheduled => true,
+        // A replayed copy must not block the live events of its aggregate.
+        _ if event.replay.is_some() && !event.is_redirected => true,
         Reason::Unrouted => settings.unrouted == Unrouted::Event,
         _ => settings.scope == QuarantineScope::Event,
     };

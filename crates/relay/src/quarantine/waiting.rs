@@ -23,7 +23,7 @@ use crate::pgoutput::Position;
 
 use read_back::{Finished, LoadedUnit};
 use spill::Pressure;
-use store::EventToStore;
+use store::{EventToStore, Unstored};
 use survey::SurveyTimer;
 use turns::Turns;
 
@@ -36,15 +36,18 @@ pub(super) struct WaitingRows {
     spilled: BTreeMap<AggregateHash, SpilledAggregate>,
     /// Spilled events that are not stored yet, in order. They stay here while the table is at its limit.
     unstored: VecDeque<EventToStore>,
-    /// Scheduled and replayed events that are not stored yet. The limit does not apply to them.
+    /// Scheduled and replayed events that are not stored yet. The limit does not apply to them. Each precedes the events
+    /// of its aggregate that are in `unstored`.
     unstored_exempt: VecDeque<EventToStore>,
-    /// The number of each aggregate's events in those two queues and in the running task.
-    unstored_by_key: BTreeMap<AggregateHash, usize>,
+    /// Each aggregate's events in those two queues and in the running task.
+    unstored_by_key: BTreeMap<AggregateHash, Unstored>,
     /// The events of the running [`Task::Store`].
     storing: Vec<EventToStore>,
     /// The units that have rows in the table and none in memory.
     turns: Turns,
     loaded: BTreeMap<Unit, LoadedUnit>,
+    /// For an evicted unit whose first row has several messages: that row, and how many of them are delivered.
+    partly_delivered: BTreeMap<Unit, (Position, u16)>,
     loaded_rows: usize,
     loaded_bytes: usize,
     finished: Finished,
@@ -179,7 +182,8 @@ impl WaitingRows {
     pub(super) fn memory_bytes(&self) -> usize {
         // A B-tree is about two thirds full, and each aggregate also has a place in `turns`.
         let entry = size_of::<(AggregateHash, SpilledAggregate)>() * 3 / 2 + size_of::<Unit>();
-        self.loaded_bytes + self.spilled.len() * entry
+        let partly_delivered = self.partly_delivered.len() * size_of::<(Unit, Position, u16)>() * 3 / 2;
+        self.loaded_bytes + self.spilled.len() * entry + partly_delivered
     }
 
     pub(super) fn stats(&self) -> WaitingStats {

@@ -88,7 +88,7 @@ impl Table {
     fn waiting_row(&self, at: Position) -> WaitingRow {
         let row = &self.rows[&at];
         let failure = row.refused.then(|| (Reason::NullColumn, "no type".to_owned()));
-        WaitingRow { row: released(at, row), failure, replay: None }
+        WaitingRow { row: released(at, row), failure, replay: None, is_redirected: false }
     }
 
     /// Reads few units and rows, as if the rows were large.

@@ -76,6 +76,20 @@ impl Admin {
         Ok(!rows.is_empty())
     }
 
+    /// Counts the events of this replay that were not sent because they are not due yet, and because they were cancelled.
+    #[doc(hidden)]
+    pub async fn unsent_replay_rows(&self, slot: &str, id: i64) -> Result<(u64, u64), Error> {
+        let statement = format!(
+            "select count(*) filter (where state = 'scheduled'), count(*) filter (where state = 'cancelled')
+             from postrider.quarantine where slot = {} and replay_id = {id}",
+            literal(slot)
+        );
+        let rows =
+            self.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
+        let count = |column| rows.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
+        Ok((count(0), count(1)))
+    }
+
     /// Whether a relay holds the slot or the lease.
     #[doc(hidden)]
     pub async fn has_active_relay(&self, target: &RelayTarget) -> Result<bool, Error> {

@@ -4,6 +4,7 @@
 //! pending events accurate.
 
 use postrider_relay::quarantine::task::RowCounts;
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::error::Error;
@@ -27,9 +28,14 @@ pub(crate) const CANCELLED: &str = "exists (
 /// The number of cancellations that one survey examines.
 const BATCH: i64 = 5000;
 
-/// The number of the last of the next $3 cancellations after $2.
+/// The number of the last of the next $3 cancellations after $2, and the number after which the next survey starts. A
+/// recent hole in the numbers may belong to an open transaction, so it is examined again unless the batch is full.
 const BATCH_END: &str = "
-select max(number) from (select number from postrider.cancellation where number > $2 order by number limit $3) c";
+select max(number), coalesce(
+  case when count(*) < $3 then min(previous) filter (where number > previous + 1 and at > now() - interval '1 min') end,
+  max(number))
+from (select number, at, lag(number, 1, $2) over (order by number) as previous
+  from postrider.cancellation where number > $2 order by number limit $3) c";
 
 impl Transaction<'_> {
     /// Marks the cancelled rows among those with these outbox ids.
@@ -37,15 +43,15 @@ impl Transaction<'_> {
         self.cancel("outbox_id = any ($2)", &[(&ids, Type::TEXT_ARRAY)]).await
     }
 
-    /// Applies the next cancellations after `number`, and returns the number of the last one.
+    /// Applies the next cancellations after `number`, and returns the number after which to continue.
     pub(super) async fn cancel_after(&self, number: i64) -> Result<Option<i64>, Error> {
         let batch: [Parameter<'_>; 2] = [(&number, Type::INT8), (&BATCH, Type::INT8)];
-        let end =
-            self.query(BATCH_END, &batch, |row| Ok(row.try_get::<_, Option<i64>>(0)?)).await?.pop().flatten();
-        if let Some(end) = end {
-            self.cancel("number > $2 and number <= $3", &[(&number, Type::INT8), (&end, Type::INT8)]).await?;
-        }
-        Ok(end)
+        let numbers = |row: &Row| Ok(row.try_get::<_, Option<i64>>(0)?.zip(row.try_get(1)?));
+        let Some((end, next)) = self.query(BATCH_END, &batch, numbers).await?.pop().flatten() else {
+            return Ok(None);
+        };
+        self.cancel("number > $2 and number <= $3", &[(&number, Type::INT8), (&end, Type::INT8)]).await?;
+        Ok(Some(next))
     }
 
     async fn cancel(&self, cancellations: &str, parameters: &[Parameter<'_>]) -> Result<(), Error> {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use postrider_relay::quarantine::task::{DueRow, RowCounts, TaskOutput, Unit, WaitingRow};
+use postrider_relay::quarantine::task::{DueRow, RowCause, RowCounts, TaskOutput, Unit, WaitingRow};
 use postrider_relay::{Position, Reason};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -139,7 +139,8 @@ impl Transaction<'_> {
             return Ok(Vec::new());
         }
         let parameters: [Parameter<'_>; 2] = [(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        self.query(&rows_statement(", reason, detail, due_at, replay_id"), &parameters, waiting_row).await
+        self.query(&rows_statement(", reason, detail, due_at, replay_id, cause"), &parameters, waiting_row)
+            .await
     }
 }
 
@@ -169,5 +170,6 @@ fn waiting_row(row: &Row) -> Result<WaitingRow, RowError> {
     let reason = Reason::ALL.into_iter().find(|reason| reason.as_str() == label).unwrap_or(Reason::BadValue);
     let is_valid = reason == if due_at.is_some() { Reason::Scheduled } else { Reason::Follower };
     let failure = if is_valid { None } else { Some((reason, row.try_get("detail")?)) };
-    Ok(WaitingRow { row: stored, failure, replay: row.try_get("replay_id")? })
+    let is_redirected = row.try_get::<_, Option<&str>>("cause")? == Some(RowCause::Replay.as_str());
+    Ok(WaitingRow { row: stored, failure, replay: row.try_get("replay_id")?, is_redirected })
 }

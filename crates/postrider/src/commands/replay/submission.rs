@@ -40,6 +40,10 @@ pub(super) struct Submission<'a> {
     /// The number of requests submitted.
     pub(super) asked: u64,
     pub(super) unrouted: u64,
+    /// The number of events that are not due yet. It is known once the replay has settled.
+    pub(super) scheduled: u64,
+    /// The same for events that `postrider.cancel` has cancelled.
+    pub(super) withdrawn: u64,
     /// A position after the last request.
     pub(super) end: Lsn,
 }
@@ -65,6 +69,8 @@ impl<'a> Submission<'a> {
             rows: 0,
             asked: 0,
             unrouted: 0,
+            scheduled: 0,
+            withdrawn: 0,
             end: Lsn(0),
         })
     }
@@ -118,7 +124,10 @@ impl<'a> Submission<'a> {
             }
         }
         if let Some(id) = self.id {
-            self.admin.finish_replay(id).await?;
+            (self.scheduled, self.withdrawn) = self.admin.unsent_replay_rows(self.target.slot(), id).await?;
+            if self.scheduled == 0 {
+                self.admin.finish_replay(id).await?;
+            }
         }
         Ok(None)
     }

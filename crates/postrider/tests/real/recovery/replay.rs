@@ -1,9 +1,11 @@
 //! `postrider replay` publishes rows of the outbox table again.
 
-use anyhow::{Result, ensure};
-use testenv::consumer::{Delivery, Queue, QueueKind, Value};
+use std::collections::BTreeSet;
 
-use crate::support::{LIMIT, TestEnv, expect};
+use anyhow::{Result, ensure};
+use testenv::consumer::{Delivery, Queue, QueueKind, Value, drain};
+
+use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 const PAYLOAD: &str = r#" { "n": 12345678901234567890.123456789, "e":1E400, "a":1, "a" : 2 }"#;
 
@@ -112,5 +114,60 @@ async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
     env.execute(&format!("grant postrider_operator to {role}")).await?;
     expect(&program, "replay --all", 0).await?;
     assert_eq!(env.next_message().await?.message_id(), id);
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_replay_for_a_full_queue_does_not_fill_the_buffer() -> Result<()> {
+    let mut env = TestEnv::new("replay full").await?;
+    env.set("limits.in_flight_events", "100");
+    env.execute(
+        "select postrider.emit('order', (n % 10)::text, 'placed', to_json(n)) from generate_series(1, 300) n",
+    )
+    .await?;
+    let mut relay = env.start_relay().await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    drain(&env.queue).await?;
+    env.queue.unbind(env.name(), "#").await?;
+    env.queue.bind(env.name(), "live.#").await?;
+    let rejects = [("x-max-length", Value::Long(0)), ("x-overflow", Value::Text("reject-publish".into()))];
+    let full =
+        Queue::declare(&env.scope.amqp_url(), &env.scope.named("full"), QueueKind::Classic, &rejects).await?;
+    full.bind(env.name(), "order.#").await?;
+    // Without a running relay, the command submits all requests at once.
+    env.wait_slot_free().await?;
+    expect(&env.admin, "replay --all --no-wait", 0).await?;
+    env.execute("select postrider.emit('order', '1', 'paid', '301')").await?;
+    let live = env.text("select postrider.emit('live', '1', 'placed', '{}')::text").await?;
+    let mut relay = RelayProcess::start(&env.program)?;
+    env.wait_message(&live).await?;
+
+    env.queue.bind(env.name(), "order.#").await?;
+    full.delete().await?;
+    let mut seen = BTreeSet::new();
+    while seen.len() < 301 {
+        let number: u32 = String::from_utf8(env.next_message().await?.body)?.parse()?;
+        ensure!(number <= 10 || seen.contains(&(number - 10)), "{number} overtook its predecessor");
+        seen.insert(number);
+    }
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_replayed_event_that_fails_or_is_not_due_blocks_nothing() -> Result<()> {
+    let env = TestEnv::new("replay unsent").await?;
+    let mut relay = env.start_relay().await?;
+    env.execute(r#"select postrider.emit('order', '1', 'bad', '{}', headers => '{"a": {"b": 1}}')"#).await?;
+    env.wait_states(&[("1", "parked")]).await?;
+    expect(&env.admin, "quarantine discard --all --yes", 0).await?;
+    expect(&env.admin, "replay --all", 1).await?;
+    env.wait_message(&env.text("select postrider.emit('order', '1', 'paid', '{}')::text").await?).await?;
+
+    env.execute("select postrider.emit('order', '1', 'reminder', '{}', due_at => 'infinity')").await?;
+    let (printed, _) = expect(&env.admin, "replay --type reminder", 0).await?;
+    ensure!(printed.contains("when they are due, unless you run replay --cancel: 1"), "{printed}");
+    let (printed, _) = expect(&env.admin, "replay --cancel", 0).await?;
+    ensure!(printed.contains("drop the unsent events"), "{printed}");
     relay.expect_drain().await
 }

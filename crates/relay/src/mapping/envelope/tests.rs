@@ -39,6 +39,7 @@ fn try_map(
         table: RelationName::new("public", "outbox"),
         columns: Columns::default().map(|source| place(&source.column)),
         extras: extras.iter().map(|extra| place(&extra.column)).collect(),
+        insert_order: None,
         width: COLUMNS.len(),
         json_paths: Vec::new(),
     };

@@ -103,6 +103,7 @@ impl WaitingRows {
         // A scheduled row is missing if it was cancelled. Spilled rows are missing only if someone deleted them.
         for (unit, _) in read.iter().filter(|(unit, _)| !found.contains(unit)) {
             self.turns.settle(*unit);
+            self.partly_delivered.remove(unit);
             if let Unit::Aggregate(key) = unit {
                 self.spilled.entry(*key).and_modify(|aggregate| aggregate.rows = 0);
                 self.forget_if_empty(*key);
@@ -136,13 +137,18 @@ impl WaitingRows {
         rows: Vec<WaitingRow>,
     ) -> BTreeSet<Unit> {
         let mut units = BTreeMap::<Unit, VecDeque<OutstandingEvent>>::new();
-        for WaitingRow { row, failure, replay } in rows {
+        for WaitingRow { row, failure, replay, is_redirected } in rows {
             let key = row.aggregate.filter(|_| row.scope == Scope::Key);
             let unit = key.map_or(Unit::Scheduled(row.position), Unit::Aggregate);
             let mut event = to_event(row, AckTarget::WaitingRow(key), cx.settings.mapping.message_bytes_max);
-            event.replay = replay;
+            (event.replay, event.is_redirected) = (replay, is_redirected);
             if let Some((reason, detail)) = failure {
                 event.failure = Some(Box::new(DeliveryFailure::of_message(reason, detail)));
+            }
+            if let Some(&(_, messages)) =
+                self.partly_delivered.get(&unit).filter(|(row, _)| *row == event.position)
+            {
+                event = event.skip_delivered(messages);
             }
             units.entry(unit).or_default().push_back(event);
         }
@@ -183,6 +189,7 @@ impl WaitingRows {
             // Someone may have inserted rows.
             aggregate.rows = aggregate.rows.max(u32::try_from(rows).unwrap_or(u32::MAX));
         }
+        self.partly_delivered.remove(&unit);
         self.loaded.insert(unit, LoadedUnit { rows, unsent: rows, rejected_by: None });
         self.loaded_rows += rows;
         self.loaded_bytes += events.iter().map(|event| event.bytes).sum::<usize>();
@@ -231,6 +238,9 @@ impl WaitingRows {
         let rows: Vec<_> = events.iter().filter_map(OutstandingEvent::retried_row).collect();
         if let Some(aggregate) = rows[0].order_key.and_then(|key| self.spilled.get_mut(&key)) {
             aggregate.set_cursor(aggregate.cursor().min(head.position));
+        }
+        if head.messages_delivered > 0 {
+            self.partly_delivered.insert(unit_of(&rows[0]), (head.position, head.messages_delivered));
         }
         let route = head.message().and_then(|message| self.turns.route_of(message));
         let loaded = self.loaded.get_mut(&unit_of(&rows[0])).expect("the unit of an evicted row is loaded");

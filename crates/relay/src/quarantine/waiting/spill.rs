@@ -108,7 +108,7 @@ impl WaitingRows {
         let may_spill = |scheduler: &Scheduler, id: AggregateId| {
             let Some((key, head)) = scheduler.keyed_head(id) else { return false };
             // The events of a parked aggregate that are in memory are duplicates. It must not have waiting rows too.
-            (has_room || (head.is_redirected && head.replay.is_some())) && !index.contains(key)
+            (has_room || head.replay.is_some()) && !index.contains(key)
         };
         busy.retain(|id| may_spill(scheduler, *id));
         for id in rejected {

@@ -27,6 +27,14 @@ pub(in crate::quarantine) struct EventToStore {
     due_us: Option<i64>,
 }
 
+/// The events of one aggregate that are on their way to the table.
+#[derive(Debug, Default)]
+pub(super) struct Unstored {
+    events: usize,
+    /// One of them is subject to the limit, so the later ones are too.
+    is_limited: bool,
+}
+
 impl WaitingRows {
     /// Queues an event that is due later.
     pub(in crate::quarantine) fn schedule(
@@ -77,12 +85,11 @@ impl WaitingRows {
         event: OutstandingEvent,
         cause: RowCause,
     ) {
-        *self.unstored_by_key.entry(key).or_default() += 1;
-        let (queue, cause) = if event.is_redirected {
-            (&mut self.unstored_exempt, RowCause::Replay)
-        } else {
-            (&mut self.unstored, cause)
-        };
+        let unstored = self.unstored_by_key.entry(key).or_default();
+        unstored.events += 1;
+        unstored.is_limited |= event.replay.is_none() && !event.is_redirected;
+        let queue = if unstored.is_limited { &mut self.unstored } else { &mut self.unstored_exempt };
+        let cause = if event.is_redirected { RowCause::Replay } else { cause };
         queue.push_back(EventToStore {
             event,
             aggregate: Some(aggregate.clone()),
@@ -115,7 +122,11 @@ impl WaitingRows {
         // While both queues have events, each gets half of the batch.
         let share = if self.unstored.is_empty() || room == 0 { STORE_ROWS } else { STORE_ROWS / 2 };
         take_batch(&mut self.unstored_exempt, &mut events, share, STORE_BYTES);
-        take_batch(&mut self.unstored, &mut events, STORE_ROWS, STORE_BYTES.min(room));
+        let is_limited = |key| self.unstored_by_key.get(&key).is_some_and(|unstored| unstored.is_limited);
+        let would_overtake = self.unstored_exempt.iter().any(|row| row.key.is_some_and(is_limited));
+        if !would_overtake {
+            take_batch(&mut self.unstored, &mut events, STORE_ROWS, STORE_BYTES.min(room));
+        }
         if events.is_empty() {
             return None;
         }
@@ -141,10 +152,10 @@ impl WaitingRows {
     }
 
     fn on_spilled(&mut self, cx: &mut Context, now: Duration, key: AggregateHash, event: &OutstandingEvent) {
-        if let Entry::Occupied(mut count) = self.unstored_by_key.entry(key) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
+        if let Entry::Occupied(mut unstored) = self.unstored_by_key.entry(key) {
+            unstored.get_mut().events -= 1;
+            if unstored.get().events == 0 {
+                unstored.remove();
             }
         }
         self.survey.on_spilled(event.position, event.committed_us);

@@ -8,6 +8,7 @@ use postrider_relay::{MappingSettings, Verdict, WindowEnd};
 use super::env::{RETURNED, TestEnv};
 use crate::settings::{COPIES, copies};
 use crate::table::State;
+use crate::wal::SCHEDULED;
 
 fn env(attempts: u32) -> TestEnv {
     TestEnv::new(|settings| {
@@ -119,4 +120,22 @@ fn routes_match_by_pattern_and_instead_is_exclusive() {
     check("*", false, &["postrider", COPIES, COPIES]);
     check("*", true, &[COPIES]);
     check("none.*", true, &["postrider", COPIES]);
+}
+
+#[test]
+fn a_waiting_row_does_not_repeat_its_first_message_while_the_second_is_rejected() {
+    let mut env = TestEnv::with_spilling(0, |settings| settings.mapping.further = vec![copies()]);
+    env.table.database.now_us = i64::MAX / 2;
+    env.commit(SCHEDULED, 1);
+    let mut exchanges = Vec::new();
+    for _ in 0..200 {
+        env.advance(Duration::from_millis(50));
+        let verdict = if exchanges.is_empty() { Verdict::Confirmed } else { Verdict::Nacked };
+        exchanges.extend(next(&mut env, verdict));
+    }
+    assert!(exchanges.len() > 2 && exchanges[1..].iter().all(|exchange| exchange == COPIES), "{exchanges:?}");
+    env.advance(Duration::from_secs(60));
+    assert_eq!(next(&mut env, Verdict::Confirmed), [COPIES]);
+    env.windows();
+    assert!(env.table.rows.is_empty());
 }
