@@ -717,6 +717,11 @@ begin
                 and not has_function_privilege(relowner, 'postrider.capture()', 'execute') loop
             execute format('grant execute on function postrider.capture to %s', old.relowner::regrole);
         end loop;
+        -- If this schema is dropped, the comment tells init that the table's rows have to be sent.
+        if exists (select from pg_class where oid = outbox::regclass and relnamespace <> 'postrider'::regnamespace
+                and pg_has_role(relowner, 'usage') and obj_description(reltype, 'pg_type') is null) then
+            execute format('comment on type %s is %L', outbox::regclass, 'Polled by Postrider');
+        end if;
         relations := array(select relid::oid from pg_partition_tree(outbox::regclass)) || outbox::regclass::oid;
         continue when relations <@ array(select relation from postrider.capture_triggers(slot_name) where intact);
         for old in select * from postrider.capture_triggers(slot_name) where relation = any (relations) and not inherited loop
@@ -742,6 +747,13 @@ begin
     if renumber then
         update postrider.poller set holder = null where slot = slot_name;
         lock table postrider.captured in exclusive mode;
+        -- If the table was dropped and created again, the pending events of all relays were lost with it.
+        if (postrider.table_history('postrider.captured'::regclass)).created
+                > (postrider.table_history('postrider.poller'::regclass)).created then
+            perform postrider.store_gaps(r.slot, postrider.recorded_gaps(r.slot) || jsonb_build_object(
+                'cause', 'trigger_changed', 'from', coalesce(r.confirmed_xid::text::bigint, 0)))
+            from postrider.relay r where postrider.sequence_problem(r.slot, false) = 'was reset';
+        end if;
         alter sequence postrider.captured_seq_seq cache 1 increment 1 no cycle;
         -- The quarantine orders and identifies events by position, so new positions must be above all stored ones.
         last := setval('postrider.captured_seq_seq', greatest(

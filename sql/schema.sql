@@ -325,4 +325,4 @@ $$;
 revoke execute on function postrider.erase from public;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 6 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 7 $$;

@@ -6,6 +6,7 @@ mod hosts;
 mod message_ids;
 mod polling;
 mod privileges;
+mod schema;
 mod server_facts;
 mod settings;
 mod standbys;
@@ -73,6 +74,7 @@ impl Admin {
             findings.extend(facts.slot_settings());
             findings.extend(facts.transactions());
         }
+        findings.extend(self.schema_findings(target).await?);
         findings.extend(facts.tables(target));
         findings.extend(self.check_message_ids(target).await?);
         findings.extend(facts.settings());

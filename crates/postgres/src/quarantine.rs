@@ -181,7 +181,7 @@ impl Quarantine {
              set local idle_in_transaction_session_timeout = {idle_ms};
              select slot from postrider.relay r where slot = {slot} and ({POLLS}) = {polls} for update;
              select {holder_and_position};
-             {OPTIONAL_COLUMNS};
+             {TABLE_PROPERTIES};
              {plans}"
         );
         let Session { client, server, .. } = &*self.admin.0;
@@ -202,6 +202,7 @@ impl Quarantine {
                     schema.has_outbox_id = true;
                 }
                 SimpleQueryMessage::Row(row) if row.get(0) == Some("cause") => schema.has_waiting_rows = true,
+                SimpleQueryMessage::Row(row) if row.get(0) == Some("unlogged") => schema.is_unlogged = true,
                 _ => {}
             }
         }
@@ -235,17 +236,21 @@ impl Quarantine {
     }
 }
 
-/// Tables created by an earlier release lack these columns until `init` adds them, possibly while the relay runs.
-const OPTIONAL_COLUMNS: &str = "
+/// Lists the properties that can change while the relay runs. Tables created by an earlier release lack the columns
+/// until `init` adds them.
+const TABLE_PROPERTIES: &str = "
 select attname from pg_attribute
-where attrelid = to_regclass('postrider.quarantine') and attname in ('outbox_id', 'cause')";
+where attrelid = to_regclass('postrider.quarantine') and attname in ('outbox_id', 'cause')
+union all
+select 'unlogged' from pg_class where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p'";
 
-/// The result of [`OPTIONAL_COLUMNS`].
+/// The result of [`TABLE_PROPERTIES`].
 #[derive(Clone, Copy, Default)]
 struct Schema {
     has_outbox_id: bool,
     /// The schema has the columns and tables for spilled and scheduled events.
     has_waiting_rows: bool,
+    is_unlogged: bool,
 }
 
 /// The idle-in-transaction timeout. A live relay never pauses this long inside a transaction.

@@ -43,7 +43,7 @@ pub(crate) fn rows() -> String {
 /// The relay's own table that a server message names, in any language.
 pub(crate) fn own_table_in(message: &str) -> Option<&'static str> {
     let is_named = |table: &&str| message.split(['"', '«', '»']).any(|part| part.trim() == *table);
-    TABLES.iter().map(|(table, ..)| *table).chain(["poller", "captured"]).find(is_named)
+    TABLES.iter().map(|(table, ..)| *table).chain(["poller", "captured", "cancellation"]).find(is_named)
 }
 
 pub(crate) fn disable_row_security(table: &str) -> String {

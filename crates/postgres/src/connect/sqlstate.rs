@@ -258,6 +258,15 @@ fn explain(
             None => problem(&format!("a policy could silently hide rows from the role {role}"))
                 .fix(format!("alter role {role} bypassrls")),
         },
+        Reason::Rights
+            if matches!(operation, Operation::Relay | Operation::Poll)
+                && message.contains("for function") =>
+        {
+            problem(
+                "the privilege to execute it was revoked; run the fix as the owner of the schema postrider",
+            )
+            .fix("postrider init")
+        }
         _ => problem(&describe_missing_privilege(operation, &server.user))
             .fixes(suggested_grants(operation, server)),
     }

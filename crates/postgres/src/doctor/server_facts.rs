@@ -145,7 +145,7 @@ select jsonb_build_object(
     where not has_table_privilege(c.oid, needed.privilege)), '[]'),
   'row_security_tables', coalesce((
     select jsonb_agg(c.relname order by c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
-    where n.nspname = 'postrider' and c.relname in ('relay', 'command', 'quarantine', 'existing', 'poller', 'captured')
+    where n.nspname = 'postrider' and c.relname in ('relay', 'command', 'quarantine', 'existing', 'poller', 'captured', 'cancellation')
       and c.relrowsecurity and row_security_active(c.oid)), '[]'),
   'connection_limit', (select rolconnlimit from pg_roles where rolname = current_user),
   'sees_transactions', pg_has_role('pg_read_all_stats', 'usage'),

@@ -44,7 +44,9 @@ impl Admin {
         let statement = "select postrider.polling_status($1)::text";
         let rows = self.query(what, Operation::Poll, statement, &[target.slot()]).await?;
         let json = rows.first().and_then(|row| row.get(0));
-        let json = json.ok_or_else(|| Error::outage(what, "the relay has no row in postrider.poller"))?;
+        let json = json.ok_or_else(|| {
+            Error::outage(what, "the relay has no row in postrider.poller; run postrider init")
+        })?;
         let mut poller: Box<PollerFacts> =
             serde_json::from_str(json).map_err(|error| Error::outage(what, error))?;
         poller.has_slot = inspection.slot.take().is_some_and(|slot| slot.is_ours(&inspection.database));

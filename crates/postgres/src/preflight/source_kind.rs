@@ -84,7 +84,7 @@ impl Admin {
 
     /// Like [`Self::source`]. `operation` decides which grant a privilege error suggests.
     pub(crate) async fn source_for(&self, operation: Operation, slot: &str) -> Result<Source, Error> {
-        if !self.has_polling_schema().await? {
+        if !self.has_polling_schema().await? || !self.has_own_table("relay").await? {
             return Ok(Source::Wal);
         }
         let statement = "select from postrider.relay where slot = $1 and source = 'polling'";
@@ -99,10 +99,13 @@ impl Admin {
             && self.exists("look for triggers", Operation::Relay, statement, &[slot]).await?)
     }
 
-    /// Reads only the catalog, so it needs no privilege.
     pub(crate) async fn has_polling_schema(&self) -> Result<bool, Error> {
-        self.exists("read the relay's source", Operation::Relay, crate::sql::schema::RELATION, &["poller"])
-            .await
+        Ok(self.has_own_table("poller").await? || self.has_own_table("captured").await?)
+    }
+
+    /// Reads only the catalog, so it needs no privilege.
+    pub(crate) async fn has_own_table(&self, name: &str) -> Result<bool, Error> {
+        self.exists("read the relay's source", Operation::Relay, crate::sql::schema::RELATION, &[name]).await
     }
 
     /// Fails unless `expected` is the recorded source and this connection can read it.

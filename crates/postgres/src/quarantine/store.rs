@@ -125,6 +125,10 @@ impl Transaction<'_> {
 
     /// Inserts the rows and counts those that were new.
     async fn store(&self, rows: &[Stored<'_>]) -> Result<RowCounts, Error> {
+        if self.schema.is_unlogged {
+            let why = "a crash would empty it because it is unlogged; run: alter table postrider.quarantine set logged";
+            return Err(Error::outage(self.what, why));
+        }
         let mut new = RowCounts::default();
         if self.row_by_row {
             self.batch("savepoint row").await?;

@@ -3,7 +3,7 @@
 //! There are no migration scripts: a new database and one from any earlier release take the same path. The
 //! schema version only keeps an older binary from replacing a newer release's functions.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use super::script::{CATALOG, Kind, Object, objects};
 use crate::connect::admin::Admin;
@@ -57,9 +57,29 @@ pub(super) enum Component<'a> {
 struct Catalog(HashSet<String>);
 
 impl Admin {
-    pub(super) async fn plan(&self, component: Component<'_>) -> Result<Vec<Planned>, Error> {
+    async fn catalog(&self) -> Result<Catalog, Error> {
         let rows = self.query("check for existing objects", Operation::Create, CATALOG, &[]).await?;
-        let catalog = Catalog(rows.iter().map(|row| row.get(0)).collect());
+        Ok(Catalog(rows.iter().map(|row| row.get(0)).collect()))
+    }
+
+    /// Names the objects that are missing or were changed, also in their privileges for PUBLIC. Returns nothing if the
+    /// schema is that of another release.
+    pub(crate) async fn changed_objects(&self, target: &RelayTarget) -> Result<Vec<String>, Error> {
+        let catalog = self.catalog().await?;
+        let mut changed = catalog.relay_objects(target, catalog.exists("poller"));
+        changed.retain(|object| match &object.kind {
+            Kind::Role(_) => false,
+            Kind::Grant(role) if role != "public" => false,
+            _ => object.name != "outbox" && !object.facts.iter().all(|fact| catalog.0.contains(fact)),
+        });
+        if changed.iter().any(is_version) {
+            return Ok(Vec::new());
+        }
+        Ok(changed.into_iter().map(|object| object.name).collect::<BTreeSet<_>>().into_iter().collect())
+    }
+
+    pub(super) async fn plan(&self, component: Component<'_>) -> Result<Vec<Planned>, Error> {
+        let catalog = self.catalog().await?;
         let mut wanted = match component {
             Component::Inbox => objects(INBOX_SQL),
             Component::Relay(target) | Component::Roles(target, Source::Wal) => {

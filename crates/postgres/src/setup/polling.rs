@@ -42,6 +42,11 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
+        // A relay whose table or row in `postrider.poller` is missing cannot be inspected until that is restored.
+        if self.source(target.slot()).await? == Source::Polling && !self.has_poller_row(target).await? {
+            self.install(Component::Polling(target), init_command(backfill), &mut |_| {}).await?;
+            self.capture(target, Some(&start_polling(target, Lsn(0))), None).await?;
+        }
         let inspection = self
             .install_schema(Component::Polling(target), target, init_command(backfill), on_progress)
             .await?;
@@ -55,6 +60,12 @@ impl Admin {
             on_progress(step.progress());
         }
         self.check_polling(target, false).await.map(drop)
+    }
+
+    async fn has_poller_row(&self, target: &RelayTarget) -> Result<bool, Error> {
+        let row = "select from postrider.poller where slot = $1";
+        Ok(self.has_own_table("poller").await?
+            && self.exists("look for the relay", Operation::Create, row, &[target.slot()]).await?)
     }
 
     /// Restores the triggers if necessary, and captures the rows of all gaps.
@@ -92,9 +103,40 @@ impl Admin {
             Ok(())
         };
         match (self.pausing_writers(work).await, step) {
-            (Err(error), Some(step)) => Err(self.with_owner_hint(error, step, init_command(backfill)).await),
+            (Err(Error::Stop(problem)), Some(step)) if problem.reason == Reason::Rights => {
+                Err(self.explain_refused_trigger(*problem, target, step, init_command(backfill)).await?)
+            }
             (result, _) => result,
         }
+    }
+
+    /// A role that has become the owner of the tables still needs the privilege to use the trigger functions.
+    async fn explain_refused_trigger(
+        &self,
+        mut problem: FatalProblem,
+        target: &RelayTarget,
+        step: &Planned,
+        command: &str,
+    ) -> Result<Error, Error> {
+        let lacks_execute = format!(
+            "select format('grant execute on function postrider.capture, postrider.finish_capture to %I', current_user)
+             from pg_proc p join pg_namespace n on n.oid = p.pronamespace and n.nspname = 'postrider'
+             where p.proname = 'capture' and not has_function_privilege(p.oid, 'execute') and not exists (
+               select from unnest({}) t (name) join pg_namespace s on s.nspname = (parse_ident(t.name))[1]
+               join pg_class c on c.relnamespace = s.oid and c.relname = (parse_ident(t.name))[2]
+               where not pg_has_role(c.relowner, 'usage'))",
+            table_array(target)
+        );
+        let Some(grant) =
+            self.query("look up privileges", Operation::Create, &lacks_execute, &[]).await?.pop()
+        else {
+            return Ok(self.with_owner_hint(problem.into(), step, command).await);
+        };
+        "this role owns the outbox but may not attach the trigger; run the fix as the owner of the functions, then repeat \
+         this command"
+            .clone_into(&mut problem.why);
+        problem.cure = vec![grant.get(0)];
+        Ok(problem.into())
     }
 
     pub(super) async fn lock_relay_row(&self, target: &RelayTarget) -> Result<(), Error> {

@@ -44,6 +44,7 @@ objects (name, acl) as (
 select 'exists ' || name from objects
 union all select 'body ' || proname || ' ' || prosrc from p
 union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
+union all select 'protected ' || proname from p where not (prosecdef and has_function_privilege('public', oid, 'execute'))
 union all select 'role ' || rolname from pg_roles where starts_with(rolname, 'postrider')
 union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
     from objects cross join aclexplode(acl) left join pg_roles r on r.oid = grantee
@@ -93,6 +94,8 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         for name in split_list(rest.strip_suffix("from public")?) {
             let function = find_function(objects, first_name(name))?;
             function.sql = format!("{};\nrevoke execute on function {name} from public", function.sql);
+            // A restore without privileges undoes it, which matters if the function runs as its owner.
+            function.facts.push(format!("protected {}", function.name));
         }
     } else if sql.starts_with("grant ") {
         for grant in grants(sql)? {

@@ -81,9 +81,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if is_new && !publishes {
         admin.record_skipped(target.slot(), None, Some(0), None).await?;
     }
-    // A plain init of a second relay must not remove the note of one that polls the same table.
-    if source == Source::Polling || init.source.is_some() {
-        admin.note_source(&target, source).await?;
+    // A plain init of a second relay must not remove the comment of one that polls the same table.
+    if init.source == Some(cli::Source::Wal) {
+        admin.remove_polling_comments(&target).await?;
     }
     if source == Source::Polling {
         for warning in admin.polling_warnings().await? {

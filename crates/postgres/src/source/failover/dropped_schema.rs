@@ -1,19 +1,17 @@
 //! Recognizes a polling relay whose schema was dropped. Its record and its triggers go with the schema, so it would look
 //! like a new installation, which reads the WAL and skips existing rows.
 //!
-//! What remains is a comment on the row type of each outbox table. Unlike the table's own comment, applications do not
-//! use it and `pg_dump` does not copy it.
+//! What remains is a comment that `postrider.start_polling` puts on the row type of each outbox table. Unlike the table's
+//! own comment, applications do not use it and `pg_dump` does not copy it.
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::table_array;
 use crate::preflight::inspect::Inspection;
-use crate::preflight::source_kind::Source;
-use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
-const WHAT: &str = "note the source on the outbox";
+const WHAT: &str = "look for an earlier polling relay";
 const COMMENT: &str = "Polled by Postrider";
 
 /// The FROM and WHERE clauses for the target's tables `c`, their names `t.name` and their comments `d`.
@@ -29,24 +27,16 @@ fn commented_tables(target: &RelayTarget) -> String {
 }
 
 impl Admin {
-    /// Sets or removes the comment on the outbox tables that the current role owns. Other comments are left alone.
+    /// Removes the comment from the outbox tables that the current role owns. Other comments are left alone.
     #[doc(hidden)]
-    pub async fn note_source(&self, target: &RelayTarget, source: Source) -> Result<(), Error> {
-        let (old, new) = match source {
-            Source::Polling => ("null".to_owned(), literal(COMMENT)),
-            Source::Wal => (literal(COMMENT), "null".to_owned()),
-        };
+    pub async fn remove_polling_comments(&self, target: &RelayTarget) -> Result<(), Error> {
         let tables = format!(
-            "select t.name {} and pg_has_role(c.relowner, 'usage') and d.description is not distinct from {old}",
+            "select t.name {} and pg_has_role(c.relowner, 'usage') and d.description = $1",
             commented_tables(target)
         );
-        for row in self.query(WHAT, Operation::Relay, &tables, &[]).await? {
-            self.batch(
-                WHAT,
-                Operation::Create,
-                &format!("comment on type {} is {new}", row.get::<_, &str>(0)),
-            )
-            .await?;
+        for row in self.query(WHAT, Operation::Relay, &tables, &[COMMENT]).await? {
+            let statement = format!("comment on type {} is null", row.get::<_, &str>(0));
+            self.batch(WHAT, Operation::Create, &statement).await?;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
 use crate::error::Error;
@@ -75,16 +75,30 @@ impl Admin {
             .await
     }
 
-    /// Records the timeline for a polling relay. Returns whether it last polled on another timeline or cluster.
+    /// Whether the slot's record comes from a dump, which gives its table another OID.
+    #[doc(hidden)]
+    pub async fn is_restored(&self, slot: &str) -> Result<bool, Error> {
+        let statement = "select from postrider.relay r where slot = $1 and to_jsonb(r) #>> '{coverage,home}' <> tableoid::text";
+        self.exists("look for a restore", Operation::Relay, statement, &[slot]).await
+    }
+
+    /// Records the timeline for a polling relay. Returns whether it last polled on another timeline or cluster, or in
+    /// the original of a dump.
     #[doc(hidden)]
     pub async fn record_polled_timeline(&self, slot: &str) -> Result<bool, Error> {
-        let Some(Primary { system_identifier, timeline, .. }) = &self.0.primary else { return Ok(false) };
+        let primary = Primary::read(&self.0.client);
+        let primary =
+            self.with_timeout("read the timeline", Operation::Relay, QUERY_TIMEOUT, primary).await?;
+        let Some(Primary { system_identifier, timeline, .. }) = primary else {
+            return self.is_restored(slot).await;
+        };
         let statement = format!(
             "with recorded as (update postrider.relay set timeline = {timeline} where slot = $1 and timeline <> {timeline})
              select from postrider.relay
              where slot = $1 and (timeline not in (0, {timeline}) or system_identifier <> '{system_identifier}')"
         );
-        self.exists("record the timeline", Operation::Relay, &statement, &[slot]).await
+        Ok(self.exists("record the timeline", Operation::Relay, &statement, &[slot]).await?
+            || self.is_restored(slot).await?)
     }
 
     /// Whether the slot's record was last used by another server process than this one, on this or another cluster.

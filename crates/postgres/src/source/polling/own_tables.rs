@@ -10,7 +10,8 @@ const OBJECTS: &str = "
 with ours as materialized (
     select c.*, 'postrider.' || c.relname as name, c.relname in ('captured', 'poller', 'staged') as polling from pg_class c
     where c.relnamespace = (select oid from pg_namespace where nspname = 'postrider') and c.relname in ('captured', 'poller',
-        'staged', 'relay', 'quarantine', 'command', 'captured_seq_seq', 'scratch_lastval_seq', 'scratch_deferred_seq')),
+        'staged', 'relay', 'quarantine', 'command', 'cancellation', 'captured_seq_seq', 'scratch_lastval_seq',
+        'scratch_deferred_seq')),
 definers as materialized (
     select distinct proowner as id, proowner::regrole::text as role, pronamespace as schema from pg_proc
     where pronamespace = (select oid from pg_namespace where nspname = 'postrider') and proname in ('capture',

@@ -24,9 +24,9 @@ const TRANSACTION_WAIT: Duration = Duration::from_secs(60);
 pub(crate) const GONE_BACK_ADVICE: &str =
     "it may reuse event ids or resend the original's events; see Restores and copies in the manual";
 
-/// The notice for rows that can be sorted only by their event time.
+/// The notice for rows whose commit order is not known.
 pub(crate) const APPROXIMATE_ORDER: &str = "the order within an aggregate is approximate: these rows have no \
-    aggregate_seq, serial column or commit timestamp, so they are sorted by event time";
+    aggregate_seq, and no reliable serial column or commit timestamp";
 
 /// A policy with its settings, and the process's memory.
 pub(crate) struct Driver {
@@ -218,6 +218,9 @@ impl Driver {
         {
             (facts.slot, facts.problem, problem) = (Slot::Invalidated, Some(Reason::SlotLost), Some(lost));
         }
+        // A dump that is restored into its own cluster keeps the checkpoint, but all rows get new transaction ids.
+        let is_restored = facts.problem == Some(Reason::NoSlot) && admin.is_restored(slot).await?;
+        facts.has_checkpoint &= !is_restored;
         if facts.holder.is_none() {
             facts.holder = blocked_relay(admin, slot).await?;
         }
@@ -245,7 +248,7 @@ impl Driver {
             self.warn_once("the database has gone back: it lacks WAL that this relay has already read");
         } else if matches!(facts.problem, Some(Reason::NoSlot | Reason::SlotElsewhere))
             && !inspection.awaits_adoption(target)
-            && admin.has_moved_since(&inspection).await?
+            && (is_restored || admin.has_moved_since(&inspection).await?)
         {
             self.warn_once(
                 "the database may have gone back: its slot is gone, as after a restore, a copy or a failover",

@@ -104,7 +104,7 @@ async fn the_printed_fix_restores_commits_after_the_tables_get_another_owner() -
     expect(&app, "init --source polling", 0).await?;
     env.program = env.admin.clone();
     env.execute(
-        "create role heir;
+        "create role heir login password 'relay-secret'; alter schema postrider owner to heir;
          do $$ declare t text; begin
              for t in select tablename from pg_tables where schemaname = 'postrider' loop
                  execute format('alter table postrider.%I owner to heir', t);
@@ -117,7 +117,56 @@ async fn the_printed_fix_restores_commits_after_the_tables_get_another_owner() -
     for events in [1, 300] {
         env.execute(&format!("{emit} {events})")).await?;
     }
-    expect(&env.admin, "status", 0).await.map(drop)
+    expect(&env.admin, "status", 0).await?;
+
+    env.execute("alter table postrider.outbox disable trigger user").await?;
+    let heir = env.admin.clone().set("postgres.url", env.scope.postgres_url("heir", "relay-secret"));
+    let grant = "grant execute on function postrider.capture, postrider.finish_capture to heir";
+    let (_, refusal) = expect(&heir, "recover", 1).await?;
+    assert!(refusal.contains(grant), "{refusal}");
+    env.execute(grant).await?;
+    let printed = command(&heir, "recover").await?.stderr;
+    let intact = "select bool_and(intact)::text from postrider.capture_triggers(null)";
+    assert_eq!(env.text(intact).await?, "true", "{printed}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn init_restores_a_dropped_table_without_losing_an_event() -> Result<()> {
+    for table in ["captured", "poller", "relay", "scratch"] {
+        let env = TestEnv::polling(&format!("dropped {table}")).await?;
+        env.write_some().await?;
+        env.execute(&format!("drop table postrider.{table} cascade")).await?;
+        let doctor = command(&env.admin, "doctor").await?;
+        assert!((doctor.stdout + &doctor.stderr).contains("postrider init"), "{table}");
+        expect(&env.admin, "init", 0).await.context(table)?;
+        env.grant().await?;
+        assert_eq!(
+            env.gap_causes().await?,
+            if table == "captured" { "trigger_changed" } else { "" },
+            "{table}"
+        );
+        expect(&env.admin, "recover", 0).await?;
+        env.write_some().await?;
+        env.verify_polled(env.start_relay().await?).await.context(table)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn changed_privileges_of_public_are_reported_and_restored() -> Result<()> {
+    let env = TestEnv::polling("public privileges").await?;
+    env.execute(
+        "grant execute on function postrider.erase to public; revoke execute on function postrider.note_insert from public;
+         revoke all on postrider.scratch_lastval_seq from public",
+    )
+    .await?;
+    let doctor = command(&env.program, "doctor").await?.stdout;
+    assert!(doctor.contains("were changed: erase, note_insert, scratch_lastval_seq"), "{doctor}");
+    expect(&env.admin, "init", 0).await?;
+    let doctor = command(&env.program, "doctor").await?.stdout;
+    assert!(!doctor.contains("were changed"), "{doctor}");
+    Ok(())
 }
 
 #[tokio::test]

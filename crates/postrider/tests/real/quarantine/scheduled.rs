@@ -158,3 +158,33 @@ async fn init_upgrades_emit_with_its_privileges_and_dependents() -> Result<()> {
     schedule(&env, "1", "1 day").await?;
     env.execute("select public.caller()").await
 }
+
+#[tokio::test]
+async fn cancellations_are_counted_in_any_commit_order() -> Result<()> {
+    let env = TestEnv::new("cancel order").await?;
+    let mut relay = env.start_relay().await?;
+    let (first, second) = (schedule(&env, "1", "1 day").await?, schedule(&env, "2", "1 day").await?);
+    env.wait_states(&[("1", "scheduled"), ("2", "scheduled")]).await?;
+    let slow = env.scope.connect().await?;
+    slow.batch_execute(&format!("begin; select postrider.cancel('{first}')")).await?;
+    env.execute(&format!("select postrider.cancel('{second}')")).await?;
+    env.wait_states(&[("1", "scheduled"), ("2", "cancelled")]).await?;
+    slow.batch_execute("commit").await?;
+    env.wait_states(&[("1", "cancelled"), ("2", "cancelled")]).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn nothing_is_stored_in_an_unlogged_table() -> Result<()> {
+    let env = TestEnv::new("unlogged").await?;
+    let mut relay = env.start_relay().await?;
+    env.execute("alter table postrider.quarantine set unlogged").await?;
+    schedule(&env, "1", "1 day").await?;
+    let fix = "alter table postrider.quarantine set logged";
+    relay.wait_log(fix, LIMIT).await?;
+    let (printed, _) = expect(&env.program, "doctor", 1).await?;
+    ensure!(printed.contains(fix) && env.rows().await?.is_empty(), "{printed}");
+    env.execute(fix).await?;
+    env.wait_states(&[("1", "scheduled")]).await?;
+    relay.expect_drain().await
+}

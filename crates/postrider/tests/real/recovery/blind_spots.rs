@@ -109,6 +109,12 @@ async fn the_fix_for_a_dropped_polling_schema_keeps_the_source_and_the_rows() ->
     )
     .await?;
     expect(&env.admin, "init --source polling", 0).await?;
+    env.execute(&format!(
+        "begin; alter table o rename to old; create table o (like old including all);
+         select postrider.start_polling('{}', '{{public.o}}'); commit",
+        env.name()
+    ))
+    .await?;
     env.grant().await?;
     let mut relay = RelayProcess::start(&env.program)?;
     relay.wait_ready(LIMIT).await?;

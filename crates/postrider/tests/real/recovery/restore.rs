@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use testenv::{Postgres, PostgresOptions, Scope, Source};
 
 use super::scheduled::Reminders;
-use crate::support::{BINARY, LIMIT, TestEnv, expect, with_shared_broker};
+use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, expect, with_shared_broker};
 
 const GONE_BACK: &str = "the database may have gone back";
 
@@ -111,6 +111,39 @@ mod extended {
     #[tokio::test]
     async fn a_restored_polling_relay_can_switch_to_the_wal() -> Result<()> {
         restore_and_continue(Source::Polling, "init --source wal").await
+    }
+
+    #[tokio::test]
+    async fn a_dump_restored_into_its_own_cluster_is_reported_and_not_resent() -> Result<()> {
+        for source in [Source::Wal, Source::Polling] {
+            let (server, interim) = tokio::try_join!(start_server(), start_server())?;
+            let scope = Scope::create(with_shared_broker(&server).await?, "same cluster").await?;
+            let mut env =
+                TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
+            env.set("recover.auto", "true");
+            let mut relay = env.start_relay().await?;
+            env.wait_message(&env.write_event().await?).await?;
+            relay.expect_drain().await?;
+            env.wait_slot_free().await?;
+            interim.create_database(env.name()).await?;
+            env.dump_into(&interim, &[]).await?;
+            move_to(&mut env, &interim).await?;
+            server
+                .connect("postgres")
+                .await?
+                .batch_execute(&format!("drop database {} (force)", env.name()))
+                .await?;
+            server.create_database(env.name()).await?;
+            env.dump_into(&server, &[]).await?;
+            move_to(&mut env, &server).await?;
+            let mut relay = RelayProcess::start(&env.program)?;
+            relay.wait_log(GONE_BACK, LIMIT).await?;
+            if source == Source::Wal {
+                relay.expect_exit(1).await?;
+            }
+            env.expect_empty_queue().await?;
+        }
+        Ok(())
     }
 
     /// Follows the manual's steps for a staging copy.
