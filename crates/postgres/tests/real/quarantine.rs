@@ -93,9 +93,9 @@ async fn release_changes_only_earlier_rows_and_only_once() -> Result<()> {
     assert_eq!(fixture.release(&first).await?, (3, keys(&["a"])));
     assert_eq!(fixture.states().await?, "released parked released released parked parked");
     assert_eq!(fixture.release(&first).await?, (0, keys(&["a"])));
-    let who = "select command_id::text || changed_by || command_lsn::text from postrider.quarantine where state = 'released' limit 1";
+    let who = "select concat(command_id, changed_by, command_lsn - '0/0') from postrider.quarantine where state = 'released' limit 1";
     let stored: String = fixture.env.sql.query_one(who, &[]).await?.get(0);
-    assert_eq!(stored, format!("7me{}", fixture.at(10).commit_lsn));
+    assert_eq!(stored, format!("7me{}", fixture.at(10).commit_lsn.0));
 
     // After a failed retry, only a newer request releases the row again. Naming one row releases its
     // aggregate.

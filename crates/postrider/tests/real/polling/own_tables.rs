@@ -104,7 +104,7 @@ async fn the_printed_fix_restores_commits_after_the_tables_get_another_owner() -
     expect(&app, "init --source polling", 0).await?;
     env.program = env.admin.clone();
     env.execute(
-        "create role heir login password 'relay-secret'; alter schema postrider owner to heir;
+        "create role heir login password 'relay-secret'; grant usage on schema postrider to heir;
          do $$ declare t text; begin
              for t in select tablename from pg_tables where schemaname = 'postrider' loop
                  execute format('alter table postrider.%I owner to heir', t);

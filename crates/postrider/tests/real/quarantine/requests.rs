@@ -14,7 +14,10 @@ use crate::support::{LIMIT, TestEnv, command, expect, observe_for};
 impl TestEnv {
     /// The verbs and arguments of all requests.
     async fn requests(&self) -> Result<Vec<(String, Value)>> {
-        let rows = self.sql.query("select verb, argument::text from postrider.command order by id", &[]);
+        // PostgreSQL 19 pads the second half of an LSN with zeros.
+        let query =
+            "select verb, replace(argument::text, '0/000000A0/', '0/A0/') from postrider.command order by id";
+        let rows = self.sql.query(query, &[]);
         let rows = rows.await.context("read the requests")?;
         let read = |row: &tokio_postgres::Row| Ok((row.get(0), serde_json::from_str(row.get(1))?));
         rows.iter().map(read).collect()
