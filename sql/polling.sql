@@ -675,6 +675,9 @@ declare
     old record;
     table_number integer;
     is_new boolean := not exists (select from postrider.poller where slot = slot_name);
+    was_recorded boolean := exists (select from postrider.relay where slot = slot_name);
+    lost_poller boolean := is_new and was_recorded and exists (select from postrider.capture_triggers(slot_name));
+    captured_since bigint := (postrider.table_history('postrider.captured'::regclass)).created;
     renumber boolean := is_new or postrider.sequence_problem(slot_name, true) is not null;
     to_lock regclass[];
     last bigint;
@@ -748,12 +751,12 @@ begin
         update postrider.poller set holder = null where slot = slot_name;
         lock table postrider.captured in exclusive mode;
         -- If the table was dropped and created again, the pending events of all relays were lost with it.
-        if (postrider.table_history('postrider.captured'::regclass)).created
-                > (postrider.table_history('postrider.poller'::regclass)).created then
-            perform postrider.store_gaps(r.slot, postrider.recorded_gaps(r.slot) || jsonb_build_object(
-                'cause', 'trigger_changed', 'from', coalesce(r.confirmed_xid::text::bigint, 0)))
-            from postrider.relay r where postrider.sequence_problem(r.slot, false) = 'was reset';
-        end if;
+        perform postrider.store_gaps(r.slot, postrider.recorded_gaps(r.slot) || jsonb_build_object('cause', 'trigger_changed',
+            'from', case when r.slot <> slot_name or was_recorded then coalesce(r.confirmed_xid::text::bigint, 0) else 0 end))
+        from postrider.relay r where case when r.slot = slot_name and lost_poller
+            then captured_since > r.confirmed_xid::text::bigint
+            else captured_since > (postrider.table_history('postrider.poller'::regclass)).created
+                and postrider.sequence_problem(r.slot, false) = 'was reset' end;
         alter sequence postrider.captured_seq_seq cache 1 increment 1 no cycle;
         -- The quarantine orders and identifies events by position, so new positions must be above all stored ones.
         last := setval('postrider.captured_seq_seq', greatest(

@@ -99,8 +99,11 @@ impl Admin {
             && self.exists("look for triggers", Operation::Relay, statement, &[slot]).await?)
     }
 
+    /// Whether the polling functions are installed, even if a table has been dropped. This needs no privilege.
     pub(crate) async fn has_polling_schema(&self) -> Result<bool, Error> {
-        Ok(self.has_own_table("poller").await? || self.has_own_table("captured").await?)
+        let statement = "select from pg_proc p join pg_namespace n on n.oid = p.pronamespace
+            where n.nspname = 'postrider' and p.proname = 'capture_triggers'";
+        self.exists("read the relay's source", Operation::Relay, statement, &[]).await
     }
 
     /// Reads only the catalog, so it needs no privilege.

@@ -29,7 +29,7 @@ update postrider.quarantine set state = 'released', changed_at = now()
 where slot = $1 and aggregate_key = any ($2) and state = 'parked' and scope = 'key'";
 
 impl Transaction<'_> {
-    /// Runs [`postrider_relay::quarantine::task::Task::Recount`].
+    /// Counts the undelivered rows. If there are fewer than `expected`, also lists the aggregates that are still parked.
     pub(super) async fn recount(&self, expected: u64) -> Result<TaskOutput, Error> {
         let counts = self.query(COUNT, &[], |row| Ok(row.try_get::<_, i64>(0)?.cast_unsigned())).await?;
         let undelivered = counts.first().copied().unwrap_or_default();
@@ -44,7 +44,7 @@ impl Transaction<'_> {
     }
 
     /// Releases those of the newly stored followers that have no undelivered row before them, and returns their
-    /// aggregates.
+    /// aggregates. A follower is an event that is stored only because an earlier one of its aggregate is parked.
     pub(super) async fn release_orphans(&self, rows: &[RowToStore]) -> Result<Vec<AggregateHash>, Error> {
         let mut seen = std::collections::HashSet::new();
         let (keys, positions): (Vec<_>, Vec<_>) = rows

@@ -41,12 +41,16 @@ delete from postrider.quarantine where ctid = any (array(
   for update skip locked))";
 
 /// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.
+/// A replay's start and cancellation are kept if `{oldest replay}` shows that it may still have events to send.
 const DELETE_REQUESTS: &str = "
 delete from postrider.command where ctid = any (array(
   select c.ctid from postrider.command c
   where c.requested_at < now() - $2 * interval '1 second' and coalesce(c.argument ->> 'slot', $1) = $1
     and ($4 or age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1))
+    and case when c.verb in ('start_replay', 'cancel_replay') then (c.id >= ({oldest replay})) is not true else true end
   order by c.id limit $3))";
+
+const OLDEST_REPLAY: &str = "select min(replay_id) from postrider.quarantine where slot = $1 and (state = 'scheduled' or state = 'waiting')";
 
 impl Transaction<'_> {
     /// Deletes one batch of rows and requests older than `keep`. Skips a table without the DELETE privilege.
@@ -60,7 +64,9 @@ impl Transaction<'_> {
             let polls = self.source == Source::Polling;
             let parameters: [Parameter<'_>; 3] =
                 [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8), (&polls, Type::BOOL)];
-            requests = self.execute(DELETE_REQUESTS, &parameters).await?;
+            let oldest_replay = if self.schema.has_waiting_rows { OLDEST_REPLAY } else { "null" };
+            requests =
+                self.execute(&DELETE_REQUESTS.replace("{oldest replay}", oldest_replay), &parameters).await?;
         }
         let (rows, next) = if may_delete_rows { self.prune_rows(after, keep_s).await? } else { (0, None) };
         Ok(JobResult::Pruned { rows, requests, next })

@@ -22,6 +22,7 @@ pub(super) async fn resolve(admin: &Admin, args: &cli::EventFilter) -> anyhow::R
     };
     let since = resolve("--since", args.since.as_ref()).await?;
     let until = resolve("--until", args.until.as_ref()).await?;
+    // The times are in ISO 8601 and UTC, so their first 19 characters can be compared.
     let seconds = |time: &Option<String>| time.as_deref().and_then(|time| time.get(..19)).map(str::to_owned);
     if seconds(&since).zip(seconds(&until)).is_some_and(|(since, until)| since > until) {
         notice("--since is later than --until, so no event matches");
@@ -53,6 +54,7 @@ impl RowMapper {
         committed_us: i64,
     ) -> anyhow::Result<(Change, Option<i64>)> {
         self.0.set_commit_time(committed_us);
+        // The frames describe the table and then insert the row, so the last change is the event.
         let mut change = Change::Description;
         for frame in &row.frames {
             if let Frame::Change(bytes) = frame {

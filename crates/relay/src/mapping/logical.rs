@@ -53,8 +53,7 @@ impl Mapping {
         let Settings { columns, extras, .. } = &self.settings;
         let standard = Role::ALL.map(|role| &*columns.get(role).column);
         let settings = standard.into_iter().chain(extras.iter().map(|extra| &*extra.column));
-        let used = settings.flat_map(|setting| columns_of(setting).chain([setting]));
-        let used: Vec<_> = used.chain([Layout::DUE_AT]).collect();
+        let used: Vec<_> = settings.flat_map(|setting| columns_of(setting).chain([setting])).collect();
         let text = std::str::from_utf8(content).map_err(|_| "is not valid UTF-8")?;
         let mut fields = BTreeMap::new();
         for_each_member(text, |name, raw| {
@@ -114,15 +113,6 @@ mod tests {
         assert_eq!((message.content_type(), message.correlation_id()), ("application/json", None));
         assert!(message.headers().any(|header| header == ("x", HeaderValue::Bool(true))));
         assert!(message.headers().any(|header| header == ("event_version", HeaderValue::Int(2))));
-    }
-
-    #[test]
-    fn a_due_time_is_not_ignored() {
-        let content = r#"{"aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "payload": 1, "due_at": "2999-01-01T00:00:00Z"}"#;
-        assert_eq!(
-            map(content).unwrap_err(),
-            (Reason::Scheduled, "the column due_at schedules the event for later".to_owned())
-        );
     }
 
     #[test]

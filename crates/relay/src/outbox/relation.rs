@@ -93,7 +93,7 @@ pub(crate) enum Relation {
 pub(crate) struct Layout {
     pub(crate) table: RelationName,
     pub(crate) columns: Columns<ColumnRef>,
-    /// The extra columns in the order of the settings, followed by `due_at` in `postrider.outbox` and in a logical message.
+    /// The extra columns in the order of the settings, followed by `due_at` if the table is `postrider.outbox`.
     pub(crate) extras: Vec<ColumnRef>,
     /// The index of the column `insert_order` of `postrider.outbox`.
     pub(crate) insert_order: Option<usize>,
@@ -114,9 +114,6 @@ pub(crate) struct ColumnRef {
 }
 
 impl Layout {
-    /// The column that has the due time by default.
-    pub(crate) const DUE_AT: &str = "due_at";
-
     /// Locates `columns` and `extras` among the table's `present` columns.
     pub(crate) fn new(
         table: RelationName,
@@ -141,9 +138,8 @@ impl Layout {
         let columns = columns.map(|source| locate(&source.column, source.default.as_deref()));
         let mut extras: Vec<_> = extras.iter().map(|extra| locate(&extra.column, None)).collect();
         let is_standard = (&*table.schema, &*table.name) == ("postrider", "outbox");
-        // Only a logical message has no schema.
-        if is_standard || table.schema.is_empty() {
-            extras.extend(Some(locate(Self::DUE_AT, None)).filter(|column| column.index.is_some()));
+        if is_standard {
+            extras.extend(Some(locate("due_at", None)).filter(|column| column.index.is_some()));
         }
         let insert_order = locate("insert_order", None).index.filter(|_| is_standard);
         Layout { table, columns, extras, insert_order, width: present.len(), json_paths }

@@ -78,7 +78,7 @@ impl<'a> Row<'a> {
         self.extras[number].cell(self.values)
     }
 
-    /// The column `due_at`, which follows the `configured` extra columns.
+    /// The column `due_at` of `postrider.outbox`, which follows the `configured` extra columns.
     pub(crate) fn default_due(&self, configured: usize) -> Option<Cell<'a>> {
         Some(self.extras.get(configured)?.cell(self.values))
     }

@@ -11,6 +11,7 @@ const PAUSE_FACTOR: u32 = 100;
 /// The timer of the counts. It needs no deadline, because the relay is polled at least once per slot check.
 #[derive(Debug, Default)]
 pub(super) struct Recount {
+    /// False if the caller runs only jobs and no tasks.
     is_enabled: bool,
     /// `None` while the quarantine is empty.
     due: Option<Duration>,

@@ -30,17 +30,20 @@ impl Admin {
         columns.id.column = retention.id.as_str().into();
         let mut terms = vec![
             format!("c.at < now() - interval '{} seconds'", retention.older_than.as_secs()),
+            // Every relay has passed it.
             format!(
                 "not exists (select from postrider.relay r
                    where (r.confirmed_at > c.at and r.confirmed_xid::text::bigint > {}) is not true)",
                 full_xid("c.xmin")
             ),
+            // No relay has a gap, an unfinished backfill or a table that is not listed.
             format!(
                 "not exists (select from postrider.relay r
                    where r.gap_from is not null or r.existing_sent < r.existing_rows or r.coverage is null or exists (
                      select from jsonb_each(r.coverage -> 'relations') e where e.value ->> 'table' <> all ({})))",
                 table_array(target)
             ),
+            // Its event is not pending.
             "not exists (select from postrider.quarantine q
                where q.outbox_id = c.outbox_id and q.state not in ('delivered', 'discarded', 'cancelled'))"
                 .to_owned(),

@@ -46,7 +46,7 @@ impl Window {
     }
 
     /// Forgets the batches that the relay has counted as done or acknowledged. Returns the number of events
-    /// submitted up to the last of them.
+    /// submitted up to the last of them. `done` is the relay's count of finished events, and `confirmed` its position.
     pub(super) fn advance(&mut self, done: u64, confirmed: Lsn) -> Option<u64> {
         let finished =
             self.batches.iter().take_while(|batch| batch.submitted <= done || batch.end <= confirmed).count();

@@ -133,8 +133,12 @@ async fn the_printed_fix_restores_commits_after_the_tables_get_another_owner() -
 
 #[tokio::test]
 async fn init_restores_a_dropped_table_without_losing_an_event() -> Result<()> {
-    for table in ["captured", "poller", "relay", "scratch"] {
-        let env = TestEnv::polling(&format!("dropped {table}")).await?;
+    // On a shared server, the open transactions of other tests would hold the checkpoint back.
+    let server = stock_server().await?;
+    for table in
+        ["captured", "poller", "relay", "scratch", "captured, postrider.relay", "captured, postrider.poller"]
+    {
+        let env = TestEnv::polling_on(&server, "dropped table").await?;
         env.write_some().await?;
         env.execute(&format!("drop table postrider.{table} cascade")).await?;
         let doctor = command(&env.admin, "doctor").await?;
@@ -143,7 +147,7 @@ async fn init_restores_a_dropped_table_without_losing_an_event() -> Result<()> {
         env.grant().await?;
         assert_eq!(
             env.gap_causes().await?,
-            if table == "captured" { "trigger_changed" } else { "" },
+            if table.starts_with("captured") { "trigger_changed" } else { "" },
             "{table}"
         );
         expect(&env.admin, "recover", 0).await?;
@@ -151,6 +155,28 @@ async fn init_restores_a_dropped_table_without_losing_an_event() -> Result<()> {
         env.verify_polled(env.start_relay().await?).await.context(table)?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn the_cancellation_of_a_replay_is_kept_while_its_event_is_pending() -> Result<()> {
+    let env = TestEnv::polling("old replay").await?;
+    env.execute("select postrider.emit('order', '1', 'reminder', '{}', due_at => 'infinity')").await?;
+    let mut relay = env.start_relay().await?;
+    for command in ["replay --all", "replay --cancel"] {
+        expect(&env.admin, command, 0).await?;
+    }
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    env.execute(
+        "insert into postrider.command (verb, argument) values ('retry', '{}');
+         update postrider.command set requested_at = now() - interval '8 days'",
+    )
+    .await?;
+    let mut relay = env.start_relay().await?;
+    relay.wait_log("older than quarantine.retention_days", LIMIT).await?;
+    let verbs = env.text("select string_agg(verb, ' ' order by id) from postrider.command").await?;
+    assert_eq!(verbs, "start_replay cancel_replay");
+    relay.expect_drain().await
 }
 
 #[tokio::test]

@@ -123,11 +123,15 @@ impl WaitingRows {
     /// At the limit, hands aggregates that have no row in the table back to the scheduler. They would otherwise wait
     /// for room that only other aggregates can make.
     fn return_unstored(&mut self, scheduler: &mut Scheduler) {
-        if self.room() > 0 || !self.storing.is_empty() || self.unstored.is_empty() {
+        if self.room() > 0 || self.unstored.is_empty() {
             return;
         }
         let has_no_rows = |key: &&AggregateHash| self.spilled.get(key).is_none_or(|one| one.rows == 0);
-        let keys: BTreeSet<_> = self.unstored_by_key.keys().filter(has_no_rows).copied().collect();
+        let mut keys: BTreeSet<_> = self.unstored_by_key.keys().filter(has_no_rows).copied().collect();
+        // These aggregates are about to get a row.
+        for key in self.storing.iter().chain(&self.unstored_exempt).filter_map(|row| row.key) {
+            keys.remove(&key);
+        }
         for mut row in self.take_unstored(|key| keys.contains(&key)) {
             row.event.was_rejected = false;
             scheduler.push(row.aggregate, row.event);

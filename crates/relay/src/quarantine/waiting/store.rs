@@ -99,15 +99,15 @@ impl WaitingRows {
         });
     }
 
-    /// Removes and returns, in order, the unstored events of the aggregates that `is_wanted` accepts. No
-    /// [`Task::Store`] of waiting rows may be running.
+    /// Removes and returns, in order, the unstored events of the aggregates that `is_wanted` accepts. None of
+    /// them may be part of a running [`Task::Store`].
     pub(super) fn take_unstored(&mut self, is_wanted: impl Fn(AggregateHash) -> bool) -> Vec<EventToStore> {
         let mut taken = Vec::new();
         if !self.unstored_by_key.keys().any(|key| is_wanted(*key)) {
             return taken;
         }
         self.unstored_by_key.retain(|key, _| !is_wanted(*key));
-        for queue in [&mut self.unstored, &mut self.unstored_exempt] {
+        for queue in [&mut self.unstored_exempt, &mut self.unstored] {
             for row in std::mem::take(queue) {
                 if row.key.is_some_and(&is_wanted) { taken.push(row) } else { queue.push_back(row) }
             }
