@@ -88,10 +88,10 @@ fn value(name: &str, raw: &str) -> Result<HeaderValue, &'static str> {
         Some(b'f') => Ok(HeaderValue::Bool(false)),
         Some(b'"') => serde_json::from_str(raw).map(HeaderValue::Text).map_err(|_| "is not valid Unicode"),
         Some(b'n') => Err("is null"),
-        Some(b'{') if let Ok(time) = serde_json::from_str::<Time>(raw) => {
-            Ok(HeaderValue::Timestamp(time.timestamp))
-        }
-        Some(b'{' | b'[') => Err("is nested"),
+        Some(b'{') => serde_json::from_str::<Time>(raw)
+            .map(|time| HeaderValue::Timestamp(time.timestamp))
+            .map_err(|_| "is nested"),
+        Some(b'[') => Err("is nested"),
         _ if name == INT => raw.parse().map(HeaderValue::Int).map_err(|_| "is not a 32-bit integer"),
         _ => raw.parse().map(HeaderValue::Long).map_err(|_| "is not a 64-bit integer"),
     }
