@@ -96,7 +96,7 @@ impl Admin {
         Self::connect_host(&server, host).await
     }
 
-    async fn read_primary(&self) -> Result<Option<Primary>, Error> {
+    pub(crate) async fn read_primary(&self) -> Result<Option<Primary>, Error> {
         self.with_timeout("read the timeline", Operation::Relay, QUERY_TIMEOUT, Primary::read(&self.0.client))
             .await
     }

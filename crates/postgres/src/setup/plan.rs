@@ -62,8 +62,8 @@ impl Admin {
         Ok(Catalog(rows.iter().map(|row| row.get(0)).collect()))
     }
 
-    /// Names the objects that are missing or were changed, also in their privileges for PUBLIC. Returns nothing if the
-    /// schema is that of another release.
+    /// Lists the objects that are missing, or whose definition or privileges for PUBLIC differ from the SQL files. The
+    /// list is empty if another release installed the schema.
     pub(crate) async fn changed_objects(&self, target: &RelayTarget) -> Result<Vec<String>, Error> {
         let catalog = self.catalog().await?;
         let mut changed = catalog.relay_objects(target, catalog.exists("poller"));

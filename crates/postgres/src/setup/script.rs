@@ -94,7 +94,7 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         for name in split_list(rest.strip_suffix("from public")?) {
             let function = find_function(objects, first_name(name))?;
             function.sql = format!("{};\nrevoke execute on function {name} from public", function.sql);
-            // A restore without privileges undoes it, which matters if the function runs as its owner.
+            // A restore without privileges makes a SECURITY DEFINER function public again.
             function.facts.push(format!("protected {}", function.name));
         }
     } else if sql.starts_with("grant ") {

@@ -76,7 +76,7 @@ impl Admin {
         Ok(!rows.is_empty())
     }
 
-    /// Counts the events of this replay that were not sent because they are not due yet, and because they were cancelled.
+    /// Returns the number of this replay's events that are not due yet, and the number that were cancelled.
     #[doc(hidden)]
     pub async fn unsent_replay_rows(&self, slot: &str, id: i64) -> Result<(u64, u64), Error> {
         let statement = format!(

@@ -20,12 +20,12 @@ pub(super) struct Evidence {
     pub(super) has_scattered_numbers: bool,
 }
 
-/// The times, as text, after which a row's commit timestamp can be that of its insert.
+/// Two times, as text, that limit which commit timestamps can be trusted.
 #[derive(Clone, Debug)]
 pub(super) struct CommitTimes {
-    /// An earlier row got its timestamp from a table rewrite or a restore.
+    /// A row with an earlier timestamp got it from a table rewrite or a restore.
     pub(super) loaded: String,
-    /// An earlier row may have been updated unnoticed, because the statistics have been reset since.
+    /// When the statistics were last reset. They do not show updates before this time.
     pub(super) counted: String,
 }
 

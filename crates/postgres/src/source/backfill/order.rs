@@ -77,7 +77,7 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
 }
 
 /// Returns SQL expressions for the commit timestamp of the row `o`, and for whether it is certainly that of the insert.
-/// An uncertain timestamp is used only for want of a serial column.
+/// An uncertain timestamp is used only if the table has no serial column.
 fn commit_time(CommitTimes { loaded, counted }: &CommitTimes, has_serial: bool) -> (String, String) {
     let time = "pg_xact_commit_timestamp(o.xmin)";
     let is_original = format!("{time} > {}", literal(loaded));

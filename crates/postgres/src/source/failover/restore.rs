@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
 use crate::error::Error;
@@ -82,14 +82,11 @@ impl Admin {
         self.exists("look for a restore", Operation::Relay, statement, &[slot]).await
     }
 
-    /// Records the timeline for a polling relay. Returns whether it last polled on another timeline or cluster, or in
-    /// the original of a dump.
+    /// Records the timeline for a polling relay. Returns true if the timeline or the cluster has changed since the relay
+    /// last polled, or if the database was restored from a dump.
     #[doc(hidden)]
     pub async fn record_polled_timeline(&self, slot: &str) -> Result<bool, Error> {
-        let primary = Primary::read(&self.0.client);
-        let primary =
-            self.with_timeout("read the timeline", Operation::Relay, QUERY_TIMEOUT, primary).await?;
-        let Some(Primary { system_identifier, timeline, .. }) = primary else {
+        let Some(Primary { system_identifier, timeline, .. }) = self.read_primary().await? else {
             return self.is_restored(slot).await;
         };
         let statement = format!(

@@ -42,7 +42,7 @@ pub(super) struct Submission<'a> {
     pub(super) unrouted: u64,
     /// The number of events that are not due yet. It is known once the replay has settled.
     pub(super) scheduled: u64,
-    /// The same for events that `postrider.cancel` has cancelled.
+    /// The number of events that `postrider.cancel` has cancelled.
     pub(super) withdrawn: u64,
     /// A position after the last request.
     pub(super) end: Lsn,
