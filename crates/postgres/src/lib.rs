@@ -2,8 +2,8 @@
 //!
 //! [`Server`] holds the connection settings, and [`RelayTarget`] names a relay's slot, publication and tables.
 //! [`Admin`] is an SQL connection; each folder adds its operations to it. [`SlotStream`] reads the slot as
-//! [`postrider_relay::Frame`]s and acknowledges only a [`postrider_relay::Watermark`]. A slot is never created
-//! implicitly, because a recreated slot would hide the events that the old one had not delivered.
+//! [`postrider_relay::Frame`]s and acknowledges only a [`postrider_relay::Watermark`]. A new slot would hide the
+//! events that a lost one had not delivered, so replacing a slot always records a gap.
 //!
 //! Each folder depends only on those listed before it:
 //!
@@ -15,8 +15,8 @@
 //! | `source` | reading events from the WAL ([`SlotStream`]), by polling ([`PollStream`]) or in a backfill |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
 //! | `setup` | `init`, slot management and switching the source |
-//! | `operator` | queries behind the operator commands |
 //! | `prune` | deleting old outbox and inbox rows |
+//! | `operator` | queries behind the operator commands |
 //! | `doctor` | diagnostics with suggested fixes |
 
 mod compat;
@@ -43,8 +43,12 @@ pub use doctor::takeover::check_takeover;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
 #[doc(hidden)]
+pub use operator::erase::ERASED;
+#[doc(hidden)]
 pub use operator::events::{EventFilter, OutboxRow};
 pub use operator::filter::Filter;
+#[doc(hidden)]
+pub use operator::find::{FoundEvents, FoundRow, RowProof};
 pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
 pub use operator::payload::Payloads;
 pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
@@ -67,10 +71,6 @@ pub use preflight::source_facts::SourceFacts;
 pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
-#[doc(hidden)]
-pub use prune::erase::ERASED;
-#[doc(hidden)]
-pub use prune::find::{FoundEvents, FoundRow, RowProof};
 pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;

@@ -1,8 +1,10 @@
-//! Queries behind the operator commands `quarantine`, `scheduled`, `replay` and `inbox`, and test events.
+//! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `erase` and `inbox`, and test events.
 
 pub(crate) mod canary;
+pub(crate) mod erase;
 pub(crate) mod events;
 pub(crate) mod filter;
+pub(crate) mod find;
 pub(crate) mod inbox_rows;
 pub(crate) mod payload;
 mod publication;

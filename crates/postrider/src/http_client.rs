@@ -1,6 +1,7 @@
 //! A minimal HTTP client on hyper: one request per connection. Callers apply their own timeouts.
 
 pub(crate) mod management;
+pub(crate) mod queue_finder;
 
 use std::io;
 use std::sync::Arc;

@@ -16,11 +16,11 @@ mod http_client;
 mod logs;
 mod metrics;
 mod output;
-mod queue_finder;
 mod run;
 mod signals;
 #[cfg(test)]
 mod tests;
+mod traces;
 
 use std::process::ExitCode;
 

@@ -22,7 +22,7 @@ const NOW: &str =
     "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()::text";
 
 /// Writes a commit record, because a slot may not reach the insert position until more WAL follows it.
-pub(super) const WRITE_WAL: &str = "select pg_current_xact_id()";
+pub(crate) const WRITE_WAL: &str = "select pg_current_xact_id()";
 
 /// Returns a row for each running relay that has not reached position $1. Unless $2 is empty, only that relay counts.
 const BEHIND: &str = "
@@ -53,9 +53,9 @@ pub struct DeliveredXid {
 }
 
 /// The rows of one table that the relays have passed.
-pub(super) struct Passed {
+pub(crate) struct Passed {
     /// An SQL condition on the row `o`.
-    pub(super) condition: String,
+    pub(crate) condition: String,
     /// The reasons why other rows will stay until an operator acts.
     pub(super) held_by: Vec<String>,
 }
@@ -111,7 +111,7 @@ impl Admin {
     }
 
     /// Like [`Self::published_xid`], but for the target's relay alone, which need not be running.
-    pub(super) async fn own_published_xid(
+    pub(crate) async fn own_published_xid(
         &self,
         target: &RelayTarget,
         is_active: bool,
@@ -144,7 +144,7 @@ impl Admin {
 
     /// Finds the rows that are behind every relay and outside every gap. A partition that appears after this
     /// call matches no row.
-    pub(super) async fn passed_rows(
+    pub(crate) async fn passed_rows(
         &self,
         target: &RelayTarget,
         outbox: &Outbox,

@@ -19,8 +19,8 @@ use crate::cli::Status;
 use crate::config::{Config, Http, build};
 use crate::http;
 use crate::http::status;
+use crate::http_client::queue_finder::QueueFinder;
 use crate::output::{print, print_json};
-use crate::queue_finder::QueueFinder;
 
 /// The collected status, and the output of `--json`.
 #[derive(Default, Serialize)]

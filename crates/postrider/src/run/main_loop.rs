@@ -5,7 +5,6 @@
 
 mod readiness;
 mod takeover;
-mod traces;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -27,9 +26,9 @@ use crate::health::{HealthState, NotReady, SlotFigures, Source};
 use crate::metrics::{Metrics, Side};
 use crate::output::table::escape;
 use crate::signals::Signals;
+use crate::traces::Traces;
 use readiness::PUBLISH_EVERY;
 use takeover::Takeover;
-use traces::Traces;
 
 /// The exit code after a second signal.
 const EXIT_INTERRUPTED: i32 = 130;

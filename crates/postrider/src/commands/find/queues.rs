@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 
 use super::Event;
 use crate::config::Config;
+use crate::http_client::queue_finder::{BoundQueue, QueueFinder};
 use crate::output::notice;
-use crate::queue_finder::{BoundQueue, QueueFinder};
 
 /// The destination of one message.
 #[derive(Serialize)]

@@ -9,7 +9,7 @@ use postrider_relay::{Now, Relay, Snapshot};
 
 use crate::config::Config;
 use crate::health::{Paused, Undelivered};
-use crate::queue_finder::QueueFinder;
+use crate::http_client::queue_finder::QueueFinder;
 use pause::{PauseDetector, QueueLookup};
 use spill_log::SpillLog;
 

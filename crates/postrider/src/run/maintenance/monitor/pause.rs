@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use crate::health::Paused;
-use crate::queue_finder::QueueFinder;
+use crate::http_client::queue_finder::QueueFinder;
 
 /// Finding the cause visits every event in memory, so it happens only once per interval.
 const INTERVAL: Duration = Duration::from_secs(1);

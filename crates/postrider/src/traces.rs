@@ -34,7 +34,7 @@ const WARN_EVERY: Duration = Duration::from_secs(300);
 type Ended = (TracedEvent, SystemTime);
 
 /// The main loop's end of the queue.
-pub(super) struct Traces {
+pub(crate) struct Traces {
     queue: SyncSender<Ended>,
     /// Closed when the thread has exported everything.
     finished: oneshot::Receiver<()>,
@@ -46,7 +46,7 @@ impl Traces {
     /// Starts the exporter if the `OTEL_*` variables ask for it.
     ///
     /// Unusable values are only logged. Platforms set these variables for all programs, and they must not stop delivery.
-    pub(super) fn start(slot: &str, metrics: &Arc<Metrics>) -> Option<Self> {
+    pub(crate) fn start(slot: &str, metrics: &Arc<Metrics>) -> Option<Self> {
         let settings =
             Settings::read(|name| std::env::var_os(name).map(|value| value.to_string_lossy().into()));
         let started = settings.transpose()?.and_then(|settings| Self::spawn(settings, slot, metrics));
@@ -85,7 +85,7 @@ impl Traces {
     }
 
     /// Queues outcomes that have just happened. It never waits.
-    pub(super) fn export(&mut self, events: Vec<TracedEvent>) {
+    pub(crate) fn export(&mut self, events: Vec<TracedEvent>) {
         if events.is_empty() {
             return;
         }
@@ -100,7 +100,7 @@ impl Traces {
     }
 
     /// Waits briefly for the queued spans to be exported.
-    pub(super) async fn close(self, limit: Duration) {
+    pub(crate) async fn close(self, limit: Duration) {
         drop(self.queue);
         if tokio::time::timeout(limit.min(FLUSH_TIMEOUT), self.finished).await.is_err() {
             warn!("the last spans were not exported in time");

@@ -1,6 +1,6 @@
 //! Collects what the database knows about some events, for `postrider find`.
 //!
-//! A row counts as passed under the rule by which it is marked as published ([`super::delivered`]), applied to one
+//! A row counts as passed under the rule by which it is marked as published ([`crate::prune::delivered`]), applied to one
 //! relay. The quarantine is read afterwards, so it has the row of every passed event that was not delivered.
 
 use postrider_relay::{Columns, Role};

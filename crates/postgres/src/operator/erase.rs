@@ -7,6 +7,7 @@ use crate::connect::sqlstate::{Operation, is_row_security_error};
 use crate::error::Error;
 use crate::operator::events::EventFilter;
 use crate::preflight::untrusted_code::Access;
+use crate::prune::delivered::WRITE_WAL;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 
@@ -95,7 +96,7 @@ impl Admin {
             let end = self.source_end(&slot).await?;
             ends.push((slot, end));
         }
-        self.query(WHAT, Operation::Operate, super::delivered::WRITE_WAL, &[]).await?;
+        self.query(WHAT, Operation::Operate, WRITE_WAL, &[]).await?;
         Ok(ends)
     }
 
