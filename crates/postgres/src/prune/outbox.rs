@@ -189,7 +189,7 @@ impl Admin {
     }
 
     /// Runs a statement in its own transaction, and retries it after a lock timeout or deadlock.
-    pub(super) async fn retry_while_locked(
+    pub(crate) async fn retry_while_locked(
         &self,
         what: &str,
         statement: &str,
