@@ -2,6 +2,8 @@
 
 use std::io::IsTerminal;
 
+use console::{measure_text_width, truncate_str};
+
 use super::color::{state, title};
 use super::print;
 
@@ -16,7 +18,7 @@ pub(crate) fn print_table(header: Header, rows: impl Iterator<Item = Vec<String>
 /// The columns whose values are coloured by state.
 const STATES: [&str; 5] = ["state", "status", "became", "wal", "verdict"];
 
-/// Longer cells are truncated on a terminal.
+/// Cells that are wider than this many columns are truncated on a terminal.
 const CELL_MAX: usize = 60;
 
 /// A table that is printed in batches of rows. Columns can grow between batches but never shrink.
@@ -42,7 +44,7 @@ impl Table {
     pub(crate) fn render(&mut self, rows: &[Vec<String>]) -> String {
         for row in rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count().min(CELL_MAX));
+                *width = (*width).max(measure_text_width(cell).min(CELL_MAX));
             }
         }
         let mut text = String::new();
@@ -68,21 +70,14 @@ impl Table {
         // Padding is deferred to avoid trailing spaces.
         let mut padding = 0;
         for (column, (cell, width)) in row.iter().zip(&self.widths).enumerate() {
-            let cell = truncate(cell.as_ref());
+            let cell = truncate_str(cell.as_ref(), CELL_MAX, "…");
             if !cell.is_empty() {
                 line += &" ".repeat(std::mem::take(&mut padding));
                 line += &paint(column, &cell);
             }
-            padding += width - cell.chars().count() + 2;
+            padding += width.saturating_sub(measure_text_width(&cell)) + 2;
         }
         line + "\n"
-    }
-}
-
-fn truncate(cell: &str) -> String {
-    match cell.char_indices().nth(CELL_MAX) {
-        None => cell.to_owned(),
-        Some(_) => cell.chars().take(CELL_MAX - 1).chain(['…']).collect(),
     }
 }
 
@@ -184,6 +179,20 @@ mod tests {
         let mut tabbed = table(false);
         assert_eq!(tabbed.render(&rows), "slot\tlag\ngröße\t1 B\nb\t\n");
         assert_eq!(tabbed.render(&[vec!["c".to_owned(), "2 B".to_owned()]]), "c\t2 B\n");
+    }
+
+    #[test]
+    fn cells_are_aligned_by_their_width_on_the_screen() {
+        let render = |cells: &[&str]| {
+            let rows: Vec<_> = cells.iter().map(|cell| vec![(*cell).to_owned(), "x".to_owned()]).collect();
+            Table::with_format(true, &["id", "n"]).render(&rows)
+        };
+        assert_eq!(
+            render(&["注文", "e\u{301}", "📦"]),
+            "id    n\n────  ─\n注文  x\ne\u{301}     x\n📦    x\n"
+        );
+        assert!(render(&[&"注".repeat(30)]).ends_with(&format!("\n{}  x\n", "注".repeat(30))));
+        assert!(render(&[&"注".repeat(31)]).ends_with(&format!("\n{}…   x\n", "注".repeat(29))));
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use time::{Date, Month, OffsetDateTime};
+
 /// A PostgreSQL timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Timestamp {
@@ -35,10 +37,7 @@ impl Timestamp {
         let month = digits.after(b'-')?;
         let day = digits.after(b'-')?;
         let year = if before_christ { 1 - year } else { year };
-        let days = days_since_epoch(year, month, day);
-        if date_of(days) != (year, month, day) {
-            return None;
-        }
+        let days = days_since_epoch(year, month, day)?;
         let (second_of_day, micros) = digits.time()?;
         let unix_s = days * DAY_S + second_of_day - digits.offset()?;
         digits.rest.is_empty().then_some(Timestamp::At { unix_s, micros })
@@ -55,19 +54,18 @@ impl Timestamp {
     /// Formats the time in UTC with microseconds. Returns `None` outside the years 1 to 9999.
     pub(crate) fn rfc3339(self) -> Option<Rfc3339> {
         let Timestamp::At { unix_s, micros } = self else { return None };
-        let (year, month, day) = date_of(unix_s.div_euclid(DAY_S));
-        if !(1..=9999).contains(&year) {
-            return None;
-        }
-        let second = unix_s.rem_euclid(DAY_S);
+        let time = OffsetDateTime::from_unix_timestamp(unix_s)
+            .ok()
+            .filter(|time| (1..=9999).contains(&time.year()))?;
+        let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.to_hms());
         let mut text = *b"0000-00-00T00:00:00.000000Z";
         for (from, to, number) in [
-            (0, 4, year),
-            (5, 7, month),
-            (8, 10, day),
-            (11, 13, second / 3600),
-            (14, 16, second / 60 % 60),
-            (17, 19, second % 60),
+            (0, 4, year.into()),
+            (5, 7, u8::from(month).into()),
+            (8, 10, day.into()),
+            (11, 13, hour.into()),
+            (14, 16, minute.into()),
+            (17, 19, second.into()),
             (20, 26, micros.into()),
         ] {
             write_digits(&mut text[from..to], number);
@@ -118,26 +116,14 @@ impl FromStr for Timestamp {
     }
 }
 
-/// Converts a date to days since 1970-01-01. Years are counted from 1 March, so that the leap day comes last.
-/// A 400-year cycle has 146,097 days, and 0000-03-01 is 719,468 days before the epoch.
-fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let (cycle, year) = (year.div_euclid(400), year.rem_euclid(400));
-    let month = (month + 9) % 12;
-    let day_of_year = (153 * month + 2) / 5 + day - 1;
-    cycle * 146_097 + year * 365 + year / 4 - year / 100 + day_of_year - 719_468
-}
-
-/// The inverse of [`days_since_epoch`]: year, month and day.
-fn date_of(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let (cycle, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day_of_year = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let (year, month) = if month < 10 { (year, month + 3) } else { (year + 1, month - 9) };
-    (cycle * 400 + year, month, day)
+/// The days from 1970-01-01 to a date, or `None` if there is no such date. [`Date`] ends with the year 9999, so other
+/// years are reached through the calendar's period of 400 years.
+fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
+    const PERIOD_DAYS: i64 = 146_097;
+    let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
+    let date =
+        Date::from_calendar_date(year.rem_euclid(400).try_into().ok()?, month, day.try_into().ok()?).ok()?;
+    Some(year.div_euclid(400) * PERIOD_DAYS + (date - OffsetDateTime::UNIX_EPOCH.date()).whole_days())
 }
 
 /// A cursor over the text being parsed.
@@ -282,10 +268,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn dates_round_trip(days in -2_500_000_i64..=110_000_000) {
-            let (year, month, day) = date_of(days);
-            prop_assert_eq!(days_since_epoch(year, month, day), days);
-            prop_assert!((1..=12).contains(&month) && (1..=31).contains(&day));
+        fn times_round_trip(unix_s in -62_135_596_800_i64..=253_402_300_799, micros in 0_u32..1_000_000) {
+            let time = Timestamp::At { unix_s, micros };
+            prop_assert_eq!(time.rfc3339().and_then(|text| Timestamp::parse(&text)), Some(time));
         }
 
         #[test]
