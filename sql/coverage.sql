@@ -383,7 +383,7 @@ exception when no_data_found or insufficient_privilege or lock_not_available the
 end
 $$;
 
--- The same for the relay, which has no privilege on outbox tables. It reads no user column. It refuses the caller's own
+-- The same for the relay, which may lack SELECT on an outbox table. It reads no user column. It refuses the caller's own
 -- tables, which the caller can examine directly.
 create or replace function postrider.was_empty_as_owner(relation oid, link jsonb) returns boolean
 language sql security definer set search_path = pg_catalog, pg_temp as $$

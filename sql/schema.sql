@@ -4,7 +4,8 @@
 create schema if not exists postrider;
 
 -- Where applications write their events, in the transaction that makes them true. A row is an
--- event once its transaction commits; it may be deleted at once.
+-- event once its transaction commits. With the WAL source the relay does not need the row afterwards, but
+-- `postrider recover` and `postrider replay` can only send rows that still exist.
 create table if not exists postrider.outbox (
     id             uuid primary key default gen_random_uuid(),
     aggregate_type text not null,
@@ -36,7 +37,7 @@ create table if not exists postrider.command (
 );
 
 -- Which slot the relay reads, so that one that was dropped and created again is noticed: it is a gap
--- that nobody would see. Never a position to start from; that is the slot's own.
+-- that nobody would see. It also stores how far the relay has delivered.
 create table if not exists postrider.relay (
     slot              text primary key,
     publication       text not null,
@@ -62,7 +63,8 @@ create table if not exists postrider.relay (
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
     acknowledged_lsn  pg_lsn,               -- stored before each acknowledgement; valid while delivered_lsn is one lower
     replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
-    skipped           jsonb                 -- ranges of transactions whose rows an operator chose not to send, for find
+    skipped           jsonb,                -- ranges of transactions whose rows an operator chose not to send, for find
+    resume            jsonb                 -- the last stored watermark and the history that it belongs to; streaming resumes there
 );
 
 -- Of a table that an earlier version made.
@@ -80,7 +82,8 @@ alter table postrider.relay
     add column if not exists source text not null default 'wal',
     add column if not exists acknowledged_lsn pg_lsn,
     add column if not exists replays jsonb,
-    add column if not exists skipped jsonb;
+    add column if not exists skipped jsonb,
+    add column if not exists resume jsonb;
 
 -- Events that the slot has passed without delivering them, each with its complete message. The states are:
 --
@@ -122,7 +125,7 @@ create table if not exists postrider.quarantine (
     changed_by     text,
     outbox_id      text,                    -- the id of the outbox row, which prune keeps
     cause          text,                    -- why it failed (route, message, follower) or waits (busy_aggregate,
-                                            -- rejecting_route, replay, due_time); null in rows of earlier releases
+                                            -- rejecting_route, replay, due_time), or erased; null in rows of earlier releases
     due_at         timestamptz,
     replay_id      bigint,                  -- the replay that sent it: an id of postrider.command
     primary key (slot, commit_lsn, index)
@@ -307,7 +310,8 @@ create or replace function postrider.erase(slots text[], commit_lsns pg_lsn[], i
 language sql security definer set search_path = pg_catalog, pg_temp as $$
     with erased as (
         update postrider.quarantine q
-        set state = case when q.state in ('delivered', 'cancelled') then q.state else 'discarded' end, detail = 'erased',
+        set state = case when q.state in ('delivered', 'cancelled') then q.state else 'discarded' end,
+            cause = 'erased', detail = 'erased',
             aggregate_type = null, aggregate_id = null, exchange = null, routing_key = null, correlation_id = null,
             headers = case when q.headers::text like '%"postrider_replay"%' then '{"postrider_replay":true}' else '{}' end::json,
             body = null, outbox_row = null, further = null, changed_at = now(), changed_by = session_user
@@ -325,4 +329,4 @@ $$;
 revoke execute on function postrider.erase from public;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 7 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 8 $$;

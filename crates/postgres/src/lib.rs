@@ -43,8 +43,6 @@ pub use doctor::takeover::check_takeover;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
 #[doc(hidden)]
-pub use operator::erase::ERASED;
-#[doc(hidden)]
 pub use operator::events::{EventFilter, OutboxRow};
 pub use operator::filter::Filter;
 #[doc(hidden)]
@@ -93,4 +91,6 @@ pub use source::wal::slot_stream::SlotStream;
 pub use source::wal::unsendable::UnsendableLock;
 pub use sql::checkpoint::Checkpoint;
 pub use sql::schema::{ROLES_SQL, SCHEMA_SQL, SQL_FILES};
+#[doc(hidden)]
+pub use sql::state::RowState;
 pub use sql::target::{NameError, RelayTarget, TableName, Uuids};

@@ -8,6 +8,7 @@ mod gaps;
 pub(crate) mod inspect;
 pub(crate) mod relay_row;
 pub(crate) mod run;
+pub(crate) mod schema_level;
 pub(crate) mod slot_identity;
 pub(crate) mod source_facts;
 pub(crate) mod source_kind;

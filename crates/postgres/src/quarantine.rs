@@ -36,6 +36,7 @@ use crate::connect::client::{Parameter, SqlClient};
 use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
 use crate::error::{Condition, Error};
+use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::{POLLS, Source};
 use crate::source::polling::lease::LeaseHolder;
 use crate::sql::position::{self, RowError};
@@ -171,7 +172,8 @@ impl Quarantine {
                 ),
             ),
         };
-        let (start, polls) = (self.admin.0.client.begin_sql(), source == Source::Polling);
+        let (start, polls, level) =
+            (self.admin.0.client.begin_sql(), source == Source::Polling, SchemaLevel::SQL);
         // Server-side timeouts end an abandoned or frozen transaction, whose lock would block the next relay.
         let begin = format!(
             "{start};
@@ -181,7 +183,8 @@ impl Quarantine {
              set local idle_in_transaction_session_timeout = {idle_ms};
              select slot from postrider.relay r where slot = {slot} and ({POLLS}) = {polls} for update;
              select {holder_and_position};
-             {TABLE_PROPERTIES};
+             select {level} as level, exists (select from pg_class
+               where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p');
              {plans}"
         );
         let Session { client, server, .. } = &*self.admin.0;
@@ -190,7 +193,7 @@ impl Quarantine {
         let mut recorded = false;
         let mut holder = None;
         let mut confirmed = None;
-        let mut schema = Schema::default();
+        let (mut schema, mut is_unlogged) = (SchemaLevel::default(), false);
         for message in &answer {
             match message {
                 SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => recorded = true,
@@ -198,11 +201,10 @@ impl Quarantine {
                     holder = row.get(0).and_then(|pid| pid.parse::<i32>().ok());
                     confirmed = row.get(1).and_then(|lsn| lsn.parse().ok());
                 }
-                SimpleQueryMessage::Row(row) if row.get(0) == Some("outbox_id") => {
-                    schema.has_outbox_id = true;
+                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "level" => {
+                    schema = SchemaLevel(row.get(0).and_then(|level| level.parse().ok()).unwrap_or_default());
+                    is_unlogged = row.get(1) == Some("t");
                 }
-                SimpleQueryMessage::Row(row) if row.get(0) == Some("cause") => schema.has_waiting_rows = true,
-                SimpleQueryMessage::Row(row) if row.get(0) == Some("unlogged") => schema.is_unlogged = true,
                 _ => {}
             }
         }
@@ -215,6 +217,7 @@ impl Quarantine {
                 what,
                 confirmed,
                 schema,
+                is_unlogged,
                 change: Mutex::default(),
                 row_by_row: false,
             }),
@@ -234,23 +237,6 @@ impl Quarantine {
             }
         }
     }
-}
-
-/// Lists the properties that can change while the relay runs. Tables created by an earlier release lack the columns
-/// until `init` adds them.
-const TABLE_PROPERTIES: &str = "
-select attname from pg_attribute
-where attrelid = to_regclass('postrider.quarantine') and attname in ('outbox_id', 'cause')
-union all
-select 'unlogged' from pg_class where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p'";
-
-/// The result of [`TABLE_PROPERTIES`].
-#[derive(Clone, Copy, Default)]
-struct Schema {
-    has_outbox_id: bool,
-    /// The schema has the columns and tables for spilled and scheduled events.
-    has_waiting_rows: bool,
-    is_unlogged: bool,
 }
 
 /// The idle-in-transaction timeout. A live relay never pauses this long inside a transaction.
@@ -334,7 +320,9 @@ struct Transaction<'a> {
     row_by_row: bool,
     /// The slot's position. Transactions from here on are streamed again after a restart.
     confirmed: Lsn,
-    schema: Schema,
+    schema: SchemaLevel,
+    /// Whether the quarantine table is unlogged.
+    is_unlogged: bool,
     /// See [`TaskResult::change`].
     change: Mutex<RowCounts>,
 }

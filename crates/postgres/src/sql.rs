@@ -4,4 +4,6 @@ pub(crate) mod checkpoint;
 pub(crate) mod position;
 pub(crate) mod quote;
 pub(crate) mod schema;
+pub(crate) mod state;
 pub(crate) mod target;
+pub(crate) mod text;

@@ -6,16 +6,14 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{Operation, is_row_security_error};
 use crate::error::Error;
 use crate::operator::events::EventFilter;
+use crate::operator::stored_events::IS_ERASED;
 use crate::preflight::untrusted_code::Access;
 use crate::prune::delivered::WRITE_WAL;
 use crate::sql::quote::quoted;
+use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "erase the events";
-
-/// The detail that `postrider.erase` gives a row.
-#[doc(hidden)]
-pub const ERASED: &str = "erased";
 
 impl Admin {
     /// Deletes the matching rows of the outbox tables and the archive, or only counts them. Returns each table's name
@@ -63,12 +61,9 @@ impl Admin {
     /// them were undelivered.
     #[doc(hidden)]
     pub async fn erase_stored(&self, filter: &EventFilter, dry_run: bool) -> Result<(u64, u64), Error> {
-        let rows = format!(
-            "from postrider.quarantine q where q.detail <> '{ERASED}' and {}",
-            filter.stored_condition()
-        );
-        let undelivered = "q.state not in ('delivered', 'discarded', 'cancelled')";
-        let undelivered = self.count(&format!("select count(*) {rows} and {undelivered}")).await?;
+        let rows =
+            format!("from postrider.quarantine q where not {IS_ERASED} and {}", filter.stored_condition());
+        let undelivered = self.count(&format!("select count(*) {rows} and q.state not in {FINAL}")).await?;
         let result = if dry_run {
             "count(*)"
         } else {

@@ -144,8 +144,8 @@ impl Admin {
         Ok(rows.into_iter().map(|(row, _)| row).collect())
     }
 
-    /// Reads the last `limit` matching rows in sending order. Each comes with the result of the query, whose columns
-    /// from number 5 on are the select list `more`.
+    /// Reads the last `limit` matching rows in sending order. Each comes with the result of the query, which includes
+    /// the select list `more`. Give those columns names, and read them by name.
     pub(crate) async fn last_rows(
         &self,
         outboxes: &[Outbox],

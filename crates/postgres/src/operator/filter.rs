@@ -10,6 +10,8 @@ use tokio_postgres::types::{ToSql, Type};
 use crate::connect::client::Parameter;
 use crate::quarantine::CANCELLED;
 use crate::sql::position;
+use crate::sql::state::RowState::Scheduled;
+use crate::sql::state::States;
 
 /// Selects quarantine rows. A row must match every criterion that is set, and any one value of a list. The
 /// default filter matches all rows.
@@ -42,7 +44,7 @@ impl Filter {
 /// The SQL condition that the row `q` is scheduled and not cancelled. The relay changes the state of a cancelled
 /// row only when it is due.
 pub(super) fn pending() -> String {
-    format!("q.state = 'scheduled' and not {CANCELLED}")
+    format!("q.state = {Scheduled} and not {CANCELLED}")
 }
 
 /// The condition of a `where` on `postrider.quarantine q`, and its parameters, numbered from $1.
@@ -98,8 +100,8 @@ impl Condition {
     }
 
     /// Only rows in one of these states.
-    pub(crate) fn in_states(&mut self, states: &str) {
-        self.terms.push(format!("q.state in ({states})"));
+    pub(crate) fn in_states(&mut self, states: States) {
+        self.terms.push(format!("q.state in {states}"));
     }
 
     /// Only rows that meet this SQL condition.

@@ -12,8 +12,10 @@ use crate::operator::events::{EventFilter, OutboxRow, unix_us};
 use crate::operator::stored_events::StoredEvent;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::text_array;
+use crate::sql::state::RowState::Delivered;
 use crate::sql::target::RelayTarget;
 
 /// What the relay's position proves about an outbox row.
@@ -60,7 +62,7 @@ pub struct FoundEvents {
 fn skipped_ranges() -> String {
     format!(
         "select s.relation, s.from, s.to from postrider.relay r,
-           jsonb_to_recordset(nullif(to_jsonb(r) -> 'skipped', 'null')) s (relation oid, \"from\" bigint, \"to\" bigint)
+           jsonb_to_recordset(r.skipped) s (relation oid, \"from\" bigint, \"to\" bigint)
          where r.slot = $1
          union all
          select null, 0, {} from postrider.relay r, pg_attribute a
@@ -109,10 +111,14 @@ impl Admin {
         let skipped = self.query(what, Operation::Operate, &skipped_ranges(), &[slot]).await?;
         let evidence = |outbox: &Outbox| {
             let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
-            format!("{passed}, {}, o.tableoid, {}", full_xid("o.xmin"), cancelled_us(outbox))
+            format!(
+                "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us",
+                full_xid("o.xmin"),
+                cancelled_us(outbox)
+            )
         };
         let judge = |(row, result): (OutboxRow, tokio_postgres::Row)| {
-            let (xid, table): (i64, u32) = (result.get(6), result.get(7));
+            let (xid, table): (i64, u32) = (result.get("xid"), result.get("relation"));
             let is_here = |relation: Option<u32>| relation.is_none_or(|oid| oid == table);
             let gap = gaps.iter().find(|gap| is_here(gap.relation) && xid >= gap.from.cast_signed());
             let is_skipped = skipped
@@ -122,10 +128,10 @@ impl Admin {
                 (Err(problem), _) => RowProof::Unusable(problem.clone()),
                 (_, Some(gap)) => RowProof::Gap(gap.clone()),
                 _ if is_skipped => RowProof::Skipped,
-                _ if result.get(5) => RowProof::Passed,
+                _ if result.get("passed") => RowProof::Passed,
                 _ => RowProof::NotPassed,
             };
-            FoundRow { row, proof, cancelled_us: result.get(8) }
+            FoundRow { row, proof, cancelled_us: result.get("cancelled_us") }
         };
         let rows: Vec<_> = self
             .last_rows(&outboxes, columns, filter, limit, evidence)
@@ -154,7 +160,7 @@ impl Admin {
         from: Option<u64>,
         to: Option<u64>,
     ) -> Result<(), Error> {
-        if !self.has_scheduling().await? {
+        if SchemaLevel::read(self).await? < SchemaLevel::SCHEDULING {
             return Ok(());
         }
         let statement = "
@@ -179,7 +185,7 @@ impl Admin {
         aggregate: &postrider_relay::AggregateKey,
     ) -> Result<bool, Error> {
         let filter = EventFilter { aggregates: vec![aggregate.clone()], ..EventFilter::default() };
-        let term = format!("q.state <> 'delivered' and {}", filter.stored_condition());
+        let term = format!("q.state <> {Delivered} and {}", filter.stored_condition());
         Ok(!self.stored_events(slot, &term, 1).await?.is_empty())
     }
 }

@@ -16,7 +16,10 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::filter::{Condition, Filter};
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position;
+use crate::sql::state::RowState::Parked;
+use crate::sql::state::{FAILED, UNDELIVERED};
 
 /// A summary of one quarantine row. Serialized as an element of `quarantine list --json`.
 ///
@@ -123,20 +126,14 @@ const TEXT_MAX: u32 = 1024;
 /// How many rows are counted for [`Undelivered`].
 const COUNT_MAX: u32 = 100_000;
 
-const UNDELIVERED: &str = "'parked', 'released'";
-
-/// The states of events that are or were in quarantine. Waiting, scheduled and cancelled events have not failed.
-const FAILED: &str = "'parked', 'released', 'delivered', 'discarded'";
-
-/// Selects `further` of the row `q` without the bodies, or NULL if an earlier release created the table
-/// without that column. Unicode escapes become `?`, because the database may be unable to represent them.
+/// Selects `further` of the row `q` without the bodies. Unicode escapes become `?`, because the database may be
+/// unable to represent them.
 const FURTHER: &str = r"(
   select json_agg(json_build_object('exchange', m -> 'exchange', 'routing_key', m -> 'routing_key',
     'message_id', m -> 'message_id', 'event_type', m -> 'event_type', 'correlation_id', m -> 'correlation_id',
     'content_type', m -> 'content_type', 'timestamp_s', m -> 'timestamp_s', 'headers', m -> 'headers'))
-  from json_array_elements((
-    select regexp_replace(further::text, '(?<!\\)((?:\\\\)*)\\u[0-9a-fA-F]{4}', '\1?', 'g')::json from postrider.quarantine f
-    where f.slot = q.slot and f.commit_lsn = q.commit_lsn and f.index = q.index)) m)";
+  from json_array_elements(
+    regexp_replace(q.further::text, '(?<!\\)((?:\\\\)*)\\u[0-9a-fA-F]{4}', '\1?', 'g')::json) m)";
 
 impl Admin {
     /// Returns the positions of the next `rows` matching rows. Only parked and released rows count, unless
@@ -189,9 +186,10 @@ impl Admin {
         let statement = format!(
             "select {}, json_build_object('correlation_id', q.correlation_id, 'content_type', q.content_type,
                'timestamp_s', q.timestamp_s, 'headers', q.headers, 'outbox_row', q.outbox_row,
-               'command_id', q.command_id, 'further', {FURTHER})::text, {}
-             from postrider.quarantine q cross join (select null::json as further) nothing where {}",
+               'command_id', q.command_id, 'further', {})::text, {}
+             from postrider.quarantine q where {}",
             event_json(None),
+            SchemaLevel::read(self).await?.or_null(SchemaLevel::ROUTES, FURTHER),
             if body { "q.body" } else { "null::bytea" },
             condition.text()
         );
@@ -232,7 +230,7 @@ impl Admin {
         for row in found {
             let (state, reason, events): (&str, String, i64) = (row.get(0), row.get(1), row.get(2));
             let events = events.cast_unsigned();
-            *(if state == "parked" { &mut counted.parked } else { &mut counted.released }) += events;
+            *(if state == Parked.as_str() { &mut counted.parked } else { &mut counted.released }) += events;
             *counted.reasons.entry(reason).or_default() += events;
         }
         counted.complete = counted.parked + counted.released <= u64::from(COUNT_MAX);

@@ -22,6 +22,7 @@ use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::source::backfill::order;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::{comma_list, literal, quoted};
+use crate::sql::state::RowState::Parked;
 use crate::sql::target::{RelayTarget, TableName};
 
 /// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
@@ -254,12 +255,14 @@ impl Admin {
 
     /// Counts the replayed events that were quarantined at or after this position.
     pub async fn replays_parked(&self, target: &RelayTarget, since: Lsn) -> Result<u64, Error> {
-        let statement = "select count(*)::text from postrider.quarantine q
-                         where q.slot = $1 and q.commit_lsn >= $2::text::pg_lsn and q.state = 'parked'
-                           and q.headers::text like '%\"postrider_replay\"%'";
+        let statement = format!(
+            "select count(*)::text from postrider.quarantine q
+                         where q.slot = $1 and q.commit_lsn >= $2::text::pg_lsn and q.state = {Parked}
+                           and q.headers::text like '%\"postrider_replay\"%'"
+        );
         let parameters = [target.slot(), &since.to_string()];
         let rows =
-            self.query("count quarantined replays", Operation::Operate, statement, &parameters).await?;
+            self.query("count quarantined replays", Operation::Operate, &statement, &parameters).await?;
         Ok(rows.first().and_then(|row| row.get::<_, &str>(0).parse().ok()).unwrap_or_default())
     }
 }

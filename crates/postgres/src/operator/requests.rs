@@ -14,9 +14,13 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::filter::{Condition, Filter, pending};
 use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json};
+use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::sql::quote::quoted;
+use crate::sql::state::RowState::{Delivered, Discarded, Parked, Released, Scheduled};
+use crate::sql::state::{FINAL, States, UNDELIVERED};
 use crate::sql::target::RelayTarget;
+use crate::sql::text::{Sql, sql};
 
 /// A committed request.
 #[derive(Clone, Debug)]
@@ -89,34 +93,34 @@ places as materialized (
 
 /// The named rows that are undelivered. Lateral subqueries force index lookups even if the table has no
 /// statistics yet.
-const UNDELIVERED: &str = "
+static OPEN: Sql = sql! {"
   select q.* from keys k cross join lateral (
     select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
-    where q.slot = $1 and q.aggregate_key = k.key and q.state in ('parked', 'released')
+    where q.slot = $1 and q.aggregate_key = k.key and q.state in {UNDELIVERED}
       and q.scope = 'key' and q.commit_lsn <= $3
     offset 0) q
   union all
   select q.* from places p cross join lateral (
     select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
     where q.slot = $1 and q.commit_lsn = p.commit_lsn and q.index = p.index
-      and q.state in ('parked', 'released', 'scheduled')
-    offset 0) q";
+      and q.state in ({Parked}, {Released}, {Scheduled})
+    offset 0) q"};
 
 /// The named rows that were delivered or discarded after the request was made, by any request.
-const FINISHED: &str = "
+static FINISHED: Sql = sql! {"
   select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
-  where q.slot = $1 and q.state in ('delivered', 'discarded', 'cancelled')
+  where q.slot = $1 and q.state in {FINAL}
     and q.changed_at >= (select min(a.requested_at) from asked a)
     and (q.command_id = any($2)
       or ((q.commit_lsn, q.index) in (select p.commit_lsn, p.index from places p)) is true
-      or q.scope = 'key' and q.commit_lsn <= $3 and (q.aggregate_key in (select k.key from keys k)) is true)";
+      or q.scope = 'key' and q.commit_lsn <= $3 and (q.aggregate_key in (select k.key from keys k)) is true)"};
 
-/// The states that an action applies to, as an SQL list.
-pub(crate) fn affected_states(verb: OperatorAction) -> &'static str {
+/// The states that an action applies to.
+pub(crate) fn affected_states(verb: OperatorAction) -> States {
     match verb {
-        OperatorAction::Retry => "'parked'",
-        OperatorAction::Discard => "'parked', 'released'",
-        OperatorAction::Park => "'released'",
+        OperatorAction::Retry => States(&[Parked]),
+        OperatorAction::Discard => UNDELIVERED,
+        OperatorAction::Park => States(&[Released]),
     }
 }
 
@@ -163,8 +167,11 @@ impl Admin {
         filter: &Filter,
     ) -> Result<SubmittedRequest, Error> {
         let names_events = !filter.ids.is_empty() || !filter.positions.is_empty();
-        let mut rows = format!("q.state in ({})", affected_states(verb));
-        if verb == OperatorAction::Retry && names_events && self.has_scheduling().await? {
+        let mut rows = format!("q.state in {}", affected_states(verb));
+        if verb == OperatorAction::Retry
+            && names_events
+            && SchemaLevel::read(self).await? >= SchemaLevel::SCHEDULING
+        {
             rows = format!("{rows} or {}", pending());
         }
         self.submit_rows(slot, verb, filter, &rows).await
@@ -215,7 +222,7 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
   (select count(*) from chosen), (select count(*) from keys),
   (select coalesce(sum(q.parked), 0)::bigint from keys k cross join lateral (
      select count(*) as parked from postrider.quarantine q
-     where q.slot = $1 and q.aggregate_key = k.key and q.state in ({states}) and q.scope = 'key') q)
+     where q.slot = $1 and q.aggregate_key = k.key and q.state in {states} and q.scope = 'key') q)
     - (select count(*) from chosen c where c.whole),
   (select s.end_lsn from source s)",
             source.end_sql(slot),
@@ -243,15 +250,15 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
     pub async fn request_progress(&self, request: &SubmittedRequest) -> Result<RequestProgress, Error> {
         let (sent, untouched) = match request.verb {
             OperatorAction::Retry => (
-                "u.state = 'released'",
-                "u.state in ('parked', 'scheduled') and (u.command_id = any($2)) is not true",
+                format!("u.state = {Released}"),
+                format!("u.state in ({Parked}, {Scheduled}) and (u.command_id = any($2)) is not true"),
             ),
-            OperatorAction::Discard => ("false", "true"),
-            OperatorAction::Park => ("false", "u.state = 'released'"),
+            OperatorAction::Discard => ("false".to_owned(), "true".to_owned()),
+            OperatorAction::Park => ("false".to_owned(), format!("u.state = {Released}")),
         };
         let statement = format!(
             "{NAMED},
-             undelivered as ({UNDELIVERED})
+             undelivered as ({OPEN})
              select count(*) filter (where {sent}), count(*) filter (where {untouched}),
                {}::text
              from undelivered u",
@@ -275,8 +282,8 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
              select json_build_object('state', e.state, 'ours', e.ours, 'reason', e.reason,
                'events', count(*))::text
              from (select q.state, (q.command_id = any($2)) is true as ours,
-                     case when q.state = 'parked' then q.reason end as reason
-                   from ({UNDELIVERED} union all {FINISHED}) q) e
+                     case when q.state = {Parked} then q.reason end as reason
+                   from ({OPEN} union all {FINISHED}) q) e
              group by e.state, e.ours, e.reason order by e.state, e.ours, e.reason"
         );
         let rows = self.query_request("count the request's results", request, &statement).await?;
@@ -291,19 +298,19 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
         rows: u32,
     ) -> Result<Vec<EventResult>, Error> {
         let wanted = match request.verb {
-            OperatorAction::Retry => "delivered",
-            OperatorAction::Discard => "discarded",
-            OperatorAction::Park => "parked",
+            OperatorAction::Retry => Delivered,
+            OperatorAction::Discard => Discarded,
+            OperatorAction::Park => Parked,
         };
         let statement = format!(
             "{NAMED},
              first as materialized (
-               select q.* from ({UNDELIVERED} union all {FINISHED}) q
-               order by q.state = '{wanted}', q.commit_lsn, q.index limit {rows})
+               select q.* from ({OPEN} union all {FINISHED}) q
+               order by q.state = {wanted}, q.commit_lsn, q.index limit {rows})
              select {}, (s.command_id = any($2)) is true
              from first s join postrider.quarantine q
                on q.slot = $1 and (q.commit_lsn, q.index) = (s.commit_lsn, s.index)
-             order by s.state = '{wanted}', s.commit_lsn, s.index",
+             order by s.state = {wanted}, s.commit_lsn, s.index",
             event_json(Some(256))
         );
         let rows = self.query_request("read the request's results", request, &statement).await?;

@@ -6,10 +6,9 @@ use super::filter::{Condition, Filter, pending};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use super::requests::SubmittedRequest;
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::Operation;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::Error;
 use crate::sql::position::position;
-use crate::sql::schema::RELATION;
+use crate::sql::state::RowState::Scheduled;
 
 const WHAT: &str = "list the scheduled events";
 
@@ -20,21 +19,6 @@ fn pending_rows(slot: &str, filter: &Filter) -> Condition {
 }
 
 impl Admin {
-    /// Whether `init` has installed the objects for waiting and scheduled events.
-    pub(crate) async fn has_scheduling(&self) -> Result<bool, Error> {
-        self.exists("check the schema", Operation::Operate, RELATION, &["cancellation"]).await
-    }
-
-    /// Fails if the schema was created by an earlier release and has not been upgraded.
-    #[doc(hidden)]
-    pub async fn require_current_schema(&self) -> Result<(), Error> {
-        if self.has_scheduling().await? {
-            return Ok(());
-        }
-        let (what, why) = ("the schema postrider is missing or outdated", "this command needs version 6");
-        Err(FatalProblem::new(Reason::NoSchema, what, why).fix("postrider init").into())
-    }
-
     /// Returns the positions of the `rows` matching events that are due first.
     #[doc(hidden)]
     pub async fn scheduled_positions(
@@ -65,7 +49,7 @@ impl Admin {
         condition.at_positions(positions);
         let statement = format!(
             r#"select {}, coalesce(to_char(q.due_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'), q.due_at::text, '')
-               from postrider.quarantine q where {} and q.state = 'scheduled' order by q.due_at, q.commit_lsn, q.index"#,
+               from postrider.quarantine q where {} and q.state = {Scheduled} order by q.due_at, q.commit_lsn, q.index"#,
             event_json(Some(1024)),
             condition.text()
         );

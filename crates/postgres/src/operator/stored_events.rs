@@ -13,9 +13,14 @@ use crate::error::Error;
 use crate::quarantine::CANCELLED;
 use crate::sql::position::position;
 use crate::sql::quote::{literal, text_array};
+use crate::sql::state::RowState::{Cancelled, Scheduled};
+use crate::sql::state::UNDELIVERED;
 
 /// The SQL condition that the row `q` is the copy that a replay has made.
 const IS_REPLAY: &str = "(q.replay_id is not null or q.headers::text like '%\"postrider_replay\"%')";
+
+/// The SQL condition that the row `q` was erased. Release 0.2.0 recorded that only in `detail`.
+pub(super) const IS_ERASED: &str = "(q.cause is not distinct from 'erased' or q.detail = 'erased' and q.body is null and q.aggregate_id is null)";
 
 /// A row of the quarantine table.
 #[doc(hidden)]
@@ -26,6 +31,7 @@ pub struct StoredEvent {
     pub outbox_id: Option<String>,
     pub aggregate: Option<AggregateHash>,
     pub is_replay: bool,
+    pub is_erased: bool,
     pub has_more_messages: bool,
     /// The column `cause`.
     pub cause: Option<String>,
@@ -102,7 +108,7 @@ impl Admin {
     #[doc(hidden)]
     pub async fn retried_positions(&self, slot: &str, filter: &Filter) -> Result<Vec<Position>, Error> {
         let mut condition = Condition::of(slot, filter);
-        condition.in_states("'parked', 'released'");
+        condition.in_states(UNDELIVERED);
         let slot = condition.add(slot.to_owned(), Type::TEXT);
         let statement = format!(
             "with chosen as materialized (
@@ -110,7 +116,7 @@ impl Admin {
              select commit_lsn, index from chosen
              union
              select q.commit_lsn, q.index from postrider.quarantine q
-             where q.slot = {slot} and q.state in ('parked', 'released') and q.scope = 'key'
+             where q.slot = {slot} and q.state in {UNDELIVERED} and q.scope = 'key'
                and (q.aggregate_key in (select aggregate_key from chosen where scope = 'key')) is true
              order by 1, 2",
             condition.text()
@@ -121,8 +127,8 @@ impl Admin {
 
     async fn read_stored(&self, condition: &Condition, limit: u32) -> Result<Vec<StoredEvent>, Error> {
         let statement = format!(
-            "select {}, q.state = 'scheduled' and {CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
-               {IS_REPLAY}, q.further is not null, q.cause, {}, {}
+            "select {}, q.state = {Scheduled} and {CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
+               {IS_REPLAY}, q.further is not null, q.cause, {}, {}, {IS_ERASED}
              from postrider.quarantine q where {} order by q.commit_lsn desc, q.index desc limit {limit}",
             event_json(Some(1024)),
             unix_us("q.committed_at"),
@@ -132,7 +138,7 @@ impl Admin {
         let read = |row: &Row| {
             let mut event: ParkedEvent = document(row, 0)?;
             if row.get(1) {
-                "cancelled".clone_into(&mut event.state);
+                Cancelled.as_str().clone_into(&mut event.state);
             }
             Ok(StoredEvent {
                 event,
@@ -142,6 +148,7 @@ impl Admin {
                     .and_then(|key| key.try_into().ok())
                     .map(AggregateHash),
                 is_replay: row.get(4),
+                is_erased: row.get(9),
                 has_more_messages: row.get(5),
                 cause: row.get(6),
                 committed_us: row.get(7),

@@ -13,7 +13,10 @@ use crate::error::Error;
 use crate::preflight::coverage::{full_xid, table_array};
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::state::RowState::{Scheduled, Waiting};
+use crate::sql::state::UNDELIVERED;
 use crate::sql::target::RelayTarget;
+use crate::sql::text::{Sql, sql};
 
 /// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
 /// ended before that position. `pg_current_wal_lsn()` would be wrong: an asynchronous commit is visible
@@ -36,7 +39,7 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 const WHAT: &str = "read the slot's position";
 
 /// The stored events whose outbox rows are kept. Each term matches a partial index.
-const KEPT: &str = "q.state in ('parked', 'released') or q.state = 'waiting'";
+static KEPT: Sql = sql!("q.state in {UNDELIVERED} or q.state = {Waiting}");
 
 /// A point in time that pruning compares the relays with: all transactions below `xid` ended before `lsn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,7 +202,8 @@ impl Admin {
         point: DeliveredXid,
     ) -> Result<String, Error> {
         let what = "read the quarantine";
-        let scheduled = if point.is_for_marking { " or q.state = 'scheduled'" } else { "" };
+        let scheduled =
+            if point.is_for_marking { format!(" or q.state = {Scheduled}") } else { String::new() };
         let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled})");
         let id = outbox.part(Role::Id);
         let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };

@@ -9,11 +9,17 @@ use tokio_postgres::types::Type;
 
 use super::Transaction;
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position::position;
+use crate::sql::state::RowState::{Delivered, Parked, Released};
+use crate::sql::state::UNDELIVERED;
+use crate::sql::text::{Sql, sql};
 
 /// Selects the first row of each unit to release: the probes, and the units of routes that work again.
-const CHOOSE: &str = "
-    with undelivered as (
+fn choose(schema: SchemaLevel) -> String {
+    let cause = schema.or_null(SchemaLevel::SCHEDULING, "cause");
+    format!(
+        "with undelivered as (
       select commit_lsn, index, state, reason, exchange, routing_key, changed_at,
              case when scope = 'key' then aggregate_key end as key,
              -- Earlier releases stored no cause, but their texts for a failed route are known.
@@ -23,7 +29,7 @@ const CHOOSE: &str = "
              -- An operator's decision stands, unless it was a retry.
              and (command_id is null or command_id in (select id from postrider.command where verb = 'retry'))
                as eligible
-      from postrider.quarantine where slot = $1 and state in ('parked', 'released')
+      from postrider.quarantine where slot = $1 and state in {UNDELIVERED}
     ), heads as (
       (select distinct on (key) *, bool_and(eligible) over unit as all_eligible, count(*) over unit as size
        from undelivered where key is not null
@@ -34,53 +40,54 @@ const CHOOSE: &str = "
       select key, commit_lsn, index, state, exchange, routing_key, changed_at, size
       from heads where all_eligible and reason <> 'follower'
     ), by_route as (
-      select *, row_number() over (route order by state <> 'parked', changed_at, commit_lsn, index) as turn,
-             bool_or(state = 'released') over route as probing,
-             max(changed_at) filter (where state = 'delivered') over route
-               > max(changed_at) filter (where state = 'parked') over route as works
+      select *, row_number() over (route order by state <> {Parked}, changed_at, commit_lsn, index) as turn,
+             bool_or(state = {Released}) over route as probing,
+             max(changed_at) filter (where state = {Delivered}) over route
+               > max(changed_at) filter (where state = {Parked}) over route as works
       from (select * from candidates
             union all
-            select null, null, null, 'delivered', exchange, routing_key, max(changed_at), 0
+            select null, null, null, {Delivered}, exchange, routing_key, max(changed_at), 0
             from postrider.quarantine
-            where slot = $1 and state = 'delivered' and exists (select from candidates)
+            where slot = $1 and state = {Delivered} and exists (select from candidates)
             group by exchange, routing_key) history
       window route as (partition by exchange, routing_key)
     )
-    select key, commit_lsn, index from by_route where state = 'parked' and works
+    select key, commit_lsn, index from by_route where state = {Parked} and works
     union all
     -- A failed probe rewrites every row of its aggregate twice, so large aggregates are probed less often.
     (select key, commit_lsn, index from by_route
-     where state = 'parked' and works is not true and turn = 1 and not probing
+     where state = {Parked} and works is not true and turn = 1 and not probing
        and changed_at < now() - size * interval '1 millisecond'
      order by changed_at limit 100)
-    order by commit_lsn, index limit 10000";
+    order by commit_lsn, index limit 10000"
+    )
+}
 
-const RELEASE_AGGREGATES: &str = "
-    update postrider.quarantine set state = 'released', changed_at = now()
-    where slot = $1 and aggregate_key = any ($2) and state = 'parked' and scope = 'key'";
+static RELEASE_AGGREGATES: Sql = sql! {"
+    update postrider.quarantine set state = {Released}, changed_at = now()
+    where slot = $1 and aggregate_key = any ($2) and state = {Parked} and scope = 'key'"};
 
-const RELEASE_ROW: &str = "
-    update postrider.quarantine set state = 'released', changed_at = now()
-    where slot = $1 and commit_lsn = $2 and index = $3 and state = 'parked'";
+static RELEASE_ROW: Sql = sql! {"
+    update postrider.quarantine set state = {Released}, changed_at = now()
+    where slot = $1 and commit_lsn = $2 and index = $3 and state = {Parked}"};
 
 /// All aggregates with released rows. This includes those of a round whose commit was not observed.
-const RELEASED: &str = "
+static RELEASED: Sql = sql! {"
     select distinct aggregate_key from postrider.quarantine
-    where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is not null";
+    where slot = $1 and state = {Released} and scope = 'key' and aggregate_key is not null"};
 
 impl Transaction<'_> {
     pub(super) async fn auto_retry(&self) -> Result<JobResult, Error> {
         let (mut keys, mut independent) = (Vec::new(), Vec::new());
         let decode = |row: &Row| Ok((row.try_get::<_, Option<Vec<u8>>>(0)?, position(row, 1)?));
-        let choose = CHOOSE.replace("{cause}", if self.schema.has_waiting_rows { "cause" } else { "null" });
-        for (key, position) in self.query(&choose, &[], decode).await? {
+        for (key, position) in self.query(&choose(self.schema), &[], decode).await? {
             match key {
                 Some(key) => keys.push(key),
                 None => independent.push(position),
             }
         }
-        let rows = self.execute(RELEASE_AGGREGATES, &[(&keys, Type::BYTEA_ARRAY)]).await?
-            + self.for_each(RELEASE_ROW, &independent, &[]).await?;
-        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &[]).await? })
+        let rows = self.execute(&RELEASE_AGGREGATES, &[(&keys, Type::BYTEA_ARRAY)]).await?
+            + self.for_each(&RELEASE_ROW, &independent, &[]).await?;
+        Ok(JobResult::Released { rows, aggregates: self.keys(&RELEASED, &[]).await? })
     }
 }

@@ -9,21 +9,24 @@ use tokio_postgres::types::{PgLsn, Type};
 use super::{Transaction, key};
 use crate::error::Error;
 use crate::sql::position::position;
+use crate::sql::state::RowState::Released;
+use crate::sql::state::UNDELIVERED;
+use crate::sql::text::{Sql, sql};
 
 /// Aggregates with undelivered rows of scope `key`, each with its first position. This takes one index scan
 /// or sort; a join would be slow without statistics.
-const PARKED: &str = "
+static PARKED: Sql = sql! {"
 select distinct on (aggregate_key) aggregate_key, commit_lsn, index,
-  bool_or(state = 'released') over (partition by aggregate_key order by commit_lsn, index
+  bool_or(state = {Released}) over (partition by aggregate_key order by commit_lsn, index
     rows between unbounded preceding and unbounded following)
 from postrider.quarantine
-where slot = $1 and state in ('parked', 'released') and scope = 'key' and aggregate_key is not null
-order by aggregate_key, commit_lsn, index";
+where slot = $1 and state in {UNDELIVERED} and scope = 'key' and aggregate_key is not null
+order by aggregate_key, commit_lsn, index"};
 
-const COUNTS: &str = "
+static COUNTS: Sql = sql! {"
 select
-  (select count(*) from postrider.quarantine where slot = $1 and state in ('parked', 'released')),
-  exists (select from postrider.quarantine where slot = $1 and state = 'released')";
+  (select count(*) from postrider.quarantine where slot = $1 and state in {UNDELIVERED}),
+  exists (select from postrider.quarantine where slot = $1 and state = {Released})"};
 
 /// The next $4 positions after ($2, $3).
 const POSITIONS: &str = "
@@ -37,9 +40,9 @@ impl Transaction<'_> {
         let aggregate = |row: &Row| {
             Ok(ParkedAggregate { key: key(row, 0)?, first: position(row, 1)?, releasing: row.try_get(3)? })
         };
-        let parked = self.query(PARKED, &[], aggregate).await?;
+        let parked = self.query(&PARKED, &[], aggregate).await?;
         let counts = |row: &Row| Ok((u64::try_from(row.try_get::<_, i64>(0)?)?, row.try_get(1)?));
-        let (undelivered, released) = self.query(COUNTS, &[], counts).await?.pop().unwrap_or_default();
+        let (undelivered, released) = self.query(&COUNTS, &[], counts).await?.pop().unwrap_or_default();
         // A transaction is sent again if its commit record is at or after the slot's position. Backfill rows
         // have the position just before the start of the slot.
         let page = self.positions_above(self.confirmed.0.saturating_sub(1), -1, positions).await?;

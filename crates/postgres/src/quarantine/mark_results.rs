@@ -7,31 +7,25 @@ use tokio_postgres::types::Type;
 
 use super::{Parameter, Transaction};
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position;
+use crate::sql::state::RowState::{Delivered, Parked, Released};
+use crate::sql::text::{Sql, sql};
 
 /// Marks the row at position ($2, $3) as delivered.
-const DELIVERED: &str = "
-update postrider.quarantine set state = 'delivered', changed_at = now()
-where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'";
-
-/// Parks the row at ($2, $3) with reason $4, detail $5, $6 more attempts and cause $7. Returns its aggregate if the
-/// scope is `key`.
-const PARK_AGAIN: &str = "
-update postrider.quarantine
-set state = 'parked', reason = $4, detail = $5, {cause} changed_at = now(),
-  attempts = least(attempts::bigint + $6, 2147483647)::integer
-where slot = $1 and commit_lsn = $2 and index = $3 and state = 'released'
-returning case when scope = 'key' then aggregate_key end";
+static DELIVERED: Sql = sql! {"
+update postrider.quarantine set state = {Delivered}, changed_at = now()
+where slot = $1 and commit_lsn = $2 and index = $3 and state = {Released}"};
 
 /// Parks the remaining released rows of aggregate $2.
-const PARK_FOLLOWERS: &str = "
-update postrider.quarantine set state = 'parked', changed_at = now()
-where slot = $1 and aggregate_key = $2 and state = 'released' and scope = 'key'";
+static PARK_FOLLOWERS: Sql = sql! {"
+update postrider.quarantine set state = {Parked}, changed_at = now()
+where slot = $1 and aggregate_key = $2 and state = {Released} and scope = 'key'"};
 
 impl Transaction<'_> {
     /// Marks released rows as delivered.
     pub(super) async fn mark_delivered(&self, positions: &[Position]) -> Result<JobResult, Error> {
-        let rows = self.for_each(DELIVERED, positions, &[]).await?;
+        let rows = self.for_each(&DELIVERED, positions, &[]).await?;
         Ok(JobResult::Delivered { rows, free: self.unblocked_aggregates(&[], positions).await? })
     }
 
@@ -51,12 +45,18 @@ impl Transaction<'_> {
             (&attempts, Type::INT8),
             (&cause.map(RowCause::as_str), Type::TEXT),
         ];
-        let statement =
-            PARK_AGAIN.replace("{cause}", if self.schema.has_waiting_rows { "cause = $7," } else { "" });
+        let set_cause = if self.schema >= SchemaLevel::SCHEDULING { "cause = $7," } else { "" };
+        let statement = format!(
+            "update postrider.quarantine
+             set state = {Parked}, reason = $4, detail = $5, {set_cause} changed_at = now(),
+               attempts = least(attempts::bigint + $6, 2147483647)::integer
+             where slot = $1 and commit_lsn = $2 and index = $3 and state = {Released}
+             returning case when scope = 'key' then aggregate_key end"
+        );
         let keys: Vec<Option<Vec<u8>>> =
             self.query(&statement, &parameters, |row| Ok(row.try_get(0)?)).await?;
         if let Some(Some(key)) = keys.first() {
-            self.execute(PARK_FOLLOWERS, &[(key, Type::BYTEA)]).await?;
+            self.execute(&PARK_FOLLOWERS, &[(key, Type::BYTEA)]).await?;
         }
         Ok(JobResult::PutBack)
     }

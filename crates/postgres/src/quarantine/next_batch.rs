@@ -13,32 +13,21 @@ use tokio_postgres::types::Type;
 use super::text_encoding::TextEncoding;
 use super::{Parameter, Transaction, headers, more_messages, store};
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position::{self, RowError, position};
-
-/// The positions and sizes of up to $3 released rows, except those of the in-flight aggregates $2. If an
-/// earlier release created the table without `further`, the name resolves to the NULL in `nothing`.
-const SIZES: &str = "
-select q.*
-from (select null::json as further) nothing
-cross join lateral (
-  select commit_lsn, index, coalesce(octet_length(body), 0)::bigint + coalesce(octet_length(further::text), 0) as size
-  from postrider.quarantine
-  where slot = $1 and state = 'released'
-    and (scope <> 'key' or aggregate_key is null or aggregate_key <> all ($2))
-  order by commit_lsn, index limit $3) q
-order by commit_lsn, index";
+use crate::sql::state::RowState::Released;
 
 /// Selects the rows at the positions in the arrays $2 and $3, in that order, with `more_columns` after those that
-/// [`released`] decodes. See [`SIZES`] for `nothing`.
-pub(super) fn rows_statement(more_columns: &str) -> String {
+/// [`released`] decodes.
+pub(super) fn rows_statement(schema: SchemaLevel, more_columns: &str) -> String {
+    let further = schema.or_null(SchemaLevel::ROUTES, "further");
     format!(
         "select q.*
          from unnest($2, $3) with ordinality n (commit_lsn, index, at)
-         cross join (select null::json as further) nothing
          cross join lateral (
            select commit_lsn, index, scope, aggregate_key, committed_at, exchange, routing_key, message_id,
              event_type, correlation_id, content_type, timestamp_s, headers::text, body, outbox_row::text,
-             further::text {more_columns}
+             {further}::text as further {more_columns}
            from postrider.quarantine
            where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q
          order by n.at"
@@ -59,7 +48,10 @@ impl Transaction<'_> {
         let (commit_lsns, indexes) = position::of_all(&chosen);
         let parameters: [Parameter<'_>; 2] =
             [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        Ok(JobResult::Page { rows: self.query(&rows_statement(""), &parameters, released).await?, more })
+        Ok(JobResult::Page {
+            rows: self.query(&rows_statement(self.schema, ""), &parameters, released).await?,
+            more,
+        })
     }
 
     /// Returns the positions for the batch, and whether more rows remain.
@@ -78,7 +70,15 @@ impl Transaction<'_> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let parameters: [Parameter<'_>; 2] = [(&busy, Type::BYTEA_ARRAY), (&limit, Type::INT8)];
         let decode = |row: &Row| Ok((position(row, 0)?, usize::try_from(row.try_get::<_, i64>(2)?)?));
-        let candidates = self.query(SIZES, &parameters, decode).await?;
+        let statement = format!(
+            "select commit_lsn, index, coalesce(octet_length(body), 0)::bigint + coalesce(octet_length({}::text), 0)
+             from postrider.quarantine
+             where slot = $1 and state = {Released}
+               and (scope <> 'key' or aggregate_key is null or aggregate_key <> all ($2))
+             order by commit_lsn, index limit $3",
+            self.schema.or_null(SchemaLevel::ROUTES, "further")
+        );
+        let candidates = self.query(&statement, &parameters, decode).await?;
         let (mut chosen, mut chosen_bytes) = (Vec::new(), 0);
         for (position, size) in candidates.into_iter().filter(|(position, _)| !busy_rows.contains(position)) {
             if chosen.len() == rows || (!chosen.is_empty() && chosen_bytes + size > bytes) {

@@ -13,8 +13,12 @@ use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Parameter, Transaction};
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::sql::position;
+use crate::sql::state::FINAL;
+use crate::sql::state::RowState::{Scheduled, Waiting};
+use crate::sql::text::{Sql, sql};
 
 /// The number of rows scanned, and of requests deleted, per transaction.
 const ROWS: i64 = 500;
@@ -33,24 +37,30 @@ where slot = $1 and (commit_lsn, index) > ($2, $3)
 order by commit_lsn, index limit $4";
 
 /// Deletes finished rows after ($2, $3) up to ($4, $5) that are older than $6 seconds. Skips locked rows.
-const DELETE: &str = "
+static DELETE: Sql = sql! {"
 delete from postrider.quarantine where ctid = any (array(
   select ctid from postrider.quarantine
   where slot = $1 and (commit_lsn, index) > ($2, $3) and (commit_lsn, index) <= ($4, $5)
-    and state in ('delivered', 'discarded', 'cancelled') and changed_at < now() - $6 * interval '1 second'
-  for update skip locked))";
+    and state in {FINAL} and changed_at < now() - $6 * interval '1 second'
+  for update skip locked))"};
 
 /// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.
-/// A replay's start and cancellation are kept if `{oldest replay}` shows that it may still have events to send.
-const DELETE_REQUESTS: &str = "
-delete from postrider.command where ctid = any (array(
-  select c.ctid from postrider.command c
-  where c.requested_at < now() - $2 * interval '1 second' and coalesce(c.argument ->> 'slot', $1) = $1
-    and ($4 or age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1))
-    and case when c.verb in ('start_replay', 'cancel_replay') then (c.id >= ({oldest replay})) is not true else true end
-  order by c.id limit $3))";
+/// A replay's start and cancellation are kept while it may still have events to send.
+fn delete_requests(schema: SchemaLevel) -> String {
+    format!(
+        "delete from postrider.command where ctid = any (array(
+           select c.ctid from postrider.command c
+           where c.requested_at < now() - $2 * interval '1 second' and coalesce(c.argument ->> 'slot', $1) = $1
+             and ($4 or age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1))
+             and case when c.verb in ('start_replay', 'cancel_replay') then (c.id >= ({})) is not true else true end
+           order by c.id limit $3))",
+        schema.or_null(SchemaLevel::SCHEDULING, &OLDEST_REPLAY)
+    )
+}
 
-const OLDEST_REPLAY: &str = "select min(replay_id) from postrider.quarantine where slot = $1 and (state = 'scheduled' or state = 'waiting')";
+static OLDEST_REPLAY: Sql = sql!(
+    "select min(replay_id) from postrider.quarantine where slot = $1 and (state = {Scheduled} or state = {Waiting})"
+);
 
 impl Transaction<'_> {
     /// Deletes one batch of rows and requests older than `keep`. Skips a table without the DELETE privilege.
@@ -64,9 +74,7 @@ impl Transaction<'_> {
             let polls = self.source == Source::Polling;
             let parameters: [Parameter<'_>; 3] =
                 [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8), (&polls, Type::BOOL)];
-            let oldest_replay = if self.schema.has_waiting_rows { OLDEST_REPLAY } else { "null" };
-            requests =
-                self.execute(&DELETE_REQUESTS.replace("{oldest replay}", oldest_replay), &parameters).await?;
+            requests = self.execute(&delete_requests(self.schema), &parameters).await?;
         }
         let (rows, next) = if may_delete_rows { self.prune_rows(after, keep_s).await? } else { (0, None) };
         Ok(JobResult::Pruned { rows, requests, next })
@@ -88,7 +96,7 @@ impl Transaction<'_> {
         let (to, to_index) = position::of(last);
         let range: [Parameter<'_>; 3] =
             [(&to, Type::PG_LSN), (&to_index, Type::INT8), (&keep_s, Type::FLOAT8)];
-        let rows = self.execute(DELETE, &[&from[..], &range].concat()).await?;
+        let rows = self.execute(&DELETE, &[&from[..], &range].concat()).await?;
         Ok((rows, (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last)))
     }
 }

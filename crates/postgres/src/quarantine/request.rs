@@ -13,7 +13,11 @@ use tokio_postgres::types::Type;
 
 use super::{CANCELLED, Parameter, Transaction};
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position;
+use crate::sql::state::RowState::{self, Discarded, Parked, Released, Waiting};
+use crate::sql::state::{DEFERRED, States, UNDELIVERED};
+use crate::sql::text::{Sql, sql};
 
 /// The aggregates of the rows of scope `key` at the positions in $4 and $5. ($2, $3) is the request's
 /// position.
@@ -40,18 +44,18 @@ set state = '{state}', {position $4, $5}, command_id = $6, changed_by = $7,
 where slot = $1 and commit_lsn = $2 and index = $3 and {movable by $4, $5}";
 
 /// The aggregates that the request at ($2, $3) with id $4 has released, now or when it was read before.
-const RELEASED: &str = "
+static RELEASED: Sql = sql! {"
 select distinct aggregate_key from postrider.quarantine
-where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is not null
-  and (command_lsn = $2 and command_index = $3 or command_lsn is null and command_id = $4)";
+where slot = $1 and state = {Released} and scope = 'key' and aggregate_key is not null
+  and (command_lsn = $2 and command_index = $3 or command_lsn is null and command_id = $4)"};
 
 /// Those of the aggregates $2 that have no undelivered row of a later request.
-const NOT_SUPERSEDED: &str = "
+static NOT_SUPERSEDED: Sql = sql! {"
 select k from unnest($2) k left join lateral (
   select true as found from postrider.quarantine
-  where slot = $1 and aggregate_key = k and state in ('parked', 'released') and scope = 'key' and {superseded}
+  where slot = $1 and aggregate_key = k and state in {UNDELIVERED} and scope = 'key' and {{superseded}}
   limit 1) later on true
-where later.found is null";
+where later.found is null"};
 
 /// Of the aggregates $2 and those of the rows at $3 and $4, selects the ones with no row in the given states.
 const WITHOUT_ROWS_IN: &str = "
@@ -67,7 +71,7 @@ from (
       and scope = 'key' and aggregate_key is not null limit 1) q) k
 left join lateral (
   select true as waits from postrider.quarantine
-  where slot = $1 and aggregate_key = k.aggregate_key and state in ({states})
+  where slot = $1 and aggregate_key = k.aggregate_key and state in {states}
     and scope = 'key' limit 1) u on true
 where u.waits is null";
 
@@ -83,21 +87,21 @@ pub(super) enum Arrival {
 struct Change<'a> {
     request: &'a Request,
     arrival: Arrival,
-    from: &'static str,
-    to: &'static str,
+    from: States,
+    to: RowState,
 }
 
 impl Transaction<'_> {
     /// Releases parked rows. Naming a row of scope `key` releases its whole aggregate, and naming a scheduled row sends
     /// it at once.
     pub(super) async fn release(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
-        let change = Change { request, arrival, from: PARKED, to: "released" };
+        let change = Change { request, arrival, from: States(&[Parked]), to: Released };
         let mut rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
-        if self.schema.has_waiting_rows {
-            // A comparison with the state would let the planner choose the index of all scheduled rows.
+        if self.schema >= SchemaLevel::SCHEDULING {
+            // A plain comparison with the state would let the planner choose the index of all scheduled rows.
             let statement = format!(
-                "{} and not {CANCELLED}",
-                Change { from: "'scheduled', ''", ..change }.fill(MOVE_ROW)
+                "{} and state <> {Waiting} and not {CANCELLED}",
+                Change { from: DEFERRED, ..change }.fill(MOVE_ROW)
             );
             let sent = self.change_rows(change, &statement).await?;
             self.count(RowCounts {
@@ -109,14 +113,14 @@ impl Transaction<'_> {
         }
         let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 3] = [(&at, Type::PG_LSN), (&index, Type::INT8), (&request.id, Type::INT8)];
-        Ok(JobResult::Released { rows, aggregates: self.keys(RELEASED, &this).await? })
+        Ok(JobResult::Released { rows, aggregates: self.keys(&RELEASED, &this).await? })
     }
 
     /// Parks released rows. Naming a row of scope `key` parks its whole aggregate.
     pub(super) async fn park(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
-        let change = Change { request, arrival, from: BEING_SENT, to: "parked" };
+        let change = Change { request, arrival, from: States(&[Released]), to: Parked };
         let rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
-        let aggregates = self.without_rows_in(BEING_SENT, &request.aggregates, &request.positions).await?;
+        let aggregates = self.without_rows_in(change.from, &request.aggregates, &request.positions).await?;
         Ok(JobResult::Parked { rows, aggregates })
     }
 
@@ -134,12 +138,12 @@ impl Transaction<'_> {
             named_aggregates
                 .extend(self.keys(&change.fill(AGGREGATES_OF_ROWS), &[this, named].concat()).await?);
         }
-        self.keys(&change.fill(NOT_SUPERSEDED), &[(&bytes_of(&named_aggregates), Type::BYTEA_ARRAY)]).await
+        self.keys(&change.fill(&NOT_SUPERSEDED), &[(&bytes_of(&named_aggregates), Type::BYTEA_ARRAY)]).await
     }
 
     /// Discards parked and released rows. Naming a row discards only that row.
     pub(super) async fn discard(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
-        let change = Change { request, arrival, from: UNDELIVERED, to: DISCARDED };
+        let change = Change { request, arrival, from: UNDELIVERED, to: Discarded };
         let rows = self.change_state(change, &request.aggregates).await?;
         let free = self.unblocked_aggregates(&request.aggregates, &request.positions).await?;
         Ok(JobResult::Discarded { rows, free })
@@ -184,7 +188,7 @@ impl Transaction<'_> {
     /// See [`WITHOUT_ROWS_IN`].
     async fn without_rows_in(
         &self,
-        states: &str,
+        states: States,
         aggregates: &[AggregateHash],
         rows: &[Position],
     ) -> Result<Vec<AggregateHash>, Error> {
@@ -192,14 +196,9 @@ impl Transaction<'_> {
         let (commit_lsns, indexes) = position::of_all(rows);
         let parameters: [Parameter<'_>; 3] =
             [(&keys, Type::BYTEA_ARRAY), (&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        self.keys(&WITHOUT_ROWS_IN.replace("{states}", states), &parameters).await
+        self.keys(&WITHOUT_ROWS_IN.replace("{states}", &states.to_string()), &parameters).await
     }
 }
-
-const PARKED: &str = "'parked'";
-const BEING_SENT: &str = "'released'";
-const UNDELIVERED: &str = "'parked', 'released'";
-const DISCARDED: &str = "discarded";
 
 impl Change<'_> {
     /// Fills a statement template with the new state and the conditions for rows that the request may change.
@@ -209,7 +208,7 @@ impl Change<'_> {
             Arrival::Stream => format!("(command_lsn is null and command_id >= {id})"),
             Arrival::Early => format!("(command_id >= {id})"),
         };
-        let mut statement = statement.replace("{state}", to).replace("{superseded}", &superseded);
+        let mut statement = statement.replace("{state}", to.as_str()).replace("{superseded}", &superseded);
         for (lsn, index) in [("$2", "$3"), ("$4", "$5")] {
             let precedes = format!("(commit_lsn, index) < ({lsn}, {index})");
             let (position, order) = match self.arrival {
@@ -222,10 +221,10 @@ impl Change<'_> {
                 // Only a discard must spare rows that may follow the request. The others move whole aggregates.
                 Arrival::Early => (
                     "command_lsn = null, command_index = null".to_owned(),
-                    if to == DISCARDED { precedes } else { "true".to_owned() },
+                    if to == Discarded { precedes } else { "true".to_owned() },
                 ),
             };
-            let movable = format!("state in ({from}) and {order} and {superseded} is not true");
+            let movable = format!("state in {from} and {order} and {superseded} is not true");
             statement = statement
                 .replace(&format!("{{position {lsn}, {index}}}"), &position)
                 .replace(&format!("{{movable by {lsn}, {index}}}"), &movable);

@@ -13,6 +13,7 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::sql::position;
+use crate::sql::state::UNDELIVERED;
 
 const ROUTE: &str = "exchange = $4, routing_key = $5";
 const REST: &str =
@@ -52,7 +53,7 @@ impl Admin {
         // An automatic retry may have released the row meanwhile.
         let statement = format!(
             "update postrider.quarantine set {columns}
-             where slot = $1 and commit_lsn = $2 and index = $3 and state in ('parked', 'released') returning 1"
+             where slot = $1 and commit_lsn = $2 and index = $3 and state in {UNDELIVERED} returning 1"
         );
         let what = "store the rebuilt message";
         match self.query_within(what, Operation::Operate, BATCH_TIMEOUT, &statement, parameters).await {

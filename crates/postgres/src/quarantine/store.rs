@@ -11,9 +11,11 @@ use tokio_postgres::types::{Timestamp, Type};
 
 use super::text_encoding::TextEncoding;
 use super::waiting::{COUNTS, INDEX_SCANS_ONLY, SIZE, counts};
-use super::{PIPELINED, Schema, Transaction, headers, more_messages};
+use super::{PIPELINED, Transaction, headers, more_messages};
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position;
+use crate::sql::state::RowState::{self, Parked, Released, Scheduled, Waiting};
 
 /// The maximum number of rows per statement.
 const ROWS: usize = 1000;
@@ -59,12 +61,12 @@ impl std::ops::Deref for Stored<'_> {
 
 impl Stored<'_> {
     /// Without the columns for it, a scheduled event is parked. Nothing is spilled then.
-    fn state(&self, schema: Schema) -> &'static str {
-        match self.cause.filter(|_| schema.has_waiting_rows) {
-            Some(RowCause::DueTime) => "scheduled",
-            Some(cause) if cause.is_waiting() => "waiting",
-            _ if self.released => "released",
-            _ => "parked",
+    fn state(&self, schema: SchemaLevel) -> RowState {
+        match self.cause.filter(|_| schema >= SchemaLevel::SCHEDULING) {
+            Some(RowCause::DueTime) => Scheduled,
+            Some(cause) if cause.is_waiting() => Waiting,
+            _ if self.released => Released,
+            _ => Parked,
         }
     }
 
@@ -76,13 +78,13 @@ impl Stored<'_> {
 
 /// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
 /// copy it again.
-fn insert_statement(schema: Schema) -> String {
+fn insert_statement(schema: SchemaLevel) -> String {
     const COLUMNS: &str = "commit_lsn, index, state, scope, reason, detail, attempts, aggregate_key, aggregate_type,
         aggregate_id, exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s";
     let optional = match schema {
-        Schema { has_waiting_rows: true, .. } => "outbox_id, cause, due_at, replay_id,",
-        Schema { has_outbox_id: true, .. } => "outbox_id,",
-        Schema { .. } => "",
+        _ if schema >= SchemaLevel::SCHEDULING => "outbox_id, cause, due_at, replay_id,",
+        _ if schema >= SchemaLevel::OUTBOX_IDS => "outbox_id,",
+        _ => "",
     };
     // In a FROM clause, each array would be copied into a tuple store first.
     let arrays = (2..=26).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
@@ -115,7 +117,7 @@ impl Transaction<'_> {
         let scheduled = rows.iter().filter(|row| row.due_us.is_some());
         // The database may reject an id for its encoding. Such a row is still checked when it is due.
         let ids: Vec<_> = scheduled.map(|row| row.row.draft.outbox_id().filter(|id| id.is_ascii())).collect();
-        if !ids.is_empty() && self.schema.has_waiting_rows {
+        if !ids.is_empty() && self.schema >= SchemaLevel::SCHEDULING {
             self.batch(INDEX_SCANS_ONLY).await?;
             self.cancel_among(&ids).await?;
         }
@@ -125,7 +127,7 @@ impl Transaction<'_> {
 
     /// Inserts the rows and counts those that were new.
     async fn store(&self, rows: &[Stored<'_>]) -> Result<RowCounts, Error> {
-        if self.schema.is_unlogged {
+        if self.is_unlogged {
             let why = "a crash would empty it because it is unlogged; run: alter table postrider.quarantine set logged";
             return Err(Error::outage(self.what, why));
         }
@@ -171,7 +173,7 @@ impl Transaction<'_> {
             rows.iter().map(value).collect()
         }
         let (commit_lsn, index) = position::of_all(&column(rows, |row| row.position));
-        let state = column(rows, |row| row.state(self.schema));
+        let state = column(rows, |row| row.state(self.schema).as_str());
         let kept_row = |row: &'_ NewRow| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
         let detail = column(rows, |row| {
             let size_note = if kept_row(row) { "" } else { "; the outbox row is too large to store" };
@@ -182,7 +184,8 @@ impl Transaction<'_> {
             };
             // The detail is informational, so it must not force the other columns into a lossy encoding.
             let detail_encoding = if encoding == TextEncoding::Utf8 { encoding } else { TextEncoding::Ascii };
-            let is_refused = row.due_us.is_some() && !self.schema.has_waiting_rows && row.detail.is_empty();
+            let is_refused =
+                row.due_us.is_some() && self.schema < SchemaLevel::SCHEDULING && row.detail.is_empty();
             let detail = if is_refused { OLD_SCHEMA } else { &row.detail };
             detail_encoding.text(&without_nul(&[detail, size_note, encoding_note].concat())).into_owned()
         });

@@ -12,6 +12,9 @@ use postrider_relay::quarantine::task::RowCounts;
 use tokio_postgres::Row;
 
 use crate::sql::position::RowError;
+use crate::sql::state::RowState::{Scheduled, Waiting};
+use crate::sql::state::UNDELIVERED;
+use crate::sql::text::{Sql, sql};
 
 pub(crate) use cancel::CANCELLED;
 
@@ -25,9 +28,9 @@ set local enable_seqscan = off; set local enable_bitmapscan = off; set local ena
 pub(super) const SIZE: &str = "(coalesce(octet_length(body), 0)::bigint + octet_length(headers::text) + 400)";
 
 /// Aggregates rows with the columns `state` and `size` for [`counts`].
-pub(super) const COUNTS: &str = "
-count(*) filter (where state in ('parked', 'released')), count(*) filter (where state = 'waiting'),
-coalesce(sum(size) filter (where state = 'waiting'), 0)::bigint, count(*) filter (where state = 'scheduled')";
+pub(super) static COUNTS: Sql = sql! {"
+count(*) filter (where state in {UNDELIVERED}), count(*) filter (where state = {Waiting}),
+coalesce(sum(size) filter (where state = {Waiting}), 0)::bigint, count(*) filter (where state = {Scheduled})"};
 
 /// Decodes a result row of [`COUNTS`].
 pub(super) fn counts(row: &Row) -> Result<RowCounts, RowError> {

@@ -4,7 +4,9 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::quote::literal;
+use crate::sql::state::RowState::{Cancelled, Scheduled, Waiting};
 use crate::sql::target::RelayTarget;
 
 const START: &str = "
@@ -28,7 +30,7 @@ impl Admin {
     /// Returns the id of a new replay, or `None` if the schema is too old to track replays.
     #[doc(hidden)]
     pub async fn start_replay(&self, slot: &str) -> Result<Option<i64>, Error> {
-        if !self.has_scheduling().await? {
+        if SchemaLevel::read(self).await? < SchemaLevel::SCHEDULING {
             return Ok(None);
         }
         let rows = self.query("start the replay", Operation::Operate, START, &[slot]).await?;
@@ -68,7 +70,7 @@ impl Admin {
     #[doc(hidden)]
     pub async fn has_waiting_replay_rows(&self, slot: &str, id: i64) -> Result<bool, Error> {
         let statement = format!(
-            "select from postrider.quarantine where slot = {} and state = 'waiting' and replay_id = {id} limit 1",
+            "select from postrider.quarantine where slot = {} and state = {Waiting} and replay_id = {id} limit 1",
             literal(slot)
         );
         let rows =
@@ -80,7 +82,7 @@ impl Admin {
     #[doc(hidden)]
     pub async fn unsent_replay_rows(&self, slot: &str, id: i64) -> Result<(u64, u64), Error> {
         let statement = format!(
-            "select count(*) filter (where state = 'scheduled'), count(*) filter (where state = 'cancelled')
+            "select count(*) filter (where state = {Scheduled}), count(*) filter (where state = {Cancelled})
              from postrider.quarantine where slot = {} and replay_id = {id}",
             literal(slot)
         );

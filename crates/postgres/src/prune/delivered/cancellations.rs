@@ -7,6 +7,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::{full_xid, table_array};
 use crate::prune::old_rows::Retention;
+use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "prune the cancellations";
@@ -44,9 +45,8 @@ impl Admin {
                 table_array(target)
             ),
             // Its event is not pending.
-            "not exists (select from postrider.quarantine q
-               where q.outbox_id = c.outbox_id and q.state not in ('delivered', 'discarded', 'cancelled'))"
-                .to_owned(),
+            format!("not exists (select from postrider.quarantine q
+               where q.outbox_id = c.outbox_id and q.state not in {FINAL})"),
         ];
         for outbox in self.outboxes(target, &columns).await? {
             terms.extend(outbox.part(Role::Id).map(|id| {

@@ -9,12 +9,14 @@ use tokio_postgres::types::Type;
 
 use crate::error::Error;
 use crate::quarantine::{Parameter, Transaction};
+use crate::sql::state::RowState::{Cancelled, Scheduled};
+use crate::sql::text::{Sql, sql};
 
 /// The condition that the quarantine row `q` is cancelled.
 ///
 /// A cancellation does not apply to an event that `emit` wrote after it with the same id. It applies to a replay of
 /// the event only if it came before the due time, or if it stopped the original.
-pub(crate) const CANCELLED: &str = "exists (
+pub(crate) static CANCELLED: Sql = sql!("exists (
   select from postrider.cancellation c
   where c.outbox_id = q.outbox_id and not c.reused
     and not exists (
@@ -22,8 +24,8 @@ pub(crate) const CANCELLED: &str = "exists (
       where r.outbox_id = c.outbox_id and r.reused and r.number > c.number and r.at <= q.committed_at)
     and (q.replay_id is null or c.at < q.due_at or exists (
       select from (select o.slot, o.state from postrider.quarantine o where o.outbox_id = q.outbox_id offset 0) o
-      where o.slot = q.slot and o.state = 'cancelled'))
-  offset 0)";
+      where o.slot = q.slot and o.state = {Cancelled}))
+  offset 0)");
 
 /// The number of cancellations that one survey examines.
 const BATCH: i64 = 5000;
@@ -56,12 +58,12 @@ impl Transaction<'_> {
 
     async fn cancel(&self, cancellations: &str, parameters: &[Parameter<'_>]) -> Result<(), Error> {
         let statement = format!(
-            "update postrider.quarantine set state = 'cancelled', changed_at = now() where ctid = any (array(
+            "update postrider.quarantine set state = {Cancelled}, changed_at = now() where ctid = any (array(
                select q.place from (select outbox_id from postrider.cancellation where {cancellations}) n
                cross join lateral (
                  select ctid as place, slot, state, outbox_id, committed_at, due_at, replay_id
                  from postrider.quarantine where outbox_id = n.outbox_id offset 0) q
-               where q.slot = $1 and q.state = 'scheduled' and {CANCELLED}))"
+               where q.slot = $1 and q.state = {Scheduled} and {CANCELLED}))"
         );
         let rows = self.execute(&statement, parameters).await?;
         self.count(RowCounts { scheduled: -rows.cast_signed(), ..RowCounts::default() });

@@ -8,8 +8,11 @@ use tokio_postgres::types::Type;
 
 use super::{COUNTS, SIZE, counts};
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::{Parameter, Transaction};
 use crate::sql::position;
+use crate::sql::state::DEFERRED;
+use crate::sql::state::RowState::{Parked, Waiting};
 
 /// The rows `q` at the positions in $2 and $3, with their number `at` in those arrays.
 const NAMED: &str = "
@@ -42,7 +45,7 @@ impl Transaction<'_> {
             let (lsns, indexes) = position::of_all(delivered);
             let delete = format!(
                 "delete from postrider.quarantine
-                 where ctid = any (array(select q.place from {NAMED} where q.state in ('waiting', 'scheduled')))
+                 where ctid = any (array(select q.place from {NAMED} where q.state in {DEFERRED}))
                  returning state, {SIZE} as size"
             );
             self.remove(&delete, &[(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)]).await?;
@@ -50,7 +53,7 @@ impl Transaction<'_> {
         if !failed.is_empty() {
             self.park_failed(failed).await?;
         }
-        if !replays.is_empty() && self.schema.has_waiting_rows {
+        if !replays.is_empty() && self.schema >= SchemaLevel::SCHEDULING {
             let column = |value: fn(&ReplayProgress) -> i64| replays.iter().map(value).collect::<Vec<_>>();
             let columns = [
                 column(|replay| replay.id),
@@ -83,21 +86,21 @@ impl Transaction<'_> {
         ];
         let heads = format!(
             "update postrider.quarantine p
-             set state = 'parked', reason = $4[n.at], detail = $5[n.at], cause = $6[n.at], scope = $7[n.at],
+             set state = {Parked}, reason = $4[n.at], detail = $5[n.at], cause = $6[n.at], scope = $7[n.at],
                attempts = $8[n.at], parked_at = now(), changed_at = now()
-             from {NAMED} where p.ctid = q.place and q.state in ('waiting', 'scheduled')
+             from {NAMED} where p.ctid = q.place and q.state in {DEFERRED}
              returning q.state, {SIZE} as size"
         );
         // A row whose due time is not valid is independent of its aggregate, as it is when it is parked at once.
         let followers = format!(
             "update postrider.quarantine
-             set state = 'parked', parked_at = now(), changed_at = now(),
+             set state = {Parked}, parked_at = now(), changed_at = now(),
                scope = case reason when 'scheduled' then 'event' else scope end,
                cause = case reason when 'follower' then 'follower' else 'message' end,
                detail = case reason when 'follower' then 'an earlier event of its aggregate is parked' else detail end
-             where slot = $1 and state = 'waiting'
+             where slot = $1 and state = {Waiting}
                and aggregate_key = any (array(select q.aggregate_key from {NAMED} where q.scope = 'key'))
-             returning 'waiting' as state, {SIZE} as size"
+             returning {Waiting} as state, {SIZE} as size"
         );
         let quarantined =
             self.remove(&heads, &parameters).await? + self.remove(&followers, &parameters[..2]).await?;

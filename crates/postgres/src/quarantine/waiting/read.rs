@@ -9,22 +9,25 @@ use tokio_postgres::types::Type;
 
 use super::CANCELLED;
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::next_batch::{released, rows_statement};
 use crate::quarantine::store::{time, unix_us};
 use crate::quarantine::{Parameter, Transaction};
 use crate::sql::position::{self, RowError, position};
+use crate::sql::state::RowState::{Cancelled, Scheduled, Waiting};
+use crate::sql::text::{Sql, sql};
 
 /// The first columns of each query that picks rows.
 const PICKED: &str = "commit_lsn, index, coalesce(octet_length(body), 0)::bigint + coalesce(octet_length(further::text), 0) as size";
 
 /// The scheduled rows after the due time $2 and the position ($3, $4), in the order of their index.
-const AFTER: &str = "
+static AFTER: Sql = sql! {"
 from postrider.quarantine q
-where slot = $1 and state = 'scheduled' and (due_at, commit_lsn, index) > ($2, $3, $4)";
+where slot = $1 and state = {Scheduled} and (due_at, commit_lsn, index) > ($2, $3, $4)"};
 
-const MARK_CANCELLED: &str = "
-update postrider.quarantine set state = 'cancelled', changed_at = now()
-where slot = $1 and commit_lsn = $2 and index = $3";
+static MARK_CANCELLED: Sql = sql! {"
+update postrider.quarantine set state = {Cancelled}, changed_at = now()
+where slot = $1 and commit_lsn = $2 and index = $3"};
 
 /// A row that may be read.
 struct Candidate {
@@ -49,14 +52,14 @@ impl Transaction<'_> {
              from unnest($2, $3, $4) with ordinality u (key, commit_lsn, index, at)
              cross join lateral (
                (select {PICKED}, false as cancelled from postrider.quarantine
-                where u.key is not null and slot = $1 and state = 'waiting' and aggregate_key <= u.key
+                where u.key is not null and slot = $1 and state = {Waiting} and aggregate_key <= u.key
                   and (aggregate_key, commit_lsn, index) >= (u.key, u.commit_lsn, u.index)
                 order by aggregate_key, commit_lsn, index limit $5)
                union all
                select {PICKED}, {CANCELLED} from (
                  select * from postrider.quarantine
                  where u.key is null and slot = $1 and commit_lsn = u.commit_lsn and index = u.index limit 1) q
-               where q.state = 'scheduled') q"
+               where q.state = {Scheduled}) q"
         );
         let key = |(unit, _): &(Unit, Position)| match unit {
             Unit::Aggregate(key) => Some(key.0.to_vec()),
@@ -90,7 +93,7 @@ impl Transaction<'_> {
         rows: usize,
         bytes: usize,
     ) -> Result<TaskOutput, Error> {
-        if !self.schema.has_waiting_rows {
+        if self.schema < SchemaLevel::SCHEDULING {
             return Ok(TaskOutput::Due { rows: Vec::new(), last: None, wait: None });
         }
         let (order, rows) = ("order by due_at, commit_lsn, index", limit(rows));
@@ -132,15 +135,19 @@ impl Transaction<'_> {
         let positions = |is_cancelled: bool| -> Vec<_> {
             rows.iter().filter(|row| row.is_cancelled == is_cancelled).map(|row| row.position).collect()
         };
-        let cancelled = self.for_each(MARK_CANCELLED, &positions(true), &[]).await?;
+        let cancelled = self.for_each(&MARK_CANCELLED, &positions(true), &[]).await?;
         self.count(RowCounts { scheduled: -cancelled.cast_signed(), ..RowCounts::default() });
         let (lsns, indexes) = position::of_all(&positions(false));
         if lsns.is_empty() {
             return Ok(Vec::new());
         }
         let parameters: [Parameter<'_>; 2] = [(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        self.query(&rows_statement(", reason, detail, due_at, replay_id, cause"), &parameters, waiting_row)
-            .await
+        self.query(
+            &rows_statement(self.schema, ", reason, detail, due_at, replay_id, cause"),
+            &parameters,
+            waiting_row,
+        )
+        .await
     }
 }
 

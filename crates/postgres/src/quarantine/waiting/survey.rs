@@ -9,26 +9,30 @@ use tokio_postgres::types::{PgLsn, Type};
 
 use super::{COUNTS, SIZE, counts};
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::store::unix_us;
 use crate::quarantine::{Parameter, Transaction, key};
 use crate::sql::position::{self, position};
+use crate::sql::state::RowState::{Scheduled, Waiting};
+use crate::sql::state::UNDELIVERED;
+use crate::sql::text::{Sql, sql};
 
 /// Each aggregate with waiting rows, their first position and their number.
-const AGGREGATES: &str = "
+static AGGREGATES: Sql = sql! {"
 select distinct on (aggregate_key) aggregate_key, commit_lsn, index,
   count(*) over (partition by aggregate_key order by commit_lsn, index
     rows between unbounded preceding and unbounded following)
-from postrider.quarantine where slot = $1 and state = 'waiting' and aggregate_key is not null
-order by aggregate_key, commit_lsn, index";
+from postrider.quarantine where slot = $1 and state = {Waiting} and aggregate_key is not null
+order by aggregate_key, commit_lsn, index"};
 
 /// The first waiting row from the position ($2, $3) on.
-const OLDEST: &str = "
+static OLDEST: Sql = sql! {"
 select commit_lsn, index, committed_at from postrider.quarantine
-where slot = $1 and (commit_lsn, index) >= ($2, $3) and state = 'waiting' order by commit_lsn, index limit 1";
+where slot = $1 and (commit_lsn, index) >= ($2, $3) and state = {Waiting} order by commit_lsn, index limit 1"};
 
-const LATENESS: &str = "
+static LATENESS: Sql = sql! {"
 select extract(epoch from now() - due_at)::float8 from postrider.quarantine
-where slot = $1 and state = 'scheduled' and due_at <= now() order by due_at limit 1";
+where slot = $1 and state = {Scheduled} and due_at <= now() order by due_at limit 1"};
 
 /// Earlier releases granted the relay no privilege on that table.
 const MAY_READ_REQUESTS: &str =
@@ -50,7 +54,7 @@ impl Transaction<'_> {
     pub(in crate::quarantine) async fn survey(&self, survey: &Survey) -> Result<SurveyResult, Error> {
         let requests = self.requests(survey.requests_except.as_deref()).await?;
         let mut result = SurveyResult {
-            has_old_schema: !self.schema.has_waiting_rows,
+            has_old_schema: self.schema < SchemaLevel::SCHEDULING,
             requests,
             ..SurveyResult::default()
         };
@@ -68,20 +72,14 @@ impl Transaction<'_> {
                     row.try_get::<_, i64>(3)?.try_into().unwrap_or(u32::MAX),
                 ))
             };
-            result.aggregates = self.query(AGGREGATES, &[], aggregate).await?;
+            result.aggregates = self.query(&AGGREGATES, &[], aggregate).await?;
         }
         if survey.counts {
-            let rows = |size: &str, states: &str| {
-                format!(
-                    "select state, {size} as size from postrider.quarantine where slot = $1 and state {states}"
-                )
-            };
-            let all = [
-                rows("0", "in ('parked', 'released')"),
-                rows(SIZE, "= 'waiting'"),
-                rows("0", "= 'scheduled'"),
-            ];
-            let statement = format!("select {COUNTS} from ({}) q", all.join(" union all "));
+            let rows = "from postrider.quarantine where slot = $1 and state";
+            let statement = format!(
+                "select {COUNTS} from (select state, 0 as size {rows} in {UNDELIVERED}
+                   union all select state, {SIZE} {rows} = {Waiting} union all select state, 0 {rows} = {Scheduled}) q"
+            );
             result.counts = self.query(&statement, &[], counts).await?.pop();
         }
         let first = result.aggregates.iter().map(|(_, first, _)| *first).min();
@@ -89,14 +87,14 @@ impl Transaction<'_> {
             result.oldest = self.oldest(from).await?;
         }
         let seconds = |row: &Row| Ok(Duration::try_from_secs_f64(row.try_get(0)?).unwrap_or_default());
-        result.lateness = self.query(LATENESS, &[], seconds).await?.pop().unwrap_or_default();
+        result.lateness = self.query(&LATENESS, &[], seconds).await?.pop().unwrap_or_default();
         Ok(result)
     }
 
     async fn oldest(&self, from: Position) -> Result<Option<(Position, i64)>, Error> {
         let (lsn, index) = position::of(from);
         let decode = |row: &Row| Ok((position(row, 0)?, unix_us(row.try_get(2)?)));
-        Ok(self.query(OLDEST, &[(&lsn, Type::PG_LSN), (&index, Type::INT8)], decode).await?.pop())
+        Ok(self.query(&OLDEST, &[(&lsn, Type::PG_LSN), (&index, Type::INT8)], decode).await?.pop())
     }
 
     async fn requests(&self, except: Option<&[i64]>) -> Result<Vec<RequestRow>, Error> {

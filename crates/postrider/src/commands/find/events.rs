@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use postrider_postgres::{Admin, ERASED, FoundEvents, FoundRow, RowProof, StoredEvent};
+use postrider_postgres::{Admin, FoundEvents, FoundRow, RowProof, RowState, StoredEvent};
 use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::{AggregateKey, Change, MappingSettings, Position, Unrouted, rfc3339_us};
 
@@ -61,7 +61,7 @@ pub(super) async fn collect(
         events.push(event);
     }
     let is_undelivered =
-        |row: &&StoredEvent| !["delivered", "discarded", "cancelled"].contains(&&*row.event.state);
+        |row: &&StoredEvent| !RowState::parse(&row.event.state).is_some_and(RowState::is_final);
     let mut rest: Vec<_> = stored.into_values().flatten().collect();
     rest.extend(found.stored.iter().filter(|row| row.is_replay).filter(is_undelivered));
     rest.sort_by_key(|row| row.event.position);
@@ -173,27 +173,34 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
     let row = &stored.event;
     let by = row.changed_by.as_ref().map_or_else(String::new, |role| format!(" by {role}"));
     let at = row.changed_at.get(..19).unwrap_or_default();
-    (event.state, event.detail) = match &*row.state {
-        "parked" => (State::Quarantined, format!("{}: {}", row.reason, row.detail)),
-        "released" => (State::Quarantined, "it is being retried".to_owned()),
-        "waiting" if stored.cause.as_deref() == Some("rejecting_route") => (
+    let state = RowState::parse(&row.state);
+    (event.state, event.detail) = match state {
+        Some(RowState::Parked) => (State::Quarantined, format!("{}: {}", row.reason, row.detail)),
+        Some(RowState::Released) => (State::Quarantined, "it is being retried".to_owned()),
+        Some(RowState::Waiting) if stored.cause.as_deref() == Some("rejecting_route") => (
             State::Waiting,
             "it waits in the database because RabbitMQ rejects its aggregate's events".to_owned(),
         ),
-        "waiting" => (State::Waiting, "it waits in the database behind other events".to_owned()),
-        "scheduled" => {
+        Some(RowState::Waiting) => {
+            (State::Waiting, "it waits in the database behind other events".to_owned())
+        }
+        Some(RowState::Scheduled) => {
             (State::Scheduled, format!("it is due at {}", due_at(stored.due_us.unwrap_or(i64::MAX))))
         }
-        "cancelled" => (State::Cancelled, "it was cancelled before it was due".to_owned()),
-        "delivered" if row.detail == ERASED => {
+        Some(RowState::Cancelled) => (State::Cancelled, "it was cancelled before it was due".to_owned()),
+        Some(RowState::Delivered) if stored.is_erased => {
             (State::Delivered, format!("it was delivered, and erased{by} at {at}Z"))
         }
-        "delivered" => (State::Delivered, format!("RabbitMQ confirmed it at {at}Z, after a retry")),
-        "discarded" if row.detail == ERASED => (State::Discarded, format!("it was erased{by} at {at}Z")),
-        "discarded" => (State::Discarded, format!("it was discarded{by} at {at}Z")),
-        other => (State::Unknown, format!("its quarantine row has the state {other:?}")),
+        Some(RowState::Delivered) => {
+            (State::Delivered, format!("RabbitMQ confirmed it at {at}Z, after a retry"))
+        }
+        Some(RowState::Discarded) if stored.is_erased => {
+            (State::Discarded, format!("it was erased{by} at {at}Z"))
+        }
+        Some(RowState::Discarded) => (State::Discarded, format!("it was discarded{by} at {at}Z")),
+        None => (State::Unknown, format!("its quarantine row has the state {:?}", row.state)),
     };
-    event.reason = (row.state == "parked").then(|| row.reason.clone());
+    event.reason = (state == Some(RowState::Parked)).then(|| row.reason.clone());
     (event.position, event.stored_at) = (Some(row.position.to_string()), Some(row.position));
     (event.id, event.replay) = (stored.outbox_id.clone(), stored.is_replay);
     event.message_id = row.message_id.clone().or(event.message_id.take());

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use postrider_postgres::{Admin, EventResult, Filter, SubmittedRequest};
+use postrider_postgres::{Admin, EventResult, Filter, RowState, SubmittedRequest};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
@@ -90,11 +90,11 @@ impl EventStatus {
     /// Interprets the state of a quarantine row. `ours` means that this request last changed the row, and
     /// `passed` means that the relay has acknowledged the request's position.
     fn of(verb: OperatorAction, state: &str, ours: bool, passed: bool) -> Self {
-        match state {
-            "delivered" => EventStatus::Delivered,
-            "discarded" | "cancelled" => EventStatus::Discarded,
-            "released" if verb == OperatorAction::Retry || passed => EventStatus::Released,
-            "released" => EventStatus::NotRead,
+        match RowState::parse(state) {
+            Some(RowState::Delivered) => EventStatus::Delivered,
+            Some(RowState::Discarded | RowState::Cancelled) => EventStatus::Discarded,
+            Some(RowState::Released) if verb == OperatorAction::Retry || passed => EventStatus::Released,
+            Some(RowState::Released) => EventStatus::NotRead,
             _ if verb == OperatorAction::Park => EventStatus::Parked,
             _ if ours => EventStatus::ParkedAgain,
             _ if passed => EventStatus::Left,

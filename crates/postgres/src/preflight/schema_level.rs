@@ -1,0 +1,56 @@
+//! Tells which release last upgraded the schema `postrider`.
+//!
+//! The binary must work on an older schema until `init` has run, and `init` can run at any time. Read the level again
+//! for each command or transaction.
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+
+/// The value of `postrider.schema_version()`, or its equivalent for a schema without that function.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SchemaLevel(pub(crate) i32);
+
+impl SchemaLevel {
+    /// Adds checkpoints, backfills and the column `further`.
+    pub(crate) const ROUTES: Self = Self(2);
+    /// Release 0.1.0 adds the column `outbox_id`.
+    pub(crate) const OUTBOX_IDS: Self = Self(5);
+    /// Release 0.2.0 adds waiting and scheduled rows, cancellations, `cause` and `acknowledged_lsn`.
+    pub(crate) const SCHEDULING: Self = Self(7);
+
+    /// An SQL expression for the level. It reads only the catalog, so it needs no privilege.
+    pub(crate) const SQL: &str = "greatest(0,
+      (select substring(prosrc from '[0-9]+')::integer from pg_proc
+       where proname = 'schema_version' and pronamespace = to_regnamespace('postrider') limit 1),
+      (select max(case attname when 'further' then 2 when 'outbox_id' then 5 when 'cause' then 7 end) from pg_attribute
+       where attrelid = (select oid from pg_class where relname = 'quarantine' and relnamespace = to_regnamespace('postrider'))))";
+
+    pub(crate) async fn read(admin: &Admin) -> Result<Self, Error> {
+        let statement = format!("select {}", Self::SQL);
+        Ok(Self(admin.query("check the schema", Operation::Operate, &statement, &[]).await?[0].get(0)))
+    }
+
+    /// Returns `sql`, or NULL if the objects that it names were added at the later level `since`.
+    pub(crate) fn or_null(self, since: Self, sql: &str) -> &str {
+        if self >= since { sql } else { "null" }
+    }
+
+    /// Fails if the schema is below this level.
+    pub(crate) async fn require(self, admin: &Admin) -> Result<(), Error> {
+        if Self::read(admin).await? >= self {
+            return Ok(());
+        }
+        let (what, why) =
+            ("the schema postrider is missing or outdated", format!("this command needs version {}", self.0));
+        Err(FatalProblem::new(Reason::NoSchema, what, why).fix("postrider init").into())
+    }
+}
+
+impl Admin {
+    /// Fails unless the schema has the objects for waiting and scheduled events.
+    #[doc(hidden)]
+    pub async fn require_current_schema(&self) -> Result<(), Error> {
+        SchemaLevel::SCHEDULING.require(self).await
+    }
+}
