@@ -58,8 +58,12 @@ grant execute on function postrider.erase to postrider_operator;
 grant insert on postrider.cancellation to postrider_writer, postrider_operator;
 -- schema.sql grants this to PUBLIC, but a restore without privileges loses that.
 grant select on postrider.cancellation to postrider_relay, postrider_writer, postrider_operator;
-grant execute on function postrider.cancel to postrider_writer, postrider_operator;
+grant execute on function postrider.cancel(anycompatible), postrider.cancel(text, text, text), postrider.replace_timer
+    to postrider_writer, postrider_operator;
 grant delete on postrider.cancellation to postrider_relay;
+grant select, insert, update on postrider.timer to postrider_writer, postrider_operator;
+-- The relay deletes finished timers. It needs UPDATE to skip the rows that an application has locked.
+grant select, update, delete on postrider.timer to postrider_relay;
 
 -- An outbox table of another name has rights of its own to grant.
 do $$
@@ -81,6 +85,9 @@ begin
     if to_regproc('postrider.emit') is not null then
         -- Everybody may, unless the database's default privileges say otherwise.
         grant execute on function postrider.emit to postrider_writer;
+    end if;
+    if to_regproc('postrider.schedule') is not null then
+        grant execute on function postrider.schedule to postrider_writer;
     end if;
 end
 $$;

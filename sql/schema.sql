@@ -115,7 +115,7 @@ create table if not exists postrider.quarantine (
     headers        json not null default '{}',
     body           bytea,
     outbox_row     json,                    -- of a row that could not be mapped: its columns but the payload
-    committed_at   timestamptz not null,
+    committed_at   timestamptz not null,    -- for a scheduled event, the time in insert_order if its outbox has one
     parked_at      timestamptz not null default now(),
     changed_at     timestamptz not null default now(),
     further        json,                    -- the messages of further routes ([[route]]), which are sent after it
@@ -151,6 +151,13 @@ create table if not exists postrider.cancellation (
 -- The relay must be able to read it under any role. Access still requires USAGE on the schema.
 grant select on postrider.cancellation to public;
 
+-- The timers of postrider.schedule. The relay deletes a row once its event is no longer pending.
+create table if not exists postrider.timer (
+    key         bytea primary key,          -- a hash of the aggregate and the name, which can have any length
+    outbox_id   uuid,                       -- the timer's latest event; null after a cancellation
+    previous_id uuid                        -- the event that it replaced
+);
+
 -- Copies of rows of the outbox that no slot will stream, in the order in which they are sent before anything else: those
 -- that were there before the slot (`init --existing publish`), or that a lost one had not delivered (`recover`). Empty
 -- once they are sent. Rows with numbers below 1 say of each table its schema, its name and its columns.
@@ -183,6 +190,9 @@ create index if not exists quarantine_message_id on postrider.quarantine using h
 create index if not exists quarantine_outbox_id on postrider.quarantine using hash (outbox_id);
 
 create index if not exists cancellation_outbox_id on postrider.cancellation using hash (outbox_id);
+
+-- Finds the latest record of an id, however often the id was reused.
+create index if not exists cancellation_latest on postrider.cancellation (hashtextextended(outbox_id, 0), number);
 
 -- Adds the parameter due_at to the emit of an earlier release, which CREATE OR REPLACE cannot do. The owner and the
 -- privileges are kept. If a view or a function depends on the old function, it is renamed instead of dropped.
@@ -247,6 +257,8 @@ create or replace function postrider.emit(
 ) returns uuid language plpgsql as $$
 declare
     reused_at timestamptz;
+    seqscan text;
+    was_cancelled boolean;
 begin
     -- This statement does not name due_at, which the outbox of an earlier release lacks.
     if emit.due_at is null then
@@ -270,9 +282,15 @@ begin
         raise undefined_column using message = 'postrider.outbox has no column due_at; to schedule events, run: '
             'alter table postrider.outbox add column due_at timestamptz';
     end if;
-    -- An earlier cancellation of this id does not apply to the new event. A backfill takes occurred_at for the commit
-    -- time, so the default occurred_at must not precede this record.
-    if exists (select from postrider.cancellation c where c.outbox_id = emit.id::text) then
+    -- A plan that was cached while the table was small would keep scanning it. A SET clause on the function would also
+    -- apply to the triggers of the outbox.
+    seqscan := current_setting('enable_seqscan');
+    perform set_config('enable_seqscan', 'off', true);
+    was_cancelled := exists (select from postrider.cancellation c where c.outbox_id = emit.id::text and not c.reused);
+    perform set_config('enable_seqscan', seqscan, true);
+    -- An earlier cancellation of this id does not apply to the new event. Without insert_order, a backfill takes
+    -- occurred_at for the commit time, so the default occurred_at must not precede this record.
+    if was_cancelled then
         insert into postrider.cancellation (outbox_id, reused) values (emit.id::text, true) returning at into reused_at;
         if emit.occurred_at = now() then
             emit.occurred_at := reused_at;
@@ -291,15 +309,97 @@ $$;
 
 -- Cancels the scheduled event whose outbox row has this id, if the caller's transaction commits before the event is
 -- due. It has no effect on any other event. A UUID is also recorded in the form in which PostgreSQL prints it.
-create or replace function postrider.cancel(id anycompatible) returns void language plpgsql as $$
+create or replace function postrider.cancel(id anycompatible) returns void
+language plpgsql set enable_seqscan = off set enable_sort = off set jit = off as $$
 declare
     given text := id::text;
     digits text := translate(given, '{-}', '');
+    spelling text;
+    hash bigint;
 begin
-    insert into postrider.cancellation (outbox_id)
-    select distinct spelling from unnest(array[
-        given, case when digits ~ '^[0-9a-fA-F]{32}$' then digits::uuid::text end]) spelling
-    where spelling is not null;
+    foreach spelling in array array[given, case when digits ~ '^[0-9a-fA-F]{32}$' then nullif(digits::uuid::text, given) end] loop
+        continue when spelling is null;
+        -- An event that is already cancelled needs no second record. At higher isolation levels, the snapshot could
+        -- miss that the id has been reused since. The hash is bounded instead of compared, so that only its index
+        -- provides the order.
+        if current_setting('transaction_isolation') = 'read committed' then
+            hash := hashtextextended(spelling, 0);
+            continue when (
+                select not c.reused from postrider.cancellation c
+                where hashtextextended(c.outbox_id, 0) between hash and hash and c.outbox_id = spelling
+                order by hashtextextended(c.outbox_id, 0) desc, c.number desc limit 1);
+        end if;
+        insert into postrider.cancellation (outbox_id) values (spelling);
+    end loop;
+end
+$$;
+
+-- Makes `id` the event of a timer, and cancels its previous event. The row lock makes concurrent callers take turns in
+-- the order of their commits. This function is internal; use schedule and cancel.
+create or replace function postrider.replace_timer(aggregate_type text, aggregate_id text, name text, id uuid)
+returns void language plpgsql set enable_seqscan = off as $$
+declare
+    timer_key bytea := sha256(convert_to(array[aggregate_type, aggregate_id, name]::text,
+        case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end));
+    place tid := nullif(current_setting('postrider.last_timer', true), '');
+    previous uuid;
+begin
+    -- If a transaction changes one timer many times, the index leads to all its versions. The location of the last
+    -- row that the transaction wrote leads to the current one.
+    if place is not null then
+        update postrider.timer t set outbox_id = id, previous_id = t.outbox_id
+        where t.ctid = place and (t.key = timer_key) is true returning t.ctid, t.previous_id into place, previous;
+    end if;
+    if place is null then
+        insert into postrider.timer as t (key, outbox_id) values (timer_key, id)
+        on conflict (key) do update set outbox_id = excluded.outbox_id, previous_id = t.outbox_id
+        returning t.ctid, t.previous_id into place, previous;
+    end if;
+    perform set_config('postrider.last_timer', place::text, true);
+    if previous is not null then
+        perform postrider.cancel(previous);
+    end if;
+end
+$$;
+
+-- Cancels the pending event of a timer, if there is one.
+create or replace function postrider.cancel(aggregate_type text, aggregate_id text, name text) returns void
+language plpgsql as $$
+begin
+    perform postrider.replace_timer(aggregate_type, aggregate_id, name, null);
+end
+$$;
+
+-- Writes an event that is sent at due_at, cancels the pending event of the same timer, and returns the new event's id.
+-- A timer is identified by its aggregate and its name, which defaults to the event type. The arguments after the name
+-- are those of emit.
+create or replace function postrider.schedule(
+    aggregate_type text,
+    aggregate_id   text,
+    event_type     text,
+    payload        json,
+    due_at         timestamptz,
+    name           text default null,
+    id             uuid default gen_random_uuid(),
+    event_version  integer default 1,
+    headers        jsonb default null,
+    occurred_at    timestamptz default now(),
+    aggregate_seq  bigint default null,
+    correlation_id text default null,
+    causation_id   text default null,
+    traceparent    text default null,
+    routing_key    text default null,
+    exchange       text default null,
+    content_type   text default null
+) returns uuid language plpgsql as $$
+begin
+    if due_at is null then
+        raise null_value_not_allowed using message = 'due_at must not be null',
+            hint = 'Use postrider.emit to send an event at once, or postrider.cancel to stop a timer.';
+    end if;
+    perform postrider.replace_timer(aggregate_type, aggregate_id, coalesce(name, event_type), id);
+    return postrider.emit(aggregate_type, aggregate_id, event_type, payload, id, event_version, headers, occurred_at,
+        aggregate_seq, correlation_id, causation_id, traceparent, routing_key, exchange, content_type, due_at);
 end
 $$;
 

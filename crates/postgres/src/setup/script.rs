@@ -39,7 +39,7 @@ p as (select p.* from pg_proc p join n on p.pronamespace = n.oid),
 objects (name, acl) as (
     select nspname::text, coalesce(nspacl, acldefault('n', nspowner)) from n
     union all select relname::text, coalesce(relacl, acldefault('r', relowner)) from c
-    union all select proname::text, coalesce(proacl, acldefault('f', proowner)) from p
+    union all select unnest(array[proname::text, proname || '/' || pronargs]), coalesce(proacl, acldefault('f', proowner)) from p
     union all select relname || '.' || attname, attacl from c join pg_attribute on attrelid = c.oid and attnum > 0)
 select 'exists ' || name from objects
 union all select 'body ' || proname || ' ' || prosrc from p
@@ -155,12 +155,16 @@ fn grants(sql: &str) -> Option<Vec<Object>> {
     let mut grants = Vec::new();
     for target in split_list(&targets[class.len()..]) {
         let name = first_name(target);
+        // The variants of an overloaded function have their own privileges, and differ in their number of arguments.
+        let arguments =
+            target.split_once('(').map(|(_, arguments)| format!("/{}", arguments.split(',').count()));
+        let variant = arguments.unwrap_or_default();
         for role in split_list(roles) {
             let facts = split_list(privileges).flat_map(|privilege| match privilege.split_once(" (") {
                 Some((privilege, columns)) => split_list(columns.trim_end_matches(')'))
                     .map(|column| format!("grant {privilege} {name}.{column} {role}"))
                     .collect(),
-                None => vec![format!("grant {privilege} {name} {role}")],
+                None => vec![format!("grant {privilege} {name}{variant} {role}")],
             });
             grants.push(Object {
                 kind: Kind::Grant(role.to_owned()),
@@ -216,5 +220,8 @@ mod tests {
         let grants = objects("grant select, update (a, b)\n on postrider.t to x, y;");
         assert_eq!(grants[0].facts, ["grant select t x", "grant update t.a x", "grant update t.b x"]);
         assert_eq!(grants[1].sql, "grant select, update (a, b) on postrider.t to y");
+        let overloads = objects("grant execute on function postrider.f(text), postrider.f(text, text) to x;");
+        assert_eq!(overloads[1].facts, ["grant execute f/2 x"]);
+        assert_eq!(overloads[1].sql, "grant execute on function postrider.f(text, text) to x");
     }
 }
