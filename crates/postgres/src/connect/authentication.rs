@@ -12,6 +12,10 @@
 //! tokio-postgres applies the same rules to the SQL connections.
 
 use bytes::BytesMut;
+use pgwire_replication::protocol::messages::auth::{
+    CLEARTEXT_PASSWORD, MD5_PASSWORD, OK, SASL, SASL_CONTINUE, SASL_FINAL,
+};
+use pgwire_replication::protocol::{BackendMessage, parse_auth_request};
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{self, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256};
 use postgres_protocol::message::frontend;
@@ -19,14 +23,6 @@ use tokio_postgres::config::ChannelBinding;
 
 use super::sqlstate::NO_PASSWORD;
 use super::wire::WireError;
-
-/// The codes of authentication requests (PostgreSQL manual, "Message Formats").
-const OK: u32 = 0;
-const CLEARTEXT_PASSWORD: u32 = 3;
-const MD5_PASSWORD: u32 = 5;
-const SASL: u32 = 10;
-const SASL_CONTINUE: u32 = 11;
-const SASL_FINAL: u32 = 12;
 
 /// The inputs of a login.
 pub(super) struct Login<'a> {
@@ -50,12 +46,15 @@ impl Login<'_> {
     pub(super) fn answer(
         &self,
         expected: Expected,
-        (kind, body): (u8, &[u8]),
+        request: &BackendMessage,
         out: &mut BytesMut,
     ) -> Result<Option<Expected>, WireError> {
         let unexpected = || WireError::connection("the server sent an unexpected message during the login");
-        let (code, data) = body.split_first_chunk().filter(|_| kind == b'R').ok_or_else(unexpected)?;
-        Ok(Some(match (expected, u32::from_be_bytes(*code)) {
+        if !request.is_auth_request() {
+            return Err(unexpected());
+        }
+        let (code, data) = parse_auth_request(&request.payload)?;
+        Ok(Some(match (expected, code) {
             (Expected::Method, SASL) => Expected::SaslContinue(self.start_scram(data, out)?),
             (Expected::Method, OK) => return self.allow_unbound().map(|()| None),
             (Expected::Method, CLEARTEXT_PASSWORD) => {
@@ -136,7 +135,7 @@ mod tests {
         for &request in requests {
             let sent = String::from_utf8_lossy(&out).into_owned();
             let nonce = sent.rsplit_once(",r=").map_or("", |(_, nonce)| nonce);
-            let (kind, code, data) = match request {
+            let (tag, code, data) = match request {
                 "ok" => (b'R', OK, String::new()),
                 "cleartext" => (b'R', CLEARTEXT_PASSWORD, String::new()),
                 "md5" => (b'R', MD5_PASSWORD, "salt".to_owned()),
@@ -148,8 +147,8 @@ mod tests {
                 _ => (b'Z', OK, String::new()),
             };
             out.clear();
-            let result =
-                login.answer(expected, (kind, &[&code.to_be_bytes(), data.as_bytes()].concat()), &mut out);
+            let payload = [&code.to_be_bytes(), data.as_bytes()].concat().into();
+            let result = login.answer(expected, &BackendMessage { tag, payload }, &mut out);
             if !out.is_empty() {
                 answered.push(request);
             }

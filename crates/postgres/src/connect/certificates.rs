@@ -5,7 +5,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
-use crate::connect::socket::{Endpoint, encrypt};
+use crate::connect::socket::{Endpoint, SocketError, encrypt};
 use crate::error::Error;
 
 /// The certificate chains of both sides, leaf first.
@@ -28,7 +28,9 @@ impl Admin {
             |why: &dyn std::fmt::Display| Error::Outage(format!("read the certificate of {name}: {why}"));
         let secrets = server.secrets(&self.0.endpoint).await.map_err(|e| outage(&e))?;
         let Some(config) = secrets.tls else { return Ok(Certificates::default()) };
-        let handshake = async { encrypt(TcpStream::connect(address).await?, name, &config).await };
+        let handshake = async {
+            encrypt(TcpStream::connect(address).await.map_err(SocketError::Unreachable)?, name, &config).await
+        };
         let result =
             timeout(server.connect_timeout, handshake).await.map_err(|_| outage(&"no answer in time"))?;
         let stream = result.map_err(|e| outage(&e))?;

@@ -12,6 +12,11 @@ use std::task::{Context, Poll};
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{self, TlsConnect, TlsStream};
+use x509_parser::der_parser::oid;
+use x509_parser::oid_registry::{
+    OID_PKCS1_MD5WITHRSAENC, OID_PKCS1_SHA1WITHRSA, OID_PKCS1_SHA256WITHRSA, OID_PKCS1_SHA384WITHRSA,
+    OID_PKCS1_SHA512WITHRSA, OID_SIG_ECDSA_WITH_SHA256, OID_SIG_ECDSA_WITH_SHA384, OID_SIG_ECDSA_WITH_SHA512,
+};
 
 /// The "tls-server-end-point" hash (RFC 5929, section 4). `None` if the signature algorithm names no hash
 /// function, as with Ed25519.
@@ -21,34 +26,21 @@ pub(crate) fn of_certificate(certificate: &[u8]) -> Option<Vec<u8>> {
 
 /// The hash function of the certificate's signature, with SHA-256 replacing MD5 and SHA-1.
 fn hash_of(certificate: &[u8]) -> Option<&'static Algorithm> {
-    const RSA: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 1];
-    const ECDSA: &[u8] = &[0x2A, 0x86, 0x48, 0xCE, 0x3D, 4];
-    // Certificate ::= SEQUENCE { tbsCertificate, signatureAlgorithm SEQUENCE { OBJECT IDENTIFIER, … }, … }
-    let (whole, _) = element(certificate)?;
-    let (_, rest) = element(whole)?;
-    let (algorithm, _) = element(rest)?;
-    let (identifier, _) = element(algorithm)?;
-    match (identifier.strip_prefix(RSA), identifier.strip_prefix(ECDSA)) {
-        (Some([4 | 5 | 11]), _) | (_, Some([1] | [3, 2])) => Some(&SHA256),
-        (Some([12]), _) | (_, Some([3, 3])) => Some(&SHA384),
-        (Some([13]), _) | (_, Some([3, 4])) => Some(&SHA512),
-        _ => None,
-    }
-}
-
-/// Splits off the first DER element, and returns its content and the remaining bytes.
-fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (&[_, first], rest) = der.split_first_chunk()?;
-    let (length, rest) = if first < 0x80 {
-        (usize::from(first), rest)
-    } else {
-        let (digits, rest) = rest.split_at_checked(usize::from(first & 0x7F))?;
-        let length = digits
-            .iter()
-            .try_fold(0_usize, |length, &digit| Some(length.checked_mul(256)? + usize::from(digit)));
-        (length?, rest)
-    };
-    rest.split_at_checked(length)
+    let ecdsa_with_sha1 = oid!(1.2.840.10045.4.1);
+    let hashes = [
+        (OID_PKCS1_MD5WITHRSAENC, &SHA256),
+        (OID_PKCS1_SHA1WITHRSA, &SHA256),
+        (OID_PKCS1_SHA256WITHRSA, &SHA256),
+        (OID_PKCS1_SHA384WITHRSA, &SHA384),
+        (OID_PKCS1_SHA512WITHRSA, &SHA512),
+        (ecdsa_with_sha1, &SHA256),
+        (OID_SIG_ECDSA_WITH_SHA256, &SHA256),
+        (OID_SIG_ECDSA_WITH_SHA384, &SHA384),
+        (OID_SIG_ECDSA_WITH_SHA512, &SHA512),
+    ];
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let signature = &parsed.signature_algorithm.algorithm;
+    hashes.into_iter().find(|(algorithm, _)| algorithm == signature).map(|(_, hash)| hash)
 }
 
 /// A no-op TLS connector that hands tokio-postgres an established socket and its certificate hash.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use postrider_credentials::libpq::warn_unencrypted;
+use postrider_credentials::libpq::{SslMode as TlsMode, warn_unencrypted};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -17,8 +17,8 @@ use super::encoding::Encoding;
 use super::idle::IdleTimer;
 use super::server::{Host, Secrets, Server, Writable};
 use super::session_settings;
-use super::socket::{Endpoint, NO_TLS, SocketError};
-use super::sqlstate::{self, Operation, chain};
+use super::socket::{Endpoint, SocketError};
+use super::sqlstate::{self, Operation};
 use super::timeline::Primary;
 use crate::error::{Error, Reason};
 use crate::sql::checkpoint::Checkpoints;
@@ -33,7 +33,7 @@ impl Admin {
                 match login(server, endpoint.clone()).await {
                     Ok(admin) => {
                         if attempt > 0 && !encrypted {
-                            warn_about_fallback(&endpoint, &last);
+                            warn_about_fallback(&endpoint);
                         }
                         return Ok(admin);
                     }
@@ -60,22 +60,18 @@ impl Admin {
     }
 }
 
-/// Warns that the encrypted attempt failed with `error`. A loopback server without TLS is not worth a warning.
-fn warn_about_fallback(endpoint: &Endpoint, error: &Error) {
-    let cause = match error {
-        Error::Stop(problem) => problem.what.clone(),
-        other => other.to_string(),
-    };
-    let is_loopback = matches!(endpoint, Endpoint::Tcp { address, .. } if address.ip().is_loopback());
-    if !(is_loopback && cause.ends_with(NO_TLS)) {
-        warn_unencrypted(&endpoint.to_string(), &cause);
+/// Warns that the server has declined TLS, unless it is on a loopback address.
+fn warn_about_fallback(endpoint: &Endpoint) {
+    if !matches!(endpoint, Endpoint::Tcp { address, .. } if address.ip().is_loopback()) {
+        warn_unencrypted(&endpoint.to_string(), "the server does not offer TLS");
     }
 }
 
 /// A login that did not succeed.
 struct LoginFailure {
     error: Error,
-    /// Whether `sslmode=allow` or `prefer` should retry with the opposite encryption.
+    /// Whether `sslmode=allow` or `prefer` should retry with the opposite encryption. An encrypted attempt is
+    /// followed by an unencrypted one only if the server has declined TLS.
     try_other_encryption: bool,
     /// Whether TLS could not be established. An error from the unencrypted attempt is then more informative.
     no_tls: bool,
@@ -88,6 +84,20 @@ impl LoginFailure {
 
     fn outage(endpoint: &Endpoint, why: impl std::fmt::Display) -> LoginFailure {
         Self::new(Error::Outage(format!("connect to {endpoint}: {why}")))
+    }
+
+    fn of_socket(server: &Server, endpoint: &Endpoint, error: &SocketError) -> LoginFailure {
+        let advice = match error {
+            SocketError::Tls(_) if server.ssl_mode() == TlsMode::Prefer => {
+                "; to connect without encryption, set sslmode=disable"
+            }
+            _ => "",
+        };
+        LoginFailure {
+            try_other_encryption: matches!(error, SocketError::TlsDeclined),
+            no_tls: !matches!(error, SocketError::Unreachable(_)),
+            ..Self::outage(endpoint, format!("{error}{advice}"))
+        }
     }
 }
 
@@ -115,16 +125,13 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     let secrets = server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, e))?;
     let (socket, hash) = match endpoint.open(server.keepalive, secrets.tls.as_ref()).await {
         Ok(opened) => opened,
-        Err(SocketError::Unreachable(e)) => return Err(LoginFailure::outage(&endpoint, e)),
-        Err(SocketError::Tls(e)) => {
-            let failure = LoginFailure::outage(&endpoint, format!("encrypt the session: {}", chain(&e)));
-            return Err(LoginFailure { try_other_encryption: true, no_tls: true, ..failure });
-        }
+        Err(error) => return Err(LoginFailure::of_socket(server, &endpoint, &error)),
     };
     let what = format!("connect to {endpoint} as {}", server.user);
     let failed = |e: tokio_postgres::Error| LoginFailure {
-        // pg_hba.conf can treat encrypted and unencrypted connections differently.
-        try_other_encryption: e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
+        // pg_hba.conf may accept only encrypted connections.
+        try_other_encryption: !endpoint.encrypted()
+            && e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
         no_tls: false,
         error: sqlstate::sql(&what, Operation::Connect, &e, server),
     };

@@ -2,17 +2,15 @@
 //! Protocol").
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use pgwire_replication::protocol::framing::write_query;
 use postgres_protocol::message::frontend;
 
 use super::admin::Admin;
 use super::authentication::{Expected, Login};
 use super::encoding::Encoding;
 use super::session_settings;
-use super::socket::{Socket, SocketError};
-use super::wire::{self, MESSAGE_MAX, WireError};
-
-/// Far more than any authentication message needs.
-const LOGIN_MESSAGE_MAX: usize = 64 * 1024;
+use super::socket::Socket;
+use super::wire::{self, Reader, WireError};
 
 /// The values of a result row in text format.
 pub(crate) type TextRow = Vec<Option<Bytes>>;
@@ -20,6 +18,7 @@ pub(crate) type TextRow = Vec<Option<Bytes>>;
 /// A walsender session that is not streaming. The caller applies timeouts, and drops the connection after one.
 pub(crate) struct ReplicationConnection {
     socket: Socket,
+    reader: Reader,
     /// The walsender's pid.
     pub(crate) pid: i32,
 }
@@ -30,10 +29,7 @@ impl ReplicationConnection {
         let (server, endpoint) = (&admin.0.server, &admin.0.endpoint);
         let secrets = server.secrets(endpoint).await.map_err(WireError::connection)?;
         let (mut socket, hash) =
-            endpoint.open(server.keepalive, secrets.tls.as_ref()).await.map_err(|error| match error {
-                SocketError::Unreachable(error) => WireError::connection(error),
-                SocketError::Tls(error) => WireError::connection(format!("encrypt the session: {error}")),
-            })?;
+            endpoint.open(server.keepalive, secrets.tls.as_ref()).await.map_err(WireError::connection)?;
         let options = server.options_with(&session_settings::for_replication(admin.0.version));
         let parameters = [
             ("user", server.user.as_str()),
@@ -45,11 +41,12 @@ impl ReplicationConnection {
         ];
         wire::send(&mut socket, |out| frontend::startup_message(parameters, out)).await?;
         let (user, password) = (&server.user, secrets.password.as_deref());
-        authenticate(&mut socket, &Login { user, password, channel_binding: server.channel_binding, hash })
-            .await?;
-
-        let mut connection = Self { socket, pid: 0 };
+        let login = Login { user, password, channel_binding: server.channel_binding, hash };
+        let mut connection = Self { socket, reader: Reader::for_login(), pid: 0 };
+        connection.authenticate(&login).await?;
         connection.read_result().await?;
+        connection.reader = Reader::for_session();
+
         // The pid in `BackendKeyData` may be that of a proxy.
         let rows = connection.query("select pg_catalog.pg_backend_pid()").await?;
         let pid = rows.first().and_then(|row| str::from_utf8(row.first()?.as_deref()?).ok()?.parse().ok());
@@ -63,15 +60,14 @@ impl ReplicationConnection {
 
     /// Runs an SQL statement or a replication command. The connection cannot be used after an error.
     pub(crate) async fn query(&mut self, statement: &str) -> Result<Vec<TextRow>, WireError> {
-        wire::send(&mut self.socket, |out| frontend::query(statement, out)).await?;
+        write_query(&mut self.socket, statement).await?;
         self.read_result().await
     }
 
     /// Runs `START_REPLICATION`, and returns the socket once the server has begun to stream.
     pub(crate) async fn start_streaming(mut self, command: &str) -> Result<Socket, WireError> {
-        wire::send(&mut self.socket, |out| frontend::query(command, out)).await?;
-        // `W` is `CopyBothResponse`.
-        while wire::read(&mut self.socket, MESSAGE_MAX).await?.0 != b'W' {}
+        write_query(&mut self.socket, command).await?;
+        while !self.reader.read(&mut self.socket).await?.is_copy_both_response() {}
         Ok(self.socket)
     }
 
@@ -79,28 +75,29 @@ impl ReplicationConnection {
     async fn read_result(&mut self) -> Result<Vec<TextRow>, WireError> {
         let mut rows = Vec::new();
         loop {
-            match wire::read(&mut self.socket, MESSAGE_MAX).await? {
-                (b'D', body) => rows.push(parse_row(body)?),
-                (b'Z', _) => return Ok(rows),
+            let message = self.reader.read(&mut self.socket).await?;
+            match message.tag {
+                b'D' => rows.push(parse_row(message.payload)?),
+                b'Z' => return Ok(rows),
                 _ => {}
             }
         }
     }
-}
 
-async fn authenticate(socket: &mut Socket, login: &Login<'_>) -> Result<(), WireError> {
-    let mut next = Some(Expected::Method);
-    while let Some(expected) = next {
-        let (kind, body) = wire::read(socket, LOGIN_MESSAGE_MAX).await?;
-        let mut answer = BytesMut::new();
-        next = login.answer(expected, (kind, &body), &mut answer)?;
-        wire::send(socket, |out| {
-            *out = answer;
-            Ok(())
-        })
-        .await?;
+    async fn authenticate(&mut self, login: &Login<'_>) -> Result<(), WireError> {
+        let mut next = Some(Expected::Method);
+        while let Some(expected) = next {
+            let request = self.reader.read(&mut self.socket).await?;
+            let mut answer = BytesMut::new();
+            next = login.answer(expected, &request, &mut answer)?;
+            wire::send(&mut self.socket, |out| {
+                *out = answer;
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 fn parse_row(mut body: Bytes) -> Result<TextRow, WireError> {

@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use pgwire_replication::protocol::framing::write_ssl_request;
 use postrider_credentials::Keepalive;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -32,12 +33,23 @@ pub(crate) enum Endpoint {
 }
 
 /// Why a socket could not be opened.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum SocketError {
     /// The address cannot be reached.
+    #[error("{0}")]
     Unreachable(io::Error),
-    /// The server does not offer TLS, or the handshake failed.
-    Tls(io::Error),
+    /// The server answered the `SSLRequest` with `N`.
+    #[error("encrypt the session: the server does not offer TLS")]
+    TlsDeclined,
+    /// The server gave another answer, or the handshake failed.
+    #[error("encrypt the session: {0}")]
+    Tls(String),
+}
+
+impl SocketError {
+    fn tls(cause: impl std::fmt::Display) -> Self {
+        Self::Tls(cause.to_string())
+    }
 }
 
 impl Endpoint {
@@ -58,7 +70,7 @@ impl Endpoint {
                 keepalive.apply(&tcp).map_err(SocketError::Unreachable)?;
                 match tls.filter(|_| *encrypted) {
                     None => Ok((Box::new(tcp), None)),
-                    Some(config) => handshake(tcp, name, config).await.map_err(SocketError::Tls),
+                    Some(config) => handshake(tcp, name, config).await,
                 }
             }
         }
@@ -90,17 +102,11 @@ impl std::fmt::Display for Endpoint {
     }
 }
 
-/// The error text for a server that declines the `SSLRequest`.
-pub(crate) const NO_TLS: &str = "the server does not offer TLS";
-
-/// Length 8 and the code of an `SSLRequest` (PostgreSQL manual, "Message Formats").
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-
 async fn handshake(
     tcp: TcpStream,
     name: &str,
     config: &Arc<ClientConfig>,
-) -> io::Result<(Socket, Option<Vec<u8>>)> {
+) -> Result<(Socket, Option<Vec<u8>>), SocketError> {
     let stream = encrypt(tcp, name, config).await?;
     let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let hash = leaf.and_then(|certificate| channel_binding::of_certificate(certificate));
@@ -112,15 +118,19 @@ pub(crate) async fn encrypt(
     mut tcp: TcpStream,
     name: &str,
     config: &Arc<ClientConfig>,
-) -> io::Result<TlsStream<TcpStream>> {
+) -> Result<TlsStream<TcpStream>, SocketError> {
     // An ALPN protocol selects `sslnegotiation=direct`, which skips the request.
     if config.alpn_protocols.is_empty() {
-        tcp.write_all(&SSL_REQUEST).await?;
+        write_ssl_request(&mut tcp).await.map_err(SocketError::tls)?;
         // Read exactly one byte, so that any injected plaintext after it reaches the TLS layer and fails there.
-        if tcp.read_u8().await? != b'S' {
-            return Err(io::Error::other(NO_TLS));
+        match tcp.read_u8().await.map_err(SocketError::tls)? {
+            b'S' => {}
+            b'N' => return Err(SocketError::TlsDeclined),
+            // As in libpq, the text of the error is not shown, because the server is not authenticated yet.
+            b'E' => return Err(SocketError::tls("the server answered with an error; see its log")),
+            _ => return Err(SocketError::tls("the answer is not PostgreSQL's; check the host and the port")),
         }
     }
-    let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(config.clone()).connect(name, tcp).await
+    let name = ServerName::try_from(name.to_owned()).map_err(SocketError::tls)?;
+    TlsConnector::from(config.clone()).connect(name, tcp).await.map_err(SocketError::tls)
 }

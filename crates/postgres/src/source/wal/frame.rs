@@ -1,15 +1,12 @@
-//! Decodes the messages of a replication stream into the relay's frames, and encodes status updates (PostgreSQL
-//! manual, "Streaming Replication Protocol" and "Logical Replication Message Formats").
+//! Decodes the messages of a replication stream into the relay's frames. pgwire-replication parses the
+//! envelope. The transaction boundaries and logical messages inside it are decoded here (PostgreSQL manual, "Logical
+//! Replication Message Formats").
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
+use pgwire_replication::protocol::{PG_EPOCH_MICROS, ReplicationCopyData, parse_copy_data};
 use postrider_relay::{Frame, Lsn};
 
 use crate::connect::wire::{WireError, take};
-
-/// PostgreSQL's epoch (2000-01-01) in microseconds since the Unix epoch.
-const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
 /// The transaction being received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,21 +33,17 @@ pub(super) struct Received {
 }
 
 /// Decodes the body of a `CopyData` message.
-pub(super) fn decode(mut body: Bytes) -> Result<Received, WireError> {
-    match body.try_get_u8()? {
-        b'k' => {
-            let (wal_end, _sent_at) = (Lsn(body.try_get_u64()?), body.try_get_i64()?);
-            let frame = Frame::Keepalive { wal_end, reply_requested: body.try_get_u8()? != 0 };
-            Ok(Received { frame, begins: None, wal_end })
+pub(super) fn decode(body: Bytes) -> Result<Received, WireError> {
+    Ok(match parse_copy_data(body)? {
+        ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. } => {
+            let wal_end = Lsn(wal_end.0);
+            Received { frame: Frame::Keepalive { wal_end, reply_requested }, begins: None, wal_end }
         }
-        b'w' => {
-            let (_start, wal_end) = (body.try_get_u64()?, Lsn(body.try_get_u64()?));
-            let _sent_at = body.try_get_i64()?;
-            let (frame, begins) = decode_pgoutput(body)?;
-            Ok(Received { frame, begins, wal_end })
+        ReplicationCopyData::XLogData { wal_end, data, .. } => {
+            let (frame, begins) = decode_pgoutput(data)?;
+            Received { frame, begins, wal_end: Lsn(wal_end.0) }
         }
-        kind => Err(WireError::connection(format!("the server sent the unknown stream message {kind:#04x}"))),
-    }
+    })
 }
 
 fn decode_pgoutput(mut data: Bytes) -> Result<(Frame, Option<OpenTransaction>), WireError> {
@@ -60,7 +53,7 @@ fn decode_pgoutput(mut data: Bytes) -> Result<(Frame, Option<OpenTransaction>), 
     Ok(match data.get_u8() {
         b'B' => {
             let commit_lsn = Lsn(data.try_get_u64()?);
-            let committed_us = data.try_get_i64()?.saturating_add(POSTGRES_EPOCH_US);
+            let committed_us = data.try_get_i64()?.saturating_add(PG_EPOCH_MICROS);
             let begins = OpenTransaction { commit_lsn, xid: data.try_get_u32()? };
             (Frame::Begin { commit_lsn, committed_us }, Some(begins))
         }
@@ -79,18 +72,6 @@ fn decode_pgoutput(mut data: Bytes) -> Result<(Frame, Option<OpenTransaction>), 
     })
 }
 
-/// Appends a `CopyData` message that reports `position` as written, flushed and applied.
-pub(super) fn encode_status_update(position: Lsn, out: &mut BytesMut) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    out.put_slice(b"d\0\0\0\x26r");
-    for _ in 0..3 {
-        out.put_u64(position.0);
-    }
-    out.put_i64(i64::try_from(now.as_micros()).unwrap_or(i64::MAX) - POSTGRES_EPOCH_US);
-    // No reply is requested.
-    out.put_u8(0);
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -106,7 +87,7 @@ mod tests {
             ),
             (
                 wal(&[b"B", &number(5), &number(2), &[0, 0, 0, 7]]),
-                Frame::Begin { commit_lsn: Lsn(5), committed_us: POSTGRES_EPOCH_US + 2 },
+                Frame::Begin { commit_lsn: Lsn(5), committed_us: PG_EPOCH_MICROS + 2 },
             ),
             (
                 wal(&[b"C\0", &number(5), &number(6), &number(2)]),

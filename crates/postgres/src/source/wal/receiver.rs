@@ -7,8 +7,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use pgwire_replication::protocol::framing::write_copy_data;
+use pgwire_replication::protocol::{encode_standby_status_update, unix_to_pg_timestamp};
 use postgres_protocol::message::frontend;
 use postrider_relay::{Frame, Lsn};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
@@ -16,9 +18,9 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::frame::{Received, decode, encode_status_update};
+use super::frame::{Received, decode};
 use crate::connect::socket::Socket;
-use crate::connect::wire::{self, MESSAGE_MAX, WireError};
+use crate::connect::wire::{self, Reader, WireError};
 
 /// The longest delay between an acknowledgement and the status update that carries it.
 const REPORT_WITHIN: Duration = Duration::from_millis(10);
@@ -106,15 +108,18 @@ impl Receiver {
 }
 
 async fn read_frames(
-    reader: impl AsyncRead + Unpin,
+    socket: impl AsyncRead + Unpin,
     frames: &mpsc::Sender<Result<Received, WireError>>,
     shared: &Shared,
 ) -> Result<Infallible, WireError> {
-    let mut reader = BufReader::with_capacity(READ_BYTES, reader);
+    let (mut socket, mut reader) = (BufReader::with_capacity(READ_BYTES, socket), Reader::for_session());
     loop {
+        let message = reader.read(&mut socket).await?;
         // A server that shuts down also sends `CommandComplete` before it closes the connection.
-        let (b'd', body) = wire::read(&mut reader, MESSAGE_MAX).await? else { continue };
-        let received = decode(body)?;
+        if !message.is_copy_data() {
+            continue;
+        }
+        let received = decode(message.payload)?;
         shared.arrived.fetch_max(received.wal_end.0, Relaxed);
         if matches!(received.frame, Frame::Keepalive { reply_requested: true, .. }) {
             shared.reply_requested.notify_one();
@@ -133,17 +138,14 @@ async fn report(
     let mut is_last = false;
     loop {
         let position = *acknowledged.borrow_and_update();
-        wire::send(&mut writer, |out| {
-            encode_status_update(position, out);
-            if is_last {
-                frontend::terminate(out);
-            }
-            Ok(())
-        })
-        .await?;
+        send_status_update(&mut writer, position).await?;
         shared.reported.store(position.0, Relaxed);
         if is_last {
-            return Ok(());
+            return wire::send(&mut writer, |out| {
+                frontend::terminate(out);
+                Ok(())
+            })
+            .await;
         }
         let sent_at = Instant::now();
         let raised = async {
@@ -158,4 +160,12 @@ async fn report(
             () = sleep_until(sent_at + report_every) => {}
         }
     }
+}
+
+/// Reports `position` as written, flushed and applied, without requesting a reply.
+async fn send_status_update(writer: &mut (impl AsyncWrite + Unpin), position: Lsn) -> Result<(), WireError> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_to_pg_timestamp(i64::try_from(now.as_micros()).unwrap_or(i64::MAX));
+    let update = encode_standby_status_update(pgwire_replication::Lsn(position.0), now, false);
+    Ok(write_copy_data(writer, &update).await?)
 }

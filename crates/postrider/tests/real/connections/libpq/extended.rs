@@ -29,7 +29,8 @@ const SUPPORTED: &[(&str, &str, &str)] = &[
     ("requiressl", "0 1", "port=$PLAIN"),
     ("sslnegotiation", "postgres direct", "sslmode=require"),
     ("sslnegotiation", "direct", ""),
-    ("sslrootcert", "root.crt other.crt system", ""),
+    ("sslrootcert", "root.crt other.crt", "sslmode=require"),
+    ("sslrootcert", "root.crt system", ""),
     ("sslcrl", "empty.crl revoked.crl", "sslmode=verify-ca sslrootcert=root.crt"),
     ("sslcert", "app.crt", "dbname=by_certificate sslkey=app.key sslmode=require"),
     ("sslkey", "app.key v1.key", "dbname=by_certificate sslcert=app.crt sslmode=require"),
@@ -161,8 +162,9 @@ async fn precedence_default_files_and_url_forms_match_psql() -> Result<()> {
             "{url}"
         );
     }
-    let fallback = fixture.postrider("sslrootcert=other.crt", "").await?;
-    ensure!(fallback.session.is_some() && fallback.stderr.contains("is not encrypted"), "{fallback:?}");
+    // Unlike psql, Postrider does not follow a failed handshake with an unencrypted attempt.
+    let untrusted = fixture.postrider("sslrootcert=other.crt", "").await?;
+    ensure!(untrusted.session.is_none() && untrusted.stderr.contains("sslmode=disable"), "{untrusted:?}");
     Ok(())
 }
 
