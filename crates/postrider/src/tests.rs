@@ -4,3 +4,4 @@ mod alert_rules;
 mod markdown;
 mod pages;
 mod reference;
+mod sql_reference;

@@ -4,6 +4,7 @@ mod commands;
 mod getting_started;
 mod init;
 mod roles;
+mod sample_output;
 mod terminal;
 mod without_servers;
 mod xtask_slot;
