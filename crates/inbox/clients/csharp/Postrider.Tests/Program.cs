@@ -21,6 +21,13 @@ var reminder = await Outbox.EmitAsync(transaction,
     new("order", 42, "due", "{}") { DueAt = DateTimeOffset.FromUnixTimeSeconds(5_000_000_000) });
 Equal("5000000000", db.Execute($"select extract(epoch from due_at)::bigint from postrider.outbox where id = '{reminder}'"));
 await Outbox.CancelAsync(transaction, reminder);
+var tomorrow = DateTimeOffset.Now.AddDays(1);
+var first = await Outbox.ScheduleAsync(transaction, new("cart", 42, "idle", "{}"), tomorrow);
+var second = await Outbox.ScheduleAsync(transaction, new("cart", 42, "other", "{}"), tomorrow, "idle");
+const string Cancelled = "select string_agg(outbox_id, ' ' order by number) from postrider.cancellation";
+Equal($"{reminder} {first}", db.Execute(Cancelled));
+await Outbox.CancelTimerAsync(transaction, "cart", 42, "idle");
+Equal($"{reminder} {first} {second}", db.Execute(Cancelled));
 using (var activity = new Activity("request").Start())
 {
     var traced = await Outbox.EmitAsync(transaction, new("order", 42, "traced", "{}"));

@@ -8,8 +8,8 @@ namespace Postrider;
 public static class Outbox
 {
     // Every value is sent as text and cast in SQL, so the provider's type mapping does not matter.
-    private const string Emit = """
-        select postrider.emit($1::text, $2::text, $3::text, $4::json,
+    private const string Columns = """
+        $1::text, $2::text, $3::text, $4::json,
             id => coalesce($5::uuid, gen_random_uuid()), event_version => $6::integer, headers => $7::jsonb,
             occurred_at => coalesce($8::timestamptz, now()), aggregate_seq => $9::bigint,
             correlation_id => $10::text, causation_id => $11::text, traceparent => $12::text,
@@ -17,8 +17,21 @@ public static class Outbox
         """;
 
     /// <summary>Writes an event in the caller's transaction and returns its id.</summary>
-    public static async Task<Guid> EmitAsync(
-        DbTransaction transaction, OutboxEvent row, CancellationToken cancellation = default)
+    public static Task<Guid> EmitAsync(
+        DbTransaction transaction, OutboxEvent row, CancellationToken cancellation = default) =>
+        WriteAsync(transaction, row, null, cancellation);
+
+    /// <summary>
+    /// Sets a timer in the caller's transaction, replacing its pending event, and returns the new event's id. The name
+    /// identifies the timer within its aggregate, and defaults to the event type.
+    /// </summary>
+    public static Task<Guid> ScheduleAsync(
+        DbTransaction transaction, OutboxEvent row, DateTimeOffset dueAt, string? name = null,
+        CancellationToken cancellation = default) =>
+        WriteAsync(transaction, row with { DueAt = dueAt }, name ?? row.EventType, cancellation);
+
+    private static async Task<Guid> WriteAsync(
+        DbTransaction transaction, OutboxEvent row, string? timer, CancellationToken cancellation)
     {
         var trace = Activity.Current is { IdFormat: ActivityIdFormat.W3C } activity ? activity.Id : null;
         object?[] values =
@@ -28,12 +41,17 @@ public static class Outbox
             row.CorrelationId, row.CausationId, row.Traceparent ?? trace, row.RoutingKey, row.Exchange,
             row.ContentType,
         ];
-        var sql = Emit;
+        var sql = (timer is null ? "select postrider.emit(" : "select postrider.schedule(") + Columns;
         // Older schemas do not have this argument.
         if (row.DueAt is { } dueAt)
         {
             sql += ", due_at => $16::timestamptz";
             values = [.. values, dueAt.ToString("O")];
+        }
+        if (timer is not null)
+        {
+            sql += ", name => $17::text";
+            values = [.. values, timer];
         }
         var id = await Sql.ScalarAsync(transaction, sql + ")::text", values, cancellation).ConfigureAwait(false);
         return Guid.Parse((string)id!);
@@ -44,6 +62,13 @@ public static class Outbox
     /// </summary>
     public static Task CancelAsync(DbTransaction transaction, Guid id, CancellationToken cancellation = default) =>
         Sql.ScalarAsync(transaction, "select postrider.cancel($1::text)::text", [Text(id)], cancellation);
+
+    /// <summary>Cancels the pending event of a timer, if there is one, in the caller's transaction.</summary>
+    public static Task CancelTimerAsync(
+        DbTransaction transaction, string aggregateType, object aggregateId, string name,
+        CancellationToken cancellation = default) =>
+        Sql.ScalarAsync(transaction, "select postrider.cancel($1::text, $2::text, $3::text)::text",
+            [aggregateType, Text(aggregateId), name], cancellation);
 
     private static string? Text(object? value) =>
         value is null ? null : Convert.ToString(value, CultureInfo.InvariantCulture);

@@ -106,6 +106,22 @@ func TestEmitTakesADueTimeAndCanBeCancelled(t *testing.T) {
 	equal(t, wrote, true)
 }
 
+func TestATimerIsReplacedAndCancelledByName(t *testing.T) {
+	tx := must(connect(t).Begin(ctx))
+	event := outbox.Event{AggregateType: "cart", AggregateID: "42", EventType: "idle", Payload: 1}
+	first := must(outbox.Schedule(ctx, tx, event, time.Unix(5e9, 0), ""))
+	event.EventType = "other"
+	second := must(outbox.Schedule(ctx, tx, event, time.Unix(5e9, 0), "idle"))
+	cancelled := func() (ids string) {
+		query := "select string_agg(outbox_id, ' ' order by number) from postrider.cancellation where outbox_id in ($1, $2)"
+		equal(t, tx.QueryRow(ctx, query, first, second).Scan(&ids), nil)
+		return ids
+	}
+	equal(t, cancelled(), first)
+	equal(t, outbox.CancelTimer(ctx, tx, "cart", "42", "idle"), nil)
+	equal(t, cancelled(), first+" "+second)
+}
+
 func TestTheTraceGoesFromEmitToTheHandler(t *testing.T) {
 	tx := must(connect(t).Begin(ctx))
 	span := trace.NewSpanContext(trace.SpanContextConfig{TraceID: trace.TraceID{7}, SpanID: trace.SpanID{8}})

@@ -36,12 +36,15 @@ type Event struct {
 	ContentType string
 }
 
-const emit = `select postrider.emit($1, $2, $3, nullif($4, 'null')::json,
+// columns are the arguments that postrider.emit and postrider.schedule share.
+const columns = `$1, $2, $3, nullif($4, 'null')::json,
 	id => coalesce($5::uuid, gen_random_uuid()), event_version => $6, headers => nullif($7, 'null')::jsonb,
 	occurred_at => coalesce($8, now()), aggregate_seq => $9, correlation_id => $10, causation_id => $11,
 	traceparent => $12, routing_key => $13, exchange => $14, content_type => $15`
 
 const cancel = "select postrider.cancel($1::text)::text"
+
+const cancelTimer = "select postrider.cancel($1::text, $2::text, $3::text)::text"
 
 // SQLTx is a transaction of database/sql: a [*sql.Tx], or the Statement.ConnPool of a GORM transaction.
 type SQLTx interface {
@@ -55,7 +58,7 @@ func Emit(ctx context.Context, tx pgx.Tx, e Event) (string, error) {
 
 // EmitAt writes an event that is not sent before dueAt. The zero time means at once.
 func EmitAt(ctx context.Context, tx pgx.Tx, e Event, dueAt time.Time) (string, error) {
-	return e.write(ctx, dueAt, func(query string, arguments ...any) pgx.Row { return tx.QueryRow(ctx, query, arguments...) })
+	return e.write(ctx, dueAt, nil, onPgx(ctx, tx))
 }
 
 // EmitSQL is like [Emit], for database/sql and the ORMs that are built on it.
@@ -65,12 +68,28 @@ func EmitSQL(ctx context.Context, tx SQLTx, e Event) (string, error) {
 
 // EmitAtSQL is like [EmitAt], for database/sql and the ORMs that are built on it.
 func EmitAtSQL(ctx context.Context, tx SQLTx, e Event, dueAt time.Time) (string, error) {
-	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
-		slog.WarnContext(ctx, "an event was emitted outside a transaction, so it commits even if your other writes do not")
-	}
-	return e.write(ctx, dueAt, func(query string, arguments ...any) pgx.Row {
-		return tx.QueryRowContext(ctx, query, arguments...)
-	})
+	return e.write(ctx, dueAt, nil, onSQL(ctx, tx))
+}
+
+// Schedule sets a timer in the caller's transaction, replacing its pending event, and returns the new event's id.
+// The name identifies the timer within its aggregate. If it is empty, the event type is used.
+func Schedule(ctx context.Context, tx pgx.Tx, e Event, dueAt time.Time, name string) (string, error) {
+	return e.write(ctx, dueAt, &name, onPgx(ctx, tx))
+}
+
+// ScheduleSQL is like [Schedule], for database/sql and the ORMs that are built on it.
+func ScheduleSQL(ctx context.Context, tx SQLTx, e Event, dueAt time.Time, name string) (string, error) {
+	return e.write(ctx, dueAt, &name, onSQL(ctx, tx))
+}
+
+// CancelTimer cancels the pending event of a timer, if there is one, in the caller's transaction.
+func CancelTimer(ctx context.Context, tx pgx.Tx, aggregateType, aggregateID, name string) error {
+	return tx.QueryRow(ctx, cancelTimer, aggregateType, aggregateID, name).Scan(new(any))
+}
+
+// CancelTimerSQL is like [CancelTimer], for database/sql and the ORMs that are built on it.
+func CancelTimerSQL(ctx context.Context, tx SQLTx, aggregateType, aggregateID, name string) error {
+	return tx.QueryRowContext(ctx, cancelTimer, aggregateType, aggregateID, name).Scan(new(any))
 }
 
 // Cancel cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored.
@@ -83,7 +102,21 @@ func CancelSQL(ctx context.Context, tx SQLTx, id string) error {
 	return tx.QueryRowContext(ctx, cancel, id).Scan(new(any))
 }
 
-func (e Event) write(ctx context.Context, dueAt time.Time, queryRow func(string, ...any) pgx.Row) (string, error) {
+type rowQuery func(query string, arguments ...any) pgx.Row
+
+func onPgx(ctx context.Context, tx pgx.Tx) rowQuery {
+	return func(query string, arguments ...any) pgx.Row { return tx.QueryRow(ctx, query, arguments...) }
+}
+
+func onSQL(ctx context.Context, tx SQLTx) rowQuery {
+	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
+		slog.WarnContext(ctx, "an event was emitted outside a transaction, so it commits even if your other writes do not")
+	}
+	return func(query string, arguments ...any) pgx.Row { return tx.QueryRowContext(ctx, query, arguments...) }
+}
+
+// write calls postrider.schedule if timer points to a name, and otherwise postrider.emit.
+func (e Event) write(ctx context.Context, dueAt time.Time, timer *string, queryRow rowQuery) (string, error) {
 	payload, err := json.Marshal(e.Payload)
 	if err != nil {
 		return "", fmt.Errorf("encode the payload: %w", err)
@@ -95,11 +128,14 @@ func (e Event) write(ctx context.Context, dueAt time.Time, queryRow func(string,
 	trace := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, trace)
 	e.Traceparent = cmp.Or(e.Traceparent, trace["traceparent"])
-	query, arguments := emit, []any{orNull(e.AggregateType), orNull(e.AggregateID), orNull(e.EventType),
+	query, arguments := "select postrider.emit("+columns, []any{orNull(e.AggregateType), orNull(e.AggregateID), orNull(e.EventType),
 		string(payload), orNull(e.ID), cmp.Or(e.EventVersion, 1), string(headers), orNull(e.OccurredAt),
 		orNull(e.AggregateSeq), orNull(e.CorrelationID), orNull(e.CausationID), orNull(e.Traceparent),
 		orNull(e.RoutingKey), orNull(e.Exchange), orNull(e.ContentType)}
-	if !dueAt.IsZero() { // Older schemas do not have this argument.
+	if timer != nil {
+		query = "select postrider.schedule(" + columns + ", due_at => $16, name => $17"
+		arguments = append(arguments, orNull(dueAt), orNull(*timer))
+	} else if !dueAt.IsZero() { // Older schemas do not have this argument.
 		query, arguments = query+", due_at => $16", append(arguments, dueAt)
 	}
 	var id string

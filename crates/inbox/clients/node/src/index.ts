@@ -5,6 +5,6 @@ export type { Database, Queryable } from './database';
 export { EarlyError, MismatchError, PoisonError, RejectedError } from './errors';
 export { begin, claim, type Inbox, type Lease, type Message, type Outcome, type Properties } from './inbox';
 export { type Transaction, withDrizzle, withPrisma } from './orms';
-export { cancel, emit, type OutboxEvent } from './outbox';
+export { cancel, cancelTimer, emit, type OutboxEvent, schedule, type TimerEvent } from './outbox';
 export { type DatabaseOptions, type Handler, Processor, type ProcessorOptions } from './processor';
 export type { Logger } from './retry';

@@ -26,6 +26,13 @@ export interface OutboxEvent {
   dueAt?: Date;
 }
 
+/** The event of a timer. */
+export interface TimerEvent extends Omit<OutboxEvent, 'aggregateSeq'> {
+  dueAt: Date;
+  /** Identifies the timer within its aggregate. By default, the event type. */
+  name?: string;
+}
+
 /** The columns that are not text. */
 const TYPES: Record<string, string> = {
   payload: 'json',
@@ -39,9 +46,19 @@ const TYPES: Record<string, string> = {
 
 /** Writes an event in the caller's transaction and returns its id. */
 export async function emit(client: Transaction, event: OutboxEvent): Promise<string> {
+  return write(client, 'emit', event);
+}
+
+/** Sets a timer in the caller's transaction, replacing its pending event. Returns the new event's id. */
+export async function schedule(client: Transaction, event: TimerEvent): Promise<string> {
+  if (!event.dueAt) throw new TypeError('schedule needs dueAt');
+  return write(client, 'schedule', event);
+}
+
+async function write(client: Transaction, call: 'emit' | 'schedule', event: OutboxEvent): Promise<string> {
   if (autocommits(client)) {
     process.emitWarning(
-      'emit was called outside a transaction, so it commits even if your other writes do not',
+      `${call} was called outside a transaction, so it commits even if your other writes do not`,
     );
   }
   const payload = event.payload == null ? null : JSON.stringify(event.payload);
@@ -58,12 +75,23 @@ export async function emit(client: Transaction, event: OutboxEvent): Promise<str
     return `${escapeIdentifier(column)} => $${index + 1}::text::${TYPES[field] ?? 'text'}`;
   });
   const values = fields.map(([, value]) => asText(value));
-  return fetch(asQueryable(client), [`select postrider.emit(${named.join(', ')})::text`, values]);
+  return fetch(asQueryable(client), [`select postrider.${call}(${named.join(', ')})::text`, values]);
 }
 
 /** Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored. */
 export async function cancel(client: Transaction, id: string): Promise<void> {
   await fetch(asQueryable(client), ['select postrider.cancel($1::text)::text', [id]]);
+}
+
+/** Cancels the pending event of a timer, if there is one, in the caller's transaction. */
+export async function cancelTimer(
+  client: Transaction,
+  aggregateType: string,
+  aggregateId: string | number | bigint,
+  name: string,
+): Promise<void> {
+  const values = [aggregateType, aggregateId, name].map(asText);
+  await fetch(asQueryable(client), ['select postrider.cancel($1::text, $2::text, $3::text)::text', values]);
 }
 
 function asText(value: unknown): string | null {

@@ -5,7 +5,18 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { test } from 'node:test';
 import { context, ROOT_CONTEXT, trace } from '@opentelemetry/api';
 import pg from 'pg';
-import { begin, cancel, claim, consume, EarlyError, emit, MismatchError, Processor } from 'postrider';
+import {
+  begin,
+  cancel,
+  cancelTimer,
+  claim,
+  consume,
+  EarlyError,
+  emit,
+  MismatchError,
+  Processor,
+  schedule,
+} from 'postrider';
 
 const databaseUrl = process.env.DATABASE_URL;
 const message = { id: 'E-1', body: Buffer.from('one') };
@@ -46,6 +57,19 @@ test('emit takes a due time and can be cancelled', async (t) => {
   await db.query('begin');
   await cancel(db, id);
   assert.ok((await db.query('select pg_current_xact_id_if_assigned() as id')).rows[0].id);
+});
+
+test('a timer is replaced and cancelled by name', async (t) => {
+  const db = await connect(t);
+  await db.query('begin');
+  const dueAt = new Date('2100-01-01T00:00:00Z');
+  const event = { aggregateType: 'cart', aggregateId: 42, eventType: 'idle', payload: {}, dueAt };
+  const ids = [await schedule(db, event), await schedule(db, { ...event, eventType: 'other', name: 'idle' })];
+  const query = 'select outbox_id from postrider.cancellation where outbox_id = any ($1) order by number';
+  const cancelled = async () => (await db.query(query, [ids])).rows.map((row) => row.outbox_id);
+  assert.deepEqual(await cancelled(), [ids[0]]);
+  await cancelTimer(db, 'cart', 42, 'idle');
+  assert.deepEqual(await cancelled(), ids);
 });
 
 test('the trace goes from emit to the handler', async (t) => {

@@ -7,6 +7,7 @@ import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Map;
+import java.util.Objects;
 import java.util.TreeMap;
 import java.util.UUID;
 
@@ -33,14 +34,36 @@ public final class Outbox {
      */
     public static UUID emit(Connection database, String aggregateType, Object aggregateId, String eventType,
             String payloadJson, Map<String, ?> columns) throws SQLException {
+        return write("emit", database, aggregateType, aggregateId, eventType, payloadJson, columns);
+    }
+
+    /**
+     * Sets the timer that is named after the event type, in the caller's transaction, and replaces its pending event.
+     * Returns the new event's id.
+     */
+    public static UUID schedule(Connection database, String aggregateType, Object aggregateId, String eventType,
+            String payloadJson, Instant dueAt) throws SQLException {
+        return schedule(database, aggregateType, aggregateId, eventType, payloadJson, dueAt, Map.of());
+    }
+
+    /** Also sets the timer's {@code name}, or other outbox columns as {@code emit} does. */
+    public static UUID schedule(Connection database, String aggregateType, Object aggregateId, String eventType,
+            String payloadJson, Instant dueAt, Map<String, ?> columns) throws SQLException {
+        var named = new TreeMap<String, Object>(columns);
+        named.put("due_at", Objects.requireNonNull(dueAt, "dueAt"));
+        return write("schedule", database, aggregateType, aggregateId, eventType, payloadJson, named);
+    }
+
+    private static UUID write(String function, Connection database, String aggregateType, Object aggregateId,
+            String eventType, String payloadJson, Map<String, ?> columns) throws SQLException {
         if (database.getAutoCommit()) {
             System.getLogger("postrider").log(Level.WARNING,
-                    "emit was called outside a transaction, so it commits even if your other writes do not");
+                    function + " was called outside a transaction, so it commits even if your other writes do not");
         }
         var named = new TreeMap<String, Object>(columns);
         named.computeIfAbsent("traceparent", name -> Tracing.traceparent());
         named.remove("due_at", null); // Older schemas do not have this argument.
-        var sql = new StringBuilder("select postrider.emit(?, ?, ?, ?");
+        var sql = new StringBuilder("select postrider." + function + "(?, ?, ?, ?");
         var parameters = new ArrayList<>(Arrays.asList(aggregateType, aggregateId, eventType, payloadJson));
         named.forEach((name, value) -> {
             if (!name.matches("[a-z_]+")) {
@@ -55,5 +78,12 @@ public final class Outbox {
     /** Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored. */
     public static void cancel(Connection database, Object eventId) throws SQLException {
         new Query("select postrider.cancel(?::text)", eventId).fetch(database);
+    }
+
+    /** Cancels the pending event of a timer, if there is one, in the caller's transaction. */
+    public static void cancelTimer(Connection database, String aggregateType, Object aggregateId, String name)
+            throws SQLException {
+        new Query("select postrider.cancel(?::text, ?::text, ?::text)", aggregateType, aggregateId, name)
+                .fetch(database);
     }
 }

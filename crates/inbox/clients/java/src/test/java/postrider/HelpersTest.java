@@ -61,6 +61,19 @@ class HelpersTest {
     }
 
     @Test
+    void aTimerIsReplacedAndCancelledByName() throws SQLException {
+        db.setAutoCommit(false);
+        var dueAt = Instant.ofEpochSecond(5_000_000_000L);
+        var first = Outbox.schedule(db, "cart", 42, "idle", "{}", dueAt);
+        var second = Outbox.schedule(db, "cart", 42, "other", "{}", dueAt, Map.of("name", "idle"));
+        var cancelled = new Query("select string_agg(outbox_id, ' ' order by number) from postrider.cancellation"
+                + " where outbox_id in (?, ?)", first, second);
+        assertEquals(first.toString(), cancelled.fetch(db)[0]);
+        Outbox.cancelTimer(db, "cart", 42, "idle");
+        assertEquals(first + " " + second, cancelled.fetch(db)[0]);
+    }
+
+    @Test
     void theTraceGoesFromEmitToTheHandler() throws SQLException, InterruptedException {
         db.setAutoCommit(false);
         var span = SpanContext.create("7".repeat(32), "8".repeat(16), TraceFlags.getSampled(), TraceState.getDefault());
