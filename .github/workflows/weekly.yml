@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [chaos --source wal, chaos --source polling, failover, alerts]
+        command: [chaos --source wal, chaos --source polling, model --minutes 30, failover, alerts]
     # As root on Debian, xtask installs the packages that it needs. The init process reaps killed servers.
     container:
       image: rust:1.95-bookworm

@@ -6,7 +6,7 @@
 //! should therefore call [`drain`] after the fault: the durable queue holds each published copy once, in
 //! order.
 
-mod broker;
+pub(crate) mod broker;
 mod callbacks;
 mod publish;
 mod queue;

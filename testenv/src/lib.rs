@@ -12,6 +12,7 @@
 //! | [`relay`] | Runs the `postrider` binary |
 //! | [`writer`], [`consumer`] | Write events and record their deliveries |
 //! | [`oracle`] | Compares the deliveries with the committed events |
+//! | [`model`] | Compares random sequences of commands and failures with a reference model |
 //! | [`tls`], [`logins`] | Certificates and the authentication test matrix |
 //! | [`tools`] | Chromium, Prometheus, pgbouncer and Debezium |
 
@@ -22,6 +23,7 @@ pub mod install;
 pub mod link;
 pub mod logins;
 pub mod maintenance;
+pub mod model;
 pub mod oracle;
 pub mod process;
 pub mod relay;

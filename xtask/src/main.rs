@@ -23,7 +23,7 @@ use testenv::install::versions::{self, Versions};
 
 use checks::{audit, fuzz, mutants, semver, tidy};
 use generate::{corpus, dashboard, picture};
-use scenarios::{alerts, chaos, failover, interop, logins};
+use scenarios::{alerts, chaos, failover, interop, logins, model};
 
 /// Development commands for Postrider
 #[derive(Parser)]
@@ -79,6 +79,8 @@ enum Task {
     Corpus,
     /// Inject random faults under load and check the deliveries
     Chaos(chaos::Arguments),
+    /// Compare random sequences of commands and failures with a reference model
+    Model(model::Arguments),
     /// Run Patroni switchovers and failovers under load, with a RabbitMQ cluster and two relays
     Failover(failover::Arguments),
     /// Feed mutated pgoutput recordings to the decoder and the state machine
@@ -129,6 +131,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Task::Picture(Consent { yes }) => picture::take(root, yes).await?,
         Task::Corpus => corpus::record().await?,
         Task::Chaos(arguments) => chaos::run(root, arguments).await?,
+        Task::Model(arguments) => model::run(root, arguments).await?,
         Task::Failover(arguments) => failover::run(root, arguments).await?,
         Task::Fuzz(arguments) => fuzz::run(root, &arguments)?,
         Task::Interop(arguments) => {

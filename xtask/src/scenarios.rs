@@ -5,3 +5,4 @@ pub(crate) mod chaos;
 pub(crate) mod failover;
 pub(crate) mod interop;
 pub(crate) mod logins;
+pub(crate) mod model;

@@ -16,8 +16,8 @@ const LIMIT: Duration = Duration::from_secs(20);
 const HEARTBEAT_S: u16 = 10;
 
 /// An open connection. Dropping it attempts to close it.
-pub(super) struct Broker {
-    pub(super) channel: Channel,
+pub(crate) struct Broker {
+    pub(crate) channel: Channel,
     connection: Connection,
     /// Confirms, nacks and returns for published messages.
     pub(super) replies: mpsc::UnboundedReceiver<BrokerReply>,
@@ -27,7 +27,7 @@ pub(super) struct Broker {
 
 impl Broker {
     /// Connects to an `amqp://user:password@host:port/vhost` URL; without a path the vhost is `/`.
-    pub(super) async fn open(url: &str) -> Result<Self> {
+    pub(crate) async fn open(url: &str) -> Result<Self> {
         let address = Address::parse(url).context("read the broker's URL")?;
         let mut arguments =
             OpenConnectionArguments::new(&address.host, address.port, &address.user, &address.password);
@@ -43,7 +43,7 @@ impl Broker {
     }
 
     /// Like [`with_timeout`], but adds the channel's close reason to the error.
-    pub(super) async fn request<T>(
+    pub(crate) async fn request<T>(
         &self,
         what: &str,
         answer: impl Future<Output = Result<T, amqprs::error::Error>>,

@@ -1,0 +1,168 @@
+//! The model test: runs sequences of commands and failures against the real binary, and compares the result of each
+//! step with a reference model.
+//!
+//! The model checks three rules:
+//!
+//! 1. An event that was discarded, erased or cancelled is not published by a restart, a recovery or a restore, and one
+//!    that is stored is not stored again.
+//! 2. A command affects exactly what it selected, and its exit code and counts are true.
+//! 3. A blocked aggregate or route delays only itself.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `step` | The configurations and steps, and the text format of a [`Sequence`] |
+//! | `lifecycle`, `reference` | The model |
+//! | `generate`, `pairs` | Chooses and simplifies sequences, and counts the [`Pairs`] of steps that they cover |
+//! | `driver` | Performs the steps and compares the system with the model |
+
+mod driver;
+mod generate;
+mod lifecycle;
+mod pairs;
+mod reference;
+mod step;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context as _, Result};
+
+use self::driver::{Clusters, Driver};
+use self::reference::Model;
+use self::step::{DatabaseAction, Shape, Step};
+use crate::LIMIT;
+
+pub use generate::Generator;
+pub use pairs::Pairs;
+pub use step::Sequence;
+
+const FALL_DUE: Step = Step::Database(DatabaseAction::FallDue);
+
+/// The delay of scheduled events that do not fall due during their sequence.
+const NEVER: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A difference between the system and the model.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// The sequence up to the step that failed.
+    pub sequence: Sequence,
+    /// What the system did instead.
+    pub difference: String,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\nAfter the last step, {}", self.sequence, self.difference)
+    }
+}
+
+/// How a run of a sequence has ended.
+enum Outcome {
+    Passed,
+    Failed(Failure),
+    /// Events fell due before their `fall-due` step, so the result of the step with this index proves nothing.
+    TooSlow(usize),
+}
+
+/// Runs sequences against one binary, on private PostgreSQL clusters.
+#[derive(Debug)]
+pub struct Runner {
+    binary: PathBuf,
+    amqp_url: String,
+    clusters: Clusters,
+    /// How long the system may take to do what the model has done. Only a failing step waits that long.
+    pub patience: Duration,
+    /// The time that is reserved for each step between the scheduling of an event and its due time.
+    step_time: Duration,
+}
+
+impl Runner {
+    /// Starts PostgreSQL. The broker at `amqp_url` may be shared, because the runner uses unique names.
+    pub async fn start(binary: impl AsRef<Path>, amqp_url: &str) -> Result<Self> {
+        Ok(Self {
+            binary: binary.as_ref().to_owned(),
+            amqp_url: amqp_url.to_owned(),
+            clusters: Clusters::start().await?,
+            patience: LIMIT,
+            step_time: Duration::from_secs(2),
+        })
+    }
+
+    /// Runs a sequence. An error means that it could not be set up, or that the model refuses one of its steps.
+    ///
+    /// Scheduled events fall due by the real clock. If the steps before their `fall-due` step take too long, the run
+    /// proves nothing and is repeated with a later due time.
+    pub async fn run(&mut self, sequence: &Sequence) -> Result<Option<Failure>> {
+        let mut step_time = self.step_time;
+        loop {
+            let last = match self.attempt(sequence, step_time).await? {
+                Outcome::Passed => return Ok(None),
+                Outcome::Failed(failure) => return Ok(Some(failure)),
+                Outcome::TooSlow(last) => last,
+            };
+            // A step that fails is slow too. Without the later steps, nothing falls due while it runs.
+            let prefix = Sequence { setup: sequence.setup.clone(), steps: sequence.steps[..=last].to_vec() };
+            if let Outcome::Failed(failure) = self.attempt(&prefix, step_time).await? {
+                return Ok(Some(failure));
+            }
+            step_time *= 2;
+        }
+    }
+
+    /// Removes steps and settings for as long as the last step still fails, or until `limit` has passed.
+    ///
+    /// Variants run with the shorter `patience`. The result has failed with the runner's own.
+    pub async fn shrink(&mut self, failure: Failure, patience: Duration, limit: Duration) -> Result<Failure> {
+        let (end, full) = (Instant::now() + limit, self.patience);
+        self.patience = patience.min(full);
+        let (mut shortest, mut tried) = (failure.sequence.clone(), Vec::new());
+        while Instant::now() < end
+            && let Some(variant) =
+                generate::simpler(&shortest).into_iter().find(|variant| !tried.contains(variant))
+        {
+            if let Some(failure) = self.run(&variant).await? {
+                shortest = failure.sequence;
+            }
+            tried.push(variant);
+        }
+        self.patience = full;
+        Ok(if shortest == failure.sequence { failure } else { self.run(&shortest).await?.unwrap_or(failure) })
+    }
+
+    async fn attempt(&mut self, sequence: &Sequence, step_time: Duration) -> Result<Outcome> {
+        let Sequence { setup, steps } = sequence;
+        let mut model = Model::new(setup.clone());
+        let driver =
+            Driver::start(&mut self.clusters, &self.amqp_url, &self.binary, &model, self.patience).await;
+        let mut driver = driver.with_context(|| format!("prepare `{setup}`"))?;
+        let (mut outcome, mut due) = (Outcome::Passed, None);
+        for (at, &step) in steps.iter().enumerate() {
+            model = model
+                .after(step)
+                .with_context(|| format!("apply step {} to the model: it refuses `{step}`", at + 1))?;
+            if due.is_none() && matches!(step, Step::Emit(Shape::Later | Shape::Timer, ..)) {
+                let distance = steps[at..].iter().position(|&later| later == FALL_DUE);
+                let delay = distance.map_or(NEVER, |distance| {
+                    step_time.saturating_mul(distance.try_into().unwrap_or(u32::MAX))
+                });
+                due = Some(SystemTime::now() + delay);
+            }
+            let time = due.unwrap_or_else(SystemTime::now);
+            let result = driver.step(step, &model, time).await;
+            due = due.filter(|_| step != FALL_DUE);
+            if due.is_some_and(|due| due <= SystemTime::now()) {
+                outcome = Outcome::TooSlow(at);
+                break;
+            }
+            if let Err(error) = result {
+                let sequence = Sequence { setup: setup.clone(), steps: steps[..=at].to_vec() };
+                outcome =
+                    Outcome::Failed(Failure { sequence, difference: format!("{error:#}{}", driver.logs()) });
+                break;
+            }
+        }
+        driver.finish().await?;
+        Ok(outcome)
+    }
+}

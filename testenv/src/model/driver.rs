@@ -1,0 +1,392 @@
+//! Runs the steps of a sequence against the real binary and servers.
+//!
+//! The relay, the application and the operator log in as the roles from `sql/roles.sql`. Only `init`, `recover`,
+//! `prune`, `slot` and the migrations use an administrator.
+
+mod commands;
+mod compare;
+mod database;
+mod queues;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, ensure};
+use tokio::time::sleep;
+
+use self::database::{ADMIN, OPERATOR, OWN_SETTINGS, OWN_TABLE, Outbox, RELAY, WRITER};
+use self::queues::Queues;
+use super::reference::{EventId, Message, Model, OrderKey};
+use super::step::{
+    Aggregate, DatabaseAction, Feature, Label, QueueAction, RelayAction, RelayName, Route, RowAction, Scope,
+    Setup, Shape, Step, Table,
+};
+use crate::oracle::Slot;
+use crate::process::seed;
+use crate::relay::{Program, Relay};
+use crate::{LIMIT, Source, Sql, eventually};
+
+pub(super) use database::Clusters;
+
+/// The relay's `retry.max_ms`.
+const RETRY_MAX: Duration = Duration::from_millis(100);
+
+/// One relay and its queues.
+struct Deployment {
+    name: RelayName,
+    /// The configuration without `postgres.url`.
+    program: Program,
+    process: Option<Relay>,
+    queues: Queues,
+    /// The messages that have yet to arrive.
+    awaited: Vec<(Message, Option<OrderKey>)>,
+    /// The messages that may arrive again.
+    repeats: BTreeSet<Message>,
+    /// `None` if the positions may have changed.
+    listed: Option<Listed>,
+}
+
+/// What `quarantine list` and `scheduled list` showed when they last agreed with the model.
+struct Listed {
+    rows: Vec<String>,
+    /// Each row's id and position.
+    positions: Vec<(String, String)>,
+}
+
+/// The real system in which one sequence runs.
+pub(super) struct Driver<'a> {
+    clusters: &'a mut Clusters,
+    setup: Setup,
+    outbox: Outbox,
+    admin: Sql,
+    writer: Sql,
+    deployments: Vec<Deployment>,
+    ids: BTreeMap<EventId, String>,
+    /// How long the system may take to do what the model has done.
+    patience: Duration,
+}
+
+impl<'a> Driver<'a> {
+    /// Creates a new database and new queues, and starts the relays.
+    pub(super) async fn start(
+        clusters: &'a mut Clusters,
+        amqp_url: &str,
+        binary: &Path,
+        model: &Model,
+        patience: Duration,
+    ) -> Result<Self> {
+        let setup = model.setup.clone();
+        clusters.reset(setup.source).await?;
+        let (admin, writer) = (clusters.connect(ADMIN).await?, clusters.connect(WRITER).await?);
+        let mut deployments = Vec::new();
+        for &name in setup.relays() {
+            let queues = Queues::declare(amqp_url, format!("{name}-{:x}", seed::random())).await?;
+            let program = configure(Program::new(binary), &setup, name)
+                .set("rabbitmq.url", amqp_url)
+                .set("rabbitmq.exchange", &queues.exchange);
+            let (awaited, repeats, listed) = Default::default();
+            deployments.push(Deployment { name, program, process: None, queues, awaited, repeats, listed });
+        }
+        let outbox = Outbox::of(&setup);
+        let mut driver =
+            Self { clusters, setup, outbox, admin, writer, deployments, ids: BTreeMap::new(), patience };
+        match driver.setup.table {
+            Table::Standard => {}
+            Table::Own => driver.admin.batch_execute(OWN_TABLE).await?,
+            Table::Partitioned => {
+                let script =
+                    driver.program(RelayName::First, ADMIN).expect(&["sql", "outbox_partitioned"]).await?;
+                driver.admin.batch_execute(&script).await?;
+            }
+        }
+        if driver.setup.has(Feature::OldRow) {
+            driver.insert_old_row().await?;
+        }
+        for &name in driver.setup.relays() {
+            driver.init(name).await?;
+        }
+        for &name in driver.setup.relays() {
+            driver.start_relay(name, model, false).await?;
+        }
+        Ok(driver)
+    }
+
+    /// Ends the relays and deletes the queues.
+    pub(super) async fn finish(mut self) -> Result<()> {
+        for deployment in &mut self.deployments {
+            deployment.process = None;
+            deployment.queues.delete().await?;
+        }
+        Ok(())
+    }
+
+    /// The end of each running relay's log.
+    pub(super) fn logs(&self) -> String {
+        let log = |deployment: &Deployment| {
+            let lines = deployment.process.as_ref()?.log();
+            let last = lines[lines.len().saturating_sub(12)..].join("\n");
+            Some(format!("\nthe log of the {} relay ends:\n{last}", deployment.name))
+        };
+        self.deployments.iter().filter_map(log).collect()
+    }
+
+    /// Performs a step and compares the result with `model`, which is the model after that step. `due` is the due
+    /// time that the next `fall-due` step waits for.
+    pub(super) async fn step(&mut self, step: Step, model: &Model, due: SystemTime) -> Result<()> {
+        match step {
+            Step::Emit(shape, label, aggregate, route) => {
+                self.emit(shape, label, aggregate, route, model, due).await?;
+            }
+            Step::Row(action, label) => self.change_rows(action, label).await?,
+            Step::CancelTimer(aggregate, route) => {
+                let call = format!(
+                    "select postrider.cancel('order', '{}', '{route}')",
+                    database::aggregate_id(aggregate)
+                );
+                self.writer.batch_execute(&call).await?;
+            }
+            Step::Database(action) => self.change_database(action, model, due).await?,
+            Step::Queue(action, relay, route) => {
+                self.deployments[relay as usize].queues.change(action, route).await?;
+                if action == QueueAction::Bind {
+                    // For this long after its last failure, a route's events are quarantined without an attempt.
+                    sleep(2 * RETRY_MAX).await;
+                }
+            }
+            Step::Relay(action, relay) => self.change_relay(action, relay, model).await?,
+            Step::Request(request, relay, selector) => {
+                self.request(request, relay, selector, &model.report).await?;
+            }
+            Step::Replay(mode, relay, selector) => {
+                self.replay(mode, relay, selector, &model.report).await?;
+            }
+            Step::Erase(selector) => self.erase(selector, &model.report).await?,
+        }
+        self.compare(model).await
+    }
+
+    fn program(&self, name: RelayName, role: &str) -> Program {
+        self.deployments[name as usize].program.clone().set("postgres.url", self.clusters.url(role))
+    }
+
+    async fn init(&self, name: RelayName) -> Result<()> {
+        let source = self.setup.source.to_string();
+        self.program(name, ADMIN).expect(&["init", "--roles", "--source", &source]).await.map(drop)
+    }
+
+    async fn insert_old_row(&mut self) -> Result<()> {
+        let id = database::row_id(EventId(0, 0));
+        let insert = if self.setup.table == Table::Own {
+            self.outbox.insert(std::slice::from_ref(&id), "a", "placed", Shape::Plain, "null")
+        } else {
+            // `postrider.emit` does not exist yet.
+            format!(
+                "insert into postrider.outbox (id, aggregate_type, aggregate_id, event_type, payload)
+                 values ('{id}', 'order', 'a', 'placed', '{{}}')"
+            )
+        };
+        self.ids.insert(EventId(0, 0), id);
+        Ok(self.admin.batch_execute(&insert).await?)
+    }
+
+    async fn emit(
+        &mut self,
+        shape: Shape,
+        label: Label,
+        aggregate: Aggregate,
+        route: Route,
+        model: &Model,
+        due: SystemTime,
+    ) -> Result<()> {
+        let due = database::timestamp(due)?;
+        if shape == Shape::Timer {
+            self.ids
+                .insert(EventId(label, 0), database::schedule(&self.writer, aggregate, route, &due).await?);
+            return Ok(());
+        }
+        self.ids.extend(model.events.keys().filter(|id| id.0 == label).map(|&id| (id, database::row_id(id))));
+        let due = if shape == Shape::Later { &due } else { "null" };
+        let insert = self.outbox.insert(
+            &self.ids_of(label),
+            database::aggregate_id(aggregate),
+            route.word(),
+            shape,
+            due,
+        );
+        Ok(self.writer.batch_execute(&insert).await?)
+    }
+
+    fn ids_of(&self, label: Label) -> Vec<String> {
+        self.ids.iter().filter(|(event, _)| event.0 == label).map(|(_, id)| id.clone()).collect()
+    }
+
+    async fn change_rows(&self, action: RowAction, label: Label) -> Result<()> {
+        let ids = self.ids_of(label);
+        match action {
+            RowAction::Cancel => {
+                self.writer.batch_execute(&format!("select postrider.cancel('{}'::text)", ids[0])).await?;
+            }
+            RowAction::Delete => self.writer.batch_execute(&self.outbox.delete(&ids)).await?,
+            // A session reports its statistics when it ends, and otherwise only after some seconds.
+            RowAction::Update => {
+                self.clusters.connect(ADMIN).await?.batch_execute(&self.outbox.correct(&ids)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn change_database(
+        &mut self,
+        action: DatabaseAction,
+        model: &Model,
+        due: SystemTime,
+    ) -> Result<()> {
+        let table = self.outbox.table;
+        match action {
+            DatabaseAction::FallDue => sleep(due.duration_since(SystemTime::now()).unwrap_or_default()).await,
+            DatabaseAction::Vacuum => self.admin.batch_execute(&format!("vacuum full {table}")).await?,
+            DatabaseAction::Alter => {
+                let alter =
+                    format!("alter table {table} alter event_version type integer using event_version + 0");
+                self.admin.batch_execute(&alter).await?;
+            }
+            DatabaseAction::Prune => self.prune(&model.report).await?,
+            DatabaseAction::Crash => {
+                self.clusters.crash().await?;
+                self.reconnect().await?;
+            }
+            DatabaseAction::Restore => {
+                for &name in self.setup.relays() {
+                    self.kill(name).await?;
+                }
+                self.clusters.restore(self.setup.source).await?;
+                self.reconnect().await?;
+                for &name in self.setup.relays() {
+                    self.program(name, ADMIN).expect(&["recover"]).await?;
+                    self.init(name).await?;
+                }
+                if self.setup.table == Table::Own {
+                    self.admin.batch_execute(OWN_TABLE.split_once(';').unwrap_or_default().1).await?;
+                }
+                for &name in self.setup.relays() {
+                    self.start_relay(name, model, false).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn reconnect(&mut self) -> Result<()> {
+        (self.admin, self.writer) =
+            (self.clusters.connect(ADMIN).await?, self.clusters.connect(WRITER).await?);
+        Ok(())
+    }
+
+    async fn change_relay(&mut self, action: RelayAction, name: RelayName, model: &Model) -> Result<()> {
+        let (admin, is_wal) = (self.program(name, ADMIN), self.setup.source == Source::Wal);
+        let trigger =
+            |verb| format!("alter table {} {verb} trigger postrider_capture_{name}", self.outbox.table);
+        let (disable, enable) = (trigger("disable"), trigger("enable always"));
+        match action {
+            RelayAction::Kill => return self.kill(name).await,
+            RelayAction::Stop => {
+                let process = self.deployments[name as usize].process.as_mut().context("find the relay")?;
+                let status = process.terminate(LIMIT).await?;
+                ensure!(status.success(), "stop the relay: it has ended with {status}");
+                return self.kill(name).await;
+            }
+            RelayAction::LoseSlot => {
+                self.kill(name).await?;
+                if is_wal {
+                    return admin.expect(&["slot", "drop", "--yes"]).await.map(drop);
+                }
+                return Ok(self.admin.batch_execute(&disable).await?);
+            }
+            RelayAction::CancelReplays => {
+                return self.program(name, OPERATOR).expect(&["replay", "--cancel"]).await.map(drop);
+            }
+            RelayAction::AutoRecover if !is_wal => self.admin.batch_execute(&enable).await?,
+            RelayAction::Start | RelayAction::AutoRecover => {}
+            RelayAction::Recover => _ = admin.expect(&["recover"]).await?,
+            RelayAction::Dismiss => {
+                admin.expect(&["slot", "create"]).await?;
+                admin.expect(&["recover", "--dismiss", "--yes"]).await?;
+            }
+            RelayAction::Advance => _ = admin.expect(&["slot", "advance", "--to", "end", "--yes"]).await?,
+        }
+        self.start_relay(name, model, action == RelayAction::AutoRecover).await
+    }
+
+    async fn start_relay(&mut self, name: RelayName, model: &Model, recovers: bool) -> Result<()> {
+        let mut program = self.program(name, RELAY).set("recover.auto", recovers.to_string());
+        if self.setup.has(Feature::Spilling) {
+            program = program.set("limits.in_flight_events", "1").set("limits.spill_bytes", "1000000000");
+        }
+        let deployment = &mut self.deployments[name as usize];
+        deployment.listed = None;
+        let process = deployment.process.insert(program.run()?);
+        if !model.relay(name).is_halted() {
+            process.wait_ready(self.patience).await?;
+        }
+        // A relay is ready before it has repaired a gap.
+        let is_repaired =
+            "select gap_from is null and not exists (select from postrider.existing e where e.slot = $1)
+                           from postrider.relay where slot = $1";
+        eventually("the gaps to be closed", self.patience, async || {
+            Ok(self.admin.query_one(is_repaired, &[&name.word()]).await?.get::<_, bool>(0).then_some(()))
+        })
+        .await
+    }
+
+    /// Kills the relay if it is running, and waits until PostgreSQL has noticed.
+    async fn kill(&mut self, name: RelayName) -> Result<()> {
+        if self.deployments[name as usize].process.take().is_some() {
+            Slot::wait_free(&self.admin, name.word(), LIMIT).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Adds the settings that the relay and all commands share.
+fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
+    let (scope, unrouted) = match setup.scope {
+        Scope::Key => ("key", "key"),
+        Scope::Event => ("event", "event"),
+        Scope::Halt => ("halt", "key"),
+        Scope::Accept => ("key", "accept"),
+    };
+    let retry_max_ms = RETRY_MAX.as_millis().to_string();
+    let mut settings = vec![
+        ("postgres.slot", name.word()),
+        ("postgres.publication", name.word()),
+        ("rabbitmq.routing_key", "{event_type}"),
+        ("rabbitmq.lanes", "2"),
+        ("quarantine.scope", scope),
+        ("quarantine.unrouted", unrouted),
+        ("quarantine.burst_events", "1000000"),
+        ("retry.attempts", "2"),
+        ("retry.first_ms", "5"),
+        ("retry.max_ms", &retry_max_ms),
+        ("retry.jitter", "0"),
+        // On a busy machine, these timeouts would cause duplicates that the model does not allow.
+        ("rabbitmq.confirm_timeout_ms", "600000"),
+        ("rabbitmq.heartbeat_s", "600"),
+        ("polling.lease_ms", "300000"),
+        ("http.stalled_after_ms", "86400000"),
+        // A graceful stop waits this long for events that a full queue rejects.
+        ("limits.drain_timeout_ms", "1000"),
+    ];
+    if setup.table == Table::Own {
+        settings.extend(OWN_SETTINGS);
+    }
+    if setup.has(Feature::Unordered) {
+        settings.push(("outbox.ordered", "false"));
+    } else if setup.table == Table::Own {
+        settings.push(("outbox.aggregate_id", "customer"));
+    }
+    if setup.has(Feature::Filter) {
+        settings.push(("outbox.only", "live=true"));
+    }
+    settings.into_iter().fold(program, |program, (key, value)| program.set(key, value))
+}

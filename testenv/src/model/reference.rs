@@ -1,0 +1,395 @@
+//! The reference model: the state of every event, and what the queues must receive.
+//!
+//! The model follows the manual. It describes the system once the relays have done all that they can, and it refuses a
+//! step whose result would depend on timing. A sequence that it accepts therefore has exactly one correct result.
+
+mod commands;
+mod relay;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use super::lifecycle::{Command, State};
+use super::step::{
+    Aggregate, DatabaseAction, Feature, Label, MANY, QueueAction, RelayAction, RelayName, Route, RowAction,
+    Scope, Setup, Shape, Step, Table,
+};
+use crate::source::Source;
+
+pub(super) use relay::{Item, Message, OrderKey, Process, Relay};
+
+/// An event's label, and its number among the events of that label.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct EventId(pub(super) Label, pub(super) usize);
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.1 == 0 { write!(f, "event {}", self.0) } else { write!(f, "event {}.{}", self.0, self.1) }
+    }
+}
+
+/// What the application's database says about an event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub(super) struct Event {
+    id: EventId,
+    shape: Shape,
+    aggregate: Aggregate,
+    route: Route,
+    pub(super) has_row: bool,
+    is_malformed: bool,
+    is_filtered: bool,
+    is_due: bool,
+    /// The application has cancelled it before it was due.
+    is_cancelled: bool,
+}
+
+impl Event {
+    fn is_timed(&self) -> bool {
+        matches!(self.shape, Shape::Later | Shape::Timer)
+    }
+}
+
+/// Labels increase, so this is the order of insertion.
+type Events = BTreeMap<EventId, Event>;
+
+/// How long a command waits for the relay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// Until it has its result.
+    #[default]
+    Fully,
+    /// For a second, because the relay cannot finish.
+    Briefly,
+    No,
+}
+
+/// What the command of a step must report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Report {
+    pub(super) wait: Wait,
+    /// Whether it must exit with 1 instead of 0, or `None` if both are correct.
+    pub(super) fails: Option<bool>,
+    /// Numbers in its JSON output, by JSON pointer.
+    pub(super) counts: Vec<(&'static str, usize)>,
+    /// A word that its notices must contain.
+    pub(super) warning: Option<&'static str>,
+}
+
+/// The state of the whole system after a step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Model {
+    pub(super) setup: Setup,
+    pub(super) events: Events,
+    relays: Vec<Relay>,
+    pub(super) report: Report,
+    /// The events to which the last step was applied.
+    pub(super) touched: BTreeSet<Label>,
+}
+
+impl Model {
+    pub(super) fn new(setup: Setup) -> Self {
+        let relays = setup.relays().iter().map(|_| Relay::new()).collect();
+        let mut model = Self {
+            setup,
+            events: Events::new(),
+            relays,
+            report: Report::default(),
+            touched: BTreeSet::new(),
+        };
+        if model.setup.has(Feature::OldRow) {
+            model.insert(Shape::Plain, EventId(0, 0), Aggregate::A, Route::Placed);
+            for relay in &mut model.relays {
+                (relay.items[0].state, relay.items[0].is_acknowledged, relay.has_skipped) =
+                    (State::Skipped, true, true);
+            }
+        }
+        model
+    }
+
+    pub(super) fn relay(&self, name: RelayName) -> &Relay {
+        &self.relays[name as usize]
+    }
+
+    pub(super) fn labels(&self) -> Vec<Label> {
+        self.events.keys().filter(|id| id.1 == 0).map(|id| id.0).collect()
+    }
+
+    /// Returns the model after `step`, or `None` if the step is impossible or its result is not determined.
+    pub(super) fn after(&self, step: Step) -> Option<Self> {
+        self.is_possible(step).then_some(())?;
+        let mut next = self.clone();
+        next.report = Report { fails: Some(false), ..Report::default() };
+        next.touched.clear();
+        for relay in &mut next.relays {
+            (relay.sent, relay.repeats, relay.has_hidden_work) = (Vec::new(), BTreeSet::new(), false);
+        }
+        match step {
+            Step::Emit(shape, label, aggregate, route) => next.emit(shape, label, aggregate, route),
+            Step::Row(action, label) => next.change_rows(action, label)?,
+            Step::CancelTimer(aggregate, route) => next.cancel_timer(aggregate, route),
+            Step::Database(action) => next.change_database(action)?,
+            Step::Queue(action, relay, route) => next.change_queue(action, relay, route)?,
+            Step::Relay(action, relay) => next.change_relay(action, relay)?,
+            Step::Request(request, relay, selector) => next.request(request, relay, selector)?,
+            Step::Replay(mode, relay, selector) => next.replay(mode, relay, selector)?,
+            Step::Erase(selector) => next.erase(selector)?,
+        }
+        for relay in &mut next.relays {
+            relay.settle(&next.setup, &next.events)?;
+        }
+        Some(next)
+    }
+
+    /// The states that `find` may print for an item. It may say less than the truth, but never something else.
+    pub(super) fn found_as(&self, relay: &Relay, item: &Item) -> Vec<&'static str> {
+        let event = &self.events[&item.event];
+        let mut states = vec![item.state.found_as()];
+        let has_only_row = matches!(
+            item.state,
+            State::Unread
+                | State::Outstanding
+                | State::Delivered
+                | State::Dropped
+                | State::Missed
+                | State::Filtered
+        );
+        if has_only_row
+            && (relay.process == Process::Lost || relay.has_skipped || self.setup.has(Feature::Filter))
+        {
+            states.push("unknown");
+        }
+        match item.state {
+            State::Unread if event.is_timed() && !event.is_due => states.push("scheduled"),
+            State::Delivered | State::Dropped | State::Filtered | State::Skipped if !relay.is_caught_up() => {
+                states.push("pending");
+            }
+            State::Erased if item.was_delivered => states.push("delivered"),
+            State::Erased if event.is_timed() => states.push("cancelled"),
+            _ => {}
+        }
+        states
+    }
+
+    fn is_possible(&self, step: Step) -> bool {
+        let is_in_setup = match step {
+            Step::Emit(shape, label, ..) => {
+                self.events.last_key_value().is_none_or(|(last, _)| last.0 < label)
+                    && match shape {
+                        Shape::Filtered => self.setup.has(Feature::Filter),
+                        Shape::Timer => self.setup.table != Table::Own,
+                        // Nothing could end the halt.
+                        Shape::Malformed => self.setup.scope != Scope::Halt,
+                        Shape::Many => self.events.len() < MANY,
+                        Shape::Plain | Shape::Later => true,
+                    }
+            }
+            Step::CancelTimer(..) => self.setup.table != Table::Own,
+            Step::Queue(_, relay, _)
+            | Step::Relay(_, relay)
+            | Step::Request(_, relay, _)
+            | Step::Replay(_, relay, _) => self.setup.relays().contains(&relay),
+            Step::Row(..) | Step::Database(_) | Step::Erase(_) => true,
+        };
+        // The manual does not say what a halted relay does with requests and stored events.
+        let is_known_while_halted = matches!(
+            step,
+            Step::Emit(..)
+                | Step::Row(..)
+                | Step::Database(DatabaseAction::Vacuum | DatabaseAction::Alter | DatabaseAction::Crash)
+                | Step::Queue(QueueAction::Bind, ..)
+                | Step::Relay(RelayAction::Kill | RelayAction::Stop | RelayAction::LoseSlot, _)
+        );
+        is_in_setup && (is_known_while_halted || !self.relays.iter().any(Relay::is_halted))
+    }
+
+    fn emit(&mut self, shape: Shape, label: Label, aggregate: Aggregate, route: Route) {
+        if shape == Shape::Timer {
+            self.cancel_timer(aggregate, route);
+        }
+        for number in 0..if shape == Shape::Many { MANY } else { 1 } {
+            self.insert(shape, EventId(label, number), aggregate, route);
+        }
+        self.touched.insert(label);
+    }
+
+    fn insert(&mut self, shape: Shape, id: EventId, aggregate: Aggregate, route: Route) {
+        let event = Event {
+            id,
+            shape,
+            aggregate,
+            route,
+            has_row: true,
+            is_malformed: shape == Shape::Malformed,
+            is_filtered: shape == Shape::Filtered,
+            is_due: false,
+            is_cancelled: false,
+        };
+        for relay in &mut self.relays {
+            relay.push(&self.setup, &event, None);
+        }
+        self.events.insert(id, event);
+    }
+
+    fn change_rows(&mut self, action: RowAction, label: Label) -> Option<()> {
+        let has_row = self.events.get(&EventId(label, 0))?.has_row;
+        (has_row || action == RowAction::Cancel).then_some(())?;
+        self.touched.insert(label);
+        if action == RowAction::Cancel {
+            self.cancel(EventId(label, 0));
+        }
+        for event in self.events.values_mut().filter(|event| event.id.0 == label) {
+            match action {
+                RowAction::Update => (event.is_malformed, event.is_filtered) = (false, false),
+                RowAction::Delete => event.has_row = false,
+                RowAction::Cancel => {}
+            }
+        }
+        Some(())
+    }
+
+    fn cancel_timer(&mut self, aggregate: Aggregate, route: Route) {
+        let is_timer =
+            |event: &&Event| (event.shape, event.aggregate, event.route) == (Shape::Timer, aggregate, route);
+        if let Some(id) = self.events.values().rfind(is_timer).map(|event| event.id) {
+            self.touched.insert(id.0);
+            self.cancel(id);
+        }
+    }
+
+    /// A cancellation by the application applies to all relays and all copies, if it precedes the due time.
+    fn cancel(&mut self, id: EventId) {
+        let Some(event) = self.events.get_mut(&id).filter(|event| event.is_timed() && !event.is_due) else {
+            return;
+        };
+        event.is_cancelled = true;
+        for item in self.relays.iter_mut().flat_map(|relay| &mut relay.items).filter(|item| item.event == id)
+        {
+            // An event that the relay has not read yet will be scheduled when it does.
+            let state = if matches!(item.state, State::Unread | State::Missed) {
+                State::Scheduled
+            } else {
+                item.state
+            };
+            item.state = state.after(Command::Cancel).unwrap_or(item.state);
+        }
+    }
+
+    fn change_database(&mut self, action: DatabaseAction) -> Option<()> {
+        match action {
+            DatabaseAction::FallDue => {
+                for event in self.events.values_mut().filter(|event| event.is_timed() && !event.is_due) {
+                    event.is_due = true;
+                    self.touched.insert(event.id.0);
+                }
+                // A request to send an event would race with its due time.
+                let has_requests = self.relays.iter().any(|relay| !relay.requests.is_empty());
+                return (!self.touched.is_empty() && !has_requests).then_some(());
+            }
+            DatabaseAction::Prune => return self.prune(),
+            DatabaseAction::Vacuum | DatabaseAction::Alter => {}
+            DatabaseAction::Crash => {
+                for relay in &mut self.relays {
+                    for item in &mut relay.items {
+                        item.is_acknowledged &= item.state == State::Skipped;
+                    }
+                    if relay.process == Process::Running {
+                        relay.disconnect(Process::Stopped);
+                        relay.connect(&self.events)?;
+                    }
+                }
+            }
+            DatabaseAction::Restore => {
+                for &name in self.setup.relays() {
+                    self.change_relay(RelayAction::LoseSlot, name)?;
+                    self.change_relay(RelayAction::Recover, name)?;
+                }
+            }
+        }
+        self.touched = self.labels().into_iter().collect();
+        Some(())
+    }
+
+    fn change_queue(&mut self, action: QueueAction, name: RelayName, route: Route) -> Option<()> {
+        let relay = &mut self.relays[name as usize];
+        // A halted relay would be neither halted nor able to continue.
+        (!relay.is_halted() || !relay.full.contains(&route)).then_some(())?;
+        let is_changed = match action {
+            QueueAction::Bind => relay.unbound.remove(&route),
+            QueueAction::Unbind => relay.unbound.insert(route),
+            QueueAction::Fill => relay.full.insert(route),
+            QueueAction::Drain => relay.full.remove(&route),
+        };
+        self.touched =
+            self.events.values().filter(|event| event.route == route).map(|event| event.id.0).collect();
+        is_changed.then_some(())
+    }
+
+    fn change_relay(&mut self, action: RelayAction, name: RelayName) -> Option<()> {
+        self.touched = self.labels().into_iter().collect();
+        let relay = &mut self.relays[name as usize];
+        match (action, relay.process) {
+            (RelayAction::Kill | RelayAction::Stop, Process::Running) => relay.disconnect(Process::Stopped),
+            (RelayAction::Start, Process::Stopped) => relay.connect(&self.events)?,
+            (RelayAction::LoseSlot, Process::Running | Process::Stopped) => {
+                relay.disconnect(Process::Lost);
+                // A discard survives the slot. Other requests and replays survive only with polling.
+                relay.requests.iter().all(|request| request.command == Command::Discard).then_some(())?;
+                for item in relay.items.iter_mut().filter(|item| item.state == State::Unread) {
+                    (!item.is_replay).then_some(())?;
+                    item.state = State::Missed;
+                }
+            }
+            (RelayAction::Recover, Process::Lost) => self.recover(name)?,
+            (RelayAction::AutoRecover, Process::Lost) => {
+                // The manual leaves these cases to an operator.
+                (!self.setup.has(Feature::Filter) && self.events.len() < 100).then_some(())?;
+                self.recover(name)?;
+            }
+            (RelayAction::Dismiss, Process::Lost) | (RelayAction::Advance, Process::Stopped) => {
+                (self.setup.source == Source::Wal && relay.requests.is_empty()).then_some(())?;
+                for item in &mut relay.items {
+                    if matches!(item.state, State::Unread | State::Missed) {
+                        item.state = if item.is_replay { State::Cancelled } else { State::Skipped };
+                    }
+                    item.is_acknowledged = true;
+                }
+                (relay.process, relay.has_skipped) = (Process::Running, true);
+            }
+            (RelayAction::CancelReplays, Process::Running | Process::Stopped) => self.cancel_replays(name),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Sends the missed events from their rows. Any other row may be read again too.
+    fn recover(&mut self, name: RelayName) -> Option<()> {
+        let relay = &mut self.relays[name as usize];
+        for item in relay.items.iter_mut().filter(|item| !item.is_replay) {
+            let event = &self.events[&item.event];
+            item.is_acknowledged &= !event.has_row;
+            match item.state {
+                // With polling, the result depends on whether the trigger had captured the row before it changed.
+                State::Missed if !event.has_row || item.is_malformed != event.is_malformed => {
+                    (self.setup.source == Source::Wal).then_some(())?;
+                    item.state = if event.has_row { State::Unread } else { State::Skipped };
+                    (item.is_malformed, item.is_acknowledged) = (event.is_malformed, !event.has_row);
+                }
+                State::Missed => item.state = State::Unread,
+                // A recovery applies `outbox.only` to the current values.
+                State::Filtered if !event.is_filtered && event.has_row => item.state = State::Skipped,
+                _ => {}
+            }
+        }
+        relay.connect(&self.events)?;
+        let states = |relay: &Relay| relay.items.iter().map(|item| item.state).collect::<Vec<_>>();
+        let before = states(relay);
+        relay.settle(&self.setup, &self.events)?;
+        if self.setup.source == Source::Polling {
+            relay.repeats.extend(relay.sent.iter().map(|(message, _)| *message));
+        }
+        // `recover` does not end until the broker has accepted its events, because it spills nothing.
+        let is_rejected = |(before, after)| before == State::Unread && after == State::Spilled;
+        (relay.is_caught_up() && !before.into_iter().zip(states(relay)).any(is_rejected)).then_some(())
+    }
+}

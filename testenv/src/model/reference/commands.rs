@@ -1,0 +1,237 @@
+//! What the operator's commands select, change and report.
+
+use std::collections::BTreeSet;
+
+use super::relay::{Destination, QueuedRequest};
+use super::{Event, EventId, Item, Model, Process, Relay, Wait};
+use crate::model::lifecycle::{Command, State};
+use crate::model::step::{Feature, RelayName, Replay, Request, Selector};
+use crate::source::Source;
+
+impl Model {
+    pub(super) fn request(&mut self, request: Request, name: RelayName, selector: Selector) -> Option<()> {
+        let command = match request {
+            Request::Retry | Request::Remap => Command::Retry,
+            Request::Park => Command::Park,
+            Request::Discard => Command::Discard,
+            Request::Send => Command::Send,
+            Request::Cancel => Command::Cancel,
+        };
+        let selected = self.select_stored(command, name, selector)?;
+        let relay = &mut self.relays[name as usize];
+        self.touched = selected.iter().map(|&at| relay.items[at].event.0).collect();
+        self.report.counts.push(("/events", selected.len()));
+        if command == Command::Cancel {
+            self.report.counts.push(("/cancelled", selected.len()));
+            relay.execute(command, &selected);
+            return relay.requests.is_empty().then_some(());
+        }
+        (relay.process != Process::Lost).then_some(())?;
+        if selected.is_empty() {
+            return Some(());
+        }
+        if request == Request::Remap {
+            for &at in &selected {
+                let event = &self.events[&relay.items[at].event];
+                relay.items[at].is_malformed &= event.is_malformed || !event.has_row;
+                // Without its row, a message loses what only the row knew.
+                event.has_row.then_some(())?;
+            }
+        }
+        if relay.process == Process::Stopped {
+            (self.report.wait, self.report.fails) = (Wait::Briefly, Some(true));
+            relay.requests.push(QueuedRequest { command, items: selected });
+            return Some(());
+        }
+        let before = relay.items.clone();
+        relay.execute(command, &selected);
+        let affected: Vec<_> =
+            (0..before.len()).filter(|&at| before[at].state != relay.items[at].state).collect();
+        self.touched.extend(affected.iter().map(|&at| before[at].event.0));
+        self.report.counts.push(("/followers", affected.len() - selected.len()));
+        relay.settle(&self.setup, &self.events)?;
+        let count =
+            |states: &[State]| affected.iter().filter(|&&at| states.contains(&relay.items[at].state)).count();
+        let delivered = count(&[State::Delivered, State::Dropped]);
+        if count(&[State::Retrying]) > 0 {
+            (self.report.wait, self.report.fails) = (Wait::Briefly, Some(true));
+        } else {
+            let is_retry = matches!(command, Command::Retry | Command::Send);
+            self.report.fails = Some(is_retry && delivered < affected.len());
+            self.report.counts.extend([
+                ("/became/delivered", delivered),
+                ("/became/discarded", count(&[State::Discarded])),
+            ]);
+            self.report.counts.push((
+                if is_retry { "/became/parked_again" } else { "/became/parked" },
+                count(&[State::Quarantined]),
+            ));
+        }
+        Some(())
+    }
+
+    /// The indexes of the items that match `selector` and to whose state `command` applies.
+    fn select_stored(&self, command: Command, name: RelayName, selector: Selector) -> Option<Vec<usize>> {
+        let items = &self.relay(name).items;
+        let listed = |label, skipped| {
+            let is_listed =
+                |item: &Item| matches!(item.state, State::Quarantined | State::Retrying | State::Scheduled);
+            (0..items.len())
+                .filter(|&at| items[at].event == EventId(label, 0) && is_listed(&items[at]))
+                .nth(skipped)
+        };
+        let position = match selector {
+            Selector::Position(label) => Some(listed(label, 0)?),
+            Selector::SecondPosition(label) => Some(listed(label, 1)?),
+            _ => None,
+        };
+        self.is_selectable(selector).then_some(())?;
+        let sends_scheduled =
+            command == Command::Retry && (position.is_some() || matches!(selector, Selector::Id(_)));
+        let is_selected = |&at: &usize| {
+            let item = &items[at];
+            let is_match = match selector {
+                Selector::Reason(reason) => item.reason == reason,
+                // A copy for another destination is stored under a separate aggregate.
+                Selector::Aggregate(_) if item.destination != Destination::Configured => false,
+                _ => position
+                    .map_or_else(|| is_match(&self.events[&item.event], selector), |position| position == at),
+            };
+            is_match
+                && (item.state.after(command).is_some() || sends_scheduled && item.state == State::Scheduled)
+        };
+        Some((0..items.len()).filter(is_selected).collect())
+    }
+
+    fn is_selectable(&self, selector: Selector) -> bool {
+        match selector {
+            Selector::Id(label) => self.events.contains_key(&EventId(label, 0)),
+            Selector::Aggregate(_) => !self.setup.has(Feature::Unordered),
+            _ => true,
+        }
+    }
+
+    pub(super) fn replay(&mut self, mode: Replay, name: RelayName, selector: Selector) -> Option<()> {
+        (self.is_selectable(selector) && self.relay(name).process != Process::Lost).then_some(())?;
+        let destination = match mode {
+            Replay::ToQueue => Destination::Queue,
+            Replay::ToExchange => Destination::Audit,
+            Replay::Plain | Replay::DuringUpdate | Replay::DuringVacuum => Destination::Configured,
+        };
+        let relay = &mut self.relays[name as usize];
+        let rows = self.events.values().filter(|event| event.has_row && is_match(event, selector));
+        let (filtered, rows): (Vec<_>, Vec<_>) = rows.partition(|event| event.is_filtered);
+        self.touched = rows.iter().map(|event| event.id.0).collect();
+        self.report.counts.extend([("/events", rows.len()), ("/filtered", filtered.len())]);
+        let is_paced = matches!(mode, Replay::DuringUpdate | Replay::DuringVacuum);
+        if rows.is_empty() {
+            return (!is_paced).then_some(());
+        }
+        let in_state = |is_wanted: fn(State) -> bool| -> BTreeSet<_> {
+            relay
+                .items
+                .iter()
+                .filter(|item| !item.is_replay && is_wanted(item.state))
+                .map(|item| item.event)
+                .collect()
+        };
+        let (discarded, withheld) =
+            (in_state(|state| state == State::Discarded), in_state(|state| !state.is_replayable()));
+        let first = relay.items.len();
+        for event in &rows {
+            if discarded.contains(&event.id) {
+                self.report.warning = Some("discard");
+            }
+            if !event.is_cancelled && !withheld.contains(&event.id) {
+                relay.push(&self.setup, event, Some(destination));
+            }
+        }
+        relay.settle(&self.setup, &self.events)?;
+        let copies = &relay.items[first..];
+        let count = |states: &[State]| copies.iter().filter(|item| states.contains(&item.state)).count();
+        let is_late = |item: &Item| item.state == State::Scheduled && self.events[&item.event].is_due;
+        let unfinished = count(&[State::Unread, State::Outstanding, State::Spilled, State::Retrying]) > 0
+            || copies.iter().any(is_late);
+        if unfinished || !relay.is_caught_up() {
+            // The result may stay unknown while an unrelated event holds the position back.
+            (self.report.wait, self.report.fails) =
+                if unfinished { (Wait::Briefly, Some(true)) } else { (Wait::No, Some(false)) };
+            return (!is_paced).then_some(());
+        }
+        let (parked, unrouted) = (count(&[State::Quarantined]), count(&[State::Dropped]));
+        self.report.counts.extend([("/parked", parked), ("/unrouted", unrouted)]);
+        self.report.fails = Some(parked + unrouted > 0);
+        if is_paced {
+            (2..100).contains(&rows.len()).then_some(())?;
+        }
+        Some(())
+    }
+
+    pub(super) fn cancel_replays(&mut self, name: RelayName) {
+        let relay = &mut self.relays[name as usize];
+        self.touched.clear();
+        for item in relay.items.iter_mut().filter(|item| item.is_replay) {
+            self.touched.insert(item.event.0);
+            if matches!(item.state, State::Unread | State::Outstanding | State::Spilled | State::Scheduled) {
+                (item.state, relay.has_hidden_work) = (State::Cancelled, true);
+            }
+        }
+    }
+
+    pub(super) fn erase(&mut self, selector: Selector) -> Option<()> {
+        self.is_selectable(selector).then_some(())?;
+        let mut erased = BTreeSet::new();
+        let mut rows = 0;
+        for event in self.events.values_mut().filter(|event| is_match(event, selector)) {
+            erased.insert(event.id);
+            rows += usize::from(std::mem::take(&mut event.has_row));
+        }
+        self.touched = erased.iter().map(|id| id.0).collect();
+        self.report.counts.push(("/rows/outbox", rows));
+        let is_wal = self.setup.source == Source::Wal;
+        for relay in &mut self.relays {
+            relay.requests.is_empty().then_some(())?;
+            // A relay without a slot can publish nothing but the rows of the outbox.
+            let is_passed = relay.is_caught_up() || is_wal && relay.process == Process::Lost;
+            if !is_passed {
+                self.report.wait = Wait::Briefly;
+                self.report.fails = self.report.fails.filter(|&fails| fails);
+            }
+            for item in relay.items.iter_mut().filter(|item| erased.contains(&item.event)) {
+                match item.state.after(Command::Erase) {
+                    None if item.state != State::Erased => self.report.fails = Some(true),
+                    // The source may still send these again, which is why the command asks to be repeated.
+                    Some(_)
+                        if !is_passed
+                            && matches!(item.state, State::Delivered | State::Dropped | State::Missed) => {}
+                    _ => item.state = State::Erased,
+                }
+            }
+        }
+        Some(())
+    }
+
+    pub(super) fn prune(&mut self) -> Option<()> {
+        self.relays.iter().all(Relay::is_caught_up).then_some(())?;
+        let items = self.relays.iter().flat_map(|relay| &relay.items);
+        let kept: BTreeSet<_> = items.filter(|item| item.state.keeps_row()).map(|item| item.event).collect();
+        let mut rows = 0;
+        for event in self.events.values_mut().filter(|event| event.has_row) {
+            self.touched.insert(event.id.0);
+            event.has_row = kept.contains(&event.id);
+            rows += usize::from(!event.has_row);
+        }
+        self.report.counts.push(("/0/rows", rows));
+        Some(())
+    }
+}
+
+fn is_match(event: &Event, selector: Selector) -> bool {
+    match selector {
+        Selector::All | Selector::AnyAge => true,
+        Selector::Id(label) => event.id == EventId(label, 0),
+        Selector::Aggregate(aggregate) => event.aggregate == aggregate,
+        Selector::Type(route) => event.route == route,
+        Selector::Old | Selector::Reason(_) | Selector::Position(_) | Selector::SecondPosition(_) => false,
+    }
+}

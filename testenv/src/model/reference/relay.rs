@@ -1,0 +1,311 @@
+//! What one relay does with the events that it reads.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Event, EventId, Events};
+use crate::model::lifecycle::{Command, State};
+use crate::model::step::{Aggregate, Feature, Reason, Route, Scope, Setup};
+
+/// Where a copy is published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::model) enum Destination {
+    Configured,
+    /// The queue of [`Route::Placed`], whether it is bound or not.
+    Queue,
+    Audit,
+}
+
+/// The copies that must arrive in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::model) enum OrderKey {
+    Aggregate(Destination, Aggregate),
+    /// With `outbox.ordered = false`, each event is its own aggregate.
+    Event(Destination, EventId),
+}
+
+/// An event as one relay sees it: either the original or a copy that `replay` has made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub(in crate::model) struct Item {
+    pub(in crate::model) event: EventId,
+    pub(in crate::model) is_replay: bool,
+    pub(in crate::model) state: State,
+    pub(in crate::model) reason: Reason,
+    pub(super) destination: Destination,
+    /// `None` for an item that is outside its aggregate's order.
+    pub(super) key: Option<OrderKey>,
+    pub(super) is_malformed: bool,
+    /// The source will not send the item again.
+    pub(super) is_acknowledged: bool,
+    /// It has failed under the scope `halt`.
+    pub(super) is_halting: bool,
+    pub(super) was_delivered: bool,
+}
+
+/// A message in a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::model) struct Message {
+    /// The route whose queue receives it, or `None` for the audit queue.
+    pub(in crate::model) queue: Option<Route>,
+    pub(in crate::model) event: EventId,
+    pub(in crate::model) is_replay: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::model) enum Process {
+    Running,
+    Stopped,
+    /// Stopped, and without its slot or trigger.
+    Lost,
+}
+
+/// A request that waits for a stopped relay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct QueuedRequest {
+    pub(super) command: Command,
+    pub(super) items: Vec<usize>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    Confirm,
+    Return,
+    Reject,
+}
+
+/// One relay and its queues.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::model) struct Relay {
+    pub(in crate::model) process: Process,
+    /// In the order of their positions.
+    pub(in crate::model) items: Vec<Item>,
+    pub(super) unbound: BTreeSet<Route>,
+    pub(in crate::model) full: BTreeSet<Route>,
+    pub(super) requests: Vec<QueuedRequest>,
+    /// The messages that the last step must deliver, in order within each key.
+    pub(in crate::model) sent: Vec<(Message, Option<OrderKey>)>,
+    /// The messages that the last step may deliver again.
+    pub(in crate::model) repeats: BTreeSet<Message>,
+    /// The last step did work that no command shows. Only an acknowledgement proves that it has ended.
+    pub(super) has_hidden_work: bool,
+    /// Some rows were never read, and `find` cannot always tell which.
+    pub(super) has_skipped: bool,
+}
+
+impl Relay {
+    pub(super) fn new() -> Self {
+        Self {
+            process: Process::Running,
+            items: Vec::new(),
+            unbound: BTreeSet::new(),
+            full: BTreeSet::new(),
+            requests: Vec::new(),
+            sent: Vec::new(),
+            repeats: BTreeSet::new(),
+            has_hidden_work: false,
+            has_skipped: false,
+        }
+    }
+
+    /// Whether the relay runs and can acknowledge everything that it has read.
+    pub(in crate::model) fn is_caught_up(&self) -> bool {
+        self.process == Process::Running && self.items.iter().all(|item| item.state != State::Outstanding)
+    }
+
+    pub(in crate::model) fn is_halted(&self) -> bool {
+        self.items.iter().any(|item| item.is_halting)
+    }
+
+    /// Appends an event to the stream. A `destination` makes it the copy of a replay.
+    pub(super) fn push(&mut self, setup: &Setup, event: &Event, destination: Option<Destination>) {
+        let (is_replay, destination) =
+            (destination.is_some(), destination.unwrap_or(Destination::Configured));
+        let key = if setup.has(Feature::Unordered) {
+            OrderKey::Event(destination, event.id)
+        } else {
+            OrderKey::Aggregate(destination, event.aggregate)
+        };
+        let state = match self.process {
+            _ if event.is_filtered => State::Filtered,
+            Process::Lost => State::Missed,
+            Process::Running | Process::Stopped => State::Unread,
+        };
+        self.items.push(Item {
+            event: event.id,
+            is_replay,
+            state,
+            reason: if event.is_timed() { Reason::Scheduled } else { Reason::Follower },
+            destination,
+            key: (!event.is_timed()).then_some(key),
+            is_malformed: event.is_malformed,
+            is_acknowledged: false,
+            is_halting: false,
+            was_delivered: false,
+        });
+    }
+
+    /// Ends the session with PostgreSQL, so that the relay forgets its outstanding events.
+    pub(super) fn disconnect(&mut self, process: Process) {
+        self.process = process;
+        for item in self.items.iter_mut().filter(|item| item.state == State::Outstanding) {
+            (item.state, item.is_halting) = (State::Unread, false);
+        }
+    }
+
+    /// Starts a session, in which the source may send every unacknowledged item again.
+    ///
+    /// The manual does not say which of them it does send. The result is therefore known only if each such duplicate
+    /// would be delivered at once instead of being stored or rejected.
+    pub(super) fn connect(&mut self, events: &Events) -> Option<()> {
+        self.process = Process::Running;
+        let is_blocking = |item: &&Item| item.state.is_undelivered() && item.state != State::Outstanding;
+        let blocked: BTreeSet<_> =
+            self.items.iter().filter(is_blocking).filter_map(|item| item.key).collect();
+        for item in self.items.iter().filter(|item| !item.is_acknowledged) {
+            if matches!(item.state, State::Delivered | State::Dropped | State::Skipped) {
+                let event = &events[&item.event];
+                let is_free = item.key.is_none_or(|key| !blocked.contains(&key));
+                (is_free && !item.is_malformed && self.answer(item, event) == Answer::Confirm)
+                    .then_some(())?;
+                self.repeats.insert(message(item, event));
+                self.has_hidden_work = true;
+            }
+        }
+        Some(())
+    }
+
+    /// Applies a request to the items that were selected when it was made.
+    pub(super) fn execute(&mut self, command: Command, items: &[usize]) {
+        let keys: BTreeSet<_> = items.iter().filter_map(|&at| self.items[at].key).collect();
+        let is_for_aggregates = matches!(command, Command::Retry | Command::Park);
+        for (at, item) in self.items.iter_mut().enumerate() {
+            if items.binary_search(&at).is_ok() {
+                // A retry also sends the scheduled events that it names.
+                let sent = item.state.after(Command::Send).filter(|_| command == Command::Retry);
+                item.state = item.state.after(command).or(sent).unwrap_or(item.state);
+            } else if is_for_aggregates && item.key.is_some_and(|key| keys.contains(&key)) {
+                item.state = item.state.after(command).unwrap_or(item.state);
+            }
+        }
+    }
+
+    /// Does everything that the relay can do without a further step. Returns `None` if the result depends on timing.
+    pub(super) fn settle(&mut self, setup: &Setup, events: &Events) -> Option<()> {
+        self.are_requests_determined().then_some(())?;
+        if self.process != Process::Running {
+            return Some(());
+        }
+        for request in std::mem::take(&mut self.requests) {
+            self.execute(request.command, &request.items);
+            self.has_hidden_work = true;
+        }
+        for item in self.items.iter_mut().filter(|item| item.state == State::Unread) {
+            item.state = if events[&item.event].is_timed() { State::Scheduled } else { State::Outstanding };
+        }
+        let is_unrouted = |item: &Item| self.answer(item, &events[&item.event]) == Answer::Return;
+        if !self.items.iter().any(|item| item.is_halting && is_unrouted(item)) {
+            self.publish(setup, events)?;
+        }
+        if self.is_caught_up() {
+            self.items.iter_mut().for_each(|item| item.is_acknowledged = true);
+        }
+        (self.is_caught_up() || !self.has_hidden_work).then_some(())
+    }
+
+    /// A relay that starts reads on while it retries, so later requests and events of the same aggregate would race.
+    fn are_requests_determined(&self) -> bool {
+        let items = self.requests.iter().flat_map(|request| &request.items);
+        let keys: BTreeSet<_> = items.filter_map(|&at| self.items[at].key).collect();
+        let is_follower = |item: &Item| {
+            matches!(item.state, State::Unread | State::Missed)
+                && item.key.is_some_and(|key| keys.contains(&key))
+        };
+        self.requests.iter().rev().skip(1).all(|request| request.command == Command::Discard)
+            && !self.items.iter().any(is_follower)
+    }
+
+    /// Publishes each item that no earlier item of its aggregate blocks.
+    fn publish(&mut self, setup: &Setup, events: &Events) -> Option<()> {
+        // The state of the first undelivered item of each aggregate.
+        let mut heads = BTreeMap::new();
+        let mut attempted = BTreeSet::new();
+        for at in 0..self.items.len() {
+            let mut item = self.items[at].clone();
+            let event = &events[&item.event];
+            if !item.state.is_undelivered() || item.state == State::Scheduled && !event.is_due {
+                continue;
+            }
+            if let Some(&head) = item.key.and_then(|key| heads.get(&key)) {
+                follow(&mut item, head);
+            } else if item.state != State::Quarantined {
+                attempted.insert((item.key, item.key.is_none().then_some(at)));
+                self.attempt(setup, &mut item, event);
+            }
+            if let Some(key) = item.key.filter(|_| item.state.is_undelivered()) {
+                heads.entry(key).or_insert(item.state);
+            }
+            self.items[at] = item;
+        }
+        // Whether another aggregate is published before the relay halts is a race.
+        (!self.is_halted() || attempted.len() == 1).then_some(())
+    }
+
+    fn attempt(&mut self, setup: &Setup, item: &mut Item, event: &Event) {
+        item.is_halting = false;
+        let is_retry = item.state == State::Retrying;
+        let reason = match self.answer(item, event) {
+            _ if item.is_malformed => Reason::BadHeader,
+            Answer::Confirm => {
+                (item.state, item.was_delivered) = (State::Delivered, true);
+                return self.sent.push((message(item, event), item.key));
+            }
+            Answer::Reject => {
+                if item.state == State::Outstanding && setup.has(Feature::Spilling) {
+                    item.state = State::Spilled;
+                }
+                return;
+            }
+            Answer::Return if item.is_replay && !is_retry || setup.scope == Scope::Accept => {
+                (item.state, self.has_hidden_work) = (State::Dropped, true);
+                return;
+            }
+            Answer::Return => Reason::Unrouted,
+        };
+        if setup.scope == Scope::Halt && item.state == State::Outstanding {
+            item.is_halting = true;
+            return;
+        }
+        let is_independent =
+            setup.scope == Scope::Event || item.is_replay && item.destination == Destination::Configured;
+        item.key = item.key.filter(|_| is_retry || !is_independent);
+        (item.state, item.reason) = (State::Quarantined, reason);
+        self.has_hidden_work |= is_retry;
+    }
+
+    fn answer(&self, item: &Item, event: &Event) -> Answer {
+        match message(item, event).queue {
+            Some(route) if item.destination == Destination::Configured && self.unbound.contains(&route) => {
+                Answer::Return
+            }
+            Some(route) if self.full.contains(&route) => Answer::Reject,
+            _ => Answer::Confirm,
+        }
+    }
+}
+
+/// An item that cannot pass the first undelivered item of its aggregate takes on that item's state.
+fn follow(item: &mut Item, head: State) {
+    if item.is_malformed && head != State::Outstanding {
+        item.reason = Reason::BadHeader;
+    }
+    item.state = head;
+}
+
+fn message(item: &Item, event: &Event) -> Message {
+    let queue = match item.destination {
+        Destination::Configured => Some(event.route),
+        Destination::Queue => Some(Route::Placed),
+        Destination::Audit => None,
+    };
+    Message { queue, event: item.event, is_replay: item.is_replay }
+}

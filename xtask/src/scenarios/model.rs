@@ -1,0 +1,117 @@
+//! `cargo xtask model`: runs seeded sequences of commands and failures, and compares each step with the reference
+//! model in [`testenv::model`].
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::model::{Failure, Generator, Pairs, Runner, Sequence};
+use testenv::{RabbitMq, RabbitMqOptions};
+
+/// The folder of the sequences that the second tier repeats.
+const SEQUENCES: &str = "crates/postrider/tests/real/model/sequences";
+
+/// How long a variant of a failing sequence may wait for a step's result.
+const SHRINK_PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// Random seed; the same seed gives the same sequences
+    #[arg(long)]
+    seed: Option<u64>,
+    /// How long to start new sequences
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=1440))]
+    minutes: u64,
+    /// Test this `postrider` binary instead of building one
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// Run the sequences in these files instead of generating any
+    #[arg(long, value_name = "FILE", num_args = 1..)]
+    sequence: Vec<PathBuf>,
+    /// Do not generate these kinds of step, such as `schedule,cancel-timer` for a release that lacks them
+    #[arg(long, value_name = "KINDS", value_delimiter = ',')]
+    without: Vec<String>,
+    /// How long a step may take to have its expected result
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    patience: u64,
+    /// How long to shrink a failing sequence
+    #[arg(long, default_value_t = 10, value_name = "MINUTES")]
+    shrink: u64,
+    /// Continue after a failure
+    #[arg(long)]
+    keep_going: bool,
+    /// Install missing packages without asking
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
+    crate::install::servers(arguments.yes)?;
+    let binary = match &arguments.binary {
+        Some(path) => path.canonicalize().with_context(|| format!("find {}", path.display()))?,
+        None => crate::workspace::build_relay(root)?,
+    };
+    let broker = RabbitMq::start(RabbitMqOptions::default()).await?;
+    let mut runner = Runner::start(binary, &broker.guest_url()).await?;
+    runner.patience = Duration::from_secs(arguments.patience);
+    let failures = if arguments.sequence.is_empty() {
+        explore(&mut runner, &arguments).await?
+    } else {
+        repeat(&mut runner, &arguments).await?
+    };
+    ensure!(
+        failures == 0,
+        "match the model in {failures} of the sequences; save a sequence in {SEQUENCES} to keep it as a test"
+    );
+    Ok(())
+}
+
+/// Runs generated sequences, and returns how many have failed.
+async fn explore(runner: &mut Runner, arguments: &Arguments) -> Result<usize> {
+    let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
+    println!("model: seed {seed}, {} minutes", arguments.minutes);
+    let (mut generator, mut pairs) = (Generator::new(seed, &arguments.without), Pairs::default());
+    let (began, limit) = (Instant::now(), Duration::from_secs(60 * arguments.minutes));
+    let (mut sequences, mut failures) = (0, 0);
+    while began.elapsed() < limit && (failures == 0 || arguments.keep_going) {
+        let sequence = generator.sequence()?;
+        sequences += 1;
+        let setup = sequence.to_string().lines().next().unwrap_or_default().to_owned();
+        println!("{:7.1} s  {sequences:>3}  {setup}", began.elapsed().as_secs_f64());
+        let failure = runner.run(&sequence).await?;
+        pairs.add(failure.as_ref().map_or(&sequence, |failure| &failure.sequence));
+        if let Some(failure) = failure {
+            failures += 1;
+            report(runner, failure, arguments).await?;
+        }
+    }
+    println!("{pairs}\n{} of {sequences} sequences passed with --seed {seed}", sequences - failures);
+    Ok(failures)
+}
+
+/// Runs the sequences in the given files, and returns how many have failed.
+async fn repeat(runner: &mut Runner, arguments: &Arguments) -> Result<usize> {
+    let mut failures = 0;
+    for path in &arguments.sequence {
+        println!("{}", path.display());
+        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        if let Some(failure) = runner.run(&text.parse::<Sequence>()?).await? {
+            failures += 1;
+            report(runner, failure, arguments).await?;
+            if !arguments.keep_going {
+                break;
+            }
+        }
+    }
+    Ok(failures)
+}
+
+async fn report(runner: &mut Runner, failure: Failure, arguments: &Arguments) -> Result<()> {
+    println!("\nThis sequence fails:\n\n{failure}\n");
+    if arguments.shrink > 0 {
+        let shrunk =
+            runner.shrink(failure, SHRINK_PATIENCE, Duration::from_secs(60 * arguments.shrink)).await?;
+        println!("It shrinks to:\n\n{shrunk}\n");
+    }
+    Ok(())
+}
