@@ -1,10 +1,11 @@
-//! Runs the relay's quarantine [`Job`]s against `postrider.quarantine`, one transaction per job.
+//! Runs the relay's quarantine [`Task`]s against `postrider.quarantine`, one transaction per task.
 //!
 //! Only the relay that holds the slot may write. Each transaction first locks the slot's row in
 //! `postrider.relay`, which waits for any write of an earlier session. It then rolls back unless the slot's
 //! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
 mod auto_retry;
+mod compat;
 mod deleted_rows;
 mod headers;
 mod load_index;
@@ -24,9 +25,10 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
-use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
-use postrider_relay::quarantine::{AggregateHash, Job, JobResult};
-use postrider_relay::{Lsn, OperatorAction, Position};
+use postrider_relay::OperatorAction::{Discard, Park, Retry};
+use postrider_relay::quarantine::AggregateHash;
+use postrider_relay::quarantine::task::{RowCounts, RowToStore, Task, TaskOutput, TaskResult};
+use postrider_relay::{Lsn, Position};
 use tokio::time::timeout;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, SimpleQueryMessage};
@@ -42,15 +44,13 @@ use crate::source::polling::lease::LeaseHolder;
 use crate::sql::position::{self, RowError};
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
-use request::Arrival;
-use store::Stored;
 use text_encoding::TextEncoding;
 
 pub(crate) use waiting::CANCELLED;
 
-/// A dedicated connection for the quarantine jobs of one replication session.
+/// A dedicated connection for the quarantine tasks of one replication session.
 ///
-/// Reconnect after an error or a cancelled [`Self::perform`], because either can leave a transaction open.
+/// Reconnect after an error or a cancelled [`Self::perform_task`], because either can leave a transaction open.
 pub struct Quarantine {
     admin: Admin,
     slot: String,
@@ -63,7 +63,7 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Connects on behalf of this walsender ([`crate::SlotStream::walsender_pid`]). With `None`, jobs run
+    /// Connects on behalf of this walsender ([`crate::SlotStream::walsender_pid`]). With `None`, tasks run
     /// only while the slot is inactive, which lets a relay finish its work after its stream has ended.
     pub async fn connect(
         server: &Server,
@@ -93,51 +93,42 @@ impl Quarantine {
         Ok(Quarantine { lease: Some(holder), ..Self::connect(server, target, None).await? })
     }
 
-    /// Runs one job and commits it. Jobs are idempotent.
+    /// Runs one task and commits it. Tasks are idempotent.
     ///
     /// If the slot is no longer held by this session, nothing is written and the error satisfies
-    /// [`Error::is_session_over`]. A missing table or privilege is fatal. The timeout is ten minutes for jobs
+    /// [`Error::is_session_over`]. A missing table or privilege is fatal. The timeout is ten minutes for tasks
     /// that may touch every row, 5 s for pruning and 30 s otherwise, plus 1 s per MiB stored.
-    pub async fn perform(&mut self, job: &Job) -> Result<JobResult, Error> {
-        match self.perform_task(&Task::Job(job.clone())).await?.output {
-            TaskOutput::Job(result) => Ok(result),
-            other => unreachable!("{other:?} is not the result of a job"),
-        }
-    }
-
-    /// Like [`Self::perform`], for the tasks of a relay that also spills and schedules events.
-    #[doc(hidden)]
-    pub async fn perform_task(&mut self, job: &Task) -> Result<TaskResult, Error> {
-        let (what, limit) = name_and_limit(job);
+    pub async fn perform_task(&mut self, task: &Task) -> Result<TaskResult, Error> {
+        let (what, limit) = name_and_limit(task);
         if !self.clean {
             return Err(Error::outage(what, "this connection has failed before"));
         }
         self.clean = false;
-        let mut result = self.attempt(job, what, limit, false).await;
+        let mut result = self.attempt(task, what, limit, false).await;
         if let Err(error) = &result
             && error.is_about_a_value()
         {
             tracing::debug!("the server rejected a value; retrying row by row: {error}");
             self.admin.end(what, "rollback").await?;
-            result = self.attempt(job, what, SCAN_TIMEOUT, true).await;
+            result = self.attempt(task, what, SCAN_TIMEOUT, true).await;
         }
         self.clean = result.is_ok();
         result
     }
 
-    /// Runs the job in one transaction, which may take `limit` plus the job's [`transfer_time`].
+    /// Runs the task in one transaction, which may take `limit` plus the task's [`transfer_time`].
     async fn attempt(
         &self,
-        job: &Task,
+        task: &Task,
         what: &'static str,
         limit: Duration,
         row_by_row: bool,
     ) -> Result<TaskResult, Error> {
-        let transfer = transfer_time(job);
+        let transfer = transfer_time(task);
         let limit = limit + transfer;
         let run = async {
-            let transaction = self.begin(what, limit, IDLE_TIMEOUT + transfer, job).await?;
-            Transaction { row_by_row, ..transaction }.run(job).await
+            let transaction = self.begin(what, limit, IDLE_TIMEOUT + transfer, task).await?;
+            Transaction { row_by_row, ..transaction }.run(task).await
         };
         let timed_out = |_| Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()));
         timeout(limit, Box::pin(run)).await.map_err(timed_out)?
@@ -149,12 +140,12 @@ impl Quarantine {
         what: &'static str,
         limit: Duration,
         idle: Duration,
-        job: &Task,
+        task: &Task,
     ) -> Result<Transaction<'_>, Error> {
         let (slot, limit_ms) = (literal(&self.slot), limit.as_millis());
-        let synchronous = if is_durable(job) { "on" } else { "off" };
+        let synchronous = if is_durable(task) { "on" } else { "off" };
         let is_on_waiting_rows =
-            matches!(job, Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } | Task::Survey(_));
+            matches!(task, Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } | Task::Survey(_));
         let plans = if is_on_waiting_rows { waiting::INDEX_SCANS_ONLY } else { "" };
         let (lock_ms, idle_ms) = (LOCK_TIMEOUT.min(limit).as_millis(), idle.as_millis());
         let (source, holder_and_position) = match self.lease {
@@ -245,67 +236,62 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The lock timeout. It exceeds [`IDLE_TIMEOUT`], so that a frozen holder is terminated first.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pruning is optional and must not delay other jobs.
+/// Pruning is optional and must not delay other tasks.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for jobs that touch a bounded number of rows.
+/// The timeout for tasks that touch a bounded number of rows.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout for jobs that may touch every row. It is generous because a request that always times out is
+/// The timeout for tasks that may touch every row. It is generous because a request that always times out is
 /// read again forever. A million rows took 40 s on a small machine.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Extra time for encoding and sending large rows, during which the server considers the session idle.
-fn transfer_time(job: &Task) -> Duration {
+fn transfer_time(task: &Task) -> Duration {
     const BYTES_PER_MS: usize = 1 << 10;
-    let bytes: usize = match job {
-        Task::Store(rows) => rows.iter().map(|row| row.row.draft.memory_bytes()).sum(),
-        Task::Job(Job::Store(rows)) => rows.iter().map(|row| row.draft.memory_bytes()).sum(),
+    let bytes: usize = match task {
+        Task::Store(rows) => rows.iter().map(|row| row.draft.memory_bytes()).sum(),
         _ => 0,
     };
     Duration::from_millis((bytes / BYTES_PER_MS).try_into().unwrap_or(u64::MAX))
 }
 
-/// The job's description for error messages, and its timeout.
+/// The task's description for error messages, and its timeout.
 fn name_and_limit(task: &Task) -> (&'static str, Duration) {
-    let job = match task {
-        Task::Job(job) => job,
-        Task::Store(_) => return ("store in the quarantine", BATCH_TIMEOUT),
-        Task::PutBack(..) => return ("put back into the quarantine", SCAN_TIMEOUT),
-        Task::EarlyRequest(..) => return ("execute a request", SCAN_TIMEOUT),
-        Task::Read { .. } => return ("read waiting events", BATCH_TIMEOUT),
-        Task::ReadDue { .. } => return ("read scheduled events", BATCH_TIMEOUT),
-        Task::Finish { .. } => return ("record the outcome of waiting events", SCAN_TIMEOUT),
-        Task::Recount { .. } => return ("count the quarantine", SCAN_TIMEOUT),
-        Task::Survey(_) => return ("look for waiting events and requests", SCAN_TIMEOUT),
-    };
-    match job {
-        Job::Open { .. } => ("open the quarantine", SCAN_TIMEOUT),
-        Job::Positions { .. } => ("read quarantined positions", BATCH_TIMEOUT),
-        Job::Store(_) => ("store in the quarantine", BATCH_TIMEOUT),
-        Job::Release(_) => ("release from the quarantine", SCAN_TIMEOUT),
-        Job::Discard(_) => ("discard from the quarantine", SCAN_TIMEOUT),
-        Job::Park(_) => ("park again in the quarantine", SCAN_TIMEOUT),
-        Job::Page { .. } => ("read released events from the quarantine", BATCH_TIMEOUT),
-        Job::Delivered(_) => ("mark quarantined events as delivered", BATCH_TIMEOUT),
-        Job::PutBack(_) => ("put back into the quarantine", SCAN_TIMEOUT),
-        Job::Prune { .. } => ("prune the quarantine", PRUNE_TIMEOUT),
+    match task {
+        Task::Open { .. } => ("open the quarantine", SCAN_TIMEOUT),
+        Task::Positions { .. } => ("read quarantined positions", BATCH_TIMEOUT),
+        Task::Store(_) => ("store in the quarantine", BATCH_TIMEOUT),
+        Task::Request { action: Retry, .. } | Task::AutoRetry => {
+            ("release from the quarantine", SCAN_TIMEOUT)
+        }
+        Task::Request { action: Discard, .. } => ("discard from the quarantine", SCAN_TIMEOUT),
+        Task::Request { action: Park, .. } => ("park again in the quarantine", SCAN_TIMEOUT),
+        Task::Page { .. } => ("read released events from the quarantine", BATCH_TIMEOUT),
+        Task::Delivered(_) => ("mark quarantined events as delivered", BATCH_TIMEOUT),
+        Task::PutBack(..) => ("put back into the quarantine", SCAN_TIMEOUT),
+        Task::Prune { .. } => ("prune the quarantine", PRUNE_TIMEOUT),
+        Task::Read { .. } => ("read waiting events", BATCH_TIMEOUT),
+        Task::ReadDue { .. } => ("read scheduled events", BATCH_TIMEOUT),
+        Task::Finish { .. } => ("record the outcome of waiting events", SCAN_TIMEOUT),
+        Task::Recount { .. } => ("count the quarantine", SCAN_TIMEOUT),
+        Task::Survey(_) => ("look for waiting events and requests", SCAN_TIMEOUT),
     }
 }
 
 /// Whether the commit waits for the disk and synchronous standbys. Losing a task on waiting rows only repeats their
-/// delivery, and reading a retry batch changes nothing. The other jobs must wait, even the read-only ones, because
+/// delivery, and reading a retry batch changes nothing. The other tasks must wait, even the read-only ones, because
 /// the slot is acknowledged on the basis of the rows they see.
 fn is_durable(task: &Task) -> bool {
-    match task {
-        Task::Job(job) => !matches!(job, Job::Page { .. }),
-        Task::Store(_) | Task::PutBack(..) | Task::EarlyRequest(..) => true,
-        Task::Read { .. }
-        | Task::ReadDue { .. }
-        | Task::Finish { .. }
-        | Task::Survey(_)
-        | Task::Recount { .. } => false,
-    }
+    !matches!(
+        task,
+        Task::Page { .. }
+            | Task::Read { .. }
+            | Task::ReadDue { .. }
+            | Task::Finish { .. }
+            | Task::Survey(_)
+            | Task::Recount { .. }
+    )
 }
 
 /// An open transaction that holds the lock. Its statements get the slot as $1, so their own parameters start
@@ -316,7 +302,7 @@ struct Transaction<'a> {
     server: &'a Server,
     slot: &'a str,
     what: &'static str,
-    /// Set when the job is repeated because the server rejected a text value.
+    /// Set when the task is repeated because the server rejected a text value.
     row_by_row: bool,
     /// The slot's position. Transactions from here on are streamed again after a restart.
     confirmed: Lsn,
@@ -334,52 +320,31 @@ impl Transaction<'_> {
     /// Runs the task and commits.
     async fn run(self, task: &Task) -> Result<TaskResult, Error> {
         let output = match task {
-            Task::Job(job) => TaskOutput::Job(self.run_job(job).await?),
-            Task::Store(rows) if rows.iter().any(|row| row.cause.is_waiting()) => {
-                self.store_waiting(rows).await?
+            Task::Open { positions } => self.open(*positions).await?,
+            Task::Positions { after, positions } => {
+                TaskOutput::Positions(self.positions(*after, *positions).await?)
             }
-            Task::Store(rows) => {
-                let stored = self.store_failed(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await?;
-                match self.release_orphans(rows).await? {
-                    aggregates if aggregates.is_empty() => TaskOutput::Job(stored),
-                    aggregates => TaskOutput::StoredAndReleased { stored, aggregates },
-                }
-            }
-            Task::PutBack(row, cause) => TaskOutput::Job(self.park_again(row, Some(*cause)).await?),
-            Task::EarlyRequest(action, request) => TaskOutput::Job(match action {
-                OperatorAction::Retry => self.release(request, Arrival::Early).await?,
-                OperatorAction::Discard => self.discard(request, Arrival::Early).await?,
-                OperatorAction::Park => self.park(request, Arrival::Early).await?,
-            }),
+            Task::Store(rows) if rows.iter().any(RowToStore::is_waiting) => self.store_waiting(rows).await?,
+            Task::Store(rows) => self.store_failed(rows).await?,
+            Task::Request { action: Retry, request, arrival } => self.release(request, *arrival).await?,
+            Task::Request { action: Discard, request, arrival } => self.discard(request, *arrival).await?,
+            Task::Request { action: Park, request, arrival } => self.park(request, *arrival).await?,
+            Task::AutoRetry => self.auto_retry().await?,
+            Task::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await?,
+            Task::Delivered(positions) => self.mark_delivered(positions).await?,
+            Task::PutBack(row, cause) => self.park_again(row, *cause).await?,
+            Task::Prune { after, keep } => self.prune(*after, *keep).await?,
             Task::Read { units, rows, bytes } => self.read(units, *rows, *bytes).await?,
             Task::ReadDue { after, rows, bytes } => self.read_due(*after, *rows, *bytes).await?,
             Task::Finish { delivered, failed, replays } => {
                 self.finish(delivered, failed, replays).await?;
-                TaskOutput::Finished
+                TaskOutput::Done
             }
             Task::Recount { expected } => self.recount(*expected).await?,
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey).await?)),
         };
         self.batch("commit").await?;
         Ok(TaskResult { output, change: self.change.into_inner().unwrap_or_else(PoisonError::into_inner) })
-    }
-
-    async fn run_job(&self, job: &Job) -> Result<JobResult, Error> {
-        match job {
-            Job::Open { positions } => self.open(*positions).await,
-            Job::Positions { after, positions } => {
-                self.positions(*after, *positions).await.map(JobResult::Positions)
-            }
-            Job::Store(rows) => self.store_failed(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await,
-            Job::Release(request) if request.is_automatic() => self.auto_retry().await,
-            Job::Release(request) => self.release(request, Arrival::Stream).await,
-            Job::Discard(request) => self.discard(request, Arrival::Stream).await,
-            Job::Park(request) => self.park(request, Arrival::Stream).await,
-            Job::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await,
-            Job::Delivered(positions) => self.mark_delivered(positions).await,
-            Job::PutBack(row) => self.park_again(row, None).await,
-            Job::Prune { after, keep } => self.prune(*after, *keep).await,
-        }
     }
 
     /// Adds to the change of the counts that the task reports.

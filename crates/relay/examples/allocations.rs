@@ -5,10 +5,11 @@
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use postrider_relay::quarantine::{Job, JobResult, PositionPage};
+use postrider_relay::quarantine::PositionPage;
+use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
-    Backoff, Broker, BrokerLimits, CheckOutcome, Effect, Frame, Lsn, MappingSettings, Now, PublishResult,
-    QuarantineScope, Relay, Settings, Unrouted, Verdict, WindowEnd,
+    Backoff, Broker, BrokerLimits, CheckOutcome, Frame, Lsn, MappingSettings, Now, Options, Output,
+    PublishResult, QuarantineScope, Relay, Settings, Unrouted, Verdict, WindowEnd,
 };
 
 /// The number of events in the warm-up and in each measurement.
@@ -16,10 +17,10 @@ const EVENTS: u64 = 100_000;
 const AGGREGATES: u64 = 10_000;
 
 fn main() {
-    let mut relay = Relay::new(settings());
+    let mut relay = Relay::with_options(settings(), &Options::default());
     relay.on_session_start(now(0));
     relay.on_broker_state(now(0), Broker::Ready(BrokerLimits { frame_max: 131_072 }));
-    run_effects(&mut relay, 0);
+    run_outputs(&mut relay, 0);
     relay.on_frame(now(0), Frame::Change(relation())).expect("the table is described");
     let rows: Vec<Bytes> = (0..AGGREGATES).map(row).collect();
     relay_events(&mut relay, &rows, 0);
@@ -50,18 +51,18 @@ fn relay_events(relay: &mut Relay, rows: &[Bytes], from: u64) {
             relay.on_frame(at, frame).expect("the stream is in order");
         }
         if number % 128 == 127 {
-            run_effects(relay, number);
+            run_outputs(relay, number);
         }
     }
-    run_effects(relay, from + EVENTS);
+    run_outputs(relay, from + EVENTS);
 }
 
-/// Executes all effects, acting as a broker that confirms everything.
-fn run_effects(relay: &mut Relay, number: u64) {
+/// Executes all outputs, acting as a broker that confirms everything.
+fn run_outputs(relay: &mut Relay, number: u64) {
     let at = now(number);
-    while let Some(effect) = relay.poll(at) {
-        match effect {
-            Effect::Publish(window) => {
+    while let Some(output) = relay.next_output(at) {
+        match output {
+            Output::Publish { window, .. } => {
                 let verdicts = vec![Verdict::Confirmed; window.messages.len()];
                 let answer = PublishResult {
                     window: window.id,
@@ -71,20 +72,24 @@ fn run_effects(relay: &mut Relay, number: u64) {
                 };
                 relay.on_publish_result(at, &answer);
             }
-            Effect::Quarantine(id, job) => relay.on_job_result(at, id, Some(job_result(&job))),
-            Effect::Check(id) => relay.on_slot_check(at, id, CheckOutcome::Sound),
+            Output::Task(id, task) => {
+                let result = TaskResult { output: task_output(&task), change: RowCounts::default() };
+                relay.on_task_result(at, id, Some(result));
+            }
+            Output::Check(id) => relay.on_slot_check(at, id, CheckOutcome::Sound),
             _ => {}
         }
     }
 }
 
-fn job_result(job: &Job) -> JobResult {
-    match job {
-        Job::Open { .. } => {
+fn task_output(task: &Task) -> TaskOutput {
+    match task {
+        Task::Open { .. } => {
             let page = PositionPage { positions: Vec::new(), complete: true };
-            JobResult::Opened { parked: Vec::new(), undelivered: 0, released: false, page }
+            TaskOutput::Opened { parked: Vec::new(), undelivered: 0, released: false, page }
         }
-        Job::Prune { .. } => JobResult::Pruned { rows: 0, requests: 0, next: None },
+        Task::Prune { .. } => TaskOutput::Pruned { rows: 0, requests: 0, next: None },
+        Task::Survey(_) => TaskOutput::Surveyed(Box::default()),
         other => panic!("nothing is undeliverable: {other:?}"),
     }
 }

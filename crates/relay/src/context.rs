@@ -39,6 +39,7 @@ impl Now {
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) settings: Settings,
+    pub(crate) options: Options,
     pub(crate) acks: AckTracker,
     pub(crate) buffer: BufferUsage,
     pub(crate) replays: Replays,
@@ -47,9 +48,10 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(settings: Settings) -> Self {
+    pub(crate) fn new(settings: Settings, options: Options) -> Self {
         let (acks, buffer, replays, telemetry) = Default::default();
-        Self { random: fastrand::Rng::with_seed(settings.seed), settings, acks, buffer, replays, telemetry }
+        let random = fastrand::Rng::with_seed(settings.seed);
+        Self { settings, options, acks, buffer, replays, telemetry, random }
     }
 
     /// Whether the buffer has reached three quarters of a limit. The rest leaves time to make room before reading

@@ -7,7 +7,7 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `relay` | Accepts inputs, passes them to the components below, and returns effects. |
+//! | `relay` | Accepts inputs, passes them to the components below, and returns outputs. |
 //! | `quarantine` | Decides which events are quarantined, spilled or scheduled, and orders the tasks on that table. |
 //! | `publish` | Keeps each aggregate in order, builds windows, and retries failed events. |
 //! | `context` | Holds what these components share: settings, buffer usage, counters and notices. |
@@ -17,7 +17,7 @@
 //! | `message` | Defines the AMQP message, its headers and its limits. |
 //! | `pgoutput` | Defines WAL positions and decodes the replication stream. |
 //!
-//! `compat` contains only deprecated aliases.
+//! `compat` converts the interfaces of earlier versions to the current ones. No other module uses it.
 
 mod ack;
 mod compat;
@@ -35,22 +35,27 @@ pub use context::{
     Backoff, Counters, Delivered, HoldCause, Notice, Now, Options, Outcome, OutcomeKind, QuarantineScope,
     Settings, Unrouted,
 };
-#[doc(hidden)]
-pub use context::{EventSummary, StuckEvent, TracedEvent};
 pub use mapping::{
-    Change, ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Ignored, Mapped, Mapper,
-    PAYLOAD, ROW_HEADERS, RowFilter, Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, Template,
+    ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Ignored, Mapped, Mapper, PAYLOAD,
+    ROW_HEADERS, RowFilter, Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, Template,
     TemplateError, UnmappableRow, known_names,
 };
 pub use message::{APP_ID, AggregateKey, AggregateKeyError, HeaderValue, Message, Reason, is_own_header};
 pub use outbox::{
-    COPY_MARKER, Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction,
-    RelationName, Role, Source, rfc3339, rfc3339_us,
+    Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction, RelationName,
+    Role, Source, rfc3339, rfc3339_us,
 };
 pub use pgoutput::{DecodeError, Frame, Lsn, LsnError, Position, PositionError};
 pub use publish::{Broker, BrokerLimits, CloseCause, PublishResult, Verdict, Window, WindowEnd, WindowId};
-pub use quarantine::WaitingStats;
-pub use relay::{Effect, NotReadyReason, Output, Relay, Snapshot};
+pub use relay::{NotReadyReason, Output, Relay, Snapshot};
 
-#[expect(deprecated, reason = "re-exports the deprecated names")]
-pub use compat::{Answer, Checked, Fate, Further, Refused, Trouble, Verb};
+pub use compat::*;
+
+/// What only Postrider's own crates need. These items can change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::context::{EventSummary, StuckEvent, TracedEvent};
+    pub use crate::mapping::{EventRow, Item, ReplayOrigin};
+    pub use crate::outbox::COPY_MARKER;
+    pub use crate::quarantine::waiting::WaitingStats;
+}

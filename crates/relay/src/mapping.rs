@@ -22,7 +22,7 @@ mod shape;
 mod template;
 mod unmappable;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
 use crate::message::{
     AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, AggregateKey, CAUSATION_ID, EVENT_VERSION, FirstError,
@@ -37,15 +37,34 @@ use envelope::{BodyEncoder, EncodedBody};
 use extra_routes::Route;
 use shape::{Properties, PropertyTemplates};
 
-pub(crate) use change::Origin;
-pub use change::{Change, Ignored, Mapper};
+pub use change::{Ignored, Item, Mapper};
 pub use envelope::Format;
 pub(crate) use extra_routes::RouteResult;
 pub use placeholders::{PAYLOAD, ROW_HEADERS, TYPE_NAME, known_names};
+pub use replay::ReplayOrigin;
 pub use row_filter::RowFilter;
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
 pub use template::{Template, TemplateError};
+
+/// Everything that the mapper has found out about one event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventRow {
+    /// The messages, or why they cannot be built.
+    pub result: Result<Mapped, UnmappableRow>,
+    /// The due time of a scheduled event, in microseconds since the Unix epoch. `i64::MAX` is `infinity`.
+    pub due_us: Option<i64>,
+    /// Set if the event is replayed.
+    pub replay: Option<ReplayOrigin>,
+    /// The event's type, if `message.type_names` is set but does not list it.
+    pub unlisted_type: Option<Box<str>>,
+}
+
+impl From<UnmappableRow> for EventRow {
+    fn from(row: UnmappableRow) -> Self {
+        Self { result: Err(row), due_us: None, replay: None, unlisted_type: None }
+    }
+}
 
 /// A successfully mapped event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +111,7 @@ pub(crate) struct Mapping {
     pub(crate) settings: Settings,
     destination: Destination,
     encoder: BodyEncoder,
-    properties: PropertyTemplates,
+    pub(crate) properties: PropertyTemplates,
     extra_routes: Vec<Route>,
     /// See [`Settings::renamed_roles`].
     renamed_roles: Vec<Role>,
@@ -108,8 +127,6 @@ pub(crate) struct Mapping {
     schedules: bool,
     /// Whether the trace context is kept with a message that has no header for it.
     keeps_traceparents: bool,
-    /// The due time of the last row, if it was scheduled.
-    last_due_us: Cell<Option<i64>>,
     scratch: RefCell<Scratch>,
 }
 
@@ -173,7 +190,6 @@ impl Mapping {
             is_backfill: false,
             schedules: false,
             keeps_traceparents: false,
-            last_due_us: Cell::default(),
             scratch: RefCell::default(),
             settings,
         }
@@ -209,9 +225,9 @@ impl Mapping {
     }
 
     /// Returns the type of the last event if the `type_names` of any of its routes lacked it.
-    pub(crate) fn take_unlisted_type(&mut self) -> Option<Box<str>> {
-        let own = self.properties.unlisted_type.get_mut().take();
-        self.extra_routes.iter_mut().map(|route| route.mapping.take_unlisted_type()).fold(own, Option::or)
+    fn take_unlisted_type(&self) -> Option<Box<str>> {
+        let own = self.properties.unlisted_type.take();
+        self.extra_routes.iter().map(|route| route.mapping.take_unlisted_type()).fold(own, Option::or)
     }
 
     /// Locates the configured columns in a row that has no relation message. `columns` are names with type OIDs.
@@ -221,32 +237,20 @@ impl Mapping {
         Layout::new(table, &present, &self.settings.columns, &self.settings.extras)
     }
 
-    /// Maps one row of an outbox table.
-    pub(crate) fn map(
-        &self,
-        layout: &Layout,
-        values: &[Value<'_>],
-        position: Position,
-    ) -> Result<Mapped, UnmappableRow> {
-        self.map_row(layout, values, position, false)
-    }
-
-    /// `is_copy` says that the row was read from the table some time after its commit.
-    fn map_row(
-        &self,
-        layout: &Layout,
-        values: &[Value<'_>],
-        position: Position,
-        is_copy: bool,
-    ) -> Result<Mapped, UnmappableRow> {
+    /// Maps one row of an outbox table. `is_copy` says that it was read from the table some time after its commit.
+    fn map_row(&self, layout: &Layout, values: &[Value<'_>], position: Position, is_copy: bool) -> EventRow {
         layout.with_row(values, |row| {
             let due = self.due(row, is_copy);
-            self.last_due_us.set(due.as_ref().copied().unwrap_or_default());
-            let refusal = due.err();
-            if self.extra_routes.is_empty() {
-                self.map_one_route(row, position, refusal.as_ref())
+            let result = if self.extra_routes.is_empty() {
+                self.map_one_route(row, position, due.as_ref().err())
             } else {
-                self.map_all_routes(row, position, refusal.as_ref())
+                self.map_all_routes(row, position, due.as_ref().err())
+            };
+            EventRow {
+                result,
+                due_us: due.unwrap_or_default(),
+                replay: None,
+                unlisted_type: self.take_unlisted_type(),
             }
         })
     }

@@ -48,7 +48,6 @@ const WINDOWS_AHEAD: usize = 2;
 
 /// Owns each event from the moment it is queued until it is delivered or withdrawn for the quarantine.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Scheduler {
     broker: Broker,
     aggregates: Aggregates,
@@ -56,8 +55,6 @@ pub(crate) struct Scheduler {
     lanes: Lanes,
     /// When a partial window that was held back may take an extra lane.
     paced_until: Option<Duration>,
-    /// Whether the caller keeps a window and its successor on one channel.
-    pipelining: bool,
     routes: Routes,
     exchanges: Exchanges,
     rate: RateLimiter,
@@ -92,7 +89,6 @@ impl Scheduler {
             windows: Windows::default(),
             lanes: Lanes::new(settings.lanes, settings.window_events),
             paced_until: None,
-            pipelining: false,
             routes: Routes::default(),
             exchanges: Exchanges::new(settings.mapping.exchange.constant().unwrap_or_default().into()),
             rate: RateLimiter::new(settings.events_per_second),
@@ -106,10 +102,6 @@ impl Scheduler {
 
     pub(crate) fn set_extra_lanes(&mut self, lanes: usize) {
         self.lanes.extra = lanes;
-    }
-
-    pub(crate) fn set_pipelining(&mut self, enabled: bool) {
-        self.pipelining = enabled;
     }
 
     pub(crate) fn predecessor(&self, window: WindowId) -> Option<WindowId> {

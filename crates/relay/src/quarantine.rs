@@ -1,22 +1,16 @@
 //! Stores undeliverable events and retries them when an operator asks. Spilled and scheduled events wait in the same
 //! table.
 //!
-//! The state machine does not access the quarantine table itself. It issues a [`Job`], and the caller runs it and
-//! returns a [`JobResult`]. A row is `parked` until an operator retries it, `released` while it is being retried,
-//! and finally `delivered` or `discarded`.
+//! The state machine does not access the table itself. It issues a [`Task`], and the caller runs it and returns the
+//! result. `failed` handles the events that cannot be delivered, and `waiting` the spilled and scheduled ones.
 
-mod auto_retry;
-mod cancel_retry;
-mod index;
-mod job;
-mod job_queue;
-mod job_result;
-mod recount;
-mod retry;
+mod failed;
+mod row;
 #[doc(hidden)]
 pub mod task;
-mod undeliverable;
-mod waiting;
+mod task_queue;
+mod task_result;
+pub(crate) mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,31 +20,27 @@ use crate::context::Context;
 use crate::outbox::Command;
 use crate::publish::{AckTarget, OutstandingEvent, RetriedRow, Scheduler};
 
-use auto_retry::AutoRetry;
-use index::QuarantineIndex;
-use job_queue::{Item, JobQueue, Preconditions};
-use recount::Recount;
-use retry::RetryBatch;
+use failed::auto_retry::AutoRetry;
+use failed::index::QuarantineIndex;
+use failed::recount::Recount;
+use failed::retry::RetryBatch;
 use task::Task;
-use waiting::WaitingRows;
+use task_queue::{Item, Preconditions, TaskQueue};
+use waiting::{WaitingRows, WaitingStats};
 
 pub use crate::message::{AggregateHash, StoredMessage};
 pub use crate::outbox::Request;
-pub use job::{FailedRetry, Job, JobId, JobResult, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
-#[doc(hidden)]
-pub use waiting::WaitingStats;
+pub use row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
+pub use task::TaskId;
 
-#[expect(deprecated, reason = "re-exports the deprecated names")]
-pub use crate::compat::{Done, Draft, Parking, PutBack, Released, Work};
-// The deprecated names of tuple structs are re-exports, because a type alias is not a constructor.
-pub use {AggregateHash as ParkedKey, JobId as WorkId};
+pub use crate::compat::quarantine::*;
 
 /// The quarantine's state for one replication session.
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
     index: QuarantineIndex,
     retries: RetryBatch,
-    jobs: JobQueue,
+    tasks: TaskQueue,
     auto_retry: AutoRetry,
     recount: Recount,
     waiting: WaitingRows,
@@ -58,7 +48,7 @@ pub(crate) struct Quarantine {
 
 /// The quarantine's part of a status snapshot.
 pub(crate) struct QuarantineStats {
-    /// The index is not loaded yet, or jobs are failing.
+    /// The index is not loaded yet, or tasks are failing.
     pub(crate) is_unavailable: bool,
     pub(crate) undelivered_rows: u64,
     pub(crate) parked_aggregates: usize,
@@ -66,26 +56,17 @@ pub(crate) struct QuarantineStats {
 }
 
 impl Quarantine {
-    /// With `spill_bytes`, the quarantine also issues the tasks for waiting rows.
-    pub(crate) fn new(spill_bytes: Option<u64>) -> Self {
-        Self {
-            waiting: WaitingRows::new(spill_bytes),
-            recount: Recount::new(spill_bytes.is_some()),
-            ..Self::default()
-        }
+    pub(crate) fn new(spill_bytes: u64) -> Self {
+        Self { waiting: WaitingRows::new(spill_bytes), ..Self::default() }
     }
 
     /// Starts a session. The index is loaded again, because another relay may have changed the table.
     pub(crate) fn reset(&mut self) {
         self.index = QuarantineIndex::default();
         self.retries = RetryBatch::default();
-        self.jobs.reset();
-        self.auto_retry.reset();
+        self.tasks.reset();
+        self.auto_retry = AutoRetry::default();
         self.waiting.reset();
-    }
-
-    pub(crate) fn set_auto_retry(&mut self, enabled: bool) {
-        self.auto_retry.enabled = enabled;
     }
 
     /// Queues an operator's request. `ack` completes when the request has been executed.
@@ -93,7 +74,7 @@ impl Quarantine {
         let Command { verb, request, .. } = command;
         let bytes = size_of::<Item>() + size_of_val(&*request.aggregates) + size_of_val(&*request.positions);
         cx.buffer.add(bytes);
-        self.jobs.push(Item::Request(verb, request, Some((ack, bytes))));
+        self.tasks.push(Item::Request(verb, request, Some((ack, bytes))));
     }
 
     /// Notes that the stream had a request that starts or cancels replays.
@@ -150,21 +131,22 @@ impl Quarantine {
         scheduler: &Scheduler,
         now: Duration,
         draining: bool,
-    ) -> Option<(JobId, Arc<Task>)> {
+    ) -> Option<(TaskId, Arc<Task>)> {
         let preconditions = Preconditions {
             is_reading: !draining,
             can_publish: !draining && scheduler.is_broker_ready(),
             cancel_finished: !scheduler.is_cancelling(),
             retention: cx.settings.retention,
         };
-        if preconditions.can_publish && self.index.undelivered > 0 && self.auto_retry.start(now) {
-            self.jobs.push(Item::AutoRetry);
+        let has_rows_to_retry = cx.options.auto_retry && self.index.undelivered > 0;
+        if preconditions.can_publish && has_rows_to_retry && self.auto_retry.start(now) {
+            self.tasks.push(Item::AutoRetry);
         }
         let waiting = || {
             let task = self.waiting.next_task(cx, now, preconditions.is_reading, preconditions.can_publish);
             task.or_else(|| self.recount.next_task(now, self.index.undelivered).filter(|_| !draining))
         };
-        self.jobs.poll(now, &self.index, &mut self.retries, preconditions, waiting)
+        self.tasks.poll(now, &self.index, &mut self.retries, preconditions, waiting)
     }
 
     /// Whether enough of the index is loaded to call [`Self::intercept`].
@@ -173,12 +155,12 @@ impl Quarantine {
     }
 
     pub(crate) fn has_pending_writes(&self) -> bool {
-        self.jobs.has_pending() || self.retries.has_delivered() || self.waiting.has_pending_writes()
+        self.tasks.has_pending() || self.retries.has_delivered() || self.waiting.has_pending_writes()
     }
 
     /// The next deadline after `polled_at`. An earlier one is waiting for the running task or for the broker.
     pub(crate) fn deadline(&self, polled_at: Duration) -> Option<Duration> {
-        self.waiting.deadlines().filter(|at| *at > polled_at).chain(self.jobs.deadline()).min()
+        self.waiting.deadlines().filter(|at| *at > polled_at).chain(self.tasks.deadline()).min()
     }
 
     pub(crate) fn waiting(&self) -> WaitingStats {
@@ -187,7 +169,7 @@ impl Quarantine {
 
     pub(crate) fn stats(&self) -> QuarantineStats {
         QuarantineStats {
-            is_unavailable: !self.index.is_loaded() || !self.waiting.is_loaded() || self.jobs.is_failing(),
+            is_unavailable: !self.index.is_loaded() || !self.waiting.is_loaded() || self.tasks.is_failing(),
             undelivered_rows: self.index.undelivered,
             parked_aggregates: self.index.len(),
             memory_bytes: self.retries.memory_bytes()

@@ -3,7 +3,7 @@
 //! The unit of a retry is a parked aggregate or an independent row. On each failing route, one unit is released
 //! as a probe. The others follow once a row of that route has been delivered after its latest failure.
 
-use postrider_relay::quarantine::JobResult;
+use postrider_relay::quarantine::task::TaskOutput;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -77,7 +77,7 @@ static RELEASED: Sql = sql! {"
     where slot = $1 and state = {Released} and scope = 'key' and aggregate_key is not null"};
 
 impl Transaction<'_> {
-    pub(super) async fn auto_retry(&self) -> Result<JobResult, Error> {
+    pub(super) async fn auto_retry(&self) -> Result<TaskOutput, Error> {
         let (mut keys, mut independent) = (Vec::new(), Vec::new());
         let decode = |row: &Row| Ok((row.try_get::<_, Option<Vec<u8>>>(0)?, position(row, 1)?));
         for (key, position) in self.query(&choose(self.schema), &[], decode).await? {
@@ -88,6 +88,6 @@ impl Transaction<'_> {
         }
         let rows = self.execute(&RELEASE_AGGREGATES, &[(&keys, Type::BYTEA_ARRAY)]).await?
             + self.for_each(&RELEASE_ROW, &independent, &[]).await?;
-        Ok(JobResult::Released { rows, aggregates: self.keys(&RELEASED, &[]).await? })
+        Ok(TaskOutput::Changed { rows, aggregates: self.keys(&RELEASED, &[]).await? })
     }
 }

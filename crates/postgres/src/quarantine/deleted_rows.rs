@@ -52,7 +52,7 @@ impl Transaction<'_> {
         let mut seen = std::collections::HashSet::new();
         let (keys, positions): (Vec<_>, Vec<_>) = rows
             .iter()
-            .filter(|stored| stored.cause == RowCause::Follower && !stored.row.released)
+            .filter(|stored| stored.cause == Some(RowCause::Follower) && !stored.row.released)
             .filter_map(|stored| {
                 Some((AggregateHash::of(stored.row.aggregate.as_ref()?), stored.row.position))
             })

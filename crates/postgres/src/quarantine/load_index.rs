@@ -2,7 +2,8 @@
 //! slot will send again.
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::{JobResult, ParkedAggregate, PositionPage};
+use postrider_relay::quarantine::task::TaskOutput;
+use postrider_relay::quarantine::{ParkedAggregate, PositionPage};
 use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 
@@ -35,8 +36,8 @@ where slot = $1 and (commit_lsn, index) > ($2, $3)
 order by commit_lsn, index limit $4";
 
 impl Transaction<'_> {
-    /// Runs [`postrider_relay::quarantine::Job::Open`].
-    pub(super) async fn open(&self, positions: usize) -> Result<JobResult, Error> {
+    /// Runs [`postrider_relay::quarantine::task::Task::Open`].
+    pub(super) async fn open(&self, positions: usize) -> Result<TaskOutput, Error> {
         let aggregate = |row: &Row| {
             Ok(ParkedAggregate { key: key(row, 0)?, first: position(row, 1)?, releasing: row.try_get(3)? })
         };
@@ -46,7 +47,7 @@ impl Transaction<'_> {
         // A transaction is sent again if its commit record is at or after the slot's position. Backfill rows
         // have the position just before the start of the slot.
         let page = self.positions_above(self.confirmed.0.saturating_sub(1), -1, positions).await?;
-        Ok(JobResult::Opened { parked, undelivered, released, page })
+        Ok(TaskOutput::Opened { parked, undelivered, released, page })
     }
 
     /// The next page of positions.

@@ -1,8 +1,8 @@
 //! Stores the result of retrying released rows: delivered, or parked again.
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::task::RowCause;
-use postrider_relay::quarantine::{FailedRetry, JobResult};
+use postrider_relay::quarantine::FailedRetry;
+use postrider_relay::quarantine::task::{RowCause, TaskOutput};
 use tokio_postgres::types::Type;
 
 use super::{Parameter, Transaction};
@@ -24,9 +24,9 @@ where slot = $1 and aggregate_key = $2 and state = {Released} and scope = 'key'"
 
 impl Transaction<'_> {
     /// Marks released rows as delivered.
-    pub(super) async fn mark_delivered(&self, positions: &[Position]) -> Result<JobResult, Error> {
+    pub(super) async fn mark_delivered(&self, positions: &[Position]) -> Result<TaskOutput, Error> {
         let rows = self.for_each(&DELIVERED, positions, &[]).await?;
-        Ok(JobResult::Delivered { rows, free: self.unblocked_aggregates(&[], positions).await? })
+        Ok(TaskOutput::Changed { rows, aggregates: self.unblocked_aggregates(&[], positions).await? })
     }
 
     /// Parks a row whose retry failed, together with the rest of its aggregate.
@@ -34,7 +34,7 @@ impl Transaction<'_> {
         &self,
         row: &FailedRetry,
         cause: Option<RowCause>,
-    ) -> Result<JobResult, Error> {
+    ) -> Result<TaskOutput, Error> {
         let (commit_lsn, index) = position::of(row.position);
         let (attempts, detail) = (i64::from(row.attempts), self.storable(&row.detail));
         let parameters: [Parameter<'_>; 6] = [
@@ -58,6 +58,6 @@ impl Transaction<'_> {
         if let Some(Some(key)) = keys.first() {
             self.execute(&PARK_FOLLOWERS, &[(key, Type::BYTEA)]).await?;
         }
-        Ok(JobResult::PutBack)
+        Ok(TaskOutput::Done)
     }
 }

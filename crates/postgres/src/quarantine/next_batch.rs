@@ -6,7 +6,8 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use postrider_relay::Position;
-use postrider_relay::quarantine::{AggregateHash, JobResult, RowToRetry, Scope, StoredMessage};
+use postrider_relay::quarantine::task::TaskOutput;
+use postrider_relay::quarantine::{AggregateHash, RowToRetry, Scope, StoredMessage};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -43,12 +44,12 @@ impl Transaction<'_> {
         busy_rows: &[Position],
         rows: usize,
         bytes: usize,
-    ) -> Result<JobResult, Error> {
+    ) -> Result<TaskOutput, Error> {
         let (chosen, more) = self.choose(busy, busy_rows, rows, bytes).await?;
         let (commit_lsns, indexes) = position::of_all(&chosen);
         let parameters: [Parameter<'_>; 2] =
             [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        Ok(JobResult::Page {
+        Ok(TaskOutput::Page {
             rows: self.query(&rows_statement(self.schema, ""), &parameters, released).await?,
             more,
         })

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::JobResult;
+use postrider_relay::quarantine::task::TaskOutput;
 use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Parameter, Transaction};
@@ -64,7 +64,7 @@ static OLDEST_REPLAY: Sql = sql!(
 
 impl Transaction<'_> {
     /// Deletes one batch of rows and requests older than `keep`. Skips a table without the DELETE privilege.
-    pub(super) async fn prune(&self, after: Option<Position>, keep: Duration) -> Result<JobResult, Error> {
+    pub(super) async fn prune(&self, after: Option<Position>, keep: Duration) -> Result<TaskOutput, Error> {
         let mut privileges =
             self.query(PRIVILEGES, &[], |row| Ok((row.try_get(0)?, row.try_get(1)?))).await?;
         let (may_delete_rows, may_delete_requests): (bool, bool) = privileges.pop().unwrap_or_default();
@@ -77,7 +77,7 @@ impl Transaction<'_> {
             requests = self.execute(&delete_requests(self.schema), &parameters).await?;
         }
         let (rows, next) = if may_delete_rows { self.prune_rows(after, keep_s).await? } else { (0, None) };
-        Ok(JobResult::Pruned { rows, requests, next })
+        Ok(TaskOutput::Pruned { rows, requests, next })
     }
 
     /// Returns the number of deleted rows, and the position to continue from if more may follow.

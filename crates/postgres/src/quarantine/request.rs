@@ -7,8 +7,8 @@
 //! not known then, so the rows that it changes get its id but no position, and ids decide which request is later.
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::task::RowCounts;
-use postrider_relay::quarantine::{AggregateHash, JobResult, Request};
+use postrider_relay::quarantine::task::{Arrival, RowCounts, TaskOutput};
+use postrider_relay::quarantine::{AggregateHash, Request};
 use tokio_postgres::types::Type;
 
 use super::{CANCELLED, Parameter, Transaction};
@@ -75,13 +75,6 @@ left join lateral (
     and scope = 'key' limit 1) u on true
 where u.waits is null";
 
-/// How a request has reached the relay.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Arrival {
-    Stream,
-    Early,
-}
-
 /// A request's change of state.
 #[derive(Clone, Copy)]
 struct Change<'a> {
@@ -94,7 +87,7 @@ struct Change<'a> {
 impl Transaction<'_> {
     /// Releases parked rows. Naming a row of scope `key` releases its whole aggregate, and naming a scheduled row sends
     /// it at once.
-    pub(super) async fn release(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
+    pub(super) async fn release(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: States(&[Parked]), to: Released };
         let mut rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
         if self.schema >= SchemaLevel::SCHEDULING {
@@ -113,15 +106,15 @@ impl Transaction<'_> {
         }
         let (at, index) = position::of(request.position);
         let this: [Parameter<'_>; 3] = [(&at, Type::PG_LSN), (&index, Type::INT8), (&request.id, Type::INT8)];
-        Ok(JobResult::Released { rows, aggregates: self.keys(&RELEASED, &this).await? })
+        Ok(TaskOutput::Changed { rows, aggregates: self.keys(&RELEASED, &this).await? })
     }
 
     /// Parks released rows. Naming a row of scope `key` parks its whole aggregate.
-    pub(super) async fn park(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
+    pub(super) async fn park(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: States(&[Released]), to: Parked };
         let rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
         let aggregates = self.without_rows_in(change.from, &request.aggregates, &request.positions).await?;
-        Ok(JobResult::Parked { rows, aggregates })
+        Ok(TaskOutput::Changed { rows, aggregates })
     }
 
     /// The aggregates that a request names, directly or through a row that it may change. An aggregate is left out if
@@ -142,11 +135,11 @@ impl Transaction<'_> {
     }
 
     /// Discards parked and released rows. Naming a row discards only that row.
-    pub(super) async fn discard(&self, request: &Request, arrival: Arrival) -> Result<JobResult, Error> {
+    pub(super) async fn discard(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: UNDELIVERED, to: Discarded };
         let rows = self.change_state(change, &request.aggregates).await?;
-        let free = self.unblocked_aggregates(&request.aggregates, &request.positions).await?;
-        Ok(JobResult::Discarded { rows, free })
+        let aggregates = self.unblocked_aggregates(&request.aggregates, &request.positions).await?;
+        Ok(TaskOutput::Changed { rows, aggregates })
     }
 
     /// Changes the state of the aggregates' rows and of individually named rows. Returns their number.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use postrider_relay::Position;
 use postrider_relay::quarantine::task::{RowCause, RowCounts, RowToStore, TaskOutput};
-use postrider_relay::quarantine::{AggregateHash, JobResult, NewRow};
+use postrider_relay::quarantine::{AggregateHash, NewRow};
 use tokio_postgres::types::{Timestamp, Type};
 
 use super::text_encoding::TextEncoding;
@@ -30,50 +30,19 @@ const ROW_MAX: usize = 128 << 20;
 const OLD_SCHEMA: &str =
     "the event is due later; run postrider init, so that the relay sends such events itself";
 
-/// A row to insert.
-pub(super) struct Stored<'a> {
-    row: &'a NewRow,
-    /// `None` if the caller does not know the cause.
-    cause: Option<RowCause>,
-    due_us: Option<i64>,
-    replay: Option<i64>,
-}
-
-impl<'a> From<&'a NewRow> for Stored<'a> {
-    fn from(row: &'a NewRow) -> Self {
-        Self { row, cause: None, due_us: None, replay: None }
+/// Without the columns for it, a scheduled event is parked. Nothing is spilled then.
+fn state(row: &RowToStore, schema: SchemaLevel) -> RowState {
+    match row.is_waiting() && schema >= SchemaLevel::SCHEDULING {
+        true if row.cause == Some(RowCause::DueTime) => Scheduled,
+        true => Waiting,
+        false if row.released => Released,
+        false => Parked,
     }
 }
 
-impl<'a> From<&'a RowToStore> for Stored<'a> {
-    fn from(RowToStore { row, cause, due_us, replay }: &'a RowToStore) -> Self {
-        Self { row, cause: Some(*cause), due_us: *due_us, replay: *replay }
-    }
-}
-
-impl std::ops::Deref for Stored<'_> {
-    type Target = NewRow;
-
-    fn deref(&self) -> &NewRow {
-        self.row
-    }
-}
-
-impl Stored<'_> {
-    /// Without the columns for it, a scheduled event is parked. Nothing is spilled then.
-    fn state(&self, schema: SchemaLevel) -> RowState {
-        match self.cause.filter(|_| schema >= SchemaLevel::SCHEDULING) {
-            Some(RowCause::DueTime) => Scheduled,
-            Some(cause) if cause.is_waiting() => Waiting,
-            _ if self.released => Released,
-            _ => Parked,
-        }
-    }
-
-    fn due_at(&self) -> Option<Timestamp<SystemTime>> {
-        self.due_us
-            .map(|us| if us == i64::MAX { Timestamp::PosInfinity } else { Timestamp::Value(time(us.max(0))) })
-    }
+fn due_at(row: &RowToStore) -> Option<Timestamp<SystemTime>> {
+    row.due_us
+        .map(|us| if us == i64::MAX { Timestamp::PosInfinity } else { Timestamp::Value(time(us.max(0))) })
 }
 
 /// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
@@ -107,16 +76,17 @@ where slot = $1 and commit_lsn = $2 and index = $3 and further is null";
 
 impl Transaction<'_> {
     /// Inserts the rows of undeliverable events.
-    pub(super) async fn store_failed(&self, rows: &[Stored<'_>]) -> Result<JobResult, Error> {
-        Ok(JobResult::Stored { new: self.store(rows).await?.quarantined.cast_unsigned() })
+    pub(super) async fn store_failed(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
+        self.count(self.store(rows).await?);
+        Ok(TaskOutput::Quarantined { released: self.release_orphans(rows).await? })
     }
 
     /// Inserts the rows of spilled and scheduled events.
     pub(super) async fn store_waiting(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
-        self.count(self.store(&rows.iter().map(Stored::from).collect::<Vec<_>>()).await?);
+        self.count(self.store(rows).await?);
         let scheduled = rows.iter().filter(|row| row.due_us.is_some());
         // The database may reject an id for its encoding. Such a row is still checked when it is due.
-        let ids: Vec<_> = scheduled.map(|row| row.row.draft.outbox_id().filter(|id| id.is_ascii())).collect();
+        let ids: Vec<_> = scheduled.map(|row| row.draft.outbox_id().filter(|id| id.is_ascii())).collect();
         if !ids.is_empty() && self.schema >= SchemaLevel::SCHEDULING {
             self.batch(INDEX_SCANS_ONLY).await?;
             self.cancel_among(&ids).await?;
@@ -126,7 +96,7 @@ impl Transaction<'_> {
     }
 
     /// Inserts the rows and counts those that were new.
-    async fn store(&self, rows: &[Stored<'_>]) -> Result<RowCounts, Error> {
+    async fn store(&self, rows: &[RowToStore]) -> Result<RowCounts, Error> {
         if self.is_unlogged {
             let why = "a crash would empty it because it is unlogged; run: alter table postrider.quarantine set logged";
             return Err(Error::outage(self.what, why));
@@ -150,7 +120,7 @@ impl Transaction<'_> {
     }
 
     /// Inserts one row with the first fallback encoding that the database accepts.
-    async fn store_one(&self, row: &Stored<'_>) -> Result<RowCounts, Error> {
+    async fn store_one(&self, row: &RowToStore) -> Result<RowCounts, Error> {
         match self.insert(std::slice::from_ref(row), TextEncoding::Escaped).await {
             Err(error) if error.is_about_a_value() => {
                 self.batch("rollback to savepoint row").await?;
@@ -168,12 +138,12 @@ impl Transaction<'_> {
         self.execute(FURTHER, &parameters).await.map(drop)
     }
 
-    async fn insert(&self, rows: &[Stored<'_>], encoding: TextEncoding) -> Result<RowCounts, Error> {
-        fn column<'a, T>(rows: &'a [Stored<'a>], value: impl FnMut(&'a Stored<'a>) -> T) -> Vec<T> {
+    async fn insert(&self, rows: &[RowToStore], encoding: TextEncoding) -> Result<RowCounts, Error> {
+        fn column<'a, T>(rows: &'a [RowToStore], value: impl FnMut(&'a RowToStore) -> T) -> Vec<T> {
             rows.iter().map(value).collect()
         }
         let (commit_lsn, index) = position::of_all(&column(rows, |row| row.position));
-        let state = column(rows, |row| row.state(self.schema).as_str());
+        let state = column(rows, |row| state(row, self.schema).as_str());
         let kept_row = |row: &'_ NewRow| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
         let detail = column(rows, |row| {
             let size_note = if kept_row(row) { "" } else { "; the outbox row is too large to store" };
@@ -223,14 +193,14 @@ impl Transaction<'_> {
             (&column(rows, |row| time(row.committed_us)), Type::TIMESTAMPTZ_ARRAY),
             (&texts(|row| row.draft.outbox_id()), Type::TEXT_ARRAY),
             (&column(rows, |row| row.cause.map(RowCause::as_str)), Type::TEXT_ARRAY),
-            (&column(rows, Stored::due_at), Type::TIMESTAMPTZ_ARRAY),
+            (&column(rows, due_at), Type::TIMESTAMPTZ_ARRAY),
             (&column(rows, |row| row.replay), Type::INT8_ARRAY),
             (&column(rows, |row| row.draft.body.as_deref()), Type::BYTEA_ARRAY),
         ];
         let new =
             self.query(&insert_statement(self.schema), &parameters, counts).await?.pop().unwrap_or_default();
         let further =
-            |row: &Stored<'_>| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
+            |row: &RowToStore| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
         let further: Vec<_> = rows.iter().filter_map(further).collect();
         for batch in further.chunks(PIPELINED) {
             let updates =
@@ -242,7 +212,7 @@ impl Transaction<'_> {
 }
 
 /// How many of the rows go into one statement; at least one.
-fn batch_len(rows: &[Stored<'_>]) -> usize {
+fn batch_len(rows: &[RowToStore]) -> usize {
     let mut bytes = 0;
     let mut count = 0;
     for row in rows.iter().take(ROWS) {
@@ -313,8 +283,9 @@ mod tests {
             draft: StoredMessage { body: Some(vec![0; bytes].into()), ..StoredMessage::default() },
         };
         let check = |sizes: &[usize], expected: usize| {
-            let rows: Vec<NewRow> = sizes.iter().map(|&bytes| row(bytes)).collect();
-            assert_eq!(batch_len(&rows.iter().map(Stored::from).collect::<Vec<_>>()), expected, "{sizes:?}");
+            let stored = |&bytes| RowToStore { row: row(bytes), cause: None, due_us: None, replay: None };
+            let rows: Vec<_> = sizes.iter().map(stored).collect();
+            assert_eq!(batch_len(&rows), expected, "{sizes:?}");
         };
         check(&[0], 1);
         check(&[3 * BYTES, 1], 1);

@@ -1,5 +1,7 @@
 //! The SQL of each quarantine job, run as the relay's role and repeated to show that it is idempotent.
 
+#![expect(deprecated, reason = "a job is converted to a task, so these tests cover both interfaces")]
+
 mod fixture;
 mod messages;
 mod prune;

@@ -8,8 +8,8 @@ use postrider_postgres::{
     SlotStream, TableName,
 };
 use postrider_relay::{
-    Backoff, CheckOutcome, Effect, Frame, Lsn, MappingSettings, Now, QuarantineScope, Relay, Settings,
-    Unrouted, Watermark,
+    Backoff, CheckOutcome, Frame, Lsn, MappingSettings, Now, Options, Output, QuarantineScope, Relay,
+    Settings, Unrouted, Watermark,
 };
 use testenv::{Postgres, PostgresOptions, Sql, eventually};
 use tokio::sync::OnceCell;
@@ -236,7 +236,7 @@ pub(crate) async fn receive_commit(stream: &mut SlotStream, text: &str) -> Resul
 
 /// Obtains a watermark by feeding a keepalive to an idle state machine, since nothing else can construct one.
 pub(crate) fn watermark(lsn: Lsn) -> Watermark {
-    let mut relay = Relay::new(Settings {
+    let settings = Settings {
         mapping: MappingSettings::default(),
         lanes: 1,
         window_events: 1,
@@ -253,7 +253,8 @@ pub(crate) fn watermark(lsn: Lsn) -> Watermark {
         retention: None,
         report_every: Duration::from_secs(1),
         seed: 0,
-    });
+    };
+    let mut relay = Relay::with_options(settings, &Options::default());
     let mut now = Now { mono: Duration::ZERO, unix_us: 0 };
     relay.on_session_start(now);
     relay
@@ -261,10 +262,10 @@ pub(crate) fn watermark(lsn: Lsn) -> Watermark {
         .expect("a keepalive is in order");
     for _ in 0..10 {
         now.mono += Duration::from_secs(1);
-        while let Some(effect) = relay.poll(now) {
-            match effect {
-                Effect::Check(id) => relay.on_slot_check(now, id, CheckOutcome::Sound),
-                Effect::Report(watermark) => return watermark,
+        while let Some(output) = relay.next_output(now) {
+            match output {
+                Output::Check(id) => relay.on_slot_check(now, id, CheckOutcome::Sound),
+                Output::Report(watermark) => return watermark,
                 _ => {}
             }
         }

@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use postrider_postgres::{TableName, TableSample};
-use postrider_relay::{AggregateKey, Change, Frame, HeaderValue, Mapper, Message, Position, UnmappableRow};
+use postrider_relay::internal::Item;
+use postrider_relay::{AggregateKey, Frame, HeaderValue, Mapper, Message, Position, UnmappableRow};
 use serde::Serialize;
 
 use super::{column_types, connect, exit_code};
@@ -75,25 +76,25 @@ fn map_rows(
     let mut entries = Vec::new();
     for (index, frame) in (0..).zip(table.frames()) {
         let Frame::Change(bytes) = frame else { continue };
-        let (aggregate, further, first) = match mapper
-            .read(&bytes, Position { index, ..Position::default() })?
-        {
-            Change::Event(event) => (Some(event.aggregate), event.further, Ok(event.message)),
-            Change::Refused(mut row) => (row.aggregate.take(), std::mem::take(&mut row.further), Err(row)),
-            Change::Ignored(_) => {
+        let row = match mapper.map_change(&bytes, Position { index, ..Position::default() })? {
+            Item::Event(row) => row,
+            Item::Ignored(_) | Item::SkippedTable(_) => {
                 let detail = Some("the row does not match outbox.only".to_owned());
                 entries.push(Entry { table: name.to_string(), action: "ignore", detail, ..Entry::default() });
                 continue;
             }
             _ => continue,
         };
-        if let Some(event_type) = mapper.take_unlisted_type() {
+        let (aggregate, further, first) = match row.result {
+            Ok(event) => (Some(event.aggregate), event.further, Ok(event.message)),
+            Err(mut row) => (row.aggregate.take(), std::mem::take(&mut row.further), Err(row)),
+        };
+        if let Some(event_type) = row.unlisted_type {
             notice(&format!("message.type_names has no entry for {event_type:?}"));
         }
         let aggregate = aggregate.as_ref().map(AggregateKey::parts).map(|(kind, id)| format!("{kind}/{id}"));
-        let due = mapper
-            .take_due_us()
-            .map(|us| postrider_relay::rfc3339_us(us).unwrap_or_else(|| "infinity".to_owned()));
+        let due =
+            row.due_us.map(|us| postrider_relay::rfc3339_us(us).unwrap_or_else(|| "infinity".to_owned()));
         for result in std::iter::once(first).chain(further.into_iter().rev()) {
             let entry =
                 result.map_or_else(Entry::unmappable, |message| Entry::message(&message, with_payload));

@@ -1,6 +1,7 @@
 //! Turns the filter options of `find` and `replay` into a query, and maps the rows that it selects.
 
 use postrider_postgres::{Admin, EventFilter, OutboxRow};
+use postrider_relay::internal::Item;
 use postrider_relay::{Change, Frame, Mapper, MappingSettings, Position};
 
 use crate::cli;
@@ -55,12 +56,13 @@ impl RowMapper {
     ) -> anyhow::Result<(Change, Option<i64>)> {
         self.0.set_commit_time(committed_us);
         // The frames describe the table and then insert the row, so the last change is the event.
-        let mut change = Change::Description;
+        let mut item = Item::Description;
         for frame in &row.frames {
             if let Frame::Change(bytes) = frame {
-                change = self.0.read(bytes, position)?;
+                item = self.0.map_change(bytes, position)?;
             }
         }
-        Ok((change, self.0.take_due_us()))
+        let due_us = if let Item::Event(event) = &item { event.due_us } else { None };
+        Ok((item.into(), due_us))
     }
 }

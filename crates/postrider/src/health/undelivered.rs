@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use postrider_postgres::ParkedEvent;
-use postrider_relay::{Now, Reason, StuckEvent};
+use postrider_relay::internal::StuckEvent;
+use postrider_relay::{Now, Reason};
 
 use super::limiting::cut;
 

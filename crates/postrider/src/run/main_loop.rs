@@ -1,6 +1,6 @@
 //! The task that connects the [`Relay`] state machine to an event source, RabbitMQ and the quarantine table.
 //!
-//! Each iteration executes the state machine's effects, then waits for one input or the next deadline. All
+//! Each iteration executes the state machine's outputs, then waits for one input or the next deadline. All
 //! decisions about events are made by the state machine.
 
 mod readiness;
@@ -12,9 +12,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures_util::future::OptionFuture;
 use postrider_postgres::{Error, FatalProblem};
 use postrider_rabbitmq::{Event, Publisher, State};
-use postrider_relay::quarantine::JobId;
-use postrider_relay::quarantine::task::TaskResult;
-use postrider_relay::{Effect, Frame, Now, Options, Output, Relay};
+use postrider_relay::quarantine::task::{TaskId, TaskResult};
+use postrider_relay::{Frame, Now, Options, Output, Relay};
 use tracing::{info, warn};
 
 use super::log_messages;
@@ -72,7 +71,7 @@ pub(crate) struct MainLoop<S> {
     publisher: Publisher,
     broker: Option<State>,
     quarantine: QuarantineWorker,
-    /// The error of the last quarantine job, if it failed.
+    /// The error of the last quarantine task, if it failed.
     quarantine_error: Option<String>,
     maintenance: Maintenance,
     takeover: Takeover,
@@ -100,18 +99,15 @@ impl<S: EventSource> MainLoop<S> {
     ) -> Result<Self, ConfigError> {
         let (server, target) = (build::server(config)?, build::target(config)?);
         let publisher = build::publisher(config)?;
+        let traces = Traces::start(&config.postgres.slot, &metrics);
         let mut options = Options::default();
         options.spill_bytes = config.limits.spill_bytes;
-        let mut relay = Relay::with_options(build::relay(config), &options);
-        relay.set_auto_retry(config.quarantine.auto_retry);
-        relay.set_extra_lanes(config.rabbitmq.extra_lanes);
-        relay.set_pipelining(true);
-        let traces = Traces::start(&config.postgres.slot, &metrics);
-        if traces.is_some() {
-            relay.enable_tracing();
-        }
+        options.auto_retry = config.quarantine.auto_retry;
+        options.extra_lanes = config.rabbitmq.extra_lanes;
+        options.pipelining = true;
+        options.tracing = traces.is_some();
         Ok(Self {
-            relay,
+            relay: Relay::with_options(build::relay(config), &options),
             source,
             session: SessionState::Starting,
             id_scope: IdScope::CommitTime,
@@ -137,7 +133,7 @@ impl<S: EventSource> MainLoop<S> {
     /// Runs until a signal arrives, the source finishes or a fatal problem occurs.
     pub(crate) async fn run(mut self, mut signals: Signals) -> Exit {
         loop {
-            self.run_effects();
+            self.run_outputs();
             self.publish_health();
             if self.drain_deadline.is_none() && self.source.is_finished() {
                 self.start_draining();
@@ -171,7 +167,7 @@ impl<S: EventSource> MainLoop<S> {
             biased;
             name = signals.next() => self.on_signal(name),
             event = self.publisher.next() => self.on_broker_event(event),
-            (id, result) = self.quarantine.next() => self.on_job_result(id, result)?,
+            (id, result) = self.quarantine.next() => self.on_task_result(id, result)?,
             never = self.maintenance.run() => match never {},
             event = self.source.next(self.relay.accepting()), if competes => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
@@ -179,29 +175,21 @@ impl<S: EventSource> MainLoop<S> {
         Ok(())
     }
 
-    fn run_effects(&mut self) {
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn run_outputs(&mut self) {
         while let Some(output) = self.relay.next_output(self.now()) {
-            let effect = match output {
-                Output::Effect(effect) => effect,
-                Output::Task(id, task) => {
-                    self.quarantine.start(id, task);
-                    continue;
-                }
-            };
-            match effect {
-                Effect::Publish(window) => {
-                    let predecessor = self.relay.predecessor(window.id);
-                    self.publisher.publish_after(window, predecessor);
-                }
-                Effect::Quarantine(..) => unreachable!("jobs arrive as tasks"),
-                Effect::Check(id) => self.source.check(id),
-                Effect::Report(watermark) => self.source.acknowledge(watermark),
-                Effect::LeavePostgres => self.disconnect("the server is shutting down"),
-                Effect::Delivered(delivered) => self.metrics.delivered(&delivered),
-                Effect::Outcomes(outcomes) => {
+            match output {
+                Output::Publish { window, predecessor } => self.publisher.publish_after(window, predecessor),
+                Output::Task(id, task) => self.quarantine.start(id, task),
+                Output::Check(id) => self.source.check(id),
+                Output::Report(watermark) => self.source.acknowledge(watermark),
+                Output::LeavePostgres => self.disconnect("the server is shutting down"),
+                Output::Delivered(delivered) => self.metrics.delivered(&delivered),
+                Output::Outcomes(outcomes) => {
                     self.health_state.events.broadcast(self.now().unix_us, &outcomes);
                 }
-                Effect::Notice(notice) => log_messages::log_notice(&notice),
+                Output::Notice(notice) => log_messages::log_notice(&notice),
+                _ => unreachable!("Clippy checks that every output is listed"),
             }
         }
         if let Some(traces) = &mut self.traces {
@@ -315,9 +303,9 @@ impl<S: EventSource> MainLoop<S> {
         }
     }
 
-    fn on_job_result(
+    fn on_task_result(
         &mut self,
-        id: JobId,
+        id: TaskId,
         result: Result<TaskResult, Error>,
     ) -> Result<(), Box<FatalProblem>> {
         let result = match result {
@@ -325,7 +313,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.relay.report_outcomes(self.health_state.events.has_readers());
                 self.source.on_quarantine_job();
                 if self.quarantine_error.take().is_some() {
-                    info!("the quarantine table answers again");
+                    info!("the quarantine table is reachable again");
                 }
                 Some(result)
             }
@@ -343,7 +331,7 @@ impl<S: EventSource> MainLoop<S> {
                 None
             }
         };
-        // The state machine retries a job that has no result.
+        // The state machine retries a task that has no result.
         self.relay.on_task_result(self.now(), id, result);
         Ok(())
     }
@@ -385,7 +373,9 @@ impl<S: EventSource> MainLoop<S> {
 
     /// Sends the final acknowledgement and closes both connections.
     async fn close(mut self, drain_deadline: Instant) -> Exit {
-        self.run_effects();
+        self.run_outputs();
+        // A task that is no longer polled would keep the relay's row locked.
+        self.quarantine.reset(None);
         self.publish_final_health("the relay is draining");
         let snapshot = self.relay.snapshot(self.now());
         let unacknowledged = snapshot.unreported_events + self.relay.partly_delivered() as u64;

@@ -1,28 +1,27 @@
-//! Runs the state machine's quarantine jobs against PostgreSQL, one at a time.
+//! Runs the state machine's quarantine tasks against PostgreSQL, one at a time.
 //!
-//! When a session ends, its running job is dropped whether or not it has committed. This is safe because the
+//! When a session ends, its running task is dropped whether or not it has committed. This is safe because the
 //! next session reloads the quarantine table.
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::{Error, Quarantine, RelayTarget, Server};
-use postrider_relay::quarantine::JobId;
-use postrider_relay::quarantine::task::{Task, TaskResult};
+use postrider_relay::quarantine::task::{Task, TaskId, TaskResult};
 
 use super::source::{Fence, Session};
 
-/// A running job. It returns the connection for reuse if it succeeds.
-type RunningJob = BoxFuture<'static, Result<(Quarantine, TaskResult), Error>>;
+/// A running task. It returns the connection for reuse if it succeeds.
+type RunningTask = BoxFuture<'static, Result<(Quarantine, TaskResult), Error>>;
 
-/// Owns the connection to the quarantine table and the job that is using it.
+/// Owns the connection to the quarantine table and the task that is using it.
 pub(crate) struct QuarantineWorker {
     server: Server,
     target: RelayTarget,
     /// `None` without a session.
     fence: Option<Fence>,
     connection: Option<Quarantine>,
-    running: Option<(JobId, RunningJob)>,
+    running: Option<(TaskId, RunningTask)>,
 }
 
 impl QuarantineWorker {
@@ -35,14 +34,14 @@ impl QuarantineWorker {
         self.reset(Some(session.fence));
     }
 
-    /// Drops the connection and uses `fence` from now on. Returns the job that this cancelled, if any.
-    pub(crate) fn reset(&mut self, fence: Option<Fence>) -> Option<JobId> {
+    /// Drops the connection and uses `fence` from now on. Returns the task that this cancelled, if any.
+    pub(crate) fn reset(&mut self, fence: Option<Fence>) -> Option<TaskId> {
         (self.fence, self.connection) = (fence, None);
         self.running.take().map(|(id, _)| id)
     }
 
-    /// Starts a job whose result [`Self::next`] will return. Does nothing without a session.
-    pub(crate) fn start(&mut self, id: JobId, job: Arc<Task>) {
+    /// Starts a task whose result [`Self::next`] will return. Does nothing without a session.
+    pub(crate) fn start(&mut self, id: TaskId, task: Arc<Task>) {
         let Some(fence) = self.fence else { return };
         let (server, target, connection) = (self.server.clone(), self.target.clone(), self.connection.take());
         let running = async move {
@@ -54,14 +53,14 @@ impl QuarantineWorker {
                     Fence::Lease(holder) => Quarantine::connect_with_lease(&server, &target, holder).await?,
                 },
             };
-            let result = connection.perform_task(&job).await?;
+            let result = connection.perform_task(&task).await?;
             Ok((connection, result))
         };
         self.running = Some((id, Box::pin(running)));
     }
 
-    /// Waits for the result of the running job. Cancel safe.
-    pub(crate) async fn next(&mut self) -> (JobId, Result<TaskResult, Error>) {
+    /// Waits for the result of the running task. Cancel safe.
+    pub(crate) async fn next(&mut self) -> (TaskId, Result<TaskResult, Error>) {
         let Some((id, running)) = &mut self.running else { return std::future::pending().await };
         let (id, finished) = (*id, running.await);
         self.running = None;

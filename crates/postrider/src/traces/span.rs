@@ -14,7 +14,8 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, Span, SpanData, SpanProcessor};
 use parking_lot::Mutex;
-use postrider_relay::{AggregateKey, EventSummary, TracedEvent};
+use postrider_relay::AggregateKey;
+use postrider_relay::internal::{EventSummary, TracedEvent};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Longer texts from rows are cut, so that one row cannot make the collector refuse a whole batch.

@@ -42,14 +42,26 @@ pub struct Settings {
     pub seed: u64,
 }
 
-/// The settings of [`Relay::with_options`](crate::Relay::with_options). New settings are added here, because the fields
-/// of [`Settings`] are fixed by released versions.
-#[doc(hidden)]
+/// The optional features of a relay. Start from the default and set the fields that differ.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Options {
     /// The size up to which waiting events may be stored in the quarantine table, or 0 for none.
     pub spill_bytes: u64,
+    /// Retry events that were quarantined because of their route, without an operator.
+    pub auto_retry: bool,
+    /// The number of windows in flight beyond [`Settings::lanes`]. They are used only while the round trip to the
+    /// broker would otherwise limit throughput or delay new events.
+    pub extra_lanes: usize,
+    /// Let an aggregate have several windows in flight, within [`Settings::events_per_key`].
+    pub pipelining: bool,
+    /// Collect the outcomes of events with a sampled trace context. The caller must take them regularly.
+    pub tracing: bool,
+    /// Quarantine an event that is due later, instead of scheduling it.
+    pub refuse_scheduled: bool,
+    /// Treat replayed events like live ones. Their outcomes are not counted, and their replay cannot be cancelled.
+    pub ignore_replay_ids: bool,
 }
 
 /// `quarantine.scope`.

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use proptest::prelude::*;
 
-use super::change::{Change, Mapper};
-use crate::mapping::{Mapped, Settings, UnmappableRow};
+use super::change::{Item, Mapper};
+use crate::mapping::{EventRow, Mapped, Settings, UnmappableRow};
 use crate::message::{AggregateKey, HeaderValue};
 use crate::outbox::RelationName;
 use crate::pgoutput::{Decoded, Lsn, Position, decode};
@@ -55,7 +55,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_do_not_panic(type_byte in "[BCDIMORTUYA]?", bytes: Vec<u8>) {
         let mut mapper = Mapper::new(Settings::default());
-        let _ = mapper.read(&[type_byte.as_bytes(), &bytes].concat(), POSITION);
+        let _ = mapper.map_change(&[type_byte.as_bytes(), &bytes].concat(), POSITION);
     }
 
     #[test]
@@ -70,7 +70,7 @@ proptest! {
         }
         let mut mapper = Mapper::new(Settings { tables: shop().tables, ..Settings::default() });
         for message in messages {
-            let _ = mapper.read(&message, POSITION);
+            let _ = mapper.map_change(&message, POSITION);
         }
     }
 }
@@ -119,24 +119,27 @@ fn transcript(recording: &[u8], settings: Settings) -> String {
                 format!("message {:?} {:?} transactional={transactional}", text(prefix), text(content))
             }
             decoded => {
-                let change = mapper.read(message, position).unwrap();
+                let change = mapper.map_change(message, position).unwrap();
                 let index = position.index;
                 position.index += u32::from(change.is_row());
                 match change {
-                    Change::Event(event) => {
+                    Item::Event(EventRow { result: Ok(event), .. }) => {
                         assert_eq!(event.message.position, Position { index, ..position });
                         format!("{index} {}", outcome(&event))
                     }
-                    Change::Refused(refused) => format!("{index} {}", describe_error(&refused)),
-                    Change::Command(command) => format!("{index} command {command:?}"),
-                    Change::Replay { slot, event } => format!("{index} replay for {slot}: {event:?}"),
-                    Change::BadCommand(why) => format!("{index} no command: {why}"),
-                    Change::Ignored(ignored) if change.is_row() => {
+                    Item::Event(EventRow { result: Err(refused), .. }) => {
+                        format!("{index} {}", describe_error(&refused))
+                    }
+                    Item::Command(command) => format!("{index} command {command:?}"),
+                    Item::ReplayControl => format!("{index} replay control"),
+                    Item::SkippedTable(_) => format!("{index} ignored other_table"),
+                    Item::BadCommand(why) => format!("{index} no command: {why}"),
+                    Item::Ignored(ignored) if change.is_row() => {
                         format!("{index} ignored {}", ignored.as_str())
                     }
-                    Change::Ignored(ignored) => format!("ignored {}", ignored.as_str()),
-                    Change::Description | Change::OtherTable(_) => description(&decoded),
-                    Change::ColumnsLost(columns) => format!("{} without {columns:?}", description(&decoded)),
+                    Item::Ignored(ignored) => format!("ignored {}", ignored.as_str()),
+                    Item::Description | Item::OtherTable(_) => description(&decoded),
+                    Item::ColumnsLost(columns) => format!("{} without {columns:?}", description(&decoded)),
                 }
             }
         };

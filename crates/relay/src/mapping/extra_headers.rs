@@ -88,7 +88,10 @@ mod tests {
         let layout = layout(&settings, kind);
         let mut mapping = Mapping::new(settings);
         mapping.set_server_identity("77", 3);
-        mapping.map(&layout, &row, POSITION).map_err(|refused| (refused.reason, refused.detail))
+        mapping
+            .map_row(&layout, &row, POSITION, false)
+            .result
+            .map_err(|refused| (refused.reason, refused.detail))
     }
 
     const PLACED: Value<'_> = Value::Text(b"placed");
@@ -153,7 +156,10 @@ mod tests {
         settings.columns.event_version = Source::column("type");
         let layout = layout(&settings, ColumnType::Text);
         let row: [&[u8]; 7] = [b"E-1", b"Order", b"1", b"placed", b"{}", b"{}", b"here"];
-        let refused = Mapping::new(settings).map(&layout, &row.map(Value::Text), POSITION).unwrap_err();
+        let refused = Mapping::new(settings)
+            .map_row(&layout, &row.map(Value::Text), POSITION, false)
+            .result
+            .unwrap_err();
         assert_eq!(refused.reason, Reason::BadValue);
         let names: Vec<_> = refused.draft.headers.iter().map(|(name, _)| &**name).collect();
         assert_eq!(names, ["aggregate_type", "aggregate_id", "x-x"]);
@@ -171,7 +177,7 @@ mod tests {
         of_messages.columns.routing_key = Source::column("route_key");
         let content =
             br#"{"aggregate_type": "order", "aggregate_id": "1", "event_type": "placed", "payload": 1}"#;
-        let mapped = Mapping::new(of_messages).map_message(content, POSITION).unwrap();
+        let mapped = Mapping::new(of_messages).map_message(content, POSITION).result.unwrap();
         assert_eq!(mapped.message.routing_key(), "order.placed");
     }
 

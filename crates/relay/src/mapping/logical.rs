@@ -11,7 +11,7 @@ use crate::message::{Reason, StoredMessage, for_each_member};
 use crate::outbox::{ColumnType, Layout, RelationName, Role, columns_of};
 use crate::pgoutput::{Position, Value};
 
-use super::{Mapped, Mapping, Settings, UnmappableRow};
+use super::{EventRow, Mapping, Settings, UnmappableRow};
 
 /// A JSON field, converted to the text that PostgreSQL would print for a column.
 struct Field<'a> {
@@ -26,13 +26,16 @@ impl Mapping {
     }
 
     /// Maps the content of one message. If it has no id, one is generated from its position.
-    pub(crate) fn map_message(&self, content: &[u8], position: Position) -> Result<Mapped, UnmappableRow> {
-        let fields = self.read_fields(content).map_err(|why| {
-            let body = Some(Bytes::copy_from_slice(content));
-            let draft = Box::new(StoredMessage { body, ..StoredMessage::default() });
-            let detail = format!("the logical message {why}");
-            UnmappableRow { draft, ..UnmappableRow::new(Reason::BadValue, detail) }
-        })?;
+    pub(crate) fn map_message(&self, content: &[u8], position: Position) -> EventRow {
+        let fields = match self.read_fields(content) {
+            Ok(fields) => fields,
+            Err(why) => {
+                let body = Some(Bytes::copy_from_slice(content));
+                let draft = Box::new(StoredMessage { body, ..StoredMessage::default() });
+                let detail = format!("the logical message {why}");
+                return UnmappableRow { draft, ..UnmappableRow::new(Reason::BadValue, detail) }.into();
+            }
+        };
         let columns = &self.settings.columns;
         let present: Vec<_> = fields.iter().map(|(name, field)| (name.as_bytes(), field.kind)).collect();
         let table = RelationName::new("", self.settings.message_prefix.as_deref().unwrap_or_default());
@@ -45,7 +48,7 @@ impl Mapping {
         }
         let values: Vec<_> =
             fields.values().map(|field| Value::from_text(field.printed.as_deref())).collect();
-        self.map(&layout, &values, position)
+        self.map_row(&layout, &values, position, false)
     }
 
     /// Reads only the fields that the mapping uses, so that a message with many others costs no memory.
@@ -85,6 +88,7 @@ fn field(raw: &str, is_payload: bool) -> Result<Field<'_>, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mapping::Mapped;
     use crate::message::HeaderValue;
     use crate::pgoutput::Lsn;
 
@@ -95,7 +99,7 @@ mod tests {
         let mut mapping = Mapping::new(settings);
         mapping.set_server_identity("77", 3);
         assert!(mapping.is_event(b"outbox") && !mapping.is_event(b"outbox2"));
-        let mapped = mapping.map_message(content.as_bytes(), POSITION);
+        let mapped = mapping.map_message(content.as_bytes(), POSITION).result;
         mapped.map_err(|refused| (refused.reason, refused.detail))
     }
 

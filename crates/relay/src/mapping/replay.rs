@@ -6,10 +6,21 @@ use crate::message::{AggregateKey, HeaderTable, HeaderValue, REPLAY};
 use crate::outbox::{RelationName, Replay};
 use crate::pgoutput::{Position, Value};
 
-use super::{Mapped, Mapping, RouteResult, UnmappableRow};
+use super::{EventRow, Mapped, Mapping, RouteResult, UnmappableRow};
 
 /// The header with the event's own routing key, in a message that is replayed to one queue.
 const ROUTING_KEY: &str = "postrider_routing_key";
+
+/// The request that a replayed event comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplayOrigin {
+    /// The slot whose relay should publish the event.
+    pub slot: String,
+    /// The replay's id, if its command has registered one.
+    pub id: Option<i64>,
+    /// The event goes to another exchange or to one queue.
+    pub is_redirected: bool,
+}
 
 /// Where a replay sends its events instead of their own routes.
 #[derive(Clone, Copy, Default)]
@@ -20,7 +31,7 @@ struct Redirect<'a> {
 
 impl Mapping {
     /// Maps the row in a replay request. `position` is the request's position.
-    pub(crate) fn replay(&self, replay: &Replay, position: Position) -> Result<Mapped, UnmappableRow> {
+    pub(crate) fn replay(&self, replay: Replay, position: Position) -> EventRow {
         let (schema, name) = &replay.table;
         let columns = replay.columns.iter().map(|(name, type_id, _)| (&**name, *type_id));
         let layout = self.layout(RelationName::new(schema, name), columns);
@@ -37,7 +48,8 @@ impl Mapping {
             Some(_) => Vec::new(),
             None => results.into_iter().map(|result| self.mark_replayed(result, redirect)).collect(),
         };
-        match self.map_row(&layout, &values, position, true) {
+        let row = self.map_row(&layout, &values, position, true);
+        let result = match row.result {
             Ok(Mapped { message, aggregate, dropped_headers, further }) => {
                 let (aggregate, further) = (ordered_by(aggregate), extra_routes(further));
                 match self.mark_replayed(Ok(message), redirect) {
@@ -49,7 +61,10 @@ impl Mapping {
                 let (aggregate, further) = (row.aggregate.map(ordered_by), extra_routes(row.further));
                 Err(self.mark_unmappable(UnmappableRow { aggregate, further, ..row }, redirect))
             }
-        }
+        };
+        let origin =
+            ReplayOrigin { slot: replay.slot, id: replay.id, is_redirected: replay.exchange.is_some() };
+        EventRow { result, replay: Some(origin), ..row }
     }
 
     /// Adds the replay header and applies the redirection, if any.
@@ -97,7 +112,7 @@ mod tests {
         let text = format!(
             r#"{{"slot": "p", "table": ["postrider", "outbox"], "columns": [{columns}], "exchange": {exchange}}}"#
         );
-        Mapping::new(settings).replay(&serde_json::from_str(&text).unwrap(), POSITION)
+        Mapping::new(settings).replay(serde_json::from_str(&text).unwrap(), POSITION).result
     }
 
     const KEY: &str = r#"["id", 2950, "E-1"], ["aggregate_type", 25, "order"], ["aggregate_id", 25, "42"],

@@ -131,7 +131,7 @@ impl FromStr for HeaderTemplate {
 
 /// A [`Shape`] with its templates resolved. A template is `None` if it is the default.
 #[derive(Debug)]
-pub(super) struct PropertyTemplates {
+pub(crate) struct PropertyTemplates {
     message_id: Option<Template<Placeholder>>,
     event_type: Option<Template<Placeholder>>,
     correlation_id: Option<Template<Placeholder>>,
@@ -145,7 +145,7 @@ pub(super) struct PropertyTemplates {
     type_names: BTreeMap<Box<str>, Box<str>>,
     type_name: Option<Template<Placeholder>>,
     /// The last event type that had neither an entry in a non-empty `type_names` nor a `type_name` template.
-    pub(super) unlisted_type: RefCell<Option<Box<str>>>,
+    pub(crate) unlisted_type: RefCell<Option<Box<str>>>,
 }
 
 impl PropertyTemplates {

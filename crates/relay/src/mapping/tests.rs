@@ -36,7 +36,7 @@ fn row<'a>(payload: Value<'a>, version: Value<'a>, correlation_id: Value<'a>) ->
 fn errors_name_the_column_but_not_its_value() {
     let mapping = Mapping::new(Settings::default());
     let check = |kind, row: [Value<'_>; 7], expected: (Reason, &str)| {
-        let refused = mapping.map(&layout(kind), &row, POSITION).unwrap_err();
+        let refused = mapping.map_row(&layout(kind), &row, POSITION, false).result.unwrap_err();
         assert_eq!((refused.reason, &*refused.detail), expected);
         assert_eq!(refused.aggregate, Some(AggregateKey::new("order", "42")));
     };
@@ -66,7 +66,7 @@ fn a_body_is_carried_byte_for_byte() {
     let mapping = Mapping::new(Settings { message_bytes_max: 4, ..Settings::default() });
     let check = |kind, printed: &[u8], expected: Result<&[u8], Reason>| {
         let row = row(Value::Text(printed), Value::Null, Value::Null);
-        let body = mapping.map(&layout(kind), &row, POSITION);
+        let body = mapping.map_row(&layout(kind), &row, POSITION, false).result;
         let body = body.as_ref().map(|event| event.message.body());
         assert_eq!(body.map_err(|refused| refused.reason), expected, "{printed:?}");
     };
@@ -87,7 +87,8 @@ fn a_routing_key_placeholder_requires_a_value() {
         if version == Value::Unchanged {
             layout.columns.event_version.index = None;
         }
-        let mapped = mapping.map(&layout, &row(Value::Null, version, Value::Null), POSITION);
+        let mapped =
+            mapping.map_row(&layout, &row(Value::Null, version, Value::Null), POSITION, false).result;
         let key = mapped.as_ref().map(|mapped| mapped.message.routing_key());
         assert_eq!(key.map_err(|refused| (refused.reason, &*refused.detail)), expected);
     };
@@ -100,8 +101,11 @@ fn a_routing_key_placeholder_requires_a_value() {
 fn the_quarantine_gets_the_row_id_when_a_template_changes_the_message_id() {
     let shape = Shape { message_id: "{schema}/{id}".parse().unwrap(), ..Shape::default() };
     let mapping = Mapping::new(Settings { shape, ..Settings::default() });
-    let map =
-        |version| mapping.map(&layout(ColumnType::Json), &row(Value::Null, version, Value::Null), POSITION);
+    let map = |version| {
+        mapping
+            .map_row(&layout(ColumnType::Json), &row(Value::Null, version, Value::Null), POSITION, false)
+            .result
+    };
     let valid = StoredMessage::from(&map(Value::Null).unwrap().message);
     let unmappable = *map(Value::Text(b"not a number")).unwrap_err().draft;
     for stored in [valid, unmappable] {
@@ -129,8 +133,9 @@ fn large_json_columns_are_not_multiplied_in_memory() {
         let event = r#""id": 1, "aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "payload": 1"#;
         let content = format!("{{{event}, \"doc\": {json}, {}}}", members.join(","));
         let mut error = None;
-        let used =
-            allocation_counter::measure(|| error = mapping.map_message(content.as_bytes(), POSITION).err());
+        let used = allocation_counter::measure(|| {
+            error = mapping.map_message(content.as_bytes(), POSITION).result.err();
+        });
         assert_eq!(error.as_ref().map(|error| error.reason), expected, "{extra}");
         // A rejected column is copied once, into a buffer of twice its size that is then shrunk.
         let limit = if error.is_some() { 7 * json.len() / 2 } else { 64 << 10 };

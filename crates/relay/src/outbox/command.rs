@@ -36,25 +36,6 @@ pub struct Request {
     pub positions: Vec<Position>,
 }
 
-impl Request {
-    /// The request that the relay makes itself under `quarantine.auto_retry`. It names no rows: the job selects
-    /// those that were parked because of their route, and returns every aggregate that has released rows.
-    pub fn automatic() -> Self {
-        Self {
-            position: Position::default(),
-            id: 0,
-            by: String::new(),
-            aggregates: Vec::new(),
-            positions: Vec::new(),
-        }
-    }
-
-    /// Whether this is [`Request::automatic`]. An operator's request always has a position in the WAL.
-    pub fn is_automatic(&self) -> bool {
-        self.position == Position::default()
-    }
-}
-
 /// The argument of a replay request. It contains the whole outbox row, so the relay never queries the outbox.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Replay {

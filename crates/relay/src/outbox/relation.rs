@@ -35,7 +35,6 @@ struct Entry {
 }
 
 /// A column that a source adds to rows that it has copied from the table, instead of receiving them at their commit.
-#[doc(hidden)]
 pub const COPY_MARKER: &str = "postrider_copy";
 
 /// An outbox table that is recognized by its OID. The stream names a table as it was called when the row was

@@ -165,7 +165,7 @@ impl Scheduler {
         let settings = &cx.settings;
         // With extra routes, an event returns to the queue after each of its messages.
         let is_enabled =
-            self.pipelining && settings.events_per_key > 1 && settings.mapping.further.is_empty();
+            cx.options.pipelining && settings.events_per_key > 1 && settings.mapping.further.is_empty();
         if !is_enabled || !self.lanes.has_spare(self.windows.load()) {
             return None;
         }

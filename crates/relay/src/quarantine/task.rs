@@ -1,30 +1,53 @@
-//! The operations on the quarantine table, including those on waiting rows, and their results.
+//! The operations that the state machine requests on the quarantine table, and their results.
 //!
-//! [`Task`] is the successor of [`Job`], whose variants and fields are fixed by released versions. The same rules
-//! apply: each task is one transaction, only one runs at a time, and a task whose commit was not observed is run
-//! again.
+//! Each [`Task`] is one transaction, and only one runs at a time. Tasks are idempotent, so a task whose commit was
+//! not observed is run again.
 
 use std::time::Duration;
 
-use super::job::{FailedRetry, Job, JobResult, NewRow, RowToRetry, Scope};
+use super::row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
 use crate::message::{AggregateHash, Reason};
 use crate::outbox::{OperatorAction, Request};
 use crate::pgoutput::Position;
 
 pub use crate::context::ReplayProgress;
 
+/// Identifies one run of a task. Ids are never reused within a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TaskId(pub u64);
+
 /// One transaction on the quarantine table.
 #[derive(Clone, Debug)]
 pub enum Task {
-    /// A job. The relay uses the next two variants instead of [`Job::Store`] and [`Job::PutBack`].
-    Job(Job),
+    /// At the start of a session, read the parked aggregates and the first `positions` stored positions that the
+    /// slot will send again. This must wait for any write of the previous session to finish.
+    Open { positions: usize },
+    /// Read the next page of stored positions.
+    Positions { after: Position, positions: usize },
     /// Insert these rows, leaving existing rows unchanged. Either all of them are waiting or all have failed.
     Store(Vec<RowToStore>),
-    /// Like [`Job::PutBack`], and record the cause.
-    PutBack(FailedRetry, RowCause),
-    /// Execute a request that the stream has not reached yet. The request's position is a lower bound of the real
-    /// one. When the request arrives through the stream, it must skip the rows that this task has changed.
-    EarlyRequest(OperatorAction, Request),
+    /// Execute an operator's request on the rows that precede it and that it has not changed before. A row that it
+    /// parks or discards is not in flight.
+    Request { action: OperatorAction, request: Request, arrival: Arrival },
+    /// Release rows that were parked because of their route, for one round of `quarantine.auto_retry`.
+    AutoRetry,
+    /// Read released rows in position order.
+    Page {
+        /// Skip these aggregates.
+        busy: Vec<AggregateHash>,
+        /// Skip these independent rows.
+        busy_rows: Vec<Position>,
+        /// The maximum number of rows.
+        rows: usize,
+        /// Stop once the bodies reach this size. The first row is always read.
+        bytes: usize,
+    },
+    /// Mark released rows `delivered`.
+    Delivered(Vec<Position>),
+    /// Park a row whose retry failed. Under [`Scope::Key`], also park the other released rows of its aggregate.
+    PutBack(FailedRetry, Option<RowCause>),
+    /// Delete requests and finished rows that are older than `keep` and that the slot cannot send again.
+    Prune { after: Option<Position>, keep: Duration },
     /// Read waiting rows. Cancelled rows are marked instead of returned.
     Read {
         /// The units to read, each with a lower bound for the positions of its rows.
@@ -55,10 +78,16 @@ pub enum Task {
     /// Read what does not arrive through the stream, and mark cancelled rows.
     Survey(Survey),
     /// Count the rows that are parked or released.
-    Recount {
-        /// The number that the relay expects.
-        expected: u64,
-    },
+    Recount { expected: u64 },
+}
+
+/// How a request has reached the relay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Arrival {
+    Stream,
+    /// The request was read from its table while reading was paused, so its position is a lower bound. When it arrives
+    /// through the stream, it must skip the rows that it has changed.
+    Early,
 }
 
 /// Why a row waits or has failed. This is the column `cause`.
@@ -93,11 +122,6 @@ impl RowCause {
             Self::DueTime => "due_time",
         }
     }
-
-    /// Whether the row has the state `waiting` or `scheduled`.
-    pub fn is_waiting(self) -> bool {
-        matches!(self, Self::BusyAggregate | Self::RejectingRoute | Self::Replay | Self::DueTime)
-    }
 }
 
 /// An event to insert. Its cause determines the row's state.
@@ -108,21 +132,37 @@ impl RowCause {
 pub struct RowToStore {
     /// The columns that all rows have.
     pub row: NewRow,
-    /// Why the row waits or has failed.
-    pub cause: RowCause,
+    /// Why the row waits or has failed, if that is known.
+    pub cause: Option<RowCause>,
     /// The due time of a scheduled row, in microseconds since the Unix epoch. `i64::MAX` is `infinity`.
     pub due_us: Option<i64>,
     /// The replay that the event belongs to.
     pub replay: Option<i64>,
 }
 
-/// Waiting rows that are read together and sent in order.
+impl std::ops::Deref for RowToStore {
+    type Target = NewRow;
+
+    fn deref(&self) -> &NewRow {
+        &self.row
+    }
+}
+
+impl RowToStore {
+    /// Whether the row has the state `waiting` or `scheduled`.
+    pub fn is_waiting(&self) -> bool {
+        use RowCause::{BusyAggregate, DueTime, RejectingRoute, Replay};
+        matches!(self.cause, Some(BusyAggregate | RejectingRoute | Replay | DueTime))
+    }
+}
+
+/// Rows that are read together and sent in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unit {
-    /// The spilled rows of one aggregate.
+    /// The rows of one aggregate.
     Aggregate(AggregateHash),
-    /// One scheduled row that is due.
-    Scheduled(Position),
+    /// One row that is independent of its aggregate, such as a scheduled one.
+    Row(Position),
 }
 
 /// A place in the order in which scheduled rows are sent.
@@ -221,15 +261,41 @@ impl std::ops::AddAssign for RowCounts {
 pub struct TaskResult {
     /// What the task returns.
     pub output: TaskOutput,
-    /// How the task changed the numbers of rows, apart from what a [`JobResult`] in `output` states.
+    /// How the task changed the numbers of rows, apart from what `output` states.
     pub change: RowCounts,
 }
 
 /// What a [`Task`] returns.
 #[derive(Clone, Debug)]
 pub enum TaskOutput {
-    /// For [`Task::Job`], [`Task::PutBack`], [`Task::EarlyRequest`], and [`Task::Store`] of failed events.
-    Job(JobResult),
+    /// For [`Task::Open`].
+    Opened {
+        /// Every aggregate with a row of [`Scope::Key`] that is parked or released.
+        parked: Vec<ParkedAggregate>,
+        /// The number of rows that are parked or released.
+        undelivered: u64,
+        /// Whether any row is released.
+        released: bool,
+        /// The positions of rows in any state, starting at the slot's position.
+        page: PositionPage,
+    },
+    /// For [`Task::Positions`].
+    Positions(PositionPage),
+    /// For [`Task::Store`] of failed events. The rows of an aggregate are `released` at once if its first one is a
+    /// follower, which happens when the earlier rows were deleted with SQL.
+    Quarantined { released: Vec<AggregateHash> },
+    /// For [`Task::Request`], [`Task::AutoRetry`] and [`Task::Delivered`].
+    Changed {
+        /// The number of rows whose state has changed.
+        rows: u64,
+        /// After a retry, the aggregates with released rows. After parking, those with no released row left. Otherwise
+        /// those with no undelivered row left.
+        aggregates: Vec<AggregateHash>,
+    },
+    /// For [`Task::Page`]. `more` tells whether there are other released rows, apart from the skipped ones.
+    Page { rows: Vec<RowToRetry>, more: bool },
+    /// For [`Task::Prune`]: the numbers deleted, and the position after which to continue if the scan is unfinished.
+    Pruned { rows: u64, requests: u64, next: Option<Position> },
     /// For [`Task::Store`] of waiting or scheduled events.
     Stored {
         /// The database's time in microseconds since the Unix epoch.
@@ -251,17 +317,10 @@ pub enum TaskOutput {
         /// The time until the row after that is due, if there is one.
         wait: Option<Duration>,
     },
-    /// For [`Task::Finish`].
-    Finished,
+    /// For [`Task::PutBack`] and [`Task::Finish`].
+    Done,
     /// For [`Task::Survey`].
     Surveyed(Box<SurveyResult>),
-    /// For [`Task::Store`] of failed events, if some were followers with no undelivered row before them.
-    StoredAndReleased {
-        /// A [`JobResult::Stored`].
-        stored: JobResult,
-        /// The aggregates of those followers, whose rows are now released.
-        aggregates: Vec<AggregateHash>,
-    },
     /// For [`Task::Recount`].
     Recounted {
         /// The number of rows.
@@ -269,10 +328,4 @@ pub enum TaskOutput {
         /// If that is less than expected, the aggregates that still have such a row of [`Scope::Key`].
         parked: Option<Vec<AggregateHash>>,
     },
-}
-
-impl From<JobResult> for TaskResult {
-    fn from(result: JobResult) -> Self {
-        Self { output: TaskOutput::Job(result), change: RowCounts::default() }
-    }
 }

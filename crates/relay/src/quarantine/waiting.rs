@@ -30,8 +30,8 @@ use turns::Turns;
 /// The waiting rows of one replication session.
 #[derive(Debug, Default)]
 pub(super) struct WaitingRows {
-    /// `None` if the caller cannot run the tasks for waiting rows. Otherwise the value of `limits.spill_bytes`.
-    limit: Option<u64>,
+    /// The value of `limits.spill_bytes`.
+    limit: u64,
     /// The spilled aggregates. There may be millions, and a hash table would double its size when it grows.
     spilled: BTreeMap<AggregateHash, SpilledAggregate>,
     /// Spilled events that are not stored yet, in order. They stay here while the table is at its limit.
@@ -94,7 +94,6 @@ impl SpilledAggregate {
 }
 
 /// The spilled and scheduled events, for metrics and the status.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WaitingStats {
     /// The number of spilled events in the table.
@@ -116,7 +115,7 @@ pub struct WaitingStats {
 }
 
 impl WaitingRows {
-    pub(super) fn new(limit: Option<u64>) -> Self {
+    pub(super) fn new(limit: u64) -> Self {
         Self { limit, ..Self::default() }
     }
 
@@ -127,7 +126,7 @@ impl WaitingRows {
 
     /// Whether the spilled aggregates are known, so that an event may be read.
     pub(super) fn is_loaded(&self) -> bool {
-        self.limit.is_none() || self.survey.has_run()
+        self.survey.has_run()
     }
 
     /// Returns the next task on waiting rows. The kinds of task take turns, so that storing a large backlog does
@@ -139,7 +138,6 @@ impl WaitingRows {
         is_reading: bool,
         can_publish: bool,
     ) -> Option<Task> {
-        self.limit?;
         if !self.is_loaded() {
             return is_reading.then(|| self.next_survey(cx, now)).flatten();
         }
@@ -194,7 +192,7 @@ impl WaitingRows {
             spilled_bytes: number(spilled_bytes),
             spilled_aggregates: self.spilled.len(),
             spilled_since_us: self.survey.oldest_us.filter(|_| spilled > 0),
-            is_at_limit: self.limit > Some(0) && self.room() == 0,
+            is_at_limit: self.limit > 0 && self.room() == 0,
             scheduled_events: number(scheduled),
             lateness: if scheduled > 0 { self.survey.lateness } else { Duration::ZERO },
             has_old_schema: self.survey.has_old_schema,
@@ -203,7 +201,7 @@ impl WaitingRows {
 
     /// How many more bytes may be spilled.
     fn room(&self) -> u64 {
-        self.limit.unwrap_or(0).saturating_sub(u64::try_from(self.counts.spilled_bytes).unwrap_or(0))
+        self.limit.saturating_sub(u64::try_from(self.counts.spilled_bytes).unwrap_or(0))
     }
 
     /// Lets the aggregate's new events go to the scheduler again if none of its events is left here.

@@ -3,7 +3,7 @@
 use super::{Relay, Transaction};
 use crate::ack::ProtocolError;
 use crate::context::{Context, Notice, Now};
-use crate::mapping::{Change, Ignored, Mapped, Origin, RouteResult, UnmappableRow};
+use crate::mapping::{EventRow, Ignored, Item, Mapped, UnmappableRow};
 use crate::message::{AggregateKey, Message, Parts, Reason};
 use crate::outbox::RelationName;
 use crate::pgoutput::{Frame, Position};
@@ -46,16 +46,15 @@ impl Relay {
     }
 
     fn read_change(&mut self, bytes: &[u8]) -> Result<(), ProtocolError> {
-        let change = match self.mapper.read(bytes, self.next_position()) {
-            Ok(change) => change,
+        let item = match self.mapper.map_change(bytes, self.next_position()) {
+            Ok(item) => item,
             // An undecodable INSERT may be an event, so it is quarantined instead of skipped.
-            Err(error) if bytes.first() == Some(&b'I') => Change::Refused(UnmappableRow::new(
-                Reason::BadValue,
-                format!("the row cannot be read: {error}"),
-            )),
+            Err(error) if bytes.first() == Some(&b'I') => Item::Event(
+                UnmappableRow::new(Reason::BadValue, format!("the row cannot be read: {error}")).into(),
+            ),
             Err(error) => return Err(ProtocolError::Malformed(error.to_string())),
         };
-        self.apply(change)
+        self.apply(item)
     }
 
     /// Handles a transactional logical decoding message, which may be an event or a canary.
@@ -63,109 +62,93 @@ impl Relay {
         let position = self.next_position();
         let canary_queue = self.cx.settings.mapping.canary.as_deref();
         let Some(queue) = canary_queue.filter(|queue| queue.as_bytes() == prefix) else {
-            let change = self.mapper.read_message(prefix, content, position);
-            return self.apply(change.unwrap_or(Change::Ignored(Ignored::Message)));
+            let row = self.mapper.map_message(prefix, content, position);
+            return self.apply(row.map_or(Item::Ignored(Ignored::Message), Item::Event));
         };
         self.cx.acks.open().ok_or(ProtocolError::Outside("a canary"))?;
         match canary_message(queue, content, position) {
             Some(message) => {
                 self.transaction.index += 1;
-                let event = self.new_event(position, Ok(message), Vec::new(), AckTarget::Canary);
-                self.admit(None, event, Origin::default(), None);
+                let committed_us = self.transaction.committed_us;
+                let event =
+                    OutstandingEvent::new(position, Ok(message), Vec::new(), AckTarget::Canary, committed_us);
+                self.admit(None, event, None);
             }
             None => self.count_ignored(Ignored::Message),
         }
         Ok(())
     }
 
-    fn apply(&mut self, change: Change) -> Result<(), ProtocolError> {
+    fn apply(&mut self, item: Item) -> Result<(), ProtocolError> {
         let position = self.next_position();
-        let (origin, due_us) = (self.mapper.take_origin(), self.mapper.take_due_us());
         let Context { settings, acks, telemetry, .. } = &mut self.cx;
-        let change = match change {
-            Change::Replay { slot, event } if slot == settings.slot => *event,
-            other => other,
-        };
-        if let Some(event_type) =
-            self.mapper.take_unlisted_type().filter(|_| matches!(change, Change::Event(_)))
-        {
-            telemetry.notify_once(&format!("type {event_type}"), Notice::UnlistedType { event_type });
-        }
-        if change.is_row() {
+        if item.is_row() {
             acks.open().ok_or(ProtocolError::Outside("a row change"))?;
             self.transaction.index += 1;
         }
-        match change {
-            Change::Event(Mapped { message, aggregate, dropped_headers, further }) => {
-                telemetry.counters.headers_dropped += dropped_headers.len() as u64;
-                for name in dropped_headers {
-                    telemetry.notify_once(&name, Notice::HeaderDropped { name: name.to_string() });
-                }
-                let target = AckTarget::Slot(acks.track()?);
-                self.admit(
-                    Some(aggregate),
-                    self.new_event(position, Ok(message), further, target),
-                    origin,
-                    due_us,
-                );
+        match item {
+            Item::Event(row) if row.replay.as_ref().is_none_or(|replay| replay.slot == settings.slot) => {
+                self.read_event(position, row)?;
             }
-            Change::Refused(mut row) => {
-                let (target, further) = (AckTarget::Slot(acks.track()?), std::mem::take(&mut row.further));
-                self.admit(
-                    row.aggregate.take(),
-                    self.new_event(position, Err(row), further, target),
-                    origin,
-                    due_us,
-                );
-            }
-            Change::Command(command) if command.slot == settings.slot => {
+            Item::Command(command) if command.slot == settings.slot => {
                 // A request holds the slot back like an event, so it survives a restart.
                 let ack = acks.track()?;
                 self.quarantine.submit(&mut self.cx, command, ack);
             }
-            Change::Command(_) | Change::Replay { .. } => self.count_ignored(Ignored::Command),
-            Change::BadCommand(why) => {
+            // These requests are for another relay.
+            Item::Event(_) | Item::Command(_) => self.count_ignored(Ignored::Command),
+            Item::ReplayControl => self.quarantine.on_replay_control(),
+            Item::BadCommand(why) => {
                 telemetry.notify(Notice::BadCommand { position, why });
                 self.count_ignored(Ignored::Command);
             }
-            Change::Ignored(_) if origin.controls_replays => self.quarantine.on_replay_control(),
-            Change::Ignored(ignored) => {
+            Item::SkippedTable(RelationName { schema, name }) => {
+                let table = format!("{schema}.{name}");
+                telemetry.notify_once(&format!("table {table}"), Notice::OtherTable { table });
+                self.count_ignored(Ignored::OtherTable);
+            }
+            Item::Ignored(ignored) => {
                 if let Ignored::Unknown(letter) = ignored {
                     telemetry.notify_once(&format!("letter {letter}"), Notice::UnknownMessage { letter });
                 }
-                if let Some(RelationName { schema, name }) = self.mapper.take_skipped_table() {
-                    let table = format!("{schema}.{name}");
-                    telemetry.notify_once(&format!("table {table}"), Notice::OtherTable { table });
-                }
                 self.count_ignored(ignored);
             }
-            Change::Description | Change::OtherTable(_) => {}
-            Change::ColumnsLost(columns) => telemetry.notify(Notice::ColumnsLost { columns }),
+            Item::Description | Item::OtherTable(_) => {}
+            Item::ColumnsLost(columns) => telemetry.notify(Notice::ColumnsLost { columns }),
         }
         Ok(())
     }
 
-    fn new_event(
-        &self,
-        position: Position,
-        first: RouteResult,
-        more: Vec<RouteResult>,
-        target: AckTarget,
-    ) -> OutstandingEvent {
-        OutstandingEvent::new(position, first, more, target, self.transaction.committed_us)
+    fn read_event(&mut self, position: Position, row: EventRow) -> Result<(), ProtocolError> {
+        let Context { options, acks, telemetry, .. } = &mut self.cx;
+        let (aggregate, first, more) = match row.result {
+            Ok(Mapped { message, aggregate, dropped_headers, further }) => {
+                if let Some(event_type) = row.unlisted_type {
+                    telemetry.notify_once(&format!("type {event_type}"), Notice::UnlistedType { event_type });
+                }
+                telemetry.counters.headers_dropped += dropped_headers.len() as u64;
+                for name in dropped_headers {
+                    telemetry.notify_once(&name, Notice::HeaderDropped { name: name.to_string() });
+                }
+                (Some(aggregate), Ok(message), further)
+            }
+            Err(mut unmappable) => {
+                let more = std::mem::take(&mut unmappable.further);
+                (unmappable.aggregate.take(), Err(unmappable), more)
+            }
+        };
+        let target = AckTarget::Slot(acks.track()?);
+        let mut event = OutstandingEvent::new(position, first, more, target, self.transaction.committed_us);
+        if let Some(replay) = row.replay {
+            event.replay = replay.id.filter(|_| !options.ignore_replay_ids);
+            event.is_redirected = replay.is_redirected;
+        }
+        self.admit(aggregate, event, row.due_us);
+        Ok(())
     }
 
-    fn admit(
-        &mut self,
-        aggregate: Option<AggregateKey>,
-        mut event: OutstandingEvent,
-        origin: Origin,
-        due_us: Option<i64>,
-    ) {
+    fn admit(&mut self, aggregate: Option<AggregateKey>, event: OutstandingEvent, due_us: Option<i64>) {
         self.cx.buffer.add(event.bytes);
-        event.is_redirected = origin.is_redirected;
-        // Only a caller that runs tasks can store the counts of a replay.
-        event.replay = origin.replay.filter(|_| self.runs_tasks);
         if event.replay.is_some() {
             self.cx.replays.on_buffered();
         }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use super::Relay;
 use crate::ack::Watermark;
-use crate::context::{Context, Counters, HoldCause, Now, StuckEvent};
+use crate::context::{Context, Counters, HoldCause, Now, StuckEvent, TracedEvent};
 use crate::message::{AggregateKey, Message, Reason};
 use crate::publish::Broker;
+use crate::quarantine::waiting::WaitingStats;
 
 type Cause<'a> = (Option<&'a AggregateKey>, Option<&'a Message>);
 
@@ -25,7 +26,7 @@ pub struct Snapshot {
     pub held_events: usize,
     /// Why the relay holds, if it does.
     pub hold: Option<HoldCause>,
-    /// The quarantine index is not loaded yet, or the last quarantine job failed.
+    /// The quarantine index is not loaded yet, or the last quarantine task failed.
     pub quarantine_away: bool,
     /// Rows of the quarantine that are parked or released.
     pub quarantine_events: u64,
@@ -59,30 +60,10 @@ pub struct Snapshot {
 
 impl Relay {
     /// The aggregate that limits throughput, if there is one, and the number of its events that wait in memory.
-    /// An aggregate that waits for a retry or for the broker does not count. Call this after [`Self::poll`] has
+    /// An aggregate that waits for a retry or for the broker does not count. Call this after [`Self::next_output`] has
     /// returned `None`. It visits each unconfirmed event once.
     pub fn limiting_aggregate(&self) -> Option<(&AggregateKey, usize)> {
         self.scheduler.limiting_aggregate(&self.cx)
-    }
-
-    /// Whether reading is paused because an in-flight limit is reached.
-    #[doc(hidden)]
-    pub fn is_at_in_flight_limit(&self) -> bool {
-        let Context { buffer, settings, .. } = &self.cx;
-        buffer.events >= settings.in_flight_events || buffer.bytes >= settings.in_flight_bytes
-    }
-
-    /// What fills the buffer, if something stands out: an aggregate or a message of a failing route, why its
-    /// events fail unless it is only busy, and their number. This visits every event in memory.
-    #[doc(hidden)]
-    pub fn bottleneck(&self) -> Option<(Cause<'_>, Option<Reason>, usize)> {
-        self.scheduler.bottleneck(&self.cx)
-    }
-
-    /// The oldest failing event of each of a few routes, oldest first.
-    #[doc(hidden)]
-    pub fn stuck_events(&self, now: Now) -> Vec<&StuckEvent> {
-        self.cx.telemetry.stuck.list(now.mono, self.cx.settings.backoff.max)
     }
 
     /// Returns the current status.
@@ -113,6 +94,37 @@ impl Relay {
             draining: self.draining,
             counters: telemetry.counters.clone(),
         }
+    }
+}
+
+/// Details for the status page, the metrics and the traces of the `postrider` binary.
+#[doc(hidden)]
+impl Relay {
+    /// Whether reading is paused because an in-flight limit is reached.
+    pub fn is_at_in_flight_limit(&self) -> bool {
+        let Context { buffer, settings, .. } = &self.cx;
+        buffer.events >= settings.in_flight_events || buffer.bytes >= settings.in_flight_bytes
+    }
+
+    /// What fills the buffer, if something stands out: an aggregate or a message of a failing route, why its
+    /// events fail unless it is only busy, and their number. This visits every event in memory.
+    pub fn bottleneck(&self) -> Option<(Cause<'_>, Option<Reason>, usize)> {
+        self.scheduler.bottleneck(&self.cx)
+    }
+
+    /// The oldest failing event of each of a few routes, oldest first.
+    pub fn stuck_events(&self, now: Now) -> Vec<&StuckEvent> {
+        self.cx.telemetry.stuck.list(now.mono, self.cx.settings.backoff.max)
+    }
+
+    /// The numbers of spilled and scheduled events.
+    pub fn waiting(&self) -> WaitingStats {
+        self.quarantine.waiting()
+    }
+
+    /// Removes and returns the outcomes that [`Options::tracing`](crate::Options::tracing) has collected.
+    pub fn take_traced(&mut self) -> Vec<TracedEvent> {
+        self.cx.telemetry.traced.as_mut().map(std::mem::take).unwrap_or_default()
     }
 }
 

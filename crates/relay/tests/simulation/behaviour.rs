@@ -4,6 +4,7 @@ mod bottleneck;
 mod canary;
 mod cancel_retry;
 mod channel;
+mod deprecated_protocol;
 mod drain;
 mod env;
 mod extra_routes;

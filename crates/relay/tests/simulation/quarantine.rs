@@ -1,60 +1,59 @@
-//! Runs quarantine jobs over an unreliable connection, and simulates an operator.
+//! Runs quarantine tasks over an unreliable connection, and simulates an operator.
 
 use std::sync::Arc;
 
-use postrider_relay::quarantine::task::{Task, TaskResult};
-use postrider_relay::quarantine::{Job, JobId, JobResult};
-use postrider_relay::{Lsn, Position};
+use postrider_relay::quarantine::task::{Task, TaskId, TaskOutput, TaskResult};
+use postrider_relay::{Lsn, OperatorAction, Position};
 
 use crate::faults::Faults;
 use crate::oracle::Oracle;
 use crate::table::{State, Table};
 use crate::wal::{Command, Wal};
 
-/// The table and the running job.
+/// The table and the running task.
 #[derive(Default)]
 pub(crate) struct Quarantine {
     pub(crate) table: Table,
-    job: Option<(JobId, Arc<Task>)>,
+    task: Option<(TaskId, Arc<Task>)>,
 }
 
 impl Quarantine {
-    pub(crate) fn take(&mut self, id: JobId, job: Arc<Task>) {
-        assert!(self.job.is_none(), "two jobs run at once");
-        self.job = Some((id, job));
+    pub(crate) fn take(&mut self, id: TaskId, task: Arc<Task>) {
+        assert!(self.task.is_none(), "two tasks run at once");
+        self.task = Some((id, task));
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.job.is_some()
+        self.task.is_some()
     }
 
-    /// Ends the running job. The connection may fail before or after the commit.
-    pub(crate) fn finish_job(
+    /// Ends the running task. The connection may fail before or after the commit.
+    pub(crate) fn finish_task(
         &mut self,
         faults: &mut Faults,
         oracle: &mut Oracle,
         slot: [Lsn; 2],
-    ) -> Option<(JobId, Option<TaskResult>)> {
-        let (id, job) = self.job.take()?;
+    ) -> Option<(TaskId, Option<TaskResult>)> {
+        let (id, task) = self.task.take()?;
         let end = if faults.enabled { faults.random.u32(..6) } else { 9 };
         if end == 0 {
-            faults.count("quarantine: job failed");
+            faults.count("quarantine: task failed");
             return Some((id, None));
         }
-        let job_result = self.perform(&job, faults, oracle, slot);
+        let result = self.perform(&task, faults, oracle, slot);
         if end == 1 {
-            faults.count("quarantine: job committed, result lost");
+            faults.count("quarantine: task committed, result lost");
             return Some((id, None));
         }
-        Some((id, Some(job_result)))
+        Some((id, Some(result)))
     }
 
-    /// Closes the connection. The running job may or may not have committed.
+    /// Closes the connection. The running task may or may not have committed.
     pub(crate) fn end_session(&mut self, faults: &mut Faults, oracle: &mut Oracle, slot: [Lsn; 2]) {
-        if let Some((_, job)) = self.job.take()
+        if let Some((_, task)) = self.task.take()
             && faults.random.bool()
         {
-            self.perform(&job, faults, oracle, slot);
+            self.perform(&task, faults, oracle, slot);
         }
     }
 
@@ -66,9 +65,8 @@ impl Quarantine {
         slot: [Lsn; 2],
     ) -> TaskResult {
         match task {
-            Task::Job(job) => return self.perform_job(job, faults, oracle, slot).into(),
             Task::Store(rows) if rows[0].due_us.is_some() => faults.count("waiting: row scheduled"),
-            Task::Store(rows) if rows[0].cause.is_waiting() => faults.count("waiting: row spilled"),
+            Task::Store(rows) if rows[0].is_waiting() => faults.count("waiting: row spilled"),
             Task::Finish { delivered, failed, .. } => {
                 for row in delivered.iter().filter_map(|at| self.table.rows.get(at)) {
                     faults.count("waiting: row delivered");
@@ -78,52 +76,40 @@ impl Quarantine {
                     faults.count("waiting: row parked");
                 }
             }
-            _ => {}
-        }
-        self.table.perform_task(task, slot)
-    }
-
-    fn perform_job(&mut self, job: &Job, faults: &mut Faults, oracle: &Oracle, slot: [Lsn; 2]) -> JobResult {
-        match job {
-            Job::Delivered(positions) => {
+            Task::Delivered(positions) => {
                 for at in positions {
                     oracle.marked_delivered(self.table.rows[at].event);
                 }
                 faults.count("quarantine: row delivered");
             }
-            Job::Positions { .. } => faults.count("quarantine: next position page"),
+            Task::Positions { .. } => faults.count("quarantine: next position page"),
             _ => {}
         }
         // Small pages exercise the paging.
-        let small = |max: usize| max.min(5);
-        let job = match job {
-            Job::Open { positions } => Job::Open { positions: small(*positions) },
-            Job::Positions { after, positions } => {
-                Job::Positions { after: *after, positions: small(*positions) }
-            }
-            Job::Page { busy, busy_rows, rows, bytes } => {
-                let (busy, busy_rows) = (busy.clone(), busy_rows.clone());
-                Job::Page { busy, busy_rows, rows: small(*rows), bytes: *bytes }
-            }
-            other => other.clone(),
-        };
+        let mut task = task.clone();
+        if let Task::Open { positions: size }
+        | Task::Positions { positions: size, .. }
+        | Task::Page { rows: size, .. } = &mut task
+        {
+            *size = (*size).min(5);
+        }
         let released = |table: &Table| -> Vec<Position> {
             let rows = table.rows.iter().filter(|(_, row)| row.state == State::Released);
             rows.map(|(at, _)| *at).collect()
         };
         let before = released(&self.table);
-        let job_result = self.table.perform(&job, slot);
-        if matches!(job, Job::Park(_) | Job::Discard(_)) {
+        let result = self.table.perform_task(&task, slot);
+        if matches!(task, Task::Request { action: OperatorAction::Park | OperatorAction::Discard, .. }) {
             let after = released(&self.table);
             for at in before.iter().filter(|at| !after.contains(at)) {
                 faults.count("quarantine: retry cancelled");
                 oracle.retry_cancelled(self.table.rows[at].event);
             }
         }
-        if matches!(job_result, JobResult::Pruned { rows: 1.., .. }) {
+        if matches!(result.output, TaskOutput::Pruned { rows: 1.., .. }) {
             faults.count("quarantine: row deleted");
         }
-        job_result
+        result
     }
 }
 

@@ -1,13 +1,12 @@
-//! An in-memory model of the quarantine table and its jobs.
+//! An in-memory model of the quarantine table and the tasks on failed rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use postrider_relay::quarantine::task::RequestRow;
+use postrider_relay::quarantine::task::{RequestRow, Task, TaskOutput};
 use postrider_relay::quarantine::{
-    AggregateHash, Job, JobResult, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry, Scope,
-    StoredMessage,
+    AggregateHash, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry, Scope, StoredMessage,
 };
-use postrider_relay::{Lsn, Position};
+use postrider_relay::{Lsn, OperatorAction, Position};
 
 use crate::wal::{Event, event};
 
@@ -66,31 +65,28 @@ impl Row {
 }
 
 impl Table {
-    /// Runs a job. `slot` is the slot's current and its persisted position.
-    pub(crate) fn perform(&mut self, job: &Job, slot: [Lsn; 2]) -> JobResult {
+    /// Runs a task on the rows of failed events. `slot` is the slot's current and its persisted position.
+    pub(crate) fn perform_on_failed(&mut self, task: &Task, slot: [Lsn; 2]) -> TaskOutput {
         let [slot, persisted] = slot;
-        match job {
-            Job::Open { positions } => self.open(*positions, slot),
-            Job::Positions { after, positions } => JobResult::Positions(page(
+        match task {
+            Task::Open { positions } => self.open(*positions, slot),
+            Task::Positions { after, positions } => TaskOutput::Positions(page(
                 self.live_rows().map(|(at, _)| *at).filter(|at| at > after),
                 *positions,
             )),
-            Job::Store(new_rows) => {
-                JobResult::Stored { new: new_rows.iter().map(|new_row| u64::from(self.store(new_row))).sum() }
-            }
-            Job::Release(request) => {
+            Task::Request { action: OperatorAction::Retry, request, .. } => {
                 let rows = self.selected(request, true, &[State::Parked]);
                 let aggregates: BTreeSet<_> =
                     rows.iter().filter_map(|at| self.rows[at].order_key()).collect();
                 self.move_to(&rows, State::Released, Some(request.position));
-                JobResult::Released { rows: rows.len() as u64, aggregates: aggregates.into_iter().collect() }
+                TaskOutput::Changed { rows: rows.len() as u64, aggregates: aggregates.into_iter().collect() }
             }
-            Job::Discard(request) => {
+            Task::Request { action: OperatorAction::Discard, request, .. } => {
                 let rows = self.selected(request, false, &[State::Parked, State::Released]);
                 self.move_to(&rows, State::Discarded, Some(request.position));
-                JobResult::Discarded { rows: rows.len() as u64, free: self.free(&rows) }
+                TaskOutput::Changed { rows: rows.len() as u64, aggregates: self.free(&rows) }
             }
-            Job::Park(request) => {
+            Task::Request { action: OperatorAction::Park, request, .. } => {
                 let rows = self.selected(request, true, &[State::Released]);
                 self.move_to(&rows, State::Parked, Some(request.position));
                 let keys = rows.iter().filter_map(|at| self.rows[at].order_key());
@@ -101,9 +97,9 @@ impl Table {
                         .any(|row| row.state == State::Released && row.order_key() == Some(*key))
                 };
                 let aggregates = keys.into_iter().filter(|key| !released(key)).collect();
-                JobResult::Parked { rows: rows.len() as u64, aggregates }
+                TaskOutput::Changed { rows: rows.len() as u64, aggregates }
             }
-            Job::Prune { after, .. } => {
+            Task::Prune { after, .. } => {
                 let rows = self.rows.iter_mut().filter(|(at, row)| !row.deleted && Some(**at) > *after);
                 let mut looked = rows.filter(|(at, _)| at.commit_lsn < persisted);
                 let (mut rows, mut next) = (0, None);
@@ -113,9 +109,9 @@ impl Table {
                     rows += u64::from(row.deleted);
                 }
                 let next = next.filter(|_| looked.next().is_some());
-                JobResult::Pruned { rows, requests: 0, next }
+                TaskOutput::Pruned { rows, requests: 0, next }
             }
-            Job::Page { busy, busy_rows, rows, .. } => {
+            Task::Page { busy, busy_rows, rows, .. } => {
                 let wanted = |at: &Position, row: &Row| {
                     let free = row.order_key().is_none_or(|key| !busy.contains(&key));
                     row.state == State::Released && free && !busy_rows.contains(at)
@@ -124,15 +120,15 @@ impl Table {
                 let mut all: Vec<_> = all.map(|(at, row)| released(*at, row)).collect();
                 let more = all.len() > *rows;
                 all.truncate(*rows);
-                JobResult::Page { rows: all, more }
+                TaskOutput::Page { rows: all, more }
             }
-            Job::Delivered(positions) => {
+            Task::Delivered(positions) => {
                 let now: Vec<_> =
                     positions.iter().filter(|at| self.rows[at].state == State::Released).copied().collect();
                 self.move_to(&now, State::Delivered, None);
-                JobResult::Delivered { rows: now.len() as u64, free: self.free(positions) }
+                TaskOutput::Changed { rows: now.len() as u64, aggregates: self.free(positions) }
             }
-            Job::PutBack(put_back) => {
+            Task::PutBack(put_back, _) => {
                 let key = self.rows[&put_back.position].order_key();
                 let back = |(at, row): (&Position, &Row)| {
                     let selected = *at == put_back.position || (key.is_some() && row.order_key() == key);
@@ -140,19 +136,20 @@ impl Table {
                 };
                 let rows: Vec<_> = self.rows.iter().filter_map(back).collect();
                 self.move_to(&rows, State::Parked, None);
-                JobResult::PutBack
+                TaskOutput::Done
             }
+            other => panic!("{other:?} is not modelled"),
         }
     }
 
-    fn open(&self, positions: usize, slot: Lsn) -> JobResult {
+    fn open(&self, positions: usize, slot: Lsn) -> TaskOutput {
         let mut parked: BTreeMap<AggregateHash, ParkedAggregate> = BTreeMap::new();
         for (at, row) in self.rows.iter().filter(|(_, row)| row.is_undelivered()) {
             let Some(key) = row.order_key() else { continue };
             let one = parked.entry(key).or_insert(ParkedAggregate { key, first: *at, releasing: false });
             one.releasing |= row.state == State::Released;
         }
-        JobResult::Opened {
+        TaskOutput::Opened {
             parked: parked.into_values().collect(),
             undelivered: self.rows.values().filter(|row| row.is_undelivered()).count() as u64,
             released: self.rows.values().any(|row| row.state == State::Released),

@@ -6,8 +6,8 @@ use postrider_relay::quarantine::task::{
     DueRow, RequestRow, RowCounts, RowToStore, Survey, SurveyResult, Task, TaskOutput, TaskResult, Unit,
     WaitingRow,
 };
-use postrider_relay::quarantine::{FailedRetry, Job, Scope};
-use postrider_relay::{Lsn, OperatorAction, Position, Reason};
+use postrider_relay::quarantine::{FailedRetry, Scope};
+use postrider_relay::{Lsn, Position, Reason};
 
 use crate::table::{State, Table, released};
 
@@ -19,20 +19,11 @@ impl Table {
     pub(crate) fn perform_task(&mut self, task: &Task, slot: [Lsn; 2]) -> TaskResult {
         let before = self.counts();
         let output = match task {
-            Task::Job(job) => return self.perform(job, slot).into(),
-            Task::PutBack(row, _) => return self.perform(&Job::PutBack(row.clone()), slot).into(),
-            Task::EarlyRequest(action, request) => {
-                let job = match action {
-                    OperatorAction::Retry => Job::Release(request.clone()),
-                    OperatorAction::Discard => Job::Discard(request.clone()),
-                    OperatorAction::Park => Job::Park(request.clone()),
-                };
-                return self.perform(&job, slot).into();
-            }
-            Task::Store(rows) if !rows[0].cause.is_waiting() => {
-                return self
-                    .perform(&Job::Store(rows.iter().map(|row| row.row.clone()).collect()), slot)
-                    .into();
+            Task::Store(rows) if !rows[0].is_waiting() => {
+                for row in rows {
+                    self.store(row);
+                }
+                TaskOutput::Quarantined { released: Vec::new() }
             }
             Task::Store(rows) => self.store_waiting(rows),
             Task::Read { units, rows, .. } => self.read(units, *rows),
@@ -42,7 +33,7 @@ impl Table {
                 for (row, _, scope) in failed {
                     self.park_waiting(row, *scope);
                 }
-                TaskOutput::Finished
+                TaskOutput::Done
             }
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey))),
             // The list is always returned, so that the oracle would notice an aggregate that is unparked wrongly.
@@ -51,6 +42,12 @@ impl Table {
                     self.rows.values().filter(|row| matches!(row.state, State::Parked | State::Released));
                 let parked = Some(rows.filter_map(crate::table::Row::order_key).collect());
                 TaskOutput::Recounted { undelivered: before.quarantined.cast_unsigned(), parked }
+            }
+            _ => {
+                return TaskResult {
+                    output: self.perform_on_failed(task, slot),
+                    change: RowCounts::default(),
+                };
             }
         };
         let after = self.counts();
@@ -97,7 +94,7 @@ impl Table {
         let of_unit = |(unit, from): &(Unit, Position)| {
             let found = self.rows.range(from..).filter(|(at, row)| match unit {
                 Unit::Aggregate(key) => row.state == State::Waiting && row.order_key() == Some(*key),
-                Unit::Scheduled(position) => row.state == State::Scheduled && *at == position,
+                Unit::Row(position) => row.state == State::Scheduled && *at == position,
             });
             found.take(rows.min(3)).map(|(at, _)| self.waiting_row(*at)).collect::<Vec<_>>()
         };

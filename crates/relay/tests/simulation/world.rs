@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_relay::{
-    CheckId, CheckOutcome, Effect, Frame, Lsn, Notice, Now, Options, Output, QuarantineScope, Relay,
-    Settings, Window,
+    CheckId, CheckOutcome, Frame, Lsn, Notice, Now, Options, Output, QuarantineScope, Relay, Settings, Window,
 };
 
 use crate::broker::{Broker, Outcome};
@@ -42,6 +41,7 @@ impl World {
         let mut random = fastrand::Rng::with_seed(seed);
         let settings = seeded(&mut random);
         let mut options = Options::default();
+        options.extra_lanes = EXTRA_LANES;
         options.spill_bytes = [0, 10, 10_000, 10_000][random.usize(..4)] * ROW_BYTES;
         // Under `halt`, an unmappable row would stop the relay forever.
         let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
@@ -68,13 +68,13 @@ impl World {
     pub(crate) fn run(mut self) -> BTreeMap<&'static str, u64> {
         for _ in 0..self.faults.random.usize(50..600) {
             self.step();
-            self.run_effects();
+            self.run_outputs();
         }
         self.run_without_faults();
         self.prune();
         let end = self.relay.snapshot(self.now());
         self.oracle.end(&end, &self.wal, &self.quarantine.table);
-        assert_eq!(self.relay.waiting(), postrider_relay::WaitingStats::default());
+        assert_eq!(self.relay.waiting(), postrider_relay::internal::WaitingStats::default());
         self.watcher.end(&end.counters);
         if end.counters.stored_before > 0 {
             self.faults.count("quarantine: event read again and found stored");
@@ -90,7 +90,7 @@ impl World {
             250..600 => self.stream(),
             600..850 => self.step_broker(),
             850..875 => self.finish_check(),
-            875..900 => self.finish_job(),
+            875..900 => self.finish_task(),
             900..925 => self.keepalive(),
             925..935 => self.wal.noise(500),
             935..950 => {
@@ -113,8 +113,8 @@ impl World {
         // The relay spills only after it has watched a full buffer for a while, and then runs many tasks.
         if self.options.spill_bytes > 0 && self.faults.random.bool() {
             self.now += Duration::from_millis(self.faults.random.u64(..100));
-            self.run_effects();
-            self.finish_job();
+            self.run_outputs();
+            self.finish_task();
         }
     }
 
@@ -122,35 +122,28 @@ impl World {
         Now { mono: self.now, unix_us: i64::try_from(self.now.as_micros()).unwrap() }
     }
 
-    /// Executes the relay's effects.
-    fn run_effects(&mut self) {
+    /// Executes the relay's outputs.
+    fn run_outputs(&mut self) {
         while let Some(output) = self.relay.next_output(self.now()) {
-            let effect = match output {
-                Output::Effect(effect) => effect,
+            match output {
                 // The quarantine connection exists only during a session.
-                Output::Task(..) if self.walsender.is_none() => continue,
-                Output::Task(id, task) => {
-                    self.quarantine.take(id, task);
-                    continue;
-                }
-            };
-            match effect {
-                Effect::Publish(window) => self.publish(window),
-                Effect::Check(id) => self.check = Some((id, self.wal.covered)),
-                Effect::Report(watermark) => self.report(watermark.lsn()),
-                Effect::LeavePostgres => self.end_session(),
-                Effect::Quarantine(..) => unreachable!("jobs arrive as tasks"),
-                Effect::Notice(Notice::Held { .. }) => self.faults.count("poison held"),
-                Effect::Notice(Notice::Quarantined { position, .. }) => {
+                Output::Task(..) if self.walsender.is_none() => {}
+                Output::Task(id, task) => self.quarantine.take(id, task),
+                Output::Publish { window, .. } => self.publish(window),
+                Output::Check(id) => self.check = Some((id, self.wal.covered)),
+                Output::Report(watermark) => self.report(watermark.lsn()),
+                Output::LeavePostgres => self.end_session(),
+                Output::Notice(Notice::Held { .. }) => self.faults.count("poison held"),
+                Output::Notice(Notice::Quarantined { position, .. }) => {
                     self.faults.count("poison quarantined");
                     self.oracle.quarantined(self.wal.event_at(position));
                 }
-                Effect::Notice(Notice::PutBack { reason, .. }) => {
+                Output::Notice(Notice::PutBack { reason, .. }) => {
                     self.faults.count("quarantine: row put back");
                     *self.watcher.put_back.entry(reason).or_default() += 1;
                 }
-                Effect::Outcomes(outcomes) => self.watcher.record(&outcomes),
-                Effect::Delivered(_) | Effect::Notice(_) => {}
+                Output::Outcomes(outcomes) => self.watcher.record(&outcomes),
+                _ => {}
             }
         }
     }
@@ -182,7 +175,7 @@ impl World {
                 // The relay may be waiting for its quarantine index. Without this, most runs would make
                 // little progress.
                 if self.faults.random.bool() {
-                    self.finish_job();
+                    self.finish_task();
                 }
                 return;
             }
@@ -245,13 +238,13 @@ impl World {
         }
     }
 
-    fn finish_job(&mut self) {
+    fn finish_task(&mut self) {
         self.quarantine.table.database.now_us = self.now().unix_us;
         let slot = self.slot();
-        let end = self.quarantine.finish_job(&mut self.faults, &mut self.oracle, slot);
+        let end = self.quarantine.finish_task(&mut self.faults, &mut self.oracle, slot);
         self.oracle.awaited(self.broker.awaited(), &self.quarantine.table);
-        if let Some((id, job_result)) = end {
-            self.relay.on_task_result(self.now(), id, job_result);
+        if let Some((id, result)) = end {
+            self.relay.on_task_result(self.now(), id, result);
         }
     }
 
@@ -315,17 +308,17 @@ impl World {
         self.wal.persisted = self.wal.reported;
         self.end_session();
         self.stream();
-        self.run_effects();
+        self.run_outputs();
         while self.quarantine.is_busy() {
-            self.finish_job();
-            self.run_effects();
+            self.finish_task();
+            self.run_outputs();
         }
         let left = self.quarantine.table.rows.iter().find(|(_, row)| !row.deleted);
         assert!(left.is_none(), "{left:?} was never pruned");
         self.wal.reported = self.wal.persisted;
         self.cut();
         self.stream();
-        self.run_effects();
+        self.run_outputs();
     }
 
     fn end_session(&mut self) {
@@ -364,18 +357,18 @@ impl World {
             let recovered = self.broker.recover();
             self.on_broker_outcomes([recovered]);
             self.stream();
-            self.run_effects();
+            self.run_outputs();
             while self.broker.has_windows() {
                 self.step_broker();
-                self.run_effects();
+                self.run_outputs();
             }
             self.keepalive();
-            self.run_effects();
+            self.run_outputs();
             self.finish_check();
-            self.run_effects();
+            self.run_outputs();
             while self.quarantine.is_busy() {
-                self.finish_job();
-                self.run_effects();
+                self.finish_task();
+                self.run_outputs();
             }
             let undelivered = !self.quarantine.table.rows.values().all(Row::is_finished);
             if !undelivered && self.wal.reported.0 == self.wal.end {
@@ -394,6 +387,5 @@ impl World {
 fn watched(settings: Settings, options: &Options) -> Relay {
     let mut relay = Relay::with_options(settings, options);
     relay.report_outcomes(true);
-    relay.set_extra_lanes(EXTRA_LANES);
     relay
 }

@@ -63,7 +63,7 @@ impl Transaction<'_> {
         );
         let key = |(unit, _): &(Unit, Position)| match unit {
             Unit::Aggregate(key) => Some(key.0.to_vec()),
-            Unit::Scheduled(_) => None,
+            Unit::Row(_) => None,
         };
         let keys: Vec<_> = units.iter().map(key).collect();
         let (lsns, indexes): (Vec<_>, Vec<_>) = units.iter().map(|(_, from)| position::of(*from)).unzip();

@@ -1,6 +1,6 @@
 //! The backfill of a polling relay: rows are copied into `postrider.captured` and delivered like any other event.
 
-use postrider_relay::COPY_MARKER;
+use postrider_relay::internal::COPY_MARKER;
 
 use super::COPY_ROWS;
 use super::order;

@@ -91,7 +91,7 @@ async fn locked_table_does_not_block_other_events_until_the_buffer_is_full() -> 
     assert_eq!(count_states(&rows), [("parked", 60)].into());
     relay.wait_ready(LIMIT).await?;
     env.wait_acknowledged().await?;
-    assert_eq!(relay.count_lines("the quarantine table answers again"), 1, "{}", relay.log_text());
+    assert_eq!(relay.count_lines("the quarantine table is reachable again"), 1, "{}", relay.log_text());
     relay.wait_metric("postrider_in_flight_events", &[], 0.0).await?;
     relay.expect_drain().await
 }

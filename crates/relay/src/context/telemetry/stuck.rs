@@ -17,8 +17,8 @@ const OVERDUE: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
 /// An event that has failed and is neither delivered nor quarantined.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the names of the fields say what they contain")]
 pub struct StuckEvent {
     pub event: EventSummary,
     pub reason: Reason,

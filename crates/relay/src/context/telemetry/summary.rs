@@ -7,8 +7,8 @@ use crate::message::AggregateKey;
 use crate::pgoutput::Position;
 
 /// Identifies an event and its route. A part is `None` if the row has no readable value for it.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
+#[expect(missing_docs, reason = "the names of the fields say what they contain")]
 pub struct EventSummary {
     pub position: Position,
     pub message_id: Option<Box<str>>,
@@ -23,8 +23,8 @@ pub struct EventSummary {
 }
 
 /// The outcome of an event that has a sampled trace context.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the names of the fields say what they contain")]
 pub struct TracedEvent {
     pub event: EventSummary,
     /// The W3C trace context. Only its sampled flag has been examined.

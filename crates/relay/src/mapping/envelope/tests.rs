@@ -55,7 +55,7 @@ fn try_map(
         content_type,
     ];
     let mapping = Mapping::new(Settings { extras, format, ..Settings::default() });
-    mapping.map(&layout, &row, POSITION)
+    mapping.map_row(&layout, &row, POSITION, false).result
 }
 
 fn map(

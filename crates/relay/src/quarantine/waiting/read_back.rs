@@ -14,8 +14,8 @@ use crate::context::Context;
 use crate::message::AggregateHash;
 use crate::pgoutput::Position;
 use crate::publish::{AckTarget, DeliveryFailure, OutstandingEvent, RetriedRow, Scheduler};
-use crate::quarantine::job::{FailedRetry, Scope};
-use crate::quarantine::retry::to_event;
+use crate::quarantine::failed::retry::to_event;
+use crate::quarantine::row::{FailedRetry, Scope};
 use crate::quarantine::task::{DueRow, RowCause, Task, Unit, WaitingRow};
 
 /// A read returns at most this many rows, or stops once their bodies take this many bytes. Another read starts only
@@ -55,7 +55,7 @@ impl Finished {
 }
 
 fn unit_of(row: &RetriedRow) -> Unit {
-    row.order_key.map_or(Unit::Scheduled(row.position), Unit::Aggregate)
+    row.order_key.map_or(Unit::Row(row.position), Unit::Aggregate)
 }
 
 impl WaitingRows {
@@ -67,7 +67,7 @@ impl WaitingRows {
             Unit::Aggregate(key) => {
                 (unit, self.spilled.get(&key).map(|one| one.cursor()).unwrap_or_default())
             }
-            Unit::Scheduled(position) => (unit, position),
+            Unit::Row(position) => (unit, position),
         };
         let units: Vec<_> = self.turns.take(now, READ_ROWS).into_iter().map(with_cursor).collect();
         let rows = READ_ROWS.checked_div(units.len())?.min(UNIT_ROWS);
@@ -139,7 +139,7 @@ impl WaitingRows {
         let mut units = BTreeMap::<Unit, VecDeque<OutstandingEvent>>::new();
         for WaitingRow { row, failure, replay, is_redirected } in rows {
             let key = row.aggregate.filter(|_| row.scope == Scope::Key);
-            let unit = key.map_or(Unit::Scheduled(row.position), Unit::Aggregate);
+            let unit = key.map_or(Unit::Row(row.position), Unit::Aggregate);
             let mut event = to_event(row, AckTarget::WaitingRow(key), cx.settings.mapping.message_bytes_max);
             (event.replay, event.is_redirected) = (replay, is_redirected);
             if let Some((reason, detail)) = failure {

@@ -8,7 +8,7 @@ use super::WaitingRows;
 use crate::context::{Context, QuarantineScope};
 use crate::message::AggregateHash;
 use crate::publish::{AckTarget, AggregateId, OutstandingEvent, Scheduler};
-use crate::quarantine::index::QuarantineIndex;
+use crate::quarantine::failed::index::QuarantineIndex;
 
 /// The interval between inspections, each of which visits every aggregate.
 const INSPECT_EVERY: Duration = Duration::from_millis(20);
@@ -84,8 +84,7 @@ impl WaitingRows {
 
     /// Under `halt` nothing is spilled, because a spilled event that fails can only be quarantined.
     fn wants_to_spill(&self, cx: &Context) -> bool {
-        self.limit.is_some()
-            && cx.is_nearly_full()
+        cx.is_nearly_full()
             && (self.room() > 0 || cx.replays.is_active())
             && !self.survey.has_old_schema
             && cx.settings.scope != QuarantineScope::Halt

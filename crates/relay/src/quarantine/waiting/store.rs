@@ -9,7 +9,7 @@ use super::{SpilledAggregate, WaitingRows};
 use crate::context::Context;
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::publish::OutstandingEvent;
-use crate::quarantine::job::{NewRow, Scope};
+use crate::quarantine::row::{NewRow, Scope};
 use crate::quarantine::task::{DueRow, RowCause, RowToStore, Task, Unit};
 
 /// The maximum number of rows and bytes per task. Each task waits for the disk once.
@@ -180,7 +180,7 @@ impl WaitingRows {
         if Some(row) <= self.last_due {
             if row.due_us <= now_us {
                 // The relay is behind, and has already sent rows that are due later than this one.
-                return self.turns.push(Unit::Scheduled(row.position));
+                return self.turns.push(Unit::Row(row.position));
             }
             // The database's clock has gone back.
             self.last_due = None;
@@ -218,5 +218,5 @@ fn row_to_store(EventToStore { event, aggregate, key, cause, due_us }: &mut Even
         committed_us: event.committed_us,
         draft: event.take_stored(),
     };
-    RowToStore { row, cause: *cause, due_us: *due_us, replay: event.replay }
+    RowToStore { row, cause: Some(*cause), due_us: *due_us, replay: event.replay }
 }

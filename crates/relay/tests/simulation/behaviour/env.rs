@@ -1,10 +1,11 @@
 //! A relay with a simulated WAL and quarantine table. The test plays the broker.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_relay::{
-    Broker, BrokerLimits, CheckOutcome, Effect, Lsn, Notice, Now, Options, Output, Position, PublishResult,
-    Relay, Settings, Verdict, Window, WindowEnd,
+    Broker, BrokerLimits, CheckOutcome, Lsn, Notice, Now, Options, Output, Position, PublishResult, Relay,
+    Settings, Verdict, Window, WindowEnd, WindowId,
 };
 
 use crate::settings::settings;
@@ -20,35 +21,49 @@ pub(super) struct TestEnv {
     pub(super) reported: Option<Lsn>,
     pub(super) disconnected: bool,
     pub(super) table: Table,
+    pub(super) predecessors: BTreeMap<WindowId, WindowId>,
     /// The position to which a server crash would reset the slot.
     pub(super) persisted: Lsn,
 }
 
 impl TestEnv {
     pub(super) fn new(change: impl FnOnce(&mut Settings)) -> Self {
-        Self::start(change, Relay::new)
+        Self::with_options(|_| {}, change)
     }
 
-    /// A relay that also spills and schedules events.
     pub(super) fn with_spilling(spill_bytes: u64, change: impl FnOnce(&mut Settings)) -> Self {
-        let mut options = Options::default();
-        options.spill_bytes = spill_bytes;
-        Self::start(change, |settings| Relay::with_options(settings, &options))
+        Self::with_options(|options| options.spill_bytes = spill_bytes, change)
     }
 
-    fn start(change: impl FnOnce(&mut Settings), relay: impl FnOnce(Settings) -> Relay) -> Self {
+    pub(super) fn with_options(
+        enable: impl FnOnce(&mut Options),
+        change: impl FnOnce(&mut Settings),
+    ) -> Self {
+        let mut options = Options::default();
+        enable(&mut options);
         let mut settings = Settings { lanes: 8, window_events: 128, ..settings(1) };
         settings.in_flight_events = 16_384;
         change(&mut settings);
         let wal = Wal::new();
         let walsender = Walsender::start(&wal);
         let (notices, reported, disconnected) = (Vec::new(), None, false);
-        let mut relay = relay(settings);
+        let mut relay = Relay::with_options(settings, &options);
         let now = Duration::from_secs(1);
         relay.on_session_start(Now { mono: now, unix_us: 0 });
         relay.on_broker_state(Now { mono: now, unix_us: 0 }, READY);
-        let (table, persisted) = (Table::default(), Lsn(0));
-        let mut env = Self { relay, now, wal, walsender, notices, reported, disconnected, table, persisted };
+        let (table, predecessors, persisted) = (Table::default(), BTreeMap::new(), Lsn(0));
+        let mut env = Self {
+            relay,
+            now,
+            wal,
+            walsender,
+            notices,
+            reported,
+            disconnected,
+            table,
+            predecessors,
+            persisted,
+        };
         env.windows();
         env
     }
@@ -80,26 +95,24 @@ impl TestEnv {
         }
     }
 
-    /// Executes all effects except publishing, and returns the windows to publish.
+    /// Executes all outputs except publishing, and returns the windows to publish.
     pub(super) fn windows(&mut self) -> Vec<Window> {
         let mut windows = Vec::new();
         while let Some(output) = self.relay.next_output(self.now()) {
-            let effect = match output {
-                Output::Effect(effect) => effect,
+            match output {
                 Output::Task(id, task) => {
                     let result = self.table.perform_task(&task, [Lsn(0), self.persisted]);
                     self.relay.on_task_result(self.now(), id, Some(result));
-                    continue;
                 }
-            };
-            match effect {
-                Effect::Publish(window) => windows.push(window),
-                Effect::Check(id) => self.relay.on_slot_check(self.now(), id, CheckOutcome::Sound),
-                Effect::Report(watermark) => self.reported = Some(watermark.lsn()),
-                Effect::Notice(notice) => self.notices.push(notice),
-                Effect::Quarantine(..) => unreachable!("jobs arrive as tasks"),
-                Effect::Delivered(_) | Effect::Outcomes(_) => {}
-                Effect::LeavePostgres => self.disconnected = true,
+                Output::Publish { window, predecessor } => {
+                    self.predecessors.extend(predecessor.map(|predecessor| (window.id, predecessor)));
+                    windows.push(window);
+                }
+                Output::Check(id) => self.relay.on_slot_check(self.now(), id, CheckOutcome::Sound),
+                Output::Report(watermark) => self.reported = Some(watermark.lsn()),
+                Output::Notice(notice) => self.notices.push(notice),
+                Output::LeavePostgres => self.disconnected = true,
+                _ => {}
             }
         }
         windows

@@ -7,21 +7,22 @@ use postrider_relay::{Broker, Verdict, Window, WindowEnd};
 
 use super::env::{READY, TestEnv, events};
 
-fn pipelined(window_events: usize, events_per_key: usize) -> TestEnv {
-    let mut env = TestEnv::new(|settings| {
-        (settings.window_events, settings.events_per_key) = (window_events, events_per_key);
-        settings.attempts = u32::MAX;
-    });
-    env.relay.set_pipelining(true);
-    env
+fn pipelined(window_events: usize, events_per_key: usize, extra_lanes: usize) -> TestEnv {
+    TestEnv::with_options(
+        |options| (options.extra_lanes, options.pipelining) = (extra_lanes, true),
+        |settings| {
+            (settings.window_events, settings.events_per_key) = (window_events, events_per_key);
+            settings.attempts = u32::MAX;
+        },
+    )
 }
 
 #[test]
 fn nothing_more_is_sent_behind_a_rejected_event() {
-    let mut env = pipelined(2, 4);
+    let mut env = pipelined(2, 4, 0);
     (1..=10).for_each(|seq| env.commit(1, seq));
     let [first, second] = &env.windows()[..] else { panic!("expected two windows") };
-    assert_eq!(env.relay.predecessor(second.id), Some(first.id));
+    assert_eq!(env.predecessors[&second.id], first.id);
     env.answer(first, |_| Verdict::Nacked, WindowEnd::Complete);
     env.advance(Duration::from_secs(1));
     assert!(env.windows().is_empty());
@@ -32,7 +33,7 @@ fn nothing_more_is_sent_behind_a_rejected_event() {
 
 #[test]
 fn a_message_is_not_blamed_for_closing_a_shared_channel() {
-    let mut env = pipelined(1, 2);
+    let mut env = pipelined(1, 2, 0);
     (1..=2).for_each(|seq| env.commit(1, seq));
     for window in env.windows() {
         let end = WindowEnd::ChannelClosed { code: 406, text: String::new() };
@@ -49,15 +50,14 @@ fn order_holds_unless_an_event_is_rejected() {
     let mut successors = 0;
     for seed in 0..300 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let mut env = pipelined(random.usize(1..5), random.usize(1..20));
-        env.relay.set_extra_lanes(random.usize(..10));
+        let mut env = pipelined(random.usize(1..5), random.usize(1..20), random.usize(..10));
         (1..=EVENTS).for_each(|seq| (0..3).for_each(|aggregate| env.commit(aggregate, seq)));
         let mut channels: Vec<VecDeque<Window>> = Vec::new();
         let mut delivered = BTreeMap::new();
         while env.relay.snapshot(env.now()).in_flight_events > 0 {
             assert!(env.now < Duration::from_secs(3600), "seed {seed}: delivery has stopped");
             for window in env.windows() {
-                if let Some(id) = env.relay.predecessor(window.id) {
+                if let Some(&id) = env.predecessors.get(&window.id) {
                     let channel = channels.iter_mut().find(|channel| channel.back().unwrap().id == id);
                     channel.expect("the predecessor is the last on its channel").push_back(window);
                     successors += 1;

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_relay::quarantine::{Job, JobResult, PositionPage};
+use postrider_relay::internal::{EventRow, Item};
+use postrider_relay::quarantine::PositionPage;
+use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
-    Broker, BrokerLimits, Change, CheckOutcome, Effect, Frame, Lsn, Mapper, MappingSettings, Message, Now,
+    Broker, BrokerLimits, CheckOutcome, Frame, Lsn, Mapper, MappingSettings, Message, Now, Options, Output,
     Position, ProtocolError, PublishResult, Relay, Settings, Verdict, Window, WindowEnd,
 };
 
@@ -76,21 +78,23 @@ pub(crate) fn assert_coverage(outcomes: &BTreeMap<String, u64>) {
 /// Runs the mapper alone.
 fn map(corpus: &Corpus, input: &[Step], seen: &mut BTreeSet<String>) {
     let mut mapper = Mapper::new(mapping(corpus));
+    mapper.accept_scheduled_rows();
     for step in input {
         let Step::Message(message) = step else { continue };
         let position = Position { commit_lsn: Lsn(u64::MAX), index: u32::MAX };
-        seen.insert(match mapper.read(message, position) {
-            Ok(Change::Event(event)) => {
+        seen.insert(match mapper.map_change(message, position) {
+            Ok(Item::Event(EventRow { result: Ok(event), .. })) => {
                 check(&event.message);
                 "event".to_owned()
             }
-            Ok(Change::Refused(refused)) => format!("refused: {}", refused.reason),
-            Ok(Change::Command(command)) => format!("command: {}", command.verb.as_str()),
-            Ok(Change::Replay { .. }) => "replay".to_owned(),
-            Ok(Change::BadCommand(_)) => "no command".to_owned(),
-            Ok(Change::Ignored(ignored)) => format!("ignored: {}", ignored.as_str()),
-            Ok(Change::Description | Change::OtherTable(_)) => "description".to_owned(),
-            Ok(Change::ColumnsLost(_)) => "columns lost".to_owned(),
+            Ok(Item::Event(EventRow { result: Err(refused), .. })) => format!("refused: {}", refused.reason),
+            Ok(Item::Command(command)) => format!("command: {}", command.verb.as_str()),
+            Ok(Item::ReplayControl) => "replay control".to_owned(),
+            Ok(Item::SkippedTable(_)) => "ignored: other_table".to_owned(),
+            Ok(Item::BadCommand(_)) => "no command".to_owned(),
+            Ok(Item::Ignored(ignored)) => format!("ignored: {}", ignored.as_str()),
+            Ok(Item::Description | Item::OtherTable(_)) => "description".to_owned(),
+            Ok(Item::ColumnsLost(_)) => "columns lost".to_owned(),
             Err(error) => format!("unreadable: {} expected", error.what),
         });
     }
@@ -114,7 +118,7 @@ struct Harness<'a> {
 impl<'a> Harness<'a> {
     fn new(corpus: &'a Corpus) -> Self {
         let now = Now { mono: Duration::ZERO, unix_us: EPOCH_US };
-        let mut relay = Relay::new(settings(corpus));
+        let mut relay = Relay::with_options(settings(corpus), &Options::default());
         relay.on_session_start(now);
         Self { corpus, relay, now, described: HashMap::new(), open: None, rows: 0, safe_position: 0 }
     }
@@ -133,7 +137,7 @@ impl<'a> Harness<'a> {
                 }
                 Step::Session => self.session(),
             }
-            self.run_effects();
+            self.run_outputs();
         }
         self.deliver(seen);
     }
@@ -206,29 +210,30 @@ impl<'a> Harness<'a> {
         self.relay.snapshot(self.now).in_flight_events
     }
 
-    /// Executes effects while the broker is down and every write to the quarantine fails.
-    fn run_effects(&mut self) {
-        while let Some(effect) = self.relay.poll(self.now) {
-            match effect {
-                Effect::Check(id) => self.relay.on_slot_check(self.now, id, CheckOutcome::Sound),
-                Effect::Report(watermark) => {
+    /// Executes outputs while the broker is down and every write to the quarantine fails.
+    fn run_outputs(&mut self) {
+        while let Some(output) = self.relay.next_output(self.now) {
+            match output {
+                Output::Check(id) => self.relay.on_slot_check(self.now, id, CheckOutcome::Sound),
+                Output::Report(watermark) => {
                     let (Lsn(position), safe_position) = (watermark.lsn(), self.safe_position);
                     assert!(
                         position <= safe_position,
                         "{position} was reported, but only {safe_position} is safe"
                     );
                 }
-                Effect::Quarantine(id, job) => {
-                    let known = matches!(&*job, Job::Open { .. } | Job::Positions { .. });
-                    self.relay.on_job_result(self.now, id, known.then(|| job_result(&job)));
+                Output::Task(id, task) => {
+                    let known =
+                        matches!(&*task, Task::Open { .. } | Task::Positions { .. } | Task::Survey(_));
+                    self.relay.on_task_result(self.now, id, known.then(|| task_result(&task)));
                 }
-                Effect::Publish(_) => panic!("something was published without a broker"),
-                Effect::LeavePostgres | Effect::Delivered(_) | Effect::Outcomes(_) | Effect::Notice(_) => {}
+                Output::Publish { .. } => panic!("something was published without a broker"),
+                _ => {}
             }
         }
     }
 
-    /// Lets every publish and every job succeed, and checks that all events complete.
+    /// Lets every publish and every task succeed, and checks that all events complete.
     fn deliver(&mut self, seen: &mut BTreeSet<String>) {
         let outstanding = self.outstanding();
         self.relay.on_broker_state(self.now, Broker::Ready(BrokerLimits { frame_max: FRAME_MAX }));
@@ -236,18 +241,21 @@ impl<'a> Harness<'a> {
         // Ten minutes outlast every backoff.
         for _ in 0..10 {
             self.now.mono += Duration::from_secs(60);
-            while let Some(effect) = self.relay.poll(self.now) {
-                match effect {
-                    Effect::Check(id) => self.relay.on_slot_check(self.now, id, CheckOutcome::Unreachable),
-                    Effect::Quarantine(id, job) => {
-                        match &*job {
-                            Job::Store(rows) => stored += rows.len(),
-                            Job::Release(_) | Job::Discard(_) | Job::Park(_) => requests += 1,
+            while let Some(output) = self.relay.next_output(self.now) {
+                match output {
+                    Output::Check(id) => self.relay.on_slot_check(self.now, id, CheckOutcome::Unreachable),
+                    Output::Task(id, task) => {
+                        match &*task {
+                            Task::Store(rows) => {
+                                stored += rows.len();
+                                seen.extend(rows[0].due_us.map(|_| "scheduled".to_owned()));
+                            }
+                            Task::Request { .. } => requests += 1,
                             _ => {}
                         }
-                        self.relay.on_job_result(self.now, id, Some(job_result(&job)));
+                        self.relay.on_task_result(self.now, id, Some(task_result(&task)));
                     }
-                    Effect::Publish(window) => {
+                    Output::Publish { window, .. } => {
                         published += window.messages.len();
                         self.confirm(&window);
                     }
@@ -276,21 +284,26 @@ impl<'a> Harness<'a> {
     }
 }
 
-/// The result of a job on an empty quarantine table.
-fn job_result(job: &Job) -> JobResult {
+/// The result of a task on an empty quarantine table.
+fn task_result(task: &Task) -> TaskResult {
     let page = PositionPage { positions: Vec::new(), complete: true };
-    match job {
-        Job::Open { .. } => JobResult::Opened { parked: Vec::new(), undelivered: 0, released: false, page },
-        Job::Positions { .. } => JobResult::Positions(page),
-        Job::Store(rows) => JobResult::Stored { new: rows.len() as u64 },
-        Job::Release(_) => JobResult::Released { rows: 0, aggregates: Vec::new() },
-        Job::Discard(_) => JobResult::Discarded { rows: 0, free: Vec::new() },
-        Job::Park(_) => JobResult::Parked { rows: 0, aggregates: Vec::new() },
-        Job::Page { .. } => JobResult::Page { rows: Vec::new(), more: false },
-        Job::Delivered(_) => JobResult::Delivered { rows: 0, free: Vec::new() },
-        Job::PutBack(_) => JobResult::PutBack,
-        Job::Prune { .. } => JobResult::Pruned { rows: 0, requests: 0, next: None },
-    }
+    let output = match task {
+        Task::Open { .. } => TaskOutput::Opened { parked: Vec::new(), undelivered: 0, released: false, page },
+        Task::Positions { .. } => TaskOutput::Positions(page),
+        Task::Store(rows) if rows[0].is_waiting() => TaskOutput::Stored { now_us: EPOCH_US },
+        Task::Store(_) => TaskOutput::Quarantined { released: Vec::new() },
+        Task::Request { .. } | Task::AutoRetry | Task::Delivered(_) => {
+            TaskOutput::Changed { rows: 0, aggregates: Vec::new() }
+        }
+        Task::Page { .. } => TaskOutput::Page { rows: Vec::new(), more: false },
+        Task::PutBack(..) | Task::Finish { .. } => TaskOutput::Done,
+        Task::Prune { .. } => TaskOutput::Pruned { rows: 0, requests: 0, next: None },
+        Task::Read { units, .. } => TaskOutput::Read { rows: Vec::new(), units: units.len() },
+        Task::ReadDue { .. } => TaskOutput::Due { rows: Vec::new(), last: None, wait: None },
+        Task::Survey(_) => TaskOutput::Surveyed(Box::default()),
+        Task::Recount { .. } => TaskOutput::Recounted { undelivered: 0, parked: None },
+    };
+    TaskResult { output, change: RowCounts::default() }
 }
 
 /// Imitates the replication client, which decodes begin, commit and logical messages itself.

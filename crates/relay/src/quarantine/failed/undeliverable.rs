@@ -5,12 +5,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::Quarantine;
-use super::job::{FailedRetry, Scope};
-use super::job_queue::{EventToQuarantine, Item, cause_of};
 use crate::context::{Context, Notice, OutcomeKind, QuarantineScope, Settings, Unrouted};
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::publish::{AckTarget, AggregateId, DeliveryFailure, OutstandingEvent, Scheduler};
+use crate::quarantine::Quarantine;
+use crate::quarantine::row::{FailedRetry, Scope};
+use crate::quarantine::task_queue::{EventToQuarantine, Item, cause_of};
 
 impl Quarantine {
     /// Checks an event that was just read from the stream. Takes it if it already has a row, is scheduled for
@@ -119,7 +119,7 @@ impl Quarantine {
     }
 
     /// Stores an event of a parked aggregate. If it has a failure of its own, that one is logged and stored.
-    pub(super) fn store_follower(
+    pub(crate) fn store_follower(
         &mut self,
         cx: &mut Context,
         aggregate: Option<&AggregateKey>,
@@ -147,7 +147,7 @@ impl Quarantine {
     ) {
         let key = aggregate.filter(|_| scope == Scope::Key).map(AggregateHash::of);
         let aggregate = aggregate.cloned();
-        self.jobs.push(Item::Row(Box::new(EventToQuarantine { event, aggregate, key, scope, failure })));
+        self.tasks.push(Item::Row(Box::new(EventToQuarantine { event, aggregate, key, scope, failure })));
     }
 
     /// Parks a row whose retry failed, together with the rows loaded behind it.
@@ -164,7 +164,7 @@ impl Quarantine {
         let DeliveryFailure { reason, detail, .. } = failure;
         head.record(cx, None, OutcomeKind::Quarantined(reason));
         let row = FailedRetry { position, reason, detail: detail.clone(), attempts };
-        self.jobs.push(Item::PutBack(
+        self.tasks.push(Item::PutBack(
             row,
             cause,
             queue.iter().filter_map(OutstandingEvent::retried_row).collect(),

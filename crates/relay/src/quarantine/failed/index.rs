@@ -6,15 +6,15 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::job::{ParkedAggregate, PositionPage};
 use crate::message::{AggregateHash, AggregateKey};
 use crate::pgoutput::{Lsn, Position};
+use crate::quarantine::row::{ParkedAggregate, PositionPage};
 
 /// Stored positions are loaded in pages of this size, which bounds their memory.
-pub(super) const PAGE_POSITIONS: usize = 4096;
+pub(crate) const PAGE_POSITIONS: usize = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct QuarantineIndex {
+pub(crate) struct QuarantineIndex {
     loaded: bool,
     keys: HashMap<AggregateHash, Entry>,
     /// The rest of the current page: positions that have a row and that the slot will send again.
@@ -24,7 +24,7 @@ pub(super) struct QuarantineIndex {
     /// There are no further pages.
     complete: bool,
     /// The number of rows that are parked or released.
-    pub(super) undelivered: u64,
+    pub(crate) undelivered: u64,
 }
 
 /// An aggregate's first undelivered position and whether it is being retried. They are packed into 12 bytes,
@@ -53,7 +53,7 @@ impl Entry {
 }
 
 impl QuarantineIndex {
-    pub(super) fn load(&mut self, parked: &[ParkedAggregate], undelivered: u64, page: PositionPage) {
+    pub(crate) fn load(&mut self, parked: &[ParkedAggregate], undelivered: u64, page: PositionPage) {
         self.keys = HashMap::with_capacity(parked.len());
         self.keys.extend(
             parked.iter().map(|aggregate| (aggregate.key, Entry::new(aggregate.first, aggregate.releasing))),
@@ -63,28 +63,28 @@ impl QuarantineIndex {
         self.add_page(page);
     }
 
-    pub(super) fn add_page(&mut self, page: PositionPage) {
+    pub(crate) fn add_page(&mut self, page: PositionPage) {
         self.last = page.positions.last().copied().unwrap_or(self.last);
         self.complete = page.complete;
         self.stored = page.positions.into();
     }
 
-    pub(super) fn is_loaded(&self) -> bool {
+    pub(crate) fn is_loaded(&self) -> bool {
         self.loaded
     }
 
     /// Whether [`Self::was_stored`] can answer for the next event.
-    pub(super) fn covers_next_event(&self) -> bool {
+    pub(crate) fn covers_next_event(&self) -> bool {
         self.loaded && self.next_page_start().is_none()
     }
 
     /// If another page is needed, the position after which it starts.
-    pub(super) fn next_page_start(&self) -> Option<Position> {
+    pub(crate) fn next_page_start(&self) -> Option<Position> {
         (self.loaded && !self.complete && self.stored.is_empty()).then_some(self.last)
     }
 
     /// Whether the event at `position` already has a row. Positions must be passed in stream order.
-    pub(super) fn was_stored(&mut self, position: Position) -> bool {
+    pub(crate) fn was_stored(&mut self, position: Position) -> bool {
         while let Some(stored) = self.stored.front().copied()
             && stored <= position
         {
@@ -97,27 +97,27 @@ impl QuarantineIndex {
     }
 
     /// Whether an event must be quarantined because its aggregate is parked.
-    pub(super) fn blocks(&self, key: Option<&AggregateKey>, position: Position) -> bool {
+    pub(crate) fn blocks(&self, key: Option<&AggregateKey>, position: Position) -> bool {
         let Some(key) = key.filter(|_| !self.keys.is_empty()) else { return false };
         self.keys.get(&AggregateHash::of(key)).is_some_and(|entry| position >= entry.first())
     }
 
     /// Whether the aggregate has undelivered rows of scope `key`.
-    pub(super) fn contains(&self, key: &AggregateKey) -> bool {
+    pub(crate) fn contains(&self, key: &AggregateKey) -> bool {
         !self.keys.is_empty() && self.keys.contains_key(&AggregateHash::of(key))
     }
 
     /// Parks the aggregate from position `first` on.
-    pub(super) fn park(&mut self, key: AggregateHash, first: Position) {
+    pub(crate) fn park(&mut self, key: AggregateHash, first: Position) {
         self.keys.entry(key).or_insert(Entry::new(first, false));
     }
 
     /// Whether the aggregate's rows are being retried.
-    pub(super) fn is_releasing(&self, key: AggregateHash) -> bool {
+    pub(crate) fn is_releasing(&self, key: AggregateHash) -> bool {
         self.keys.get(&key).is_some_and(|entry| entry.is_releasing())
     }
 
-    pub(super) fn set_releasing(&mut self, keys: impl IntoIterator<Item = AggregateHash>, releasing: bool) {
+    pub(crate) fn set_releasing(&mut self, keys: impl IntoIterator<Item = AggregateHash>, releasing: bool) {
         for key in keys {
             if let Some(entry) = self.keys.get_mut(&key) {
                 *entry = Entry::new(entry.first(), releasing);
@@ -126,7 +126,7 @@ impl QuarantineIndex {
     }
 
     /// Lets the aggregate's events be published again.
-    pub(super) fn unpark(&mut self, key: AggregateHash) {
+    pub(crate) fn unpark(&mut self, key: AggregateHash) {
         self.keys.remove(&key);
         if self.keys.is_empty() {
             self.keys.shrink_to_fit();
@@ -134,16 +134,16 @@ impl QuarantineIndex {
     }
 
     /// Unparks the aggregates for which `keep` returns false.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(AggregateHash) -> bool) {
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(AggregateHash) -> bool) {
         self.keys.retain(|key, _| keep(*key));
     }
 
     /// The number of parked aggregates.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         // `HashMap` has one control byte per bucket.
         self.keys.capacity() * (size_of::<(AggregateHash, Entry)>() + 1)
             + self.stored.capacity() * size_of::<Position>()

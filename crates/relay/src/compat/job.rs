@@ -1,19 +1,17 @@
-//! The operations that the state machine requests on the quarantine table, and their results.
-//!
-//! Each [`Job`] is one transaction, and only one runs at a time. Jobs are idempotent, so a job whose commit
-//! was not observed is simply run again.
+//! Jobs, the predecessors of tasks. They cover only the rows of events that have failed.
 
 use std::time::Duration;
 
-use crate::message::{AggregateHash, AggregateKey, Reason, StoredMessage};
-use crate::outbox::Request;
-use crate::pgoutput::Position;
-
-/// Identifies one run of a job. Ids are never reused within a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct JobId(pub u64);
+#[cfg(doc)]
+use crate::quarantine::Scope;
+use crate::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
+use crate::quarantine::{
+    AggregateHash, FailedRetry, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry,
+};
+use crate::{OperatorAction, Position};
 
 /// One transaction on the quarantine table.
+#[deprecated(note = "use `Relay::next_output`, which returns tasks")]
 #[derive(Clone, Debug)]
 pub enum Job {
     /// At the start of a session, read the parked aggregates and the first page of stored positions that the
@@ -67,6 +65,7 @@ pub enum Job {
 }
 
 /// The result of a [`Job`]. Each kind of job has its own variant.
+#[deprecated(note = "use `Relay::on_task_result`")]
 #[derive(Clone, Debug)]
 pub enum JobResult {
     /// For [`Job::Open`].
@@ -135,94 +134,73 @@ pub enum JobResult {
     },
 }
 
-/// A page of positions that have a quarantine row and that the slot will send again.
-#[derive(Clone, Debug, Default)]
-pub struct PositionPage {
-    /// The positions in ascending order.
-    pub positions: Vec<Position>,
-    /// Whether this is the last page.
-    pub complete: bool,
-}
-
-/// An aggregate with undelivered rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ParkedAggregate {
-    /// The aggregate.
-    pub key: AggregateHash,
-    /// The lowest undelivered position.
-    pub first: Position,
-    /// Whether any of its rows is released.
-    pub releasing: bool,
-}
-
-/// An event to insert into the quarantine table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewRow {
-    /// The event's position.
-    pub position: Position,
-    /// Whether the row blocks its aggregate.
-    pub scope: Scope,
-    /// Store the row as `released` instead of `parked`, because its aggregate is being retried.
-    pub released: bool,
-    /// The kind of failure.
-    pub reason: Reason,
-    /// The error text.
-    pub detail: String,
-    /// Attempts made.
-    pub attempts: u32,
-    /// The aggregate, if the outbox row had a readable one.
-    pub aggregate: Option<AggregateKey>,
-    /// When its transaction was committed, microseconds since the Unix epoch.
-    pub committed_us: i64,
-    /// The message, or the parts of it that could be built.
-    pub draft: StoredMessage,
-}
-
-/// A released row that was read from the table.
-#[derive(Clone, Debug)]
-pub struct RowToRetry {
-    /// The event's position.
-    pub position: Position,
-    /// Whether the row blocks its aggregate.
-    pub scope: Scope,
-    /// The aggregate, if the outbox row had a readable one.
-    pub aggregate: Option<AggregateHash>,
-    /// When its transaction was committed, microseconds since the Unix epoch.
-    pub committed_us: i64,
-    /// The stored message.
-    pub draft: StoredMessage,
-    /// The error text if a manual edit has made the row unreadable. The stored message is then ignored.
-    pub fault: Option<String>,
-}
-
-/// A released row that could not be delivered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FailedRetry {
-    /// The row's position.
-    pub position: Position,
-    /// The kind of failure.
-    pub reason: Reason,
-    /// The error text.
-    pub detail: String,
-    /// The attempts made during this retry.
-    pub attempts: u32,
-}
-
-/// How a quarantined event affects its aggregate (`quarantine.scope`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
-    /// The later events of its aggregate are parked behind it.
-    Key,
-    /// Later events of its aggregate are published as usual.
-    Event,
-}
-
-impl Scope {
-    /// The value of the column `scope`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Scope::Key => "key",
-            Scope::Event => "event",
+impl Request {
+    /// The request of a [`Job::Release`] under `quarantine.auto_retry`. It names no rows: the job selects those that
+    /// were parked because of their route, and returns every aggregate that has released rows.
+    #[deprecated(note = "automatic retry is a task of its own")]
+    pub fn automatic() -> Self {
+        Self {
+            position: Position::default(),
+            id: 0,
+            by: String::new(),
+            aggregates: Vec::new(),
+            positions: Vec::new(),
         }
+    }
+
+    /// Whether this is [`Request::automatic`]. An operator's request always has a position in the WAL.
+    #[deprecated(note = "automatic retry is a task of its own")]
+    pub fn is_automatic(&self) -> bool {
+        self.position == Position::default()
+    }
+}
+
+/// Converts a task to a job. If no job expresses the task, the error is the output that it has when nothing changes.
+pub(super) fn job_for(task: &Task) -> Result<Job, TaskOutput> {
+    Ok(match task.clone() {
+        Task::Open { positions } => Job::Open { positions },
+        Task::Positions { after, positions } => Job::Positions { after, positions },
+        Task::Store(rows) if !rows[0].is_waiting() => {
+            Job::Store(rows.into_iter().map(|row| row.row).collect())
+        }
+        Task::Request { action: OperatorAction::Retry, request, .. } => Job::Release(request),
+        Task::Request { action: OperatorAction::Discard, request, .. } => Job::Discard(request),
+        Task::Request { action: OperatorAction::Park, request, .. } => Job::Park(request),
+        Task::AutoRetry => Job::Release(Request::automatic()),
+        Task::Page { busy, busy_rows, rows, bytes } => Job::Page { busy, busy_rows, rows, bytes },
+        Task::Delivered(positions) => Job::Delivered(positions),
+        Task::PutBack(row, _) => Job::PutBack(row),
+        Task::Prune { after, keep } => Job::Prune { after, keep },
+        Task::Survey(_) => return Err(TaskOutput::Surveyed(Box::default())),
+        Task::Recount { expected } => {
+            return Err(TaskOutput::Recounted { undelivered: expected, parked: None });
+        }
+        Task::Store(_) | Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } => {
+            panic!("a relay that was created with options must be polled with next_output")
+        }
+    })
+}
+
+impl From<JobResult> for TaskResult {
+    fn from(result: JobResult) -> Self {
+        let mut change = RowCounts::default();
+        let output = match result {
+            JobResult::Opened { parked, undelivered, released, page } => {
+                TaskOutput::Opened { parked, undelivered, released, page }
+            }
+            JobResult::Positions(page) => TaskOutput::Positions(page),
+            JobResult::Stored { new } => {
+                change.quarantined = new.cast_signed();
+                TaskOutput::Quarantined { released: Vec::new() }
+            }
+            JobResult::Released { rows, aggregates }
+            | JobResult::Parked { rows, aggregates }
+            | JobResult::Discarded { rows, free: aggregates }
+            | JobResult::Delivered { rows, free: aggregates } => TaskOutput::Changed { rows, aggregates },
+            JobResult::Page { rows, more } => TaskOutput::Page { rows, more },
+            JobResult::PutBack => TaskOutput::Done,
+            JobResult::Pruned { rows, requests, next } => TaskOutput::Pruned { rows, requests, next },
+        };
+        Self { output, change }
     }
 }

@@ -1,6 +1,6 @@
-//! Orders the jobs on the quarantine table.
+//! Orders the tasks on the quarantine table.
 //!
-//! One job runs at a time and is repeated until it succeeds. Events and requests are processed in stream
+//! One task runs at a time and is repeated until it succeeds. Events and requests are processed in stream
 //! order, so a request sees every row quarantined before it. A request that parks or discards rows waits
 //! until none of them is in flight.
 
@@ -9,10 +9,10 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::index::{PAGE_POSITIONS, QuarantineIndex};
-use super::job::{FailedRetry, Job, JobId, NewRow, Scope};
-use super::retry::RetryBatch;
-use super::task::{RowCause, RowToStore, Task};
+use super::failed::index::{PAGE_POSITIONS, QuarantineIndex};
+use super::failed::retry::RetryBatch;
+use super::row::{FailedRetry, NewRow, Scope};
+use super::task::{Arrival, RowCause, RowToStore, Task, TaskId};
 use crate::ack::PendingAck;
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::outbox::{OperatorAction, Request};
@@ -23,7 +23,7 @@ use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
 const STORE_ROWS: usize = 500;
 const STORE_BYTES: usize = 4 << 20;
 
-/// The interval between prune jobs. It needs no deadline, because the relay is polled far more often.
+/// The interval between prune tasks. It needs no deadline, because the relay is polled far more often.
 const PRUNE_EVERY: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(super) enum Item {
     AutoRetry,
 }
 
-/// What to do when the running job has committed.
+/// What to do when the running task has committed.
 #[derive(Debug)]
 pub(super) enum OnFinish {
     Nothing,
@@ -59,35 +59,35 @@ pub(super) enum OnFinish {
 }
 
 #[derive(Debug)]
-struct RunningJob {
-    id: JobId,
-    job: Arc<Task>,
+struct RunningTask {
+    id: TaskId,
+    task: Arc<Task>,
     on_finish: OnFinish,
 }
 
-/// Determines which jobs may start.
+/// Determines which tasks may start.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Preconditions {
     /// The relay still reads the stream, so it needs the index.
     pub(super) is_reading: bool,
     /// Released rows could be published now.
     pub(super) can_publish: bool,
-    /// No row cancelled after [`JobQueue::start_cancel`] is still in flight.
+    /// No row cancelled after [`TaskQueue::start_cancel`] is still in flight.
     pub(super) cancel_finished: bool,
     /// `None` disables pruning.
     pub(super) retention: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct JobQueue {
+pub(super) struct TaskQueue {
     items: VecDeque<Item>,
-    running: Option<RunningJob>,
+    running: Option<RunningTask>,
     /// The number of rows per aggregate that are queued or being stored.
     rows: HashMap<AggregateHash, usize>,
-    /// The running job's consecutive failures.
+    /// The running task's consecutive failures.
     failures: u32,
     retry_at: Option<Duration>,
-    /// [`JobQueue::start_cancel`] has returned the first item.
+    /// [`TaskQueue::start_cancel`] has returned the first item.
     cancel_started: bool,
     prune_due: Duration,
     prune_after: Option<Position>,
@@ -95,7 +95,7 @@ pub(super) struct JobQueue {
     round_robin: u8,
 }
 
-impl JobQueue {
+impl TaskQueue {
     pub(super) fn push(&mut self, item: Item) {
         if let Item::Row(row) = &item
             && let Some(key) = row.key
@@ -115,17 +115,17 @@ impl JobQueue {
     /// If the next item parks or discards rows, returns it once so that the caller can cancel their retry.
     pub(super) fn start_cancel(&mut self) -> Option<(OperatorAction, &Request)> {
         let may_start = self.running.is_none() && !self.cancel_started;
-        let job = self.items.front().filter(|_| may_start).and_then(cancelling_job)?;
+        let request = self.items.front().filter(|_| may_start).and_then(cancelling_request)?;
         self.cancel_started = true;
-        Some(job)
+        Some(request)
     }
 
-    /// Drops all jobs for a new session. The result of the running job will be ignored.
+    /// Drops all tasks for a new session. The result of the running task will be ignored.
     pub(super) fn reset(&mut self) {
         *self = Self { last_id: self.last_id, ..Self::default() };
     }
 
-    /// Returns the next job, or the failed one again once its backoff has expired.
+    /// Returns the next task, or the failed one again once its backoff has expired.
     pub(super) fn poll(
         &mut self,
         now: Duration,
@@ -133,18 +133,18 @@ impl JobQueue {
         retries: &mut RetryBatch,
         preconditions: Preconditions,
         waiting: impl FnMut() -> Option<Task>,
-    ) -> Option<(JobId, Arc<Task>)> {
+    ) -> Option<(TaskId, Arc<Task>)> {
         if let Some(running) = &mut self.running {
             self.retry_at.take_if(|retry_at| *retry_at <= now)?;
             self.last_id += 1;
-            running.id = JobId(self.last_id);
-            return Some((running.id, Arc::clone(&running.job)));
+            running.id = TaskId(self.last_id);
+            return Some((running.id, Arc::clone(&running.task)));
         }
-        let (job, on_finish) = self.next(now, index, retries, preconditions, waiting)?;
+        let (task, on_finish) = self.next(now, index, retries, preconditions, waiting)?;
         self.last_id += 1;
-        let (id, job) = (JobId(self.last_id), Arc::new(job));
-        self.running = Some(RunningJob { id, job: Arc::clone(&job), on_finish });
-        Some((id, job))
+        let (id, task) = (TaskId(self.last_id), Arc::new(task));
+        self.running = Some(RunningTask { id, task: Arc::clone(&task), on_finish });
+        Some((id, task))
     }
 
     fn next(
@@ -155,15 +155,15 @@ impl JobQueue {
         preconditions: Preconditions,
         mut waiting: impl FnMut() -> Option<Task>,
     ) -> Option<(Task, OnFinish)> {
-        let read = |job| (Task::Job(job), OnFinish::Nothing);
+        let read = |task| (task, OnFinish::Nothing);
         let Preconditions { is_reading, can_publish, cancel_finished, retention } = preconditions;
         if !index.is_loaded() {
-            return is_reading.then_some(read(Job::Open { positions: PAGE_POSITIONS }));
+            return is_reading.then_some(read(Task::Open { positions: PAGE_POSITIONS }));
         }
         if let Some(after) = index.next_page_start().filter(|_| is_reading) {
-            return Some(read(Job::Positions { after, positions: PAGE_POSITIONS }));
+            return Some(read(Task::Positions { after, positions: PAGE_POSITIONS }));
         }
-        let front_cancels = self.items.front().and_then(cancelling_job).is_some();
+        let front_cancels = self.items.front().and_then(cancelling_request).is_some();
         // Rotate among reading released rows (0), marking delivered rows (1), waiting rows (2) and queued
         // writes (3), so that a steady stream of new rows does not starve the retries.
         for _ in 0..4 {
@@ -172,7 +172,7 @@ impl JobQueue {
                 0 if can_publish && !front_cancels => retries.next_page().map(read),
                 0 => None,
                 1 => mark_delivered(retries.take_delivered()),
-                2 => waiting().map(|task| (task, OnFinish::Nothing)),
+                2 => waiting().map(read),
                 _ if front_cancels && !(self.cancel_started && cancel_finished) => None,
                 _ => self.next_item(index, retries),
             };
@@ -181,7 +181,7 @@ impl JobQueue {
             }
         }
         let keep = retention.filter(|_| is_reading && self.items.is_empty() && self.prune_due <= now)?;
-        Some(read(Job::Prune { after: self.prune_after, keep }))
+        Some(read(Task::Prune { after: self.prune_after, keep }))
     }
 
     fn next_item(&mut self, index: &QuarantineIndex, retries: &mut RetryBatch) -> Option<(Task, OnFinish)> {
@@ -195,16 +195,13 @@ impl JobQueue {
         match self.items.pop_front()? {
             Item::Row(row) => Some(self.store(*row, index)),
             Item::Request(action, request, streamed) => {
-                let task = match action {
-                    _ if streamed.is_none() => Task::EarlyRequest(action, request),
-                    OperatorAction::Retry => Task::Job(Job::Release(request)),
-                    OperatorAction::Discard => Task::Job(Job::Discard(request)),
-                    OperatorAction::Park => Task::Job(Job::Park(request)),
-                };
-                Some((task, OnFinish::CompleteRequest(streamed)))
+                let arrival = if streamed.is_some() { Arrival::Stream } else { Arrival::Early };
+                Some((Task::Request { action, request, arrival }, OnFinish::CompleteRequest(streamed)))
             }
-            Item::AutoRetry => Some((Task::Job(Job::Release(Request::automatic())), OnFinish::Nothing)),
-            Item::PutBack(row, cause, rows) => Some((Task::PutBack(row, cause), OnFinish::UnloadRows(rows))),
+            Item::AutoRetry => Some((Task::AutoRetry, OnFinish::Nothing)),
+            Item::PutBack(row, cause, rows) => {
+                Some((Task::PutBack(row, Some(cause)), OnFinish::UnloadRows(rows)))
+            }
         }
     }
 
@@ -225,8 +222,8 @@ impl JobQueue {
         (Task::Store(new_rows), OnFinish::CompleteEvents(rows))
     }
 
-    /// Removes the running job after it has committed. Returns `None` if `id` is stale.
-    pub(super) fn finish(&mut self, id: JobId) -> Option<(Arc<Task>, OnFinish)> {
+    /// Removes the running task after it has committed. Returns `None` if `id` is stale.
+    pub(super) fn finish(&mut self, id: TaskId) -> Option<(Arc<Task>, OnFinish)> {
         let running = self.running.take_if(|running| running.id == id && self.retry_at.is_none())?;
         self.failures = 0;
         if let OnFinish::CompleteEvents(rows) = &running.on_finish {
@@ -239,17 +236,16 @@ impl JobQueue {
                 }
             }
         }
-        Some((running.job, running.on_finish))
+        Some((running.task, running.on_finish))
     }
 
-    /// Schedules the running job to be repeated. `next_attempt` computes the time from the number of
+    /// Schedules the running task to be repeated. `next_attempt` computes the time from the number of
     /// failures.
-    pub(super) fn failed(&mut self, now: Duration, id: JobId, next_attempt: impl FnOnce(u32) -> Duration) {
-        let is_prune = |running: &mut RunningJob| {
-            running.id == id && matches!(*running.job, Task::Job(Job::Prune { .. }))
-        };
+    pub(super) fn failed(&mut self, now: Duration, id: TaskId, next_attempt: impl FnOnce(u32) -> Duration) {
+        let is_prune =
+            |running: &mut RunningTask| running.id == id && matches!(*running.task, Task::Prune { .. });
         if self.running.take_if(is_prune).is_some() {
-            // Nothing waits for a prune job, so it is simply postponed.
+            // Nothing waits for a prune task, so it is simply postponed.
             self.pruned(now, None);
         } else if self.running.as_ref().is_some_and(|running| running.id == id) && self.retry_at.is_none() {
             self.failures = self.failures.saturating_add(1);
@@ -272,7 +268,7 @@ impl JobQueue {
 
     /// Whether any write other than pruning is queued or running.
     pub(super) fn has_pending(&self) -> bool {
-        let is_write = |running: &RunningJob| !matches!(running.on_finish, OnFinish::Nothing);
+        let is_write = |running: &RunningTask| !matches!(running.on_finish, OnFinish::Nothing);
         self.running.as_ref().is_some_and(is_write) || !self.items.is_empty()
     }
 
@@ -281,14 +277,14 @@ impl JobQueue {
         self.rows.contains_key(&key)
     }
 
-    /// When the failed job is repeated.
+    /// When the failed task is repeated.
     pub(super) fn deadline(&self) -> Option<Duration> {
         self.retry_at
     }
 }
 
 /// Returns the item's request if it parks or discards rows, which may be in flight.
-fn cancelling_job(item: &Item) -> Option<(OperatorAction, &Request)> {
+fn cancelling_request(item: &Item) -> Option<(OperatorAction, &Request)> {
     match item {
         Item::Request(action, request, _) if *action != OperatorAction::Retry => Some((*action, request)),
         Item::Request(..) | Item::Row(_) | Item::AutoRetry | Item::PutBack(..) => None,
@@ -297,7 +293,7 @@ fn cancelling_job(item: &Item) -> Option<(OperatorAction, &Request)> {
 
 fn mark_delivered(rows: Vec<RetriedRow>) -> Option<(Task, OnFinish)> {
     let positions: Vec<_> = rows.iter().map(|row| row.position).collect();
-    (!rows.is_empty()).then_some((Task::Job(Job::Delivered(positions)), OnFinish::UnloadRows(rows)))
+    (!rows.is_empty()).then_some((Task::Delivered(positions), OnFinish::UnloadRows(rows)))
 }
 
 pub(super) fn cause_of(failure: &DeliveryFailure) -> RowCause {
@@ -321,5 +317,5 @@ fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> RowToStore {
         committed_us: event.committed_us,
         draft: event.take_stored(),
     };
-    RowToStore { row, cause: cause_of(failure), due_us: None, replay: event.replay }
+    RowToStore { row, cause: Some(cause_of(failure)), due_us: None, replay: event.replay }
 }

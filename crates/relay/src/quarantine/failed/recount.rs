@@ -2,30 +2,24 @@
 
 use std::time::Duration;
 
-use super::task::Task;
+use crate::quarantine::task::Task;
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Counting a large quarantine delays other jobs, so it is followed by a pause of this many times its duration.
+/// Counting a large quarantine delays other tasks, so it is followed by a pause of this many times its duration.
 const PAUSE_FACTOR: u32 = 100;
 
 /// The timer of the counts. It needs no deadline, because the relay is polled at least once per slot check.
 #[derive(Debug, Default)]
-pub(super) struct Recount {
-    /// False if the caller runs only jobs and no tasks.
-    is_enabled: bool,
+pub(crate) struct Recount {
     /// `None` while the quarantine is empty.
     due: Option<Duration>,
     started: Duration,
 }
 
 impl Recount {
-    pub(super) fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, ..Self::default() }
-    }
-
     /// Returns the task if it is due. `expected` is the number of rows that the relay knows of.
-    pub(super) fn next_task(&mut self, now: Duration, expected: u64) -> Option<Task> {
-        if !self.is_enabled || expected == 0 {
+    pub(crate) fn next_task(&mut self, now: Duration, expected: u64) -> Option<Task> {
+        if expected == 0 {
             self.due = None;
             return None;
         }
@@ -36,7 +30,7 @@ impl Recount {
         Some(Task::Recount { expected })
     }
 
-    pub(super) fn finish(&mut self, now: Duration) {
+    pub(crate) fn finish(&mut self, now: Duration) {
         self.due = Some(now + INTERVAL.max(now.saturating_sub(self.started) * PAUSE_FACTOR));
     }
 }

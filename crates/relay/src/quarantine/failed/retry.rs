@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::job::{Job, RowToRetry, Scope};
 use crate::mapping::UnmappableRow;
 use crate::message::{AggregateHash, Reason, StoredMessage};
 use crate::pgoutput::Position;
 use crate::publish::{AckTarget, OutstandingEvent, RetriedRow};
+use crate::quarantine::row::{RowToRetry, Scope};
+use crate::quarantine::task::Task;
 
 /// A page ends at this many rows, or once its bodies reach this many bytes.
 const PAGE_ROWS: usize = 512;
@@ -20,7 +21,7 @@ const NO_BODY: &str =
 
 /// The rows being retried. A row counts as loaded until its new state has been written to the table.
 #[derive(Debug, Default)]
-pub(super) struct RetryBatch {
+pub(crate) struct RetryBatch {
     /// The table may contain released rows that are not loaded.
     more: bool,
     /// The number of loaded rows of each aggregate.
@@ -35,14 +36,14 @@ pub(super) struct RetryBatch {
 
 impl RetryBatch {
     /// Notes that the table may contain more released rows.
-    pub(super) fn mark_more(&mut self) {
+    pub(crate) fn mark_more(&mut self) {
         self.more = true;
     }
 
-    /// The job that reads the next page, if there is room for one.
-    pub(super) fn next_page(&self) -> Option<Job> {
+    /// The task that reads the next page, if there is room for one.
+    pub(crate) fn next_page(&self) -> Option<Task> {
         let has_room = self.loaded <= PAGE_ROWS / 2 && self.bytes <= PAGE_BYTES / 2;
-        (self.more && has_room).then(|| Job::Page {
+        (self.more && has_room).then(|| Task::Page {
             busy: self.ordered.keys().copied().collect(),
             busy_rows: self.independent.iter().copied().collect(),
             rows: PAGE_ROWS - self.loaded,
@@ -51,7 +52,7 @@ impl RetryBatch {
     }
 
     /// Turns a page into events, grouped into sequences that must each be published in order.
-    pub(super) fn load(
+    pub(crate) fn load(
         &mut self,
         rows: Vec<RowToRetry>,
         more: bool,
@@ -77,7 +78,7 @@ impl RetryBatch {
     }
 
     /// Forgets rows that were marked in the table or whose retry was cancelled.
-    pub(super) fn unload(&mut self, rows: impl IntoIterator<Item = RetriedRow>) {
+    pub(crate) fn unload(&mut self, rows: impl IntoIterator<Item = RetriedRow>) {
         for RetriedRow { position, order_key, bytes, .. } in rows {
             self.loaded -= 1;
             self.bytes -= bytes;
@@ -96,25 +97,25 @@ impl RetryBatch {
         }
     }
 
-    pub(super) fn add_delivered(&mut self, rows: Vec<RetriedRow>) {
+    pub(crate) fn add_delivered(&mut self, rows: Vec<RetriedRow>) {
         self.delivered.extend(rows);
     }
 
-    pub(super) fn take_delivered(&mut self) -> Vec<RetriedRow> {
+    pub(crate) fn take_delivered(&mut self) -> Vec<RetriedRow> {
         std::mem::take(&mut self.delivered)
     }
 
-    pub(super) fn has_delivered(&self) -> bool {
+    pub(crate) fn has_delivered(&self) -> bool {
         !self.delivered.is_empty()
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
     }
 }
 
 /// Rebuilds an event from its row. If the stored message is still invalid, the event starts out as failed.
-pub(super) fn to_event(row: RowToRetry, target: AckTarget, message_bytes_max: usize) -> OutstandingEvent {
+pub(crate) fn to_event(row: RowToRetry, target: AckTarget, message_bytes_max: usize) -> OutstandingEvent {
     let RowToRetry { position, committed_us, draft: mut stored, fault, .. } = row;
     let complete = |stored: StoredMessage| {
         let message = stored.complete(position, message_bytes_max);

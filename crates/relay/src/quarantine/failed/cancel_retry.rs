@@ -6,13 +6,13 @@
 
 use std::collections::HashSet;
 
-use super::Quarantine;
 use crate::outbox::OperatorAction;
 use crate::publish::{RetriedRow, Scheduler};
+use crate::quarantine::Quarantine;
 
 impl Quarantine {
-    pub(super) fn cancel_retries(&mut self, scheduler: &mut Scheduler) {
-        if let Some((action, request)) = self.jobs.start_cancel() {
+    pub(crate) fn cancel_retries(&mut self, scheduler: &mut Scheduler) {
+        if let Some((action, request)) = self.tasks.start_cancel() {
             let rows = scheduler.retried_rows();
             let keys: HashSet<_> = request.aggregates.iter().collect();
             let positions: HashSet<_> = request.positions.iter().collect();

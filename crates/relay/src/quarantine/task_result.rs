@@ -1,0 +1,171 @@
+//! Applies the result of a quarantine task: updates the index and completes the events or the request behind it.
+
+use std::time::Duration;
+
+use super::Quarantine;
+use super::task::{Task, TaskId, TaskOutput, TaskResult};
+use super::task_queue::{EventToQuarantine, Item, OnFinish};
+use crate::context::{Context, Notice, OutcomeKind};
+use crate::message::AggregateHash;
+use crate::outbox::OperatorAction;
+use crate::publish::Scheduler;
+
+/// The longest delay before a failed task is repeated. It is short because the slot may be waiting for the task.
+const TASK_BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+impl Quarantine {
+    /// `result` is `None` if the task failed or may not have committed.
+    pub(crate) fn on_task_result(
+        &mut self,
+        cx: &mut Context,
+        scheduler: &mut Scheduler,
+        now: Duration,
+        id: TaskId,
+        result: Option<TaskResult>,
+    ) {
+        let Some(TaskResult { output, change }) = result else {
+            self.waiting.on_task_failed();
+            return self.tasks.failed(now, id, |failures| now + cx.backoff(failures).min(TASK_BACKOFF_MAX));
+        };
+        let Some((task, on_finish)) = self.tasks.finish(id) else { return };
+        self.waiting.count(change);
+        self.index.undelivered = self.index.undelivered.saturating_add_signed(change.quarantined);
+        match (output, &*task, on_finish) {
+            (TaskOutput::Opened { parked, undelivered, released, page }, ..) => {
+                self.index.load(&parked, undelivered, page);
+                if released {
+                    self.retries.mark_more();
+                }
+            }
+            (TaskOutput::Positions(page), ..) => self.index.add_page(page),
+            (TaskOutput::Quarantined { released }, _, OnFinish::CompleteEvents(rows)) => {
+                self.index.set_releasing(released, true);
+                self.on_quarantined(cx, now, rows);
+            }
+            (TaskOutput::Changed { rows, aggregates }, task, on_finish) => {
+                self.on_changed(cx, scheduler, now, task, rows, aggregates);
+                match on_finish {
+                    OnFinish::UnloadRows(delivered) => self.retries.unload(delivered),
+                    OnFinish::CompleteRequest(Some((ack, bytes))) => {
+                        cx.buffer.remove(bytes);
+                        cx.acks.complete(ack);
+                    }
+                    _ => {}
+                }
+            }
+            (TaskOutput::Page { rows, more }, ..) => {
+                for events in self.retries.load(rows, more, cx.settings.mapping.message_bytes_max) {
+                    scheduler.push_sequence(events);
+                }
+            }
+            (TaskOutput::Done, _, OnFinish::UnloadRows(rows)) => {
+                // Cleared only now, because a retry request that ran before this task may have set the flag.
+                self.index.set_releasing(rows.first().and_then(|row| row.order_key), false);
+                self.retries.unload(rows);
+            }
+            (TaskOutput::Pruned { rows, requests, next }, ..) => {
+                self.tasks.pruned(now, next);
+                if rows + requests > 0 {
+                    cx.telemetry.notify(Notice::Pruned { rows, requests });
+                }
+            }
+            (TaskOutput::Recounted { undelivered, parked }, ..) => {
+                self.recount.finish(now);
+                self.index.undelivered = undelivered;
+                if let Some(mut parked) = parked {
+                    parked.sort_unstable();
+                    self.index.retain(|key| parked.binary_search(&key).is_ok() || self.tasks.is_storing(key));
+                }
+            }
+            (TaskOutput::Stored { now_us }, ..) => self.waiting.on_stored(cx, now, now_us),
+            (TaskOutput::Read { rows, units: count }, Task::Read { units, .. }, _) => {
+                self.waiting.on_read(cx, scheduler, now, (units, count), rows);
+            }
+            (TaskOutput::Due { rows, last, wait }, ..) => {
+                self.waiting.on_due(cx, scheduler, now, (last, wait), rows);
+            }
+            (TaskOutput::Done, Task::Finish { .. }, _) => {
+                let (parked, followers) = self.waiting.on_finished(cx, now);
+                for (key, first) in parked {
+                    self.index.park(key, first);
+                }
+                for row in followers {
+                    self.store_follower(cx, row.aggregate.as_ref(), row.event);
+                }
+            }
+            (TaskOutput::Surveyed(result), ..) => {
+                if let Some(counts) = result.counts {
+                    self.index.undelivered = counts.quarantined.try_into().unwrap_or_default();
+                }
+                for (action, request) in self.waiting.on_surveyed(cx, scheduler, now, *result) {
+                    self.tasks.push(Item::Request(action, request, None));
+                }
+            }
+            (output, task, _) => panic!("{output:?} is not the output of {task:?}"),
+        }
+    }
+
+    /// Completes the failed events whose rows are committed.
+    fn on_quarantined(&mut self, cx: &mut Context, now: Duration, rows: Vec<EventToQuarantine>) {
+        cx.buffer.last_progress = now;
+        for EventToQuarantine { event, aggregate, key, failure, .. } in rows {
+            if key.is_some_and(|key| self.index.is_releasing(key)) {
+                self.retries.mark_more();
+            }
+            *cx.telemetry.counters.quarantined.entry(failure.reason).or_default() += 1;
+            event.record(cx, aggregate.as_ref(), OutcomeKind::Quarantined(failure.reason));
+            event.complete(cx);
+        }
+    }
+
+    /// Applies a [`TaskOutput::Changed`].
+    fn on_changed(
+        &mut self,
+        cx: &mut Context,
+        scheduler: &mut Scheduler,
+        now: Duration,
+        task: &Task,
+        rows: u64,
+        aggregates: Vec<AggregateHash>,
+    ) {
+        match task {
+            Task::Request { action: OperatorAction::Retry, .. } | Task::AutoRetry => {
+                let is_automatic = matches!(task, Task::AutoRetry);
+                if is_automatic {
+                    self.auto_retry.finish(now, cx.settings.backoff.max);
+                }
+                self.index.set_releasing(aggregates, true);
+                self.retries.mark_more();
+                // An operator who retries has probably fixed a route.
+                if rows > 0 || !is_automatic {
+                    scheduler.probe_routes_now(now);
+                }
+            }
+            Task::Request { action: OperatorAction::Discard, request, .. } => {
+                self.on_rows_resolved(rows, &aggregates);
+                // `postrider.erase` changes its rows before it submits the request, so the counts are unknown.
+                if rows < request.positions.len() as u64 {
+                    self.waiting.on_task_failed();
+                }
+            }
+            Task::Request { action: OperatorAction::Park, .. } => self.index.set_releasing(aggregates, false),
+            Task::Delivered(_) => {
+                self.auto_retry.on_delivery();
+                self.on_rows_resolved(rows, &aggregates);
+            }
+            _ => panic!("{task:?} changes the state of no row"),
+        }
+        if let Task::Request { action, request, .. } = task {
+            cx.telemetry.notify(Notice::Followed { id: request.id, verb: action.as_str(), rows });
+        }
+    }
+
+    /// Accounts for delivered or discarded rows. The `free` aggregates have no undelivered row left, but one
+    /// with an event still waiting to be stored stays parked, so that later events cannot overtake it.
+    fn on_rows_resolved(&mut self, rows: u64, free: &[AggregateHash]) {
+        self.index.undelivered = self.index.undelivered.saturating_sub(rows);
+        for &key in free.iter().filter(|&&key| !self.tasks.is_storing(key)) {
+            self.index.unpark(key);
+        }
+    }
+}
