@@ -2,6 +2,8 @@
 
 #![expect(missing_docs, reason = "each deprecation note names the documented item")]
 
+mod recovery;
+
 use std::time::Duration;
 
 use postrider_relay::{Columns, Frame, Lsn, OperatorAction};

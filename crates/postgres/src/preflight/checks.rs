@@ -230,7 +230,9 @@ impl Inspection {
         })
     }
 
-    pub(crate) fn check_slot(&self, target: &RelayTarget) -> Result<&SlotFacts, FatalProblem> {
+    /// Checks that the slot exists, can be read and belongs to this relay.
+    #[doc(hidden)]
+    pub fn check_slot(&self, target: &RelayTarget) -> Result<&SlotFacts, FatalProblem> {
         let name = target.slot();
         let Some(slot) = &self.slot else {
             let (why, cure) = if self.record.is_some() {

@@ -51,14 +51,13 @@ impl Admin {
             .install_schema(Component::Polling(target), target, init_command(backfill), on_progress)
             .await?;
         if inspection.record.is_some() && inspection.source().kind() == Source::Wal {
-            Box::pin(self.switch_to_polling(target, &inspection, on_progress)).await?;
-        } else {
-            let step =
-                Planned { present: has_triggers(&inspection, target), ..start_polling(target, Lsn(0)) };
-            let backfill = backfill.filter(|_| inspection.record.is_none());
-            self.capture(target, Some(&step), backfill).await?;
-            on_progress(step.progress());
+            let is_lost =
+                inspection.check_slot(target).is_err_and(|problem| problem.reason != Reason::SlotKind);
+            return Box::pin(self.switch_to_polling(target, is_lost, on_progress)).await;
         }
+        let step = Planned { present: has_triggers(&inspection, target), ..start_polling(target, Lsn(0)) };
+        self.capture(target, Some(&step), backfill.filter(|_| inspection.record.is_none())).await?;
+        on_progress(step.progress());
         self.check_polling(target, false).await.map(drop)
     }
 
@@ -186,7 +185,7 @@ pub(super) fn start_polling(target: &RelayTarget, above: Lsn) -> Planned {
 }
 
 /// The command to suggest after a failure. A plain `postrider init` would set up the WAL source and skip existing rows.
-fn init_command(backfill: Option<&Backfill>) -> &'static str {
+pub(super) fn init_command(backfill: Option<&Backfill>) -> &'static str {
     match backfill {
         Some(_) => "postrider init --source polling --existing publish",
         None => "postrider init --source polling",

@@ -5,18 +5,14 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_relay::Columns;
-
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::RECOVER;
 use crate::preflight::coverage::Mode;
 use crate::preflight::coverage::gap::{Gap, update_gaps};
-use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::{POLLS, Source};
 use crate::source::backfill::Backfill;
-use crate::source::backfill::delivered_before::DeliveredBefore;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::literal;
@@ -56,51 +52,11 @@ pub enum SlotRepair {
     Replace,
 }
 
-impl Inspection {
-    /// Plans a recovery, if one is needed. Fails for problems that a recovery does not fix. `margin` is used by
-    /// [`DeliveredBefore::Time`].
-    pub fn recovery(
-        &self,
-        target: &RelayTarget,
-        columns: Columns,
-        margin: Duration,
-    ) -> Result<Option<Recovery>, FatalProblem> {
-        let Err(problem) = self.check(target) else {
-            let backfill = Backfill { columns, delivered: self.gap() };
-            let problem = self.check_no_gap(target).err();
-            return Ok(problem.map(|problem| Recovery { problem, slot: SlotRepair::None, backfill }));
-        };
-        if self.source().kind() == Source::Polling {
-            if problem.reason != Reason::PublicationWithoutTable {
-                return Err(problem);
-            }
-            let backfill = Backfill { columns, delivered: self.gap() };
-            return Ok(Some(Recovery { problem, slot: SlotRepair::None, backfill }));
-        }
-        let slot = match problem.reason {
-            Reason::NoSlot | Reason::SlotLost => SlotRepair::Replace,
-            Reason::SlotReplaced
-            | Reason::SlotElsewhere
-            | Reason::NoPublication
-            | Reason::PublicationReplaced
-            | Reason::PublicationYounger => match self.check_slot(target) {
-                Ok(_) => SlotRepair::Keep,
-                Err(foreign) if foreign.reason == Reason::SlotKind => return Err(foreign),
-                Err(_) => SlotRepair::Replace,
-            },
-            _ => return Err(problem),
-        };
-        let backfill = Backfill { columns, delivered: Some(DeliveredBefore::of(self, margin)) };
-        Ok(Some(Recovery { problem, slot, backfill }))
-    }
-}
-
 impl Admin {
-    /// Repairs the slot and copies the missed rows. The caller then sends the backfill, and
-    /// [`Admin::finish_backfill`] closes the gaps. No relay may be streaming from the slot.
-    ///
-    /// With polling, this also restores the triggers and closes the gaps, and any relay can deliver the rows.
-    pub async fn prepare_recovery(
+    /// Keeps or creates the slot, or restores the polling triggers, and copies the missed rows. An invalidated slot
+    /// must have been dropped. [`Admin::finish_backfill`] closes the gaps once the rows are sent.
+    #[doc(hidden)]
+    pub async fn repair(
         &self,
         target: &RelayTarget,
         recovery: &Recovery,
@@ -134,9 +90,6 @@ impl Admin {
             self.coverage(target, Mode::Record).await?;
         }
         if recovery.slot == SlotRepair::Replace {
-            if inspection.check_slot(target).is_err_and(|problem| problem.reason == Reason::SlotLost) {
-                self.slot_drop(target.slot()).await?;
-            }
             return self.ensure_slot(target, options, Some(&recovery.backfill), on_progress).await;
         }
         self.wait_for_writers(target, options.wait).await?;

@@ -10,8 +10,7 @@ use postrider_relay::Lsn;
 use tokio::time::sleep;
 
 use super::plan::Component;
-use super::polling::start_polling;
-use super::recover::{Recovery, SlotRepair};
+use super::polling::{init_command, start_polling};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
@@ -19,6 +18,8 @@ use crate::preflight::checks::{INIT_WAL, add_table};
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
+use crate::source::backfill::Backfill;
+use crate::source::backfill::delivered_before::DeliveredBefore;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
@@ -46,22 +47,26 @@ where p.pubname = $2 and pg_has_role(p.pubowner, 'usage')
   and not exists (select from postrider.relay where publication = $2 and slot <> $1)";
 
 impl Admin {
-    /// `inspection` describes a relay that reads the WAL. If its slot is lost, the missed rows are copied instead.
-    pub(super) async fn switch_to_polling(
+    /// Switches a relay that reads the WAL to polling. With `is_slot_lost`, the rows that the slot has missed are copied.
+    #[doc(hidden)]
+    pub async fn switch_to_polling(
         &self,
         target: &RelayTarget,
-        inspection: &Inspection,
+        is_slot_lost: bool,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
+        let inspection =
+            &self.install_schema(Component::Polling(target), target, init_command(None), on_progress).await?;
         inspection.check_backfill_done(target)?;
         self.check_all_tables_are_configured(target).await?;
         self.check_no_generated_column(target, inspection).await?;
-        // Lowering wal_level requires dropping the slot, so it is handled as a lost slot.
-        let decodable = Inspection { wal_level: "logical".to_owned(), ..inspection.clone() };
-        let missed = &match decodable.recovery(target, target.mapping().clone(), Duration::MAX)? {
-            Some(Recovery { slot: SlotRepair::Replace, backfill, .. }) => Some(backfill),
-            Some(recovery) => return Err(recovery.problem.into()),
-            None => None,
+        // The slot may have been replaced since the caller looked.
+        let missed = &if is_slot_lost && inspection.check_slot(target).is_err() {
+            let delivered = Some(DeliveredBefore::of(inspection, Duration::MAX));
+            Some(Backfill { columns: target.mapping().clone(), delivered })
+        } else {
+            inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
+            None
         };
         let observer = &self.second_connection().await?;
         self.pausing_writers(|| async move {
@@ -88,7 +93,8 @@ impl Admin {
         })
         .await?;
         on_progress(start_polling(target, Lsn(0)).progress());
-        self.drop_unused_slot(target).await
+        self.drop_unused_slot(target).await?;
+        self.check_polling(target, false).await.map(drop)
     }
 
     /// Switches a polling relay to the WAL. If that fails, the relay continues to poll and the new slot is dropped.

@@ -159,7 +159,11 @@ async fn handle_existing_rows(
         }
     } else if has_added_rows && inspection.check_backfill_done(&target).is_ok() {
         let driver = backfill::driver(config, Policy::Recover, init.creation);
-        if let Some(recovery) = inspection.recovery(&target, config.outbox.columns(), driver.margin)?
+        let (step, seen) = driver.preview(admin, &target).await?;
+        if step == Step::Stop {
+            return Err(seen.into_error().into());
+        }
+        if let Some(recovery) = driver.recovery_at(step, &seen)
             && backfill::repair(config, admin, &target, &recovery, &driver).await? != ExitCode::SUCCESS
         {
             return Ok(ExitCode::FAILURE);

@@ -46,17 +46,13 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         }
         (step, seen) = driver.preview(&admin, &target).await?;
     }
-    let recovery = match step {
-        Step::Prepare(slot) => driver.recovery(&seen, slot),
-        Step::DropSlot => driver.recovery(&seen, SlotRepair::Replace),
-        Step::Done => {
-            let healthy =
-                format!("{} is healthy: there is nothing to recover\n", seen.inspection.source_name(&target));
-            print(if interrupted { "next: postrider run\n" } else { &healthy })?;
-            return Ok(ExitCode::SUCCESS);
-        }
-        _ => return Err(seen.into_error().into()),
-    };
+    if step == Step::Done {
+        let healthy =
+            format!("{} is healthy: there is nothing to recover\n", seen.inspection.source_name(&target));
+        print(if interrupted { "next: postrider run\n" } else { &healthy })?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let Some(recovery) = driver.recovery_at(step, &seen) else { return Err(seen.into_error().into()) };
     let inspection = seen.inspection;
     let has_time = inspection.record.as_ref().is_some_and(|record| record.confirmed_at.is_some());
     if args.dismiss && recovery.slot != SlotRepair::None {

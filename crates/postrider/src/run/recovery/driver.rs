@@ -1,7 +1,7 @@
 //! Runs the loop against PostgreSQL: gathers the facts and performs the steps.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use postrider_postgres::{
@@ -11,7 +11,7 @@ use postrider_postgres::{
 use postrider_relay::{Columns, Lsn};
 use tracing::{info, warn};
 
-use super::facts::{Backfill, Facts, Holder, Promotion, Slot};
+use super::facts::{Evidence, Facts, Holder, Slot};
 use super::plan::{Known, Outcome, Policy, Step, wanted_step};
 use super::{Database, drive};
 use crate::config::Config;
@@ -42,7 +42,7 @@ pub(crate) struct Driver {
 }
 
 /// What the process knows and the server does not report.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Memory {
     /// A slot whose WAL turned out to be missing, although `pg_replication_slots` may show it as valid.
     unreadable: Option<(SlotStart, FatalProblem)>,
@@ -112,6 +112,12 @@ impl Driver {
         (new(Source::Wal), auto.then(|| new(Source::Polling)))
     }
 
+    /// A driver with the same settings and no memory.
+    pub(crate) fn with_policy(&self, policy: Policy) -> Self {
+        let (columns, metrics) = (self.columns.clone(), self.metrics.clone());
+        Self { policy, columns, metrics, known: Mutex::default(), memory: Mutex::default(), ..*self }
+    }
+
     pub(crate) fn policy(&self) -> Policy {
         self.policy
     }
@@ -128,7 +134,8 @@ impl Driver {
 
     /// Whether the relay that made this inspection during its session has something to repair.
     pub(crate) fn is_due(&self, target: &RelayTarget, inspection: &Inspection) -> bool {
-        !wanted_step(&Facts::of(inspection, target), &self.known.lock(), self.policy).is_final()
+        let (facts, _) = Facts::of(inspection, target, &Evidence::default(), Instant::now());
+        !wanted_step(&facts, &self.known.lock(), self.policy).is_final()
     }
 
     /// Returns the step that the policy calls for, without changing anything.
@@ -156,8 +163,17 @@ impl Driver {
         Ok((step, run.seen.expect("a step follows an observation")))
     }
 
+    /// Describes the recovery that begins with `step`, if it begins one.
+    pub(crate) fn recovery_at(&self, step: Step, seen: &Seen) -> Option<Recovery> {
+        match step {
+            Step::Prepare(slot) => Some(self.recovery(seen, slot)),
+            Step::DropSlot => Some(self.recovery(seen, SlotRepair::Replace)),
+            _ => None,
+        }
+    }
+
     /// Describes the recovery that treats the slot as `slot` says.
-    pub(crate) fn recovery(&self, seen: &Seen, slot: SlotRepair) -> Recovery {
+    fn recovery(&self, seen: &Seen, slot: SlotRepair) -> Recovery {
         let delivered = match slot {
             SlotRepair::None => seen.inspection.gap(),
             SlotRepair::Keep | SlotRepair::Replace => {
@@ -177,32 +193,34 @@ impl Driver {
         target: &RelayTarget,
         delivered: Option<&DeliveredPosition>,
     ) -> Result<(Facts, Seen), Error> {
-        let slot = target.slot();
-        let streams = matches!(self.policy, Policy::Run { source: Source::Wal, .. } | Policy::SendBackfill);
         let inspection = Box::new(admin.inspect(target).await?);
-        let mut facts = Facts::of(&inspection, target);
-        let mut problem = (inspection.check(target).and_then(|()| inspection.check_backfill_done(target)))
-            .and_then(|()| inspection.check_no_gap(target))
-            .err();
-        let mut continuity = None;
+        let evidence = self.gather(admin, target, &inspection, delivered).await?;
+        let (facts, problem) = Facts::of(&inspection, target, &evidence, Instant::now());
+        Ok((facts, Seen { inspection, problem, continuity: evidence.continuity }))
+    }
+
+    /// Runs the further queries that `inspection` and the policy call for, and warns if the database has gone back.
+    async fn gather(
+        &self,
+        admin: &Admin,
+        target: &RelayTarget,
+        inspection: &Inspection,
+        delivered: Option<&DeliveredPosition>,
+    ) -> Result<Evidence, Error> {
+        let (slot, mut evidence) = (target.slot(), Evidence::default());
+        let (facts, _) = Facts::of(inspection, target, &evidence, Instant::now());
         if facts.source == Source::Polling {
-            if inspection
-                .record
-                .as_ref()
-                .is_some_and(|row| row.system_identifier != inspection.system_identifier)
-            {
+            if inspection.record.iter().any(|row| row.system_identifier != inspection.system_identifier) {
                 self.warn_once("the database may have gone back: it was restored into another cluster");
             }
-            return Ok((facts, Seen { inspection, problem, continuity }));
+            return Ok(evidence);
         }
-        let (unreadable, has_polled) = {
-            let memory = self.memory.lock();
-            (memory.unreadable.clone(), memory.has_polled)
-        };
-        if let Some(dropped) = admin.dropped_polling_schema(target, &inspection, has_polled).await? {
-            (facts.problem, problem) = (Some(dropped.reason), Some(dropped));
-            return Ok((facts, Seen { inspection, problem, continuity }));
+        let Memory { unreadable, has_polled, .. } = self.memory.lock().clone();
+        evidence.dropped_schema = admin.dropped_polling_schema(target, inspection, has_polled).await?;
+        if evidence.dropped_schema.is_some() {
+            return Ok(evidence);
         }
+        let streams = matches!(self.policy, Policy::Run { source: Source::Wal, .. } | Policy::SendBackfill);
         if streams {
             if inspection.in_recovery {
                 return Err(Error::Outage(format!("{} is a standby now", admin.endpoint())));
@@ -210,51 +228,32 @@ impl Driver {
             // This also rules out a pooler, and a switch that dropped the slot during the inspection.
             admin.require_source(slot, Source::Wal).await?;
         }
-        if facts.slot == Slot::Foreign {
-            problem = inspection.recovery(target, self.columns.clone(), self.margin).err().or(problem);
-        }
-        if let Some((_, lost)) = unreadable.filter(|(start, _)| Some(*start) == SlotStart::of(&inspection))
-            && (facts.slot, facts.problem) == (Slot::Readable, None)
-        {
-            (facts.slot, facts.problem, problem) = (Slot::Invalidated, Some(Reason::SlotLost), Some(lost));
-        }
-        // A dump that is restored into its own cluster keeps the checkpoint, but all rows get new transaction ids.
-        let is_restored = facts.problem == Some(Reason::NoSlot) && admin.is_restored(slot).await?;
-        facts.has_checkpoint &= !is_restored;
+        evidence.unreadable =
+            unreadable.and_then(|(start, lost)| (Some(start) == SlotStart::of(inspection)).then_some(lost));
+        evidence.is_restored = facts.problem == Some(Reason::NoSlot) && admin.is_restored(slot).await?;
         if facts.holder.is_none() {
-            facts.holder = blocked_relay(admin, slot).await?;
+            evidence.blocked_relay = blocked_relay(admin, slot).await?;
         }
-        if matches!(self.policy, Policy::Run { auto: true, .. } | Policy::Recover)
-            && facts.backfill.is_none()
+        evidence.has_copies = matches!(self.policy, Policy::Run { auto: true, .. } | Policy::Recover)
             && inspection.backfill().is_some()
-            && admin.has_started_backfill(target).await?
-        {
-            facts.backfill = Some(Backfill::Sent);
-        }
+            && admin.has_started_backfill(target).await?;
         let is_promoted = streams && facts.slot == Slot::Readable && inspection.awaits_adoption(target);
         let mut history = TimelineHistory::default();
         if is_promoted || (delivered.is_some() && facts.slot == Slot::Missing) {
             history = admin.timeline_history(target).await?;
         }
-        if is_promoted {
-            continuity = Some(inspection.continuity(delivered, &history));
-            facts.promotion = Some(if continuity == Some(Continuity::Gap) {
-                Promotion::Unproven
-            } else {
-                Promotion::Proven
-            });
-        }
-        if delivered.is_some_and(|delivered| delivered.is_rolled_back(&inspection, &history)) {
+        evidence.continuity = is_promoted.then(|| inspection.continuity(delivered, &history));
+        if delivered.is_some_and(|delivered| delivered.is_rolled_back(inspection, &history)) {
             self.warn_once("the database has gone back: it lacks WAL that this relay has already read");
         } else if matches!(facts.problem, Some(Reason::NoSlot | Reason::SlotElsewhere))
             && !inspection.awaits_adoption(target)
-            && (is_restored || admin.has_moved_since(&inspection).await?)
+            && (evidence.is_restored || admin.has_moved_since(inspection).await?)
         {
             self.warn_once(
                 "the database may have gone back: its slot is gone, as after a restore, a copy or a failover",
             );
         }
-        Ok((facts, Seen { inspection, problem, continuity }))
+        Ok(evidence)
     }
 
     fn warn_once(&self, what: &str) {
@@ -291,6 +290,7 @@ impl Database for Run<'_> {
     async fn perform(&mut self, step: Step) -> Result<Outcome, Error> {
         let (admin, target, slot) = (self.admin, self.target, self.target.slot());
         let seen = self.seen.as_ref().expect("a step follows an observation");
+        let on_progress = &mut |progress| (self.driver.on_progress)(&progress);
         match step {
             Step::Lock => {
                 admin.lock_recovery(slot).await?;
@@ -302,7 +302,13 @@ impl Database for Run<'_> {
             Step::DropSlot => drop(admin.slot_drop(slot).await?),
             Step::Prepare(repair) => Box::pin(self.prepare(seen, repair)).await?,
             Step::FinishBackfill => drop(admin.finish_backfill(target).await?),
-            Step::RecordSource(source) => Box::pin(self.record_source(source)).await?,
+            // The transaction that switches repeats the checks of the decision, because a relay may run until then.
+            Step::RecordSource(Source::Wal) => {
+                Box::pin(admin.switch_to_wal(target, self.driver.options, on_progress)).await?;
+            }
+            Step::RecordSource(Source::Polling) | Step::CopyToPolling => {
+                Box::pin(admin.switch_to_polling(target, step == Step::CopyToPolling, on_progress)).await?;
+            }
             _ => unreachable!("{step:?} is final or belongs to a named slot"),
         }
         Ok(Outcome::Done)
@@ -326,21 +332,15 @@ impl Run<'_> {
                 warn!(timeline, "the server was promoted and its slot may skip events: recorded a gap");
             }
             (Some(_), _) => info!(timeline, "the server was promoted and its slot skips no event"),
+            _ if self.driver.policy == Policy::AdoptWhileBlocked => {
+                warn!("another client has moved the slot: recorded a gap");
+            }
             (None, Some(problem)) if self.driver.policy != Policy::Adopt => {
                 warn!("adopting the slot because recover.auto is set: {}", problem.what);
             }
             (None, _) => {}
         }
         Ok(())
-    }
-
-    /// The transaction that switches repeats the checks of the decision, because a relay may be running until then.
-    async fn record_source(&self, source: Source) -> Result<(), Error> {
-        let on_progress = &mut |progress| (self.driver.on_progress)(&progress);
-        match source {
-            Source::Wal => self.admin.switch_to_wal(self.target, self.driver.options, on_progress).await,
-            Source::Polling => self.admin.init_polling(self.target, None, on_progress).await,
-        }
     }
 
     async fn measure(&self, seen: &Seen) -> Result<Outcome, Error> {
@@ -370,7 +370,7 @@ impl Run<'_> {
                 warn!("{APPROXIMATE_ORDER}");
             }
         }
-        admin.prepare_recovery(target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
+        admin.repair(target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
         if let Some(metrics) = metrics {
             metrics.count_recovery();
             let rows = admin.inspect(target).await?.backfill().map_or(0, |backfill| backfill.rows);

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{DeliveredBefore, GapCause, Inspection, Reason, RelayTarget, Source};
+use postrider_postgres::{
+    Continuity, DeliveredBefore, FatalProblem, GapCause, Inspection, Reason, RelayTarget, Source,
+};
 
 /// The state of a relay's source at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +74,22 @@ pub(crate) struct Gaps {
     pub(crate) has_added_table: bool,
 }
 
+/// What further queries and the process's memory add to an inspection. The default adds nothing.
+#[derive(Default)]
+pub(crate) struct Evidence {
+    /// The schema of a polling relay was dropped.
+    pub(crate) dropped_schema: Option<FatalProblem>,
+    /// Streaming from this slot has failed for lack of WAL, although the server may show it as valid.
+    pub(crate) unreadable: Option<FatalProblem>,
+    /// The record comes from a dump. It keeps its checkpoint, but all rows have new transaction ids.
+    pub(crate) is_restored: bool,
+    pub(crate) blocked_relay: Option<Holder>,
+    /// Rows that were copied for a backfill still exist.
+    pub(crate) has_copies: bool,
+    /// The assessment of a promoted slot.
+    pub(crate) continuity: Option<Continuity>,
+}
+
 impl Facts {
     /// A healthy source that nobody uses.
     pub(crate) fn healthy(source: Source) -> Self {
@@ -88,33 +106,57 @@ impl Facts {
         }
     }
 
-    /// The facts that an inspection shows by itself. A promotion, a blocked relay and a backfill that is sent take further
-    /// queries.
-    pub(crate) fn of(inspection: &Inspection, target: &RelayTarget) -> Self {
-        let slot = match &inspection.slot {
-            None => Slot::Missing,
-            Some(slot) if !slot.is_ours(&inspection.database) => Slot::Foreign,
-            Some(slot) if slot.is_invalidated() => Slot::Invalidated,
-            Some(_) => Slot::Readable,
+    /// Returns the facts, and what an operator must fix or a recovery repairs.
+    pub(crate) fn of(
+        inspection: &Inspection,
+        target: &RelayTarget,
+        evidence: &Evidence,
+        at: Instant,
+    ) -> (Self, Option<FatalProblem>) {
+        let failed = evidence.dropped_schema.clone().or_else(|| inspection.check(target).err());
+        let (slot, failed) = match (&inspection.slot, failed) {
+            (None, failed) => (Slot::Missing, failed),
+            (Some(slot), failed) if !slot.is_ours(&inspection.database) => {
+                match failed.as_ref().map(|p| p.reason) {
+                    // The fix for these is a recovery, which would refuse the slot.
+                    Some(Reason::NoPublication | Reason::PublicationReplaced) => {
+                        (Slot::Foreign, inspection.check_slot(target).err())
+                    }
+                    _ => (Slot::Foreign, failed),
+                }
+            }
+            (Some(slot), failed) if slot.is_invalidated() => (Slot::Invalidated, failed),
+            (Some(_), None) if evidence.unreadable.is_some() => {
+                (Slot::Invalidated, evidence.unreadable.clone())
+            }
+            (Some(_), failed) => (Slot::Readable, failed),
         };
-        let gaps = inspection.gaps();
+        let (unsent, gaps) = (inspection.check_backfill_done(target).err(), inspection.gaps());
         let has = |cause| gaps.iter().any(|gap| gap.cause == cause);
-        Self {
-            problem: inspection.check(target).err().map(|problem| problem.reason),
+        let reader = inspection.slot.as_ref().and_then(|slot| slot.active_pid).map(Holder::Reading);
+        let facts = Self {
+            at,
+            source: inspection.source().kind(),
+            problem: failed.as_ref().map(|problem| problem.reason),
             slot,
-            holder: inspection.slot.as_ref().and_then(|slot| slot.active_pid).map(Holder::Reading),
-            backfill: inspection.check_backfill_done(target).is_err().then_some(Backfill::Unsent),
+            holder: reader.or(evidence.blocked_relay),
+            promotion: evidence.continuity.map(|continuity| match continuity {
+                Continuity::Gap => Promotion::Unproven,
+                Continuity::Proven(_) | Continuity::Upgraded => Promotion::Proven,
+            }),
+            backfill: unsent
+                .is_some()
+                .then_some(Backfill::Unsent)
+                .or(evidence.has_copies.then_some(Backfill::Sent)),
             gaps: gaps.iter().map(|gap| gap.to).max().map(|end| Gaps {
                 end,
                 has_replaced_slot: has(GapCause::SlotReplaced),
                 has_added_table: has(GapCause::TableAdded),
             }),
-            has_checkpoint: matches!(
-                DeliveredBefore::of(inspection, Duration::MAX),
-                DeliveredBefore::Transaction(_)
-            ),
-            ..Self::healthy(inspection.source().kind())
-        }
+            has_checkpoint: !evidence.is_restored
+                && matches!(DeliveredBefore::of(inspection, Duration::MAX), DeliveredBefore::Transaction(_)),
+        };
+        (facts, failed.or(unsent).or_else(|| inspection.check_no_gap(target).err()))
     }
 
     /// The facts about the slot of `slot drop` or `slot advance`. This needs no schema. Another consumer's slot counts as
@@ -132,3 +174,6 @@ impl Facts {
         Self { slot: kind, holder, ..Self::healthy(Source::Wal) }
     }
 }
+
+#[cfg(test)]
+mod tests;

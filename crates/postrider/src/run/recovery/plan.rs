@@ -24,6 +24,9 @@ pub(crate) enum Policy {
     Recover,
     /// `postrider slot adopt`.
     Adopt,
+    /// A relay that waits at a transaction which the server cannot send has found its slot moved. It must not stop,
+    /// because the slot no longer holds its outstanding events.
+    AdoptWhileBlocked,
     /// `postrider slot drop`.
     Drop,
     /// `postrider slot advance`.
@@ -50,6 +53,8 @@ pub(crate) enum Step {
     FinishBackfill,
     /// Pause the writers until the recorded source has delivered everything, and record this one.
     RecordSource(Source),
+    /// Pause the writers, copy the rows that a lost slot has missed, and record the polling source.
+    CopyToPolling,
 
     Stream,
     /// Hold the slot without reading it, and send the copied rows.
@@ -161,16 +166,17 @@ pub(crate) fn next_step(facts: &Facts, known: &Known, policy: Policy) -> Step {
         return step;
     }
     let holder = facts.holder.filter(|holder| match (policy, holder) {
-        // A switch needs the running relay, and a blocked relay waits for exactly the other two commands.
-        (Policy::Switch(_), _)
+        // A switch needs the running relay. A blocked relay is itself the holder, and waits for the other two commands.
+        (Policy::Switch(_) | Policy::AdoptWhileBlocked, _)
         | (Policy::Drop, Holder::Blocked { .. })
         | (Policy::Advance, Holder::Blocked { is_settled: true, .. }) => false,
         // The client that has moved the slot may still be reading it.
         _ => step != Step::RecordGap,
     });
-    // A polling relay has the lease instead, a switch locks the tables, and the server serializes dropping and advancing.
-    let needs_lock =
-        facts.source == Source::Wal && !matches!(policy, Policy::Drop | Policy::Advance | Policy::Switch(_));
+    // A polling relay has the lease instead, a switch locks the tables, the server serializes dropping and advancing, and
+    // a blocked relay has a lock of its own.
+    let needs_lock = facts.source == Source::Wal
+        && !matches!(policy, Policy::Drop | Policy::Advance | Policy::Switch(_) | Policy::AdoptWhileBlocked);
     match holder {
         Some(holder) => Step::StandBy(holder),
         None if needs_lock && !known.attempt.has_lock => Step::Lock,
@@ -192,6 +198,8 @@ pub(crate) fn wanted_step(facts: &Facts, known: &Known, policy: Policy) -> Step 
             Some(Reason::SlotReplaced | Reason::SlotElsewhere) => Step::Adopt,
             Some(_) => Step::Stop,
         },
+        Policy::AdoptWhileBlocked if facts.problem == Some(Reason::SlotReplaced) => Step::Adopt,
+        Policy::AdoptWhileBlocked => Step::Done,
         Policy::Drop if known.attempt.has_dropped => Step::Done,
         Policy::Drop | Policy::Advance if facts.slot == Slot::Missing => Step::Stop,
         Policy::Drop => Step::DropSlot,
@@ -273,14 +281,20 @@ fn recover(facts: &Facts) -> Step {
     }
 }
 
-/// A switch ends with dropping the slot, so whatever a readable slot may have skipped is recovered first. The rows that a
-/// lost slot has missed are copied by the switch itself.
+/// A switch ends with dropping the slot, so whatever a readable slot may have skipped is recovered first.
 fn switch(facts: &Facts, source: Source) -> Step {
-    match (facts.problem, facts.backfill) {
+    match (facts.problem, recover(facts)) {
         _ if facts.source == source => Step::Done,
-        (_, Some(Backfill::Unsent)) => Step::Stop,
+        _ if facts.backfill == Some(Backfill::Unsent) => Step::Stop,
         (None, _) if facts.gaps.is_some() => Step::Stop,
-        _ if recover(facts) == Step::Prepare(SlotRepair::Keep) => Step::Stop,
+        (_, Step::Prepare(SlotRepair::Keep)) => Step::Stop,
+        // Lowering wal_level requires dropping the slot, and the switch installs what the schema lacks.
+        (Some(Reason::WalLevel | Reason::NoSchema), _)
+        | (_, Step::DropSlot | Step::Prepare(SlotRepair::Replace))
+            if source == Source::Polling && facts.slot != Slot::Readable =>
+        {
+            Step::CopyToPolling
+        }
         _ => Step::RecordSource(source),
     }
 }

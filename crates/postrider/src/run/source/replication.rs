@@ -32,7 +32,7 @@ use crate::run::recovery::driver::{Driver, SlotStart};
 use crate::run::recovery::plan::Policy;
 use acknowledge::Acknowledger;
 use check::CheckResult;
-use connect::Outcome;
+use connect::Found;
 use stall::StallDetector;
 use unsendable::Unsendable;
 
@@ -82,7 +82,7 @@ pub(crate) struct Replication {
 enum State {
     /// Waiting for the time of the next connection attempt.
     Waiting(Instant),
-    Connecting(BoxFuture<'static, Result<Outcome, Error>>),
+    Connecting(BoxFuture<'static, Result<Found, Error>>),
     Streaming(Box<Streaming>),
     /// The walsender has exited, and the rest of the stream is being read to learn why.
     Ending(BoxFuture<'static, Result<Unsendable, Error>>),
@@ -100,9 +100,9 @@ struct Streaming {
 }
 
 /// What a [`State`] has been waiting for.
-enum Step {
+enum Wakeup {
     Connect,
-    Attempted(Outcome),
+    Attempted(Found),
     Frame(Frame),
     Blocked(Unsendable),
     Event(SourceEvent),
@@ -111,30 +111,30 @@ enum Step {
 
 impl State {
     /// Cancel safe.
-    async fn step(&mut self, accepting: bool, backfilling: bool) -> Result<Step, Error> {
+    async fn wait(&mut self, accepting: bool, backfilling: bool) -> Result<Wakeup, Error> {
         match self {
             Self::Waiting(until) => {
                 sleep_until((*until).into()).await;
-                Ok(Step::Connect)
+                Ok(Wakeup::Connect)
             }
-            Self::Connecting(attempt) => attempt.await.map(Step::Attempted),
+            Self::Connecting(attempt) => attempt.await.map(Wakeup::Attempted),
             Self::Streaming(streaming) => loop {
                 let Streaming { stream, acks } = &mut **streaming;
                 tokio::select! {
                     biased;
                     watermark = acks.stored() => acks.on_stored(stream, watermark),
                     frame = stream.next(), if accepting && !backfilling => break match frame {
-                        Ok(frame) => Ok(Step::Frame(frame)),
-                        Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Step::Blocked),
+                        Ok(frame) => Ok(Wakeup::Frame(frame)),
+                        Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Wakeup::Blocked),
                     },
                 }
             },
             Self::Finishing(finishing) => {
                 finishing.await;
-                Ok(Step::Finished)
+                Ok(Wakeup::Finished)
             }
-            Self::Ending(ending) => ending.await.map(Step::Blocked),
-            Self::Blocked(unsendable) if !backfilling => Ok(Step::Event(unsendable.next(accepting).await)),
+            Self::Ending(ending) => ending.await.map(Wakeup::Blocked),
+            Self::Blocked(unsendable) if !backfilling => Ok(Wakeup::Event(unsendable.next(accepting).await)),
             _ => std::future::pending().await,
         }
     }
@@ -259,20 +259,20 @@ impl EventSource for Replication {
                     }
                 }
                 Some(why) = OptionFuture::from(self.superseded.as_mut()) => return self.fail(Error::Outage(why)),
-                step = self.state.step(accepting, backfilling) => match step {
-                    Ok(Step::Connect) => self.connect(None),
-                    Ok(Step::Attempted(outcome)) => {
-                        if let Some(event) = self.on_attempt(outcome) {
+                wakeup = self.state.wait(accepting, backfilling) => match wakeup {
+                    Ok(Wakeup::Connect) => self.connect(None),
+                    Ok(Wakeup::Attempted(found)) => {
+                        if let Some(event) = self.on_attempt(found) {
                             return event;
                         }
                     }
-                    Ok(Step::Frame(frame)) => {
+                    Ok(Wakeup::Frame(frame)) => {
                         self.stall.on_frame(&frame);
                         return SourceEvent::Frame(frame);
                     }
-                    Ok(Step::Blocked(unsendable)) => return self.on_blocked(unsendable),
-                    Ok(Step::Event(event)) => return event,
-                    Ok(Step::Finished) => return self.restart("the missing rows are sent, resuming the stream"),
+                    Ok(Wakeup::Blocked(unsendable)) => return self.on_blocked(unsendable),
+                    Ok(Wakeup::Event(event)) => return event,
+                    Ok(Wakeup::Finished) => return self.restart("the missing rows are sent, resuming the stream"),
                     Err(error) => return self.fail(error),
                 },
                 Some(frame) = OptionFuture::from(self.backfill.as_mut().map(BackfillReader::next)), if accepting => {

@@ -43,6 +43,7 @@ impl Database for Model {
                 (facts.gaps, facts.backfill) = (Some(GAP), Some(Backfill::Unsent));
             }
             Step::RecordSource(source) => *facts = Facts { at: facts.at, ..Facts::healthy(source) },
+            Step::CopyToPolling => *facts = Facts { at: facts.at, ..Facts::healthy(Source::Polling) },
             Step::FinishBackfill => (facts.gaps, facts.backfill) = (None, None),
             _ => {}
         }
@@ -102,7 +103,10 @@ fn each_situation_takes_its_steps() {
         (Facts { promotion: Some(Promotion::Unproven), ..healthy }, RUN, &[WaitForProof]),
         (broken(Slot::Foreign, Reason::SlotKind), Policy::Recover, &[Stop]),
         (held(healthy, reader), TO_POLLING, &[RecordSource(Source::Polling), Done]),
-        (lost, TO_POLLING, &[RecordSource(Source::Polling), Done]),
+        (lost, TO_POLLING, &[Step::CopyToPolling, Done]),
+        (broken(Slot::Missing, Reason::WalLevel), TO_POLLING, &[Step::CopyToPolling, Done]),
+        (held(moved, blocked(true)), Policy::AdoptWhileBlocked, &[Adopt, Done]),
+        (held(lost, blocked(true)), Policy::AdoptWhileBlocked, &[Done]),
         (moved, TO_POLLING, &[Stop]),
         (gap, TO_POLLING, &[Stop]),
         (healthy, Policy::Drop, &[DropSlot, Done]),
@@ -198,11 +202,11 @@ fn a_readable_slot_is_dropped_only_on_request_and_a_foreign_one_is_never_touched
         let mut model = Model::new(facts);
         model.run(&mut Known::default(), policy);
         let is_allowed = |step: &Step| match (facts.slot, step) {
-            (Slot::Foreign, _) => false,
+            (Slot::Foreign, _) | (Slot::Readable, Step::CopyToPolling) => false,
             (Slot::Readable, Step::RecordSource(_)) => {
                 facts.problem == Some(Reason::NoTable) || (facts.problem, facts.gaps) == (None, None)
             }
-            (_, Step::Lock | Step::RecordGap | Step::RecordSource(_)) => true,
+            (_, Step::Lock | Step::RecordGap | Step::RecordSource(_) | Step::CopyToPolling) => true,
             _ if facts.holder.is_some() => false,
             (Slot::Readable, Step::DropSlot | Step::Prepare(SlotRepair::Replace)) => policy == Policy::Drop,
             _ => true,

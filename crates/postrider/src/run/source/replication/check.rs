@@ -1,12 +1,13 @@
 //! Periodic checks of the slot and the publication, which decide whether the session may continue.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, Continuity, Error, Inspection, Reason, RelayTarget};
+use postrider_postgres::{Admin, Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
-use tracing::warn;
 
 use super::{Replication, State, Streaming};
+use crate::run::recovery::plan::Policy;
 use crate::run::reuse_or_connect;
 use crate::run::source::{EventSource as _, SourceEvent};
 
@@ -25,15 +26,6 @@ pub(super) struct CheckResult {
     inspection: Result<Box<Inspection>, Error>,
 }
 
-/// Records a gap for a slot that was advanced with SQL while the relay waited at an unsendable transaction, and checks
-/// again. Stopping would discard the outstanding events, which the slot no longer holds.
-async fn accept_moved_slot(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
-    if admin.adopt_slot(target, &admin.inspect(target).await?, Continuity::Gap).await? {
-        warn!("another client has moved the slot: recorded a gap");
-    }
-    admin.check(target, None).await
-}
-
 impl Replication {
     /// Starts a check. Does nothing without a session.
     pub(super) fn start_check(&mut self, id: CheckId) {
@@ -45,6 +37,7 @@ impl Replication {
         };
         let (server, target, mut admin) =
             (self.session_server.clone(), self.target.clone(), self.admin.take());
+        let driver = Arc::clone(&self.driver);
         let lagging = walsender_pid.filter(|_| self.stall.is_waiting());
         let check = async move {
             let mut is_busy = None;
@@ -57,7 +50,14 @@ impl Replication {
                 if let (Some(_), Err(Error::Stop(problem))) = (upkeep, &inspection)
                     && problem.reason == Reason::SlotReplaced
                 {
-                    inspection = accept_moved_slot(&connection, &target).await;
+                    inspection = match driver
+                        .with_policy(Policy::AdoptWhileBlocked)
+                        .run(&connection, &target, None)
+                        .await
+                    {
+                        Ok(_) => connection.check(&target, None).await,
+                        Err(error) => Err(error),
+                    };
                 }
                 if let (Some(pid), Ok(_)) = (lagging, &inspection) {
                     is_busy = connection.is_walsender_busy(pid).await.ok();

@@ -19,7 +19,7 @@ use crate::run::source::{
 };
 
 /// The inputs of one connection attempt.
-struct Attempt {
+struct Connector {
     server: Server,
     target: RelayTarget,
     driver: Arc<Driver>,
@@ -29,7 +29,7 @@ struct Attempt {
 }
 
 /// What a connection attempt has found.
-pub(super) enum Outcome {
+pub(super) enum Found {
     /// This relay may take the slot, to read it or to send a backfill.
     SlotFree {
         admin: Admin,
@@ -58,15 +58,15 @@ pub(super) struct Connected {
     inspection: Box<Inspection>,
 }
 
-impl Attempt {
-    async fn run(self) -> Result<Outcome, Error> {
+impl Connector {
+    async fn run(self) -> Result<Found, Error> {
         let target = &self.target;
         let admin = Admin::connect(&self.server).await?;
         let (step, seen) = self.driver.run(&admin, target, self.delivered.as_ref()).await?;
         match step {
-            Step::SwitchSource => return Ok(Outcome::Polling),
-            Step::Done => return Ok(Outcome::Done),
-            Step::Stop => return Ok(Outcome::Stop(seen.into_error())),
+            Step::SwitchSource => return Ok(Found::Polling),
+            Step::Done => return Ok(Found::Done),
+            Step::Stop => return Ok(Found::Stop(seen.into_error())),
             Step::WaitForProof => {
                 let why = "the server was promoted; waiting briefly for another relay to verify the slot";
                 return Err(Error::Outage(why.to_owned()));
@@ -82,13 +82,13 @@ impl Attempt {
         }
         Ok(match step {
             Step::StandBy(holder) => {
-                Outcome::Standby { pid: holder.pid(), delivered: DeliveredPosition::of(&inspection) }
+                Found::Standby { pid: holder.pid(), delivered: DeliveredPosition::of(&inspection) }
             }
             // Another process has prepared a backfill since the decision.
             Step::Stream if inspection.check_backfill_done(target).is_err() => {
                 return Err(Error::Standby { pid: None });
             }
-            _ => Outcome::SlotFree { admin, inspection, sends_backfill: step == Step::SendBackfill },
+            _ => Found::SlotFree { admin, inspection, sends_backfill: step == Step::SendBackfill },
         })
     }
 }
@@ -97,7 +97,7 @@ impl Replication {
     /// Starts a connection attempt. `lock_holder` is the connection that kept other relays away from the slot while
     /// it was blocked; its lock is released first.
     pub(super) fn connect(&mut self, lock_holder: Option<Admin>) {
-        let attempt = Attempt {
+        let connector = Connector {
             server: self.server.clone(),
             target: self.target.clone(),
             driver: Arc::clone(&self.driver),
@@ -108,38 +108,38 @@ impl Replication {
         self.end_session(State::Connecting(Box::pin(async move {
             if let Some(lock_holder) = lock_holder {
                 if skip {
-                    let end = lock_holder.end_of_undecodable_wal(&attempt.target).await?;
-                    lock_holder.slot_advance(attempt.target.slot(), AdvanceTo::Lsn(end)).await?;
+                    let end = lock_holder.end_of_undecodable_wal(&connector.target).await?;
+                    lock_holder.slot_advance(connector.target.slot(), AdvanceTo::Lsn(end)).await?;
                 }
                 // If this fails, the connection is gone and the lock with it.
                 lock_holder.unlock_slot().await.ok();
             }
-            attempt.run().await
+            connector.run().await
         })));
     }
 
-    pub(super) fn on_attempt(&mut self, outcome: Outcome) -> Option<SourceEvent> {
-        Some(match outcome {
-            Outcome::SlotFree { admin, inspection, sends_backfill } => {
+    pub(super) fn on_attempt(&mut self, found: Found) -> Option<SourceEvent> {
+        Some(match found {
+            Found::SlotFree { admin, inspection, sends_backfill } => {
                 self.start_stream(admin, inspection, sends_backfill);
                 return None;
             }
-            Outcome::Connected(connected) => self.on_connected(*connected),
-            Outcome::Standby { pid, delivered } => {
+            Found::Connected(connected) => self.on_connected(*connected),
+            Found::Standby { pid, delivered } => {
                 // Follow the active relay's progress, in case it fails together with the server.
                 self.delivered = delivered;
                 self.fail(Error::Standby { pid: Some(pid) })
             }
-            Outcome::Polling => {
+            Found::Polling => {
                 let why = format!("the relay {} polls and uses no replication slot", self.target.slot());
                 SourceEvent::Disconnected(self.retry_later(NoSession::Switching(why)))
             }
-            Outcome::Done => {
+            Found::Done => {
                 self.is_done = true;
                 self.restart("the missing rows are sent")
             }
-            Outcome::Stop(Error::Stop(problem)) => self.stop(problem),
-            Outcome::Stop(error) => self.fail(error),
+            Found::Stop(Error::Stop(problem)) => self.stop(problem),
+            Found::Stop(error) => self.fail(error),
         })
     }
 
@@ -156,7 +156,7 @@ impl Replication {
             let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot(), limit) };
             let backfill =
                 if sends_backfill { Some(BackfillReader::open(&admin, &target).await?) } else { None };
-            Ok(Outcome::Connected(Box::new(Connected { admin, streaming, backfill, history, inspection })))
+            Ok(Found::Connected(Box::new(Connected { admin, streaming, backfill, history, inspection })))
         }));
     }
 
