@@ -35,7 +35,7 @@ pub struct Fault {
     /// An upper bound on the number of deliveries before the fault.
     pub arrived: usize,
     /// The slot's `confirmed_flush_lsn` at or before the fault. Events committed before it must not be
-    /// delivered again.
+    /// delivered again, even if the fault moves the slot back.
     pub persisted: PgLsn,
 }
 

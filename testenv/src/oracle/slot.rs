@@ -59,7 +59,8 @@ impl Slot {
                            from postrider.poller where slot = $1";
             sql.query_one(query, &[&name]).await
         } else {
-            sql.query_one("select pg_current_wal_flush_lsn()", &[]).await
+            // An idle relay is in no hurry to pass its own last write, unless another transaction follows it.
+            sql.query_one("select pg_current_wal_flush_lsn(), pg_current_xact_id()::text", &[]).await
         };
         Ok(row.with_context(|| format!("read the end position for slot {name}"))?.get(0))
     }

@@ -42,16 +42,20 @@ impl ServerFacts {
     }
 }
 
-/// These findings have no executable fix, because both settings are the administrator's choice about durability.
+/// These findings have no executable fix, because the settings are the administrator's choice about durability.
 pub(super) fn settings(inspection: &Inspection) -> impl Iterator<Item = Finding> {
     let is_failover_slot = inspection.slot.as_ref().is_some_and(|slot| slot.failover == Some(true));
     let unavailable = inspection.standbys.unavailable().filter(|_| is_failover_slot);
     let blocked = unavailable
         .map(|what| Finding::error(FindingCode::BlockedByStandby, what, StandbyFacts::BLOCKED_ADVICE));
-    let synchronous = inspection.standbys.relay_is_synchronous().map(|what| {
-        Finding::warning(FindingCode::RelayIsSynchronous, what, StandbyFacts::SYNCHRONOUS_ADVICE)
-    });
-    blocked.into_iter().chain(synchronous)
+    let missing = inspection.standbys.missing_synchronous();
+    let missing =
+        missing.map(|what| Finding::error(FindingCode::BlockedByStandby, what, StandbyFacts::MISSING_ADVICE));
+    let synchronous =
+        inspection.standbys.relay_is_synchronous().filter(|_| inspection.poller().is_none()).map(|what| {
+            Finding::warning(FindingCode::RelayIsSynchronous, what, StandbyFacts::SYNCHRONOUS_ADVICE)
+        });
+    blocked.into_iter().chain(synchronous).chain(missing)
 }
 
 /// The fix needs a replication connection (PostgreSQL manual, "Streaming Replication Protocol").

@@ -2,7 +2,7 @@
 //! slot.
 //!
 //! They run when the slot is created, when a relay starts or stops, and whenever the number of decoded
-//! transactions has doubled. `source/failover/acknowledged.rs` also stores each acknowledged position.
+//! transactions has doubled. `source/wal/acknowledged.rs` also stores each acknowledged position.
 
 use postrider_relay::Lsn;
 
@@ -16,6 +16,10 @@ use crate::sql::quote::literal;
 pub(crate) const ACKNOWLEDGED: &str = "(select a.acknowledged_lsn
   from jsonb_to_record(to_jsonb(r)) a (acknowledged_lsn pg_lsn, delivered_lsn pg_lsn)
   where a.acknowledged_lsn = a.delivered_lsn + 1)";
+
+/// A true SQL condition that keeps its transaction from waiting for a synchronous standby. Such a wait would hold the
+/// row's lock for as long as the standby is down. If a failover loses the write, the row is merely older.
+pub(crate) const COMMITS_LOCALLY: &str = "set_config('synchronous_commit', 'local', true) is not null";
 
 /// An SQL expression for the position that the slot of the row `r` can have passed only through another client. It is
 /// null if that is unknown.
@@ -62,7 +66,7 @@ pub(crate) fn opened(inspection: &Inspection) -> String {
     let timeline = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
     format!(
         "update postrider.relay r set watermark = null, timeline = {timeline}{delivered}
-         where slot = $1::text and (watermark is not null or timeline <> {timeline})"
+         where slot = $1::text and (watermark is not null or timeline <> {timeline}) and {COMMITS_LOCALLY}"
     )
 }
 
@@ -74,7 +78,7 @@ pub(crate) fn drained(slot: &str) -> String {
         "select from postrider.relay where slot = {slot} for update;
          update postrider.relay r set watermark = s.confirmed_flush_lsn, drained_at = now()
          from pg_replication_slots s
-         where r.slot = {slot} and {}",
+         where r.slot = {slot} and {} and {COMMITS_LOCALLY}",
         is_in_place()
     )
 }
@@ -84,18 +88,21 @@ pub(crate) fn drained(slot: &str) -> String {
 pub(crate) fn checkpoint(delivered: Option<Lsn>) -> String {
     format!(
         "update postrider.relay r set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{}
-         where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)",
+         where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)
+           and {COMMITS_LOCALLY}",
         set_delivered(delivered)
     )
 }
 
 /// Records the number of transactions that slot $1 has decoded, unless a quarantine job has locked the row.
-pub(crate) const COUNTED: &str = "
-update postrider.relay r set decoded_txns = t.total_txns,
-  stats_epoch = (select stats_reset from pg_stat_archiver)
-from pg_stat_replication_slots t
-where t.slot_name = r.slot
-  and r.slot in (select slot from postrider.relay where slot = $1::text for update skip locked)";
+pub(crate) fn counted() -> String {
+    format!(
+        "update postrider.relay r set decoded_txns = t.total_txns, stats_epoch = (select stats_reset from pg_stat_archiver)
+         from pg_stat_replication_slots t
+         where t.slot_name = r.slot and {COMMITS_LOCALLY}
+           and r.slot in (select slot from postrider.relay where slot = $1::text for update skip locked)"
+    )
+}
 
 /// Allows slot $1 to be advanced to `to`. It runs first, so that no check takes the advance for another client's. If
 /// the slot is in use, it returns the holder's pid instead.
@@ -127,7 +134,7 @@ pub(crate) fn is_in_place() -> String {
     )
 }
 
-/// Whether to run [`COUNTED`]: the count has doubled, or the statistics were reset.
+/// Whether to run [`counted`]: the count has doubled, or the statistics were reset.
 pub(crate) fn should_record_count(inspection: &Inspection) -> bool {
     let (Some(slot), Some(record)) = (&inspection.slot, &inspection.record) else { return false };
     let known = if record.stats_epoch == inspection.stats_epoch { record.decoded_txns } else { 0 };

@@ -132,7 +132,7 @@ impl Admin {
             }
             if relay_row::should_record_count(&inspection) {
                 let what = "record the transactions decoded";
-                self.execute(what, Operation::Relay, relay_row::COUNTED, target.slot()).await?;
+                self.execute(what, Operation::Relay, &relay_row::counted(), target.slot()).await?;
             }
             self.record_checkpoint(target, &inspection, false).await?;
         }

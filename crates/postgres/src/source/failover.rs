@@ -1,6 +1,5 @@
 //! Continuing with a slot after a crash, a promotion, an upgrade or a restore.
 
-mod acknowledged;
 pub(crate) mod adopt;
 mod dropped_schema;
 pub(crate) mod history;

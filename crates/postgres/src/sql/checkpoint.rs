@@ -27,13 +27,22 @@ pub struct Checkpoint {
     pub wal_lsn: Lsn,
 }
 
-/// The candidate checkpoint that the slot has yet to pass, and the time of the last write.
+/// Chooses the checkpoints of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints(Mutex<(Option<Checkpoint>, Option<Instant>)>);
+pub(crate) struct Checkpoints(Mutex<Candidates>);
+
+#[derive(Debug, Default)]
+struct Candidates {
+    /// The oldest and the latest candidate that the slot has yet to pass. An idle slot never passes the end of the WAL.
+    ahead: Vec<Checkpoint>,
+    /// The latest candidate that the slot has passed.
+    passed: Option<Checkpoint>,
+    written_at: Option<Instant>,
+}
 
 impl Checkpoints {
-    /// Returns the candidate if the slot (at `confirmed`) has passed it, it is newer than `stored_xid`, and
-    /// [`INTERVAL`] has elapsed or this is the `last` check. `current` becomes the next candidate.
+    /// Returns the latest candidate that the slot (at `confirmed`) has passed, if it is newer than `stored_xid`, and
+    /// [`INTERVAL`] has elapsed or this is the `last` check. `current` becomes a candidate.
     pub(crate) fn due(
         &self,
         confirmed: Lsn,
@@ -42,12 +51,11 @@ impl Checkpoints {
         last: bool,
     ) -> Option<Checkpoint> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (candidate, written_at) = &mut *state;
-        let passed = candidate.take_if(|checkpoint| checkpoint.wal_lsn <= confirmed);
-        if candidate.is_none() {
-            *candidate = current.cloned();
-        }
-        let checkpoint = passed?;
+        let Candidates { ahead, passed, written_at } = &mut *state;
+        *passed = ahead.extract_if(.., |checkpoint| checkpoint.wal_lsn <= confirmed).last().or(passed.take());
+        ahead.truncate(1);
+        ahead.extend(current.cloned());
+        let checkpoint = passed.as_ref()?;
         let is_due = last || written_at.is_none_or(|at| at.elapsed() >= INTERVAL);
         let number = |xid: &str| xid.parse::<u64>().unwrap_or(0);
         // Storing a checkpoint uses one transaction id and storing the position after it another. They must not trigger
@@ -58,7 +66,7 @@ impl Checkpoints {
             return None;
         }
         *written_at = Some(Instant::now());
-        Some(checkpoint)
+        passed.take()
     }
 }
 
@@ -81,6 +89,19 @@ mod tests {
         assert_eq!(check(0x200, 0x300, 802, false).as_deref(), Some("800"));
         assert_eq!(check(0x300, 0x400, 803, false), None, "the interval has not elapsed");
         assert_eq!(check(0x400, 0x500, 804, true).as_deref(), Some("803"));
+    }
+
+    #[test]
+    fn an_idle_slot_keeps_the_last_checkpoint_that_it_has_passed() {
+        let checkpoints = Checkpoints::default();
+        let check = |confirmed, wal, xid, last| {
+            checkpoints.due(Lsn(confirmed), Some("700"), Some(&checkpoint(xid, wal)), last).map(|due| due.xid)
+        };
+        check(0x100, 0x200, 800, false);
+        check(0x100, 0x300, 801, false);
+        assert_eq!(check(0x300, 0x400, 802, false).as_deref(), Some("801"));
+        assert_eq!(check(0x400, 0x500, 803, false), None);
+        assert_eq!(check(0x400, 0x500, 803, true).as_deref(), Some("802"));
     }
 
     #[test]

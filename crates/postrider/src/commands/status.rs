@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use postrider_postgres::{
-    Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, Undelivered,
+    Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, StandbyFacts, Undelivered,
 };
 use serde::Serialize;
 
@@ -32,7 +32,7 @@ struct Report {
     /// Null unless the relay polls.
     polling: Option<PollingStatus>,
     postgres_error: Option<String>,
-    /// A problem that prevents a relay from running.
+    /// A problem that prevents a relay from running or delivering.
     trouble: Option<Problem>,
     /// Ranges of transactions whose events may not have been delivered.
     gaps: Vec<Gap>,
@@ -145,7 +145,11 @@ async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
             pending_events: poller.pending_events,
             oldest_pending_seconds: poller.oldest_pending_seconds,
         }),
-        trouble: runnable.err().map(Problem::from),
+        trouble: runnable.err().map(Problem::from).or_else(|| {
+            let (what, why) =
+                (inspection.standbys.missing_synchronous()?, StandbyFacts::MISSING_ADVICE.to_owned());
+            Some(Problem { what, why, cure: Vec::new() })
+        }),
         gaps: inspection.gaps(),
         gap_summary: inspection.check_no_gap(target).err().map(Problem::from),
         quarantine_error: quarantine.as_ref().err().map(Error::to_string),

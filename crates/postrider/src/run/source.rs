@@ -9,7 +9,7 @@ mod reconnect;
 pub(crate) mod recorded;
 pub(crate) mod replication;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
@@ -57,6 +57,11 @@ pub(crate) trait EventSource {
 
     /// Why an event committed now would not arrive although the session is open.
     fn not_ready(&self) -> Option<(NotReady, String)> {
+        None
+    }
+
+    /// Since when the session's checks have found a synchronous standby missing, and a description of that.
+    fn missing_standby(&self) -> Option<&(Instant, String)> {
         None
     }
 

@@ -39,8 +39,11 @@ pub(crate) enum Action {
 /// our walsender. A healthy server sends only a few per second.
 const SHUTDOWN_KEEPALIVES: u32 = 50;
 
-/// The minimum pause between fast checks. It is also the check interval during a drain.
-const FAST_CHECK_PAUSE: Duration = Duration::from_millis(20);
+/// The minimum pause between fast checks. Each report costs the database a commit, so there are at most ten per second.
+const FAST_CHECK_PAUSE: Duration = Duration::from_millis(100);
+
+/// The check interval during a drain.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pause before a fast check is at least this multiple of the previous check's duration, to spare a slow
 /// server.
@@ -87,7 +90,7 @@ impl AckReporter {
 
     /// Shortens the check interval for a drain.
     pub(crate) fn report_at_once(&mut self) {
-        self.interval = self.interval.min(FAST_CHECK_PAUSE);
+        self.interval = self.interval.min(DRAIN_INTERVAL);
         self.next_check = Duration::ZERO;
     }
 

@@ -15,6 +15,9 @@ use super::fault::Inner;
 /// The timeout for each step.
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
+/// How long a relay may take to catch up before it is stopped anyway.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
+
 pub(super) struct Fixture {
     pub(super) env: TestEnv,
     pub(super) source: Source,
@@ -93,6 +96,21 @@ impl Fixture {
         let exit = self.relay().terminate(LIMIT).await?;
         ensure!(exit.success(), "end the relay: {exit}");
         Ok(())
+    }
+
+    /// Stops the relay with SIGTERM and queues a fault marker. The marker allows no duplicate, unless an earlier fault
+    /// may still cause some, or the relay has warned that it could not deliver everything in time.
+    pub(super) async fn end_and_mark(&mut self) -> Result<()> {
+        let has_caught_up = self.wait_caught_up(CATCH_UP_LIMIT).await.is_ok();
+        self.end().await?;
+        let log = self.relay().log_text();
+        let has_warned =
+            ["may be delivered again", "drain timeout"].iter().any(|warning| log.contains(warning));
+        if has_caught_up && !has_warned {
+            self.env.queue.mark(u64::MAX.into()).await
+        } else {
+            self.mark_free().await
+        }
     }
 
     /// Starts a standby, kills the active relay and waits for the takeover.

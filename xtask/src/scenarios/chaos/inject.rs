@@ -1,8 +1,8 @@
 //! Injects and repairs each kind of fault.
 //!
 //! A marker with the slot position is queued before each fault, to tell the oracle which duplicates are
-//! allowed. A PostgreSQL crash can move the slot backwards, and up to version 16 so can a clean restart. For
-//! those faults the marker is queued after the restart, before the relay may reconnect.
+//! allowed. That also holds for a restart of PostgreSQL, although it can move the slot backwards. After a clean stop
+//! of the relay, the marker allows no duplicate.
 
 use std::time::Duration;
 
@@ -57,7 +57,10 @@ pub(super) async fn inject(fixture: &mut Fixture, number: usize, fault: &Fault) 
         Kind::PostgresRestarts
         | Kind::PostgresRestartsAtOnce
         | Kind::PostgresKilled
-        | Kind::PostgresCrashes => restart_postgres(fixture, fault.kind).await?,
+        | Kind::PostgresCrashes => {
+            fixture.mark().await?;
+            restart_postgres(fixture, fault.kind).await?;
+        }
         Kind::WalsenderTerminated
         | Kind::PostgresLinkCut
         | Kind::PostgresLinkCutInFrame
@@ -175,7 +178,6 @@ async fn restart_postgres(fixture: &mut Fixture, kind: Kind) -> Result<()> {
             fixture.pair.postgres.crash().await?;
         }
     }
-    fixture.mark_free().await?;
     fixture.postgres_link.accept().await
 }
 
@@ -218,8 +220,7 @@ async fn break_relay(fixture: &mut Fixture, kind: Kind) -> Result<()> {
             fixture.start()
         }
         Kind::RelayTerminated => {
-            fixture.end().await?;
-            fixture.mark_free().await?;
+            fixture.end_and_mark().await?;
             fixture.start()
         }
         _ => {

@@ -4,6 +4,7 @@
 //! further frames. Otherwise it would end the session after `wal_sender_timeout`.
 
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -56,11 +57,11 @@ impl Receiver {
         let (shared, mut task) = (Arc::new(Shared::default()), JoinSet::new());
         let state = Arc::clone(&shared);
         task.spawn(async move {
-            let (reader, writer) = tokio::io::split(socket);
+            let (mut reader, writer) = tokio::io::split(socket);
             // Reading comes first, because an error message from the server says more than a failed write.
             let result = tokio::select! {
                 biased;
-                Err(error) = read_frames(reader, &sender, &state) => Err(error),
+                Err(error) = read_frames(&mut reader, &sender, &state) => Err(error),
                 result = report(writer, position, report_every, &state) => result,
             };
             if let Err(error) = result {
@@ -68,6 +69,9 @@ impl Receiver {
                     _ = sender.send(Err(error)) => {}
                     () = state.finish.notified() => {}
                 }
+            } else {
+                // Closing a socket with unread data resets it, and the walsender would never read the last update.
+                tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.ok();
             }
         });
         Self { frames, acknowledged, shared, task }
@@ -100,7 +104,7 @@ impl Receiver {
         Lsn(self.shared.arrived.load(Relaxed))
     }
 
-    /// Sends a final status update and closes the connection. The caller applies a timeout.
+    /// Sends a final status update and waits until the server closes the connection. The caller applies a timeout.
     pub(super) async fn finish(&mut self) {
         self.shared.finish.notify_one();
         self.task.join_next().await;
@@ -138,7 +142,7 @@ async fn report(
     let mut is_last = false;
     loop {
         let position = *acknowledged.borrow_and_update();
-        send_status_update(&mut writer, position).await?;
+        send_status_update(&mut writer, position, position.0 > shared.reported.load(Relaxed)).await?;
         shared.reported.store(position.0, Relaxed);
         if is_last {
             return wire::send(&mut writer, |out| {
@@ -162,10 +166,32 @@ async fn report(
     }
 }
 
-/// Reports `position` as written, flushed and applied, without requesting a reply.
-async fn send_status_update(writer: &mut (impl AsyncWrite + Unpin), position: Lsn) -> Result<(), WireError> {
+/// Reports `position`, without requesting a reply.
+///
+/// Only the flush position moves the slot, but a walsender that has one is also a candidate for synchronous replication.
+/// With `synchronous_standby_names = '*'`, every commit would then wait for the relay, including the relay's own. So the
+/// flush position is sent only if it `is_raised`, and a second update in the same packet withdraws it.
+async fn send_status_update(
+    writer: &mut (impl AsyncWrite + Unpin),
+    position: Lsn,
+    is_raised: bool,
+) -> Result<(), WireError> {
+    /// Where an update has these positions. Zero means none.
+    const FLUSHED: Range<usize> = 9..17;
+    const APPLIED: Range<usize> = 17..25;
+
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = unix_to_pg_timestamp(i64::try_from(now.as_micros()).unwrap_or(i64::MAX));
-    let update = encode_standby_status_update(pgwire_replication::Lsn(position.0), now, false);
-    Ok(write_copy_data(writer, &update).await?)
+    let mut packet = Vec::new();
+    // The first update must not confirm a commit that waits with `synchronous_commit = remote_apply`.
+    for omitted in is_raised.then_some(APPLIED).into_iter().chain([FLUSHED]) {
+        let mut update = encode_standby_status_update(pgwire_replication::Lsn(position.0), now, false);
+        update[omitted].fill(0);
+        write_copy_data(&mut packet, &update).await?;
+    }
+    wire::send(writer, |out| {
+        out.extend_from_slice(&packet);
+        Ok(())
+    })
+    .await
 }

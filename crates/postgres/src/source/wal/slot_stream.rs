@@ -1,6 +1,4 @@
 //! A replication session that yields [`Frame`]s and acknowledges [`Watermark`]s.
-//!
-//! Streaming always starts at the slot's own position.
 
 mod consume;
 
@@ -26,6 +24,9 @@ use crate::source::wal::watchdog::StreamWatchdog;
 use crate::sql::quote::{double_quoted, quoted};
 use crate::sql::target::RelayTarget;
 
+/// The pause between two looks at the slot while the walsender is expected to change it.
+const SLOT_POLL: Duration = Duration::from_millis(20);
+
 /// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
 pub struct SlotStream {
     receiver: Receiver,
@@ -41,10 +42,13 @@ pub struct SlotStream {
     coverage: Option<Coverage>,
     /// The commit position of the last transaction that has begun to arrive.
     last_commit: Option<Lsn>,
+    /// The same, among the transactions that may contain an event.
+    last_event: Option<Lsn>,
 }
 
 impl SlotStream {
-    /// Starts streaming from the server that `admin` is connected to. Call [`Admin::check`] first.
+    /// Starts streaming at the slot's position, from the server that `admin` is connected to. Call [`Admin::check`]
+    /// first.
     ///
     /// `report_every` is the interval of idle status updates. It is capped at a quarter of
     /// `wal_sender_timeout`.
@@ -53,11 +57,25 @@ impl SlotStream {
         target: &RelayTarget,
         report_every: Duration,
     ) -> Result<SlotStream, Error> {
+        Self::resume(admin, target, report_every, Lsn(0)).await
+    }
+
+    /// Like [`Self::connect`], but skips to `delivered` if the slot is behind it. That position must come from
+    /// [`Admin::start_storing_positions`].
+    #[doc(hidden)]
+    pub async fn resume(
+        admin: &Admin,
+        target: &RelayTarget,
+        report_every: Duration,
+        delivered: Lsn,
+    ) -> Result<SlotStream, Error> {
         let mut inspection = admin.inspect(target).await?;
         let server_limit = inspection.wal_sender_timeout;
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
         let limit = admin.0.server.connect_timeout;
-        let opened = timeout(limit, open(admin, target)).await;
+        let start =
+            Some(delivered).filter(|_| inspection.slot_position().is_some_and(|slot| slot < delivered));
+        let opened = timeout(limit, open(admin, target, start.unwrap_or_default())).await;
         let (socket, walsender_pid) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(e)) => return Err(classify_error(admin, target, &e, None).await),
@@ -67,7 +85,7 @@ impl SlotStream {
         let statement = relay_row::opened(&inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         admin.record_coverage(target, &mut inspection, Mode::Stream).await?;
-        Ok(SlotStream {
+        let stream = SlotStream {
             receiver,
             admin: admin.clone(),
             target: target.clone(),
@@ -75,9 +93,30 @@ impl SlotStream {
             open: None,
             ended: None,
             last_commit: None,
+            last_event: None,
             watchdog: StreamWatchdog::new(server_limit),
             coverage: inspection.coverage,
-        })
+        };
+        if let Some(start) = start {
+            tracing::info!("resuming at {start}, because the slot is behind what was delivered");
+            timeout(QUERY_TIMEOUT, stream.move_slot_to(start)).await.unwrap_or(Ok(()))?;
+        }
+        Ok(stream)
+    }
+
+    /// Acknowledges the start of the stream and waits until the slot shows it, because the quarantine expects every
+    /// transaction after the slot's position to be streamed. If the walsender has exited, the stream will say why.
+    async fn move_slot_to(&self, start: Lsn) -> Result<(), Error> {
+        loop {
+            let inspection = self.admin.inspect(&self.target).await?;
+            if inspection.slot_holder() != Some(self.walsender_pid)
+                || inspection.slot_position() >= Some(start)
+            {
+                return Ok(());
+            }
+            self.receiver.acknowledge(start);
+            sleep(SLOT_POLL).await;
+        }
     }
 
     /// The tables that this session must follow by OID.
@@ -119,8 +158,13 @@ impl SlotStream {
     fn track(&mut self, received: Received) -> Frame {
         if let Some(transaction) = received.begins {
             (self.open, self.last_commit) = (Some(transaction), Some(transaction.commit_lsn));
-        } else if matches!(received.frame, Frame::Commit { .. }) {
-            self.open = None;
+        }
+        match &received.frame {
+            Frame::Commit { .. } => self.open = None,
+            Frame::Message { transactional: true, .. } => self.last_event = self.last_commit,
+            // A publication for all tables also sends the updates of `postrider.relay`.
+            Frame::Change(change) if change.starts_with(b"I") => self.last_event = self.last_commit,
+            _ => {}
         }
         received.frame
     }
@@ -161,6 +205,12 @@ impl SlotStream {
     /// Acknowledges everything below the watermark within a few milliseconds. The position never moves back.
     pub fn report(&self, watermark: Watermark) {
         self.receiver.acknowledge(watermark.lsn());
+    }
+
+    /// Whether an insert or a logical message has arrived that a restart at `position` would read again.
+    #[doc(hidden)]
+    pub fn has_events_after(&self, position: Lsn) -> bool {
+        self.last_event >= Some(position)
     }
 
     /// The acknowledgement that was last written to the server; 0/0 before the first.
@@ -218,7 +268,7 @@ impl SlotStream {
         loop {
             match self.record_drain().await {
                 Ok(Some(position)) => return Some(position),
-                Ok(None) => sleep(Duration::from_millis(20)).await,
+                Ok(None) => sleep(SLOT_POLL).await,
                 Err(e) => {
                     tracing::warn!("failed to record the slot's position: {e}");
                     return None;
@@ -249,14 +299,15 @@ impl SlotStream {
     }
 }
 
-/// Connects and starts streaming. Returns the socket and the pid of the walsender.
-async fn open(admin: &Admin, target: &RelayTarget) -> Result<(Socket, i32), WireError> {
+/// Connects and starts streaming at `start` or the slot's position, whichever is higher. Returns the socket and the pid
+/// of the walsender.
+async fn open(admin: &Admin, target: &RelayTarget, start: Lsn) -> Result<(Socket, i32), WireError> {
     let connection = ReplicationConnection::open(admin).await?;
     let pid = connection.pid;
     // Replication commands have no escape string syntax.
     let publication = double_quoted(target.publication()).replace('\'', "''");
     let command = format!(
-        "START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names '{publication}', messages 'true')",
+        "START_REPLICATION SLOT {} LOGICAL {start} (proto_version '1', publication_names '{publication}', messages 'true')",
         double_quoted(target.slot())
     );
     Ok((connection.start_streaming(&command).await?, pid))

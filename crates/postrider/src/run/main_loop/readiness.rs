@@ -93,6 +93,11 @@ impl<S: EventSource> MainLoop<S> {
         paused: Option<&Paused>,
         stuck: Option<&Undelivered>,
     ) -> Option<(NotReady, String)> {
+        let trouble = snapshot.trouble(self.stalled_after);
+        let missing_standby = self
+            .source
+            .missing_standby()
+            .filter(|(since, _)| trouble.is_some() || since.elapsed() > self.stalled_after);
         Some(match &self.session {
             _ if snapshot.draining => (NotReady::Draining, "the relay is draining".to_owned()),
             SessionState::Starting | SessionState::Closed(NoSession::Switching(_)) => {
@@ -112,7 +117,14 @@ impl<S: EventSource> MainLoop<S> {
             SessionState::Closed(NoSession::Outage(why) | NoSession::Recovering(why)) => {
                 (NotReady::Postgres, why.clone())
             }
-            SessionState::Open | SessionState::CutOff => match snapshot.trouble(self.stalled_after) {
+            SessionState::Open | SessionState::CutOff => match trouble {
+                // A missing standby also blocks the quarantine's commits, and then it is the cause to report.
+                None
+                | Some(NotReadyReason::Stalled | NotReadyReason::Saturated | NotReadyReason::Quarantine)
+                    if missing_standby.is_some() =>
+                {
+                    (NotReady::Stalled, missing_standby?.1.clone())
+                }
                 // One old event only delays its aggregate, whereas a full buffer stops all of them.
                 None | Some(NotReadyReason::Stalled | NotReadyReason::Saturated)
                     if snapshot.saturated || paused.is_some() =>

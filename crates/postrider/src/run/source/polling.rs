@@ -77,9 +77,14 @@ impl Settings {
         holder: LeaseHolder,
         is_first: bool,
     ) -> Result<Attempt, Error> {
-        let target = &self.target;
         // With several hosts, a kept connection could lead to a former primary.
         let admin = reuse_or_connect(standby.filter(|admin| !admin.has_other_hosts()), &self.server).await?;
+        let standbys = admin.standbys().await?;
+        self.take_lease(admin, holder, is_first).await.map_err(|error| standbys.explain(error))
+    }
+
+    async fn take_lease(self, admin: Admin, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
+        let target = &self.target;
         admin.require_source(target.slot(), Source::Polling).await?;
         self.supported.clone()?;
         if is_first {

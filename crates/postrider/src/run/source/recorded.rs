@@ -5,9 +5,9 @@
 //! record itself.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use postrider_postgres::{Error, FatalProblem, Reason};
+use postrider_postgres::{Error, FatalProblem, Inspection, Reason, StandbyFacts};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tracing::warn;
 
@@ -28,6 +28,7 @@ pub(crate) struct RecordedSource {
     missing: Option<Box<FatalProblem>>,
     /// The position that polling had confirmed at its latest check.
     polled: Lsn,
+    missing_standby: Option<(Instant, String)>,
     health_state: Arc<HealthState>,
 }
 
@@ -53,8 +54,19 @@ impl RecordedSource {
             polls: false,
             missing: None,
             polled: Lsn(0),
+            missing_standby: None,
             health_state: Arc::clone(health_state),
         })
+    }
+
+    fn check_standbys(&mut self, inspection: &Inspection) {
+        let since = self.missing_standby.take().map(|(since, _)| since);
+        let Some(what) = inspection.standbys.missing_synchronous() else { return };
+        let description = format!("{what}: {}", StandbyFacts::MISSING_ADVICE);
+        if since.is_none() {
+            warn!("{description}");
+        }
+        self.missing_standby = Some((since.unwrap_or_else(Instant::now), description));
     }
 
     fn switch(&mut self, why: String) -> SourceEvent {
@@ -67,12 +79,16 @@ impl RecordedSource {
 impl EventSource for RecordedSource {
     async fn next(&mut self, accepting: bool) -> SourceEvent {
         let event = current!(self.next(accepting).await);
+        if matches!(event, SourceEvent::Connected(_)) {
+            self.missing_standby = None;
+        }
         match &event {
             SourceEvent::Connected(_) if self.polls => {
                 self.driver.on_session_start(postrider_postgres::Source::Polling);
             }
             SourceEvent::Connected(_) => (self.missing, self.polled) = (None, Lsn(0)),
             SourceEvent::Checked(_, _, Some(inspection)) => {
+                self.check_standbys(inspection);
                 if let Some(poller) = inspection.poller()
                     && poller.confirmed < std::mem::replace(&mut self.polled, poller.confirmed)
                 {
@@ -128,6 +144,10 @@ impl EventSource for RecordedSource {
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
         current!(self.not_ready())
+    }
+
+    fn missing_standby(&self) -> Option<&(Instant, String)> {
+        self.missing_standby.as_ref()
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {

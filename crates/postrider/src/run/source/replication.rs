@@ -62,7 +62,8 @@ pub(crate) struct Replication {
     running_check: Option<(CheckId, BoxFuture<'static, CheckResult>)>,
     /// The session's latest check, which is repeated if the walsender's exit left it unanswered.
     last_check: Option<CheckId>,
-    checks_failing_since: Option<Instant>,
+    /// Since when the checks have been failing, and the latest error.
+    check_failure: Option<(Instant, Error)>,
     /// Completes when another host has been promoted during the session.
     superseded: Option<BoxFuture<'static, String>>,
     stall: StallDetector,
@@ -120,9 +121,12 @@ impl State {
             Self::Connecting(attempt) => attempt.await.map(Wakeup::Attempted),
             Self::Streaming(streaming) => loop {
                 let Streaming { stream, acks } = &mut **streaming;
+                acks.proceed(stream);
                 tokio::select! {
                     biased;
-                    watermark = acks.stored() => acks.on_stored(stream, watermark),
+                    stored = acks.stored() => if let Some(watermark) = stored {
+                        stream.report(watermark);
+                    },
                     frame = stream.next(), if accepting && !backfilling => break match frame {
                         Ok(frame) => Ok(Wakeup::Frame(frame)),
                         Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Wakeup::Blocked),
@@ -158,7 +162,7 @@ impl Replication {
             admin: None,
             running_check: None,
             last_check: None,
-            checks_failing_since: None,
+            check_failure: None,
             superseded: None,
             stall: StallDetector::default(),
             delivered: None,
@@ -233,6 +237,20 @@ impl Replication {
         (self.admin, self.running_check, self.superseded) = (None, None, None);
     }
 
+    /// Describes the failure that has kept the relay from acknowledging for too long.
+    fn frozen_slot(&self) -> Option<String> {
+        let State::Streaming(streaming) = &self.state else { return None };
+        let mut failures = self.check_failure.iter().chain(&streaming.acks.failure);
+        let (since, error) = failures.find(|(since, _)| since.elapsed() > self.stalled_after)?;
+        Some(format!("the slot has not advanced for {} s: failed to {error}", since.elapsed().as_secs()))
+    }
+
+    fn on_delivered(&mut self, position: Lsn) {
+        if let Some(delivered) = &mut self.delivered {
+            delivered.lsn = delivered.lsn.max(position);
+        }
+    }
+
     fn acknowledged(&self) -> Lsn {
         self.delivered.as_ref().map_or(Lsn(0), |delivered| delivered.lsn)
     }
@@ -299,14 +317,12 @@ impl EventSource for Replication {
             return rows.report(watermark);
         }
         match &mut self.state {
-            State::Streaming(streaming) => streaming.acks.acknowledge(&streaming.stream, watermark),
+            State::Streaming(streaming) => streaming.acks.acknowledge(watermark),
             State::Blocked(unsendable) => unsendable.ack_pending = true,
             State::Ending(_) => {}
             State::Waiting(_) | State::Connecting(_) | State::Finishing(_) | State::Failed => return,
         }
-        if let Some(delivered) = &mut self.delivered {
-            delivered.lsn = delivered.lsn.max(watermark.lsn());
-        }
+        self.on_delivered(watermark.lsn());
     }
 
     fn on_quarantine_job(&mut self) {
@@ -353,7 +369,10 @@ impl EventSource for Replication {
             }
             State::Blocked(unsendable) => Some((NotReady::Postgres, unsendable.describe())),
             State::Ending(_) => Some((NotReady::Postgres, "the walsender has exited".to_owned())),
-            _ => Some((NotReady::Stalled, self.stall.describe(self.stalled_after)?)),
+            _ => Some((
+                NotReady::Stalled,
+                self.frozen_slot().or_else(|| self.stall.describe(self.stalled_after))?,
+            )),
         }
     }
 

@@ -8,11 +8,9 @@ use tokio::time::sleep;
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario, survives};
 
-/// Restarts a crashed server. A crash can move the slot back, so its position is marked before the relay
-/// reconnects.
+/// Restarts a crashed server. The slot falls back, but nothing that was acknowledged before the crash may be repeated.
 async fn recover(scenario: &mut Scenario) -> Result<()> {
     scenario.servers.postgres.start_again().await?;
-    scenario.mark_when_inactive().await?;
     scenario.postgres_link().accept().await?;
     scenario.relay().wait_ready(LIMIT).await
 }

@@ -5,26 +5,30 @@ use std::time::Duration;
 use anyhow::Result;
 use testenv::Stop;
 use testenv::writer::Backlog;
+use tokio_postgres::types::PgLsn;
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario};
 
 /// A shutdown normally takes a few seconds. A relay that blocks it does so indefinitely.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
-/// Restarts the server, and marks the slot's persisted position before the relay reconnects.
 async fn stop_and_start(scenario: &mut Scenario) -> Result<()> {
-    stop(scenario).await?;
-    start(scenario).await
+    let acknowledged = stop(scenario).await?;
+    start(scenario, acknowledged).await
 }
 
-async fn stop(scenario: &mut Scenario) -> Result<()> {
+/// Stops the server, and returns the slot's position before that.
+async fn stop(scenario: &mut Scenario) -> Result<PgLsn> {
+    let acknowledged = scenario.env.slot().await?.confirmed_flush_lsn;
     println!("pg_ctl stop: {:.1?}", scenario.servers.postgres.stop_within(Stop::Fast, STOP_LIMIT).await?);
-    scenario.postgres_link().refuse().await
+    scenario.postgres_link().refuse().await?;
+    Ok(acknowledged)
 }
 
-async fn start(scenario: &mut Scenario) -> Result<()> {
+/// Starts the server. Nothing that was `acknowledged` may be repeated, wherever the slot has fallen back to.
+async fn start(scenario: &mut Scenario, acknowledged: PgLsn) -> Result<()> {
     scenario.servers.postgres.start_again().await?;
-    scenario.mark_when_inactive().await?;
+    scenario.env.queue.mark(acknowledged).await?;
     scenario.postgres_link().accept().await?;
     scenario.relay().wait_ready(LIMIT).await
 }
@@ -59,9 +63,9 @@ async fn relay_without_a_broker_does_not_block_shutdown() -> Result<()> {
         scenario.start_under_load().await?;
         scenario.servers.rabbitmq.stop().await?;
         println!("outstanding: {}", scenario.wait_outstanding(1).await?);
-        stop(scenario).await?;
+        let acknowledged = stop(scenario).await?;
         scenario.servers.rabbitmq.start_again().await?;
-        start(scenario).await?;
+        start(scenario, acknowledged).await?;
         scenario.verify().await.map(drop)
     })
     .await
@@ -80,9 +84,9 @@ mod versioned {
                 // Write more than the socket buffers can hold.
                 scenario.env.write_backlog(&Backlog { transactions: 10_000, ..Backlog::default() }).await?;
                 println!("outstanding: {}", scenario.wait_outstanding(50).await?);
-                stop(scenario).await?;
+                let acknowledged = stop(scenario).await?;
                 scenario.servers.rabbitmq.start_again().await?;
-                start(scenario).await?;
+                start(scenario, acknowledged).await?;
                 scenario.verify().await.map(drop)
             })
             .await

@@ -75,7 +75,6 @@ async fn relay_exits_while_postgres_is_down() -> Result<()> {
         scenario.relay().wait_reason("postgres", LIMIT).await?;
         scenario.stop_relay(EXIT_LIMIT).await?;
         scenario.servers.postgres.start_again().await?;
-        scenario.mark_when_inactive().await?;
         scenario.postgres_link().accept().await?;
         scenario.start_relay().await
     })
@@ -101,4 +100,30 @@ async fn drain_timeout_interrupts_a_large_transaction() -> Result<()> {
         scenario.verify().await.map(drop)
     })
     .await
+}
+
+mod extended {
+    use super::*;
+
+    /// The walsender is then waiting to write, and the relay's socket is full of unread data.
+    #[tokio::test]
+    async fn a_stop_during_a_backlog_causes_no_duplicates() -> Result<()> {
+        run_scenario("drain during a backlog", Options::default(), async |scenario| {
+            scenario
+                .env
+                .write_backlog(&Backlog { transactions: 50_000, events: 1, ..Backlog::default() })
+                .await?;
+            for _ in 0..3 {
+                scenario.start_relay().await?;
+                scenario.wait_published(1000).await?;
+                scenario.stop_relay(EXIT_LIMIT).await?;
+                let log = scenario.relay().log_text();
+                ensure!(log.contains("Postgres has stored the"), "the last acknowledgement has not arrived");
+            }
+            scenario.start_relay().await?;
+            // No fault was marked, so the oracle rejects any duplicate.
+            scenario.verify().await.map(drop)
+        })
+        .await
+    }
 }

@@ -4,5 +4,7 @@ mod auto_recovery;
 mod cluster;
 mod fleet;
 mod promotion;
+mod resume;
 mod standby_settings;
+mod synchronous;
 mod upgrade;

@@ -27,7 +27,7 @@ async fn a_running_relay_continues_on_a_copied_slot() -> Result<()> {
     cluster.deliver(&relay).await?;
     cluster.fail_over(1, Stop::Immediate).await?;
     cluster.deliver(&relay).await?;
-    assert!(cluster.verify(copy).await?.duplicates >= 40, "the events after the copy are resent");
+    assert_eq!(cluster.verify(copy).await?.duplicates, 0, "the stored position is beyond the copy");
     Ok(())
 }
 
@@ -90,10 +90,13 @@ async fn the_relay_leaves_an_unfenced_primary_and_never_returns() -> Result<()> 
 async fn generated_ids_are_the_same_after_a_promotion() -> Result<()> {
     let mut cluster = with_copied_slot("generated_ids").await?;
     cluster.env.set("outbox.id", "");
-    let relay = cluster.start_relay().await?;
+    let mut relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
+    relay.kill().await?;
+    // Without its stored position, the next relay starts at the copy of the slot.
+    cluster.execute("update postrider.relay set resume = null").await?;
     cluster.fail_over(1, Stop::Immediate).await?;
-    cluster.deliver(&relay).await?;
+    cluster.deliver(&cluster.start_relay().await?).await?;
     let deliveries = drain(&cluster.env.queue).await?;
     assert!(deliveries.len() >= 120, "the first 40 events are sent twice");
     let ids: BTreeSet<_> = deliveries.iter().map(testenv::consumer::Delivery::message_id).collect();

@@ -1,4 +1,4 @@
-//! The relay reports a stream that does not advance, and standby settings that affect it.
+//! The relay reports a stream or a slot that does not advance, and standby settings that affect it.
 
 use anyhow::{Context as _, Result};
 use nix::sys::signal::{Signal, kill};
@@ -6,6 +6,15 @@ use nix::unistd::Pid;
 use testenv::{LIMIT, PostgresOptions, Stop};
 
 use super::cluster::Cluster;
+
+async fn wait_stalled(relay: &testenv::relay::Relay, cause: &str) -> Result<()> {
+    testenv::eventually(cause, LIMIT, async || {
+        let status = relay.status().await?;
+        let names_cause = status["detail"].as_str().is_some_and(|detail| detail.contains(cause));
+        Ok((status["reason"] == "stalled" && names_cause).then_some(()))
+    })
+    .await
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_walsender_makes_the_relay_not_ready() -> Result<()> {
@@ -28,26 +37,35 @@ async fn a_frozen_walsender_makes_the_relay_not_ready() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn run_and_doctor_warn_if_the_relay_counts_as_a_synchronous_standby() -> Result<()> {
-    let cluster = Cluster::with_standby("synchronous", PostgresOptions::default()).await?;
-    let relay = cluster.start_relay().await?;
-    cluster.set(0, "synchronous_standby_names", "ANY 1 (*)")?;
-    relay.wait_log("the relay counts as a synchronous standby", LIMIT).await?;
-    cluster.expect_finding("PR-050", "the relay counts as a synchronous standby").await?;
+async fn a_row_that_cannot_be_written_makes_the_relay_not_ready() -> Result<()> {
+    let mut cluster = Cluster::single("relay_row", PostgresOptions::default()).await?;
+    cluster.env.set("http.stalled_after_ms", "1000");
+    let mut relay = cluster.start_relay().await?;
+    let sql = cluster.sql(0).await?;
+    let pid: i32 = sql.query_one("select pg_backend_pid()", &[]).await?.get(0);
+    for (fault, cause, repair) in [
+        (
+            "begin; select from postrider.relay for update",
+            format!("pid {pid} has locked the row"),
+            "rollback",
+        ),
+        (
+            "alter table postrider.relay add constraint frozen check (false) not valid",
+            "violates check constraint".to_owned(),
+            "alter table postrider.relay drop constraint frozen",
+        ),
+    ] {
+        sql.batch_execute(fault).await?;
+        cluster.write().await?;
+        wait_stalled(&relay, &cause).await.with_context(|| relay.log_text())?;
+        sql.batch_execute(repair).await?;
+        relay.wait_ready(LIMIT).await?;
+    }
     cluster.verify(cluster.deliver(&relay).await?).await.map(drop)
 }
 
 mod extended {
     use super::*;
-
-    async fn wait_stalled(relay: &testenv::relay::Relay, cause: &str) -> Result<()> {
-        testenv::eventually(cause, LIMIT, async || {
-            let status = relay.status().await?;
-            let names_cause = status["detail"].as_str().is_some_and(|detail| detail.contains(cause));
-            Ok((status["reason"] == "stalled" && names_cause).then_some(()))
-        })
-        .await
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unavailable_synchronized_standby_is_reported_as_the_cause_of_a_stall() -> Result<()> {

@@ -1,89 +1,122 @@
-//! Acknowledges a position only after it is stored, so that a slot that another client has moved is always noticed.
+//! Stores each watermark and then acknowledges it.
+//!
+//! Storing writes WAL, which yields a new watermark. To let an idle server come to rest, a watermark is stored at once
+//! only if it passes an event, another transaction or much WAL. Otherwise it is stored after a pause that doubles each
+//! time. An idle slot therefore stays behind the end of the WAL by the relay's last write.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use postrider_postgres::{Admin, Error, SlotStream};
+use postrider_postgres::{Admin, Error, Inspection, SlotStream};
 use postrider_relay::{Lsn, Watermark};
 use tokio::time::{sleep, timeout};
-use tracing::warn;
 
-/// The pause after finding the row locked. Waiting for the lock also delays the checks, which share the connection.
-const LOCKED_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a failure. Waiting for the row's lock also delays the checks, which share the connection.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+/// The most that an idle slot stays behind. It must exceed the WAL of one store, including full-page images.
+const IDLE_LAG_BYTES: u64 = 64 * 1024;
 
-type Store = BoxFuture<'static, Result<Option<Lsn>, Error>>;
+enum Stored {
+    /// With the result of [`Admin::store_position`].
+    Yes(Option<i64>),
+    /// No other transaction has ended since the previous store.
+    NotNeeded,
+}
 
 /// The acknowledgements of one session. At most one position is being stored at a time.
 pub(super) struct Acknowledger {
     /// The connection of the latest successful check.
     admin: Admin,
     slot: String,
-    /// Positions up to this one are covered by what is stored.
-    limit: Lsn,
+    /// Whether `synchronous_standby_names` matched the relay at that check.
+    is_synchronous: bool,
+    /// The last position that was stored, and when.
+    stored: (Lsn, Instant),
+    /// The server's next transaction id if the last store was the only write after its position.
+    idle_xid: Option<i64>,
+    /// When a watermark last passed an event or much WAL.
+    active_at: Instant,
     /// The highest watermark that has not been passed to the stream.
     pending: Option<Watermark>,
-    storing: Option<(Watermark, Store)>,
-    is_failing: bool,
+    /// A check or a watermark has arrived since the last store began.
+    is_due: bool,
+    storing: Option<(Watermark, BoxFuture<'static, Result<Stored, Error>>)>,
+    /// Since when storing has been failing, and the latest error.
+    pub(super) failure: Option<(Instant, Error)>,
 }
 
 impl Acknowledger {
-    pub(super) fn new(admin: &Admin, slot: &str, limit: Lsn) -> Self {
+    pub(super) fn new(admin: &Admin, slot: &str, stored: Lsn) -> Self {
+        let now = Instant::now();
         Self {
             admin: admin.clone(),
             slot: slot.to_owned(),
-            limit,
+            is_synchronous: false,
+            stored: (stored, now),
+            idle_xid: None,
+            active_at: now,
             pending: None,
+            is_due: false,
             storing: None,
-            is_failing: false,
+            failure: None,
         }
     }
 
-    pub(super) fn acknowledge(&mut self, stream: &SlotStream, watermark: Watermark) {
-        self.pending = Some(watermark);
-        self.proceed(stream);
+    pub(super) fn acknowledge(&mut self, watermark: Watermark) {
+        (self.pending, self.is_due) = (Some(watermark), true);
     }
 
-    /// Tries again if storing has failed.
-    pub(super) fn on_checked(&mut self, stream: &SlotStream, admin: &Admin) {
-        self.admin = admin.clone();
-        self.proceed(stream);
+    /// Makes [`Self::proceed`] try again if a watermark is not stored yet. Every watermark follows a call of this method.
+    pub(super) fn on_checked(&mut self, admin: &Admin, inspection: &Inspection) {
+        (self.admin, self.is_due) = (admin.clone(), true);
+        self.is_synchronous = inspection.standbys.relay_is_synchronous().is_some();
     }
 
-    fn proceed(&mut self, stream: &SlotStream) {
-        if let Some(watermark) = self.pending.take_if(|watermark| watermark.lsn() <= self.limit) {
-            stream.report(watermark);
-        } else if let (Some(watermark), None) = (self.pending, &self.storing) {
-            let (admin, slot, pid) = (self.admin.clone(), self.slot.clone(), stream.walsender_pid());
-            let store = async move {
-                let stored = admin.store_position(&slot, pid, watermark.lsn()).await?;
-                if stored.is_none() {
-                    sleep(LOCKED_PAUSE).await;
-                }
-                Ok(stored)
-            };
-            self.storing = Some((watermark, Box::pin(store)));
+    /// Reports the pending watermark, or starts to store it. Call it before each [`Self::stored`].
+    pub(super) fn proceed(&mut self, stream: &SlotStream) {
+        if self.storing.is_some() || !std::mem::take(&mut self.is_due) {
+            return;
         }
-    }
-
-    /// Waits until a position is stored, and returns it for [`Self::on_stored`]. Cancel safe.
-    pub(super) async fn stored(&mut self) -> Watermark {
-        while let Some((watermark, store)) = &mut self.storing {
-            let (watermark, result) = (*watermark, store.await);
-            if let (Err(error), false) = (&result, self.is_failing) {
-                warn!("the slot cannot advance for now: failed to {error}");
+        let (stored, stored_at) = self.stored;
+        if let Some(watermark) = self.pending.take_if(|watermark| watermark.lsn() <= stored) {
+            return stream.report(watermark);
+        }
+        let Some(watermark) = self.pending else { return };
+        if stream.has_events_after(stored) || watermark.lsn().0 - stored.0 > IDLE_LAG_BYTES {
+            self.active_at = Instant::now();
+        }
+        let is_pausing = stored_at.elapsed() < stored_at.saturating_duration_since(self.active_at);
+        let idle_xid = self.idle_xid.filter(|_| is_pausing);
+        let (admin, slot, pid) = (self.admin.clone(), self.slot.clone(), stream.walsender_pid());
+        let is_synchronous = self.is_synchronous;
+        let store = async move {
+            if idle_xid.is_some() && idle_xid == Some(admin.next_xid().await?) {
+                return Ok(Stored::NotNeeded);
             }
-            (self.storing, self.is_failing) = (None, result.is_err());
-            self.limit = self.limit.max(result.ok().flatten().unwrap_or_default());
-            if watermark.lsn() <= self.limit {
-                return watermark;
+            let stored = admin.store_position(&slot, pid, watermark.lsn(), is_synchronous).await;
+            if stored.is_err() {
+                sleep(FAILURE_PAUSE).await;
             }
-        }
-        std::future::pending().await
+            stored.map(Stored::Yes)
+        };
+        self.storing = Some((watermark, Box::pin(store)));
     }
 
-    pub(super) fn on_stored(&mut self, stream: &SlotStream, watermark: Watermark) {
-        stream.report(watermark);
-        self.proceed(stream);
+    /// Waits until a store has ended, and returns its watermark if that may now be reported. Cancel safe.
+    pub(super) async fn stored(&mut self) -> Option<Watermark> {
+        let Some((watermark, store)) = &mut self.storing else { return std::future::pending().await };
+        let (watermark, result) = (*watermark, store.await);
+        let failing_since = self.failure.take().map_or_else(Instant::now, |(since, _)| since);
+        self.storing = None;
+        match result {
+            Ok(Stored::Yes(idle_xid)) => {
+                (self.stored, self.idle_xid) = ((watermark.lsn(), Instant::now()), idle_xid);
+                return Some(watermark);
+            }
+            Ok(Stored::NotNeeded) => {}
+            Err(error) => self.failure = Some((failing_since, error)),
+        }
+        None
     }
 
     /// Stores the last watermark of the session. Returns it if it may be acknowledged.
@@ -93,8 +126,9 @@ impl Acknowledger {
         last: Watermark,
         limit: Duration,
     ) -> Option<Watermark> {
-        self.storing = None;
-        self.acknowledge(stream, last);
-        if self.pending.is_none() { Some(last) } else { timeout(limit, self.stored()).await.ok() }
+        (self.storing, self.idle_xid) = (None, None);
+        self.acknowledge(last);
+        self.proceed(stream);
+        if self.pending.is_none() { Some(last) } else { timeout(limit, self.stored()).await.ok()? }
     }
 }

@@ -118,9 +118,9 @@ impl Replication {
             (State::Streaming(streaming), Ok(inspection)) => {
                 let Streaming { stream, acks } = &mut **streaming;
                 if let Some(admin) = &self.admin {
-                    acks.on_checked(stream, admin);
+                    acks.on_checked(admin, &inspection);
                 }
-                self.checks_failing_since = None;
+                self.check_failure = None;
                 let dead_link = stream.dead_link(&inspection).filter(|_| self.stall.is_overdue(&inspection));
                 let problem = dead_link.or_else(|| stream.tables_changed(&inspection));
                 self.warn_about_coverage(&inspection);
@@ -139,9 +139,10 @@ impl Replication {
                 self.on_fenced(error);
                 return None;
             }
-            (State::Streaming(streaming), Err(_)) => {
-                let failing_for = self.checks_failing_since.get_or_insert_with(Instant::now).elapsed();
-                if failing_for.min(streaming.stream.silence()) <= DEAD_AFTER {
+            (State::Streaming(streaming), Err(error)) => {
+                let since = self.check_failure.take().map_or_else(Instant::now, |(since, _)| since);
+                self.check_failure = Some((since, error));
+                if since.elapsed().min(streaming.stream.silence()) <= DEAD_AFTER {
                     return Some(unreachable);
                 }
                 let why = "neither the slot stream nor the admin connection has answered for a while";

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use futures_util::TryFutureExt as _;
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
     Source, StandbyFacts, TimelineHistory,
 };
+use postrider_relay::Lsn;
 use tracing::{info, warn};
 
 use super::acknowledge::Acknowledger;
@@ -54,14 +56,21 @@ pub(super) struct Connected {
     streaming: Streaming,
     backfill: Option<BackfillReader>,
     history: TimelineHistory,
+    /// The stream skips what was committed before this position.
+    start: Lsn,
     /// The server's state just before the stream started.
     inspection: Box<Inspection>,
 }
 
 impl Connector {
     async fn run(self) -> Result<Found, Error> {
-        let target = &self.target;
         let admin = Admin::connect(&self.server).await?;
+        let standbys = admin.standbys().await?;
+        self.prepare(admin).await.map_err(|error| standbys.explain(error))
+    }
+
+    async fn prepare(self, admin: Admin) -> Result<Found, Error> {
+        let target = &self.target;
         let (step, seen) = self.driver.run(&admin, target, self.delivered.as_ref()).await?;
         match step {
             Step::SwitchSource => return Ok(Found::Polling),
@@ -145,23 +154,33 @@ impl Replication {
 
     fn start_stream(&mut self, admin: Admin, inspection: Box<Inspection>, sends_backfill: bool) {
         self.opened_slot = SlotStart::of(&inspection);
-        // Warn first, because this setting can make the start of the session hang.
         self.warn_if_synchronous(&inspection);
         let (target, report_every) = (self.target.clone(), self.report_every);
-        self.state = State::Connecting(Box::pin(async move {
+        let standbys = inspection.standbys.clone();
+        let connect = async move {
             let history = admin.timeline_history(&target).await?;
             admin.repair_earlier_restore(target.slot()).await?;
-            let limit = admin.start_storing_positions(target.slot()).await?;
-            let stream = SlotStream::connect(&admin, &target, report_every).await?;
-            let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot(), limit) };
+            let delivered = admin.start_storing_positions(target.slot(), &history).await?;
+            // A backfill leaves the slot where it is.
+            let start = if sends_backfill { Lsn(0) } else { delivered };
+            let stream = SlotStream::resume(&admin, &target, report_every, start).await?;
+            let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot(), delivered) };
             let backfill =
                 if sends_backfill { Some(BackfillReader::open(&admin, &target).await?) } else { None };
-            Ok(Found::Connected(Box::new(Connected { admin, streaming, backfill, history, inspection })))
-        }));
+            Ok(Found::Connected(Box::new(Connected {
+                admin,
+                streaming,
+                backfill,
+                history,
+                start,
+                inspection,
+            })))
+        };
+        self.state = State::Connecting(Box::pin(connect.map_err(move |error| standbys.explain(error))));
     }
 
     fn on_connected(&mut self, connected: Connected) -> SourceEvent {
-        let Connected { admin, streaming, backfill, history, inspection } = connected;
+        let Connected { admin, streaming, backfill, history, start, inspection } = connected;
         let (walsender_pid, tables) = (streaming.stream.walsender_pid(), streaming.stream.followed_tables());
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
         self.driver.on_session_start(Source::Wal);
@@ -171,8 +190,9 @@ impl Replication {
         self.superseded = Some(Box::pin(admin.wait_until_superseded()));
         self.admin = Some(admin);
         self.delivered = DeliveredPosition::of(&inspection);
+        self.on_delivered(start);
         self.stall = StallDetector::default();
-        (self.last_check, self.checks_failing_since) = (None, None);
+        (self.last_check, self.check_failure) = (None, None);
         self.reconnect = Reconnect::default();
         self.has_connected = true;
         SourceEvent::Connected(Box::new(Session {
