@@ -44,7 +44,7 @@ create table if not exists postrider.captured (
 -- for minutes.
 create table if not exists postrider.poller (
     slot         text primary key,
-    holder       text,              -- "process/session" of the relay that has the lease
+    holder       text,              -- "process/session/version" of the relay that has the lease
     holder_pid   integer,           -- its server process, unless it connects through a pooler
     server_start timestamptz,       -- a restart, failover or restore ends the lease, even if a pooler hides it
     lease_until  timestamptz,
@@ -365,7 +365,7 @@ $$;
 create or replace function postrider.notes_inserts(trigger_id oid) returns boolean
 language plpgsql stable set search_path = pg_catalog, pg_temp as $$
 begin
-    return (select tgqual::text ~ ('^[{]FUNCEXPR :funcid ' || to_regproc('postrider.note_insert')::oid || ' ')
+    return (select tgqual::text ~ ('^[{]FUNCEXPR [:]funcid ' || to_regproc('postrider.note_insert')::oid || ' ')
         from pg_trigger where oid = trigger_id) is true;
 end
 $$;
@@ -582,7 +582,7 @@ begin
             'oldest_pending_seconds', greatest(extract(epoch from clock_timestamp() - head.at), 0),
             'sequence_problem', postrider.sequence_problem(slot_name, false),
             'captures_requests', exists (select from triggers where number = 0 and intact),
-            'tables', p.tables,
+            'tables', p.tables, 'relay_version', nullif(split_part(p.holder, '/', 3), ''),
             'current_names', (select coalesce(jsonb_object_agg(number, relation::regclass::text), '{}') from triggers))
         from postrider.poller p, postrider.polling_position(slot_name) position, lateral (
             select count(*) as rows, min(c.seq) as low, max(c.seq) as high, min(c.at) as at from (

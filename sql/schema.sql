@@ -92,7 +92,8 @@ alter table postrider.relay
 --   waiting               The event has not failed, and was moved here from the relay's buffer (limits.spill_bytes).
 --   scheduled             The event is not due yet. Waiting and scheduled rows are deleted after their delivery.
 --   delivered, discarded, cancelled
---                         Final. The row is deleted after quarantine.retention_days.
+--                         Final. The row is deleted after quarantine.retention_days. If an operator has discarded or
+--                         cancelled the event, only its message is removed for as long as the outbox row exists.
 create table if not exists postrider.quarantine (
     slot           text not null,
     commit_lsn     pg_lsn not null,         -- with index: the event's postrider_position
@@ -413,7 +414,7 @@ language sql security definer set search_path = pg_catalog, pg_temp as $$
         set state = case when q.state in ('delivered', 'cancelled') then q.state else 'discarded' end,
             cause = 'erased', detail = 'erased',
             aggregate_type = null, aggregate_id = null, exchange = null, routing_key = null, correlation_id = null,
-            headers = case when q.headers::text like '%"postrider_replay"%' then '{"postrider_replay":true}' else '{}' end::json,
+            headers = case when q.headers::text like '%"postrider_replay"%' then '{"postrider_replay": true}' else '{}' end::json,
             body = null, outbox_row = null, further = null, changed_at = now(), changed_by = session_user
         from unnest(slots, commit_lsns, indexes) n (slot, commit_lsn, index)
         where (q.slot, q.commit_lsn, q.index) = (n.slot, n.commit_lsn, n.index)
@@ -427,6 +428,26 @@ language sql security definer set search_path = pg_catalog, pg_temp as $$
 $$;
 
 revoke execute on function postrider.erase from public;
+
+-- Cancels the given scheduled rows of one relay, for `postrider scheduled cancel`, and returns their number. Unlike
+-- postrider.cancel, it leaves other relays and replays of the same event alone. The request makes the relay drop the
+-- copies in its memory and count its rows again.
+create or replace function postrider.cancel_stored(slot_name text, commit_lsns pg_lsn[], indexes bigint[]) returns bigint
+language sql security definer set search_path = pg_catalog, pg_temp as $$
+    with cancelled as (
+        update postrider.quarantine q set state = 'cancelled', changed_at = now(), changed_by = session_user
+        from unnest(commit_lsns, indexes) n (commit_lsn, index)
+        where (q.slot, q.commit_lsn, q.index) = (slot_name, n.commit_lsn, n.index) and q.state = 'scheduled'
+        returning q.commit_lsn::text || '/' || q.index as position),
+    requests as (
+        insert into postrider.command (verb, argument)
+        select 'discard', jsonb_build_object('slot', slot_name, 'positions', jsonb_agg(c.position))
+        from (select *, row_number() over () / 1000 as part from cancelled) c
+        group by c.part)
+    select count(*) from cancelled
+$$;
+
+revoke execute on function postrider.cancel_stored from public;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
 create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 8 $$;

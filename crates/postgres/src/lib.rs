@@ -50,13 +50,15 @@ pub use operator::find::{FoundEvents, FoundRow, RowProof};
 pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
 pub use operator::payload::Payloads;
 pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
-#[doc(hidden)]
-pub use operator::replay::ReplayTo;
 pub use operator::replay::{Replay, ReplayPlan};
+#[doc(hidden)]
+pub use operator::replay::{ReplayTo, control::ReplaySupport};
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
 #[doc(hidden)]
 pub use operator::stored_events::StoredEvent;
 pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
+#[doc(hidden)]
+pub use operator::{retire::UnsentEvents, scheduled::Cancellation, skipped::Skipped};
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
 pub use preflight::coverage::Coverage;
@@ -79,6 +81,8 @@ pub use setup::recover::{Recovery, SlotRepair};
 pub use setup::roles::check_role_creation;
 pub use setup::slot::{AdvanceTo, Slot};
 pub use source::backfill::delivered_before::DeliveredBefore;
+#[doc(hidden)]
+pub use source::backfill::records::stored_backfill_rows;
 pub use source::backfill::{Backfill, BackfillProgress, BackfillReader};
 pub use source::failover::adopt::Continuity;
 pub use source::failover::history::TimelineHistory;

@@ -6,6 +6,7 @@
 
 mod auto_retry;
 mod compat;
+mod decisions;
 mod deleted_rows;
 mod headers;
 mod load_index;
@@ -54,6 +55,7 @@ pub(crate) use waiting::CANCELLED;
 pub struct Quarantine {
     admin: Admin,
     slot: String,
+    target: RelayTarget,
     /// The expected `active_pid` of the slot.
     walsender_pid: Option<i32>,
     /// The expected holder of the lease, if the relay polls.
@@ -81,7 +83,14 @@ impl Quarantine {
                 tracing::debug!("failed to {e}");
             }
         }
-        Ok(Quarantine { admin, slot: target.slot().to_owned(), walsender_pid, lease: None, clean: true })
+        Ok(Quarantine {
+            admin,
+            slot: target.slot().to_owned(),
+            target: target.clone(),
+            walsender_pid,
+            lease: None,
+            clean: true,
+        })
     }
 
     /// Connects on behalf of the polling relay that has taken the lease as `holder`.
@@ -201,6 +210,7 @@ impl Quarantine {
         }
         match (recorded, confirmed) {
             (true, Some(confirmed)) if holder == self.walsender_pid => Ok(Transaction {
+                owner: self,
                 client,
                 server,
                 source,
@@ -297,6 +307,7 @@ fn is_durable(task: &Task) -> bool {
 /// An open transaction that holds the lock. Its statements get the slot as $1, so their own parameters start
 /// at $2.
 struct Transaction<'a> {
+    owner: &'a Quarantine,
     client: &'a SqlClient,
     source: Source,
     server: &'a Server,

@@ -306,7 +306,7 @@ pub(crate) enum Slot {
         #[command(flatten)]
         output: Output,
     },
-    /// Delete the record of a dropped slot, so that prune stops keeping rows for it
+    /// Delete the record and the stored events of a dropped slot, so that prune stops keeping rows for it
     Forget {
         /// The slot name (default: `postgres.slot`)
         name: Option<String>,

@@ -5,11 +5,13 @@ use postrider_relay::Columns;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{Operation, is_row_security_error};
 use crate::error::Error;
-use crate::operator::events::EventFilter;
+use crate::operator::events::{EventFilter, canonical_uuid};
 use crate::operator::stored_events::IS_ERASED;
+use crate::preflight::coverage::table_array;
+use crate::preflight::source_kind::Source;
 use crate::preflight::untrusted_code::Access;
 use crate::prune::delivered::WRITE_WAL;
-use crate::sql::quote::quoted;
+use crate::sql::quote::{literal, quoted, text_array};
 use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 
@@ -58,11 +60,24 @@ impl Admin {
     }
 
     /// Erases the matching quarantine rows of all relays, or only counts them. Returns their number, and how many of
-    /// them were undelivered.
+    /// them were undelivered. An id that is not a UUID names another event for a relay that reads other tables.
     #[doc(hidden)]
-    pub async fn erase_stored(&self, filter: &EventFilter, dry_run: bool) -> Result<(u64, u64), Error> {
-        let rows =
-            format!("from postrider.quarantine q where not {IS_ERASED} and {}", filter.stored_condition());
+    pub async fn erase_stored(
+        &self,
+        target: &RelayTarget,
+        filter: &EventFilter,
+        dry_run: bool,
+    ) -> Result<(u64, u64), Error> {
+        let local_ids = text_array(filter.ids.iter().filter(|id| canonical_uuid(id).is_none()));
+        let rows = format!(
+            "from postrider.quarantine q where not {IS_ERASED} and {}
+               and (q.outbox_id = any ({local_ids}) and q.slot in (
+                 select r.slot from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
+                 where r.slot <> {} group by r.slot having every(e.value ->> 'table' <> all ({})))) is not true",
+            filter.stored_condition(),
+            literal(target.slot()),
+            table_array(target)
+        );
         let undelivered = self.count(&format!("select count(*) {rows} and q.state not in {FINAL}")).await?;
         let result = if dry_run {
             "count(*)"
@@ -95,13 +110,18 @@ impl Admin {
         Ok(ends)
     }
 
-    /// Whether the relay has acknowledged this position and has no unfinished backfill.
+    /// Whether the relay has no unfinished backfill, and no event left to read before this position. A missing or invalidated
+    /// slot has none, because its replacement starts later.
     #[doc(hidden)]
     pub async fn has_passed(&self, slot: &str, end: postrider_relay::Lsn) -> Result<bool, Error> {
-        let confirmed = self.source_for(Operation::Operate, slot).await?.confirmed_sql(slot);
+        let source = self.source_for(Operation::Operate, slot).await?;
         let statement = format!(
             "select from postrider.relay r
-             where r.slot = $1 and {confirmed} >= '{end}' and (r.existing_sent < r.existing_rows) is not true"
+             where r.slot = $1 and (r.existing_sent < r.existing_rows) is not true and ({} >= '{end}' or {} and not exists (
+               select from pg_replication_slots
+               where slot_name = $1 and database = current_database() and wal_status is distinct from 'lost'))",
+            source.confirmed_sql(slot),
+            source == Source::Wal
         );
         self.exists(WHAT, Operation::Operate, &statement, &[slot]).await
     }

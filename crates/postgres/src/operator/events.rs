@@ -6,7 +6,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::outbox_table::{INTEGERS, Outbox, UUID};
 use crate::source::backfill::{frames, order};
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::{RelayTarget, TableName};
@@ -58,8 +58,6 @@ pub(crate) fn canonical_uuid(text: &str) -> Option<String> {
 /// An SQL condition that holds if a part of the event is one of `values`. A UUID or integer column is compared as
 /// such, so that its index applies.
 fn is_one_of(outbox: &Outbox, columns: &Columns, role: Role, values: &[&str]) -> String {
-    const UUID: u32 = 2950;
-    const INTEGERS: [u32; 3] = [20, 21, 23];
     let source = columns.get(role);
     let column = outbox.find_column(&source.column).filter(|_| source.default.is_none());
     let (part, values) = (outbox.part_value(role), values.iter());
@@ -167,9 +165,14 @@ impl Admin {
                 outbox.oid
             )
         };
+        let condition = |outbox: &Outbox| filter.condition(outbox, columns);
+        let ordered = if filter.ids.is_empty() && filter.aggregates.is_empty() {
+            order::last_in_order(outboxes, condition, limit)
+        } else {
+            order::in_order(outboxes, condition)
+        };
         let statement = format!(
-            "with e as materialized (select * from ({}) e order by e.number desc limit {limit}) {} order by 1",
-            order::in_order(outboxes, |outbox| filter.condition(outbox, columns)),
+            "with e as materialized (select * from ({ordered}) e order by e.number desc limit {limit}) {} order by 1",
             outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
         );
         self.create_helper_functions(what, &statement).await?;

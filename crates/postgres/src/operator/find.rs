@@ -9,10 +9,10 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::events::{EventFilter, OutboxRow, unix_us};
+use crate::operator::skipped::{may_be_skipped, may_have_changed};
 use crate::operator::stored_events::StoredEvent;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::text_array;
 use crate::sql::state::RowState::Delivered;
@@ -28,7 +28,7 @@ pub enum RowProof {
     NotPassed,
     /// The row is in this gap or after its start.
     Gap(Gap),
-    /// The row is older than the relay, or in a range that an operator has told it to skip.
+    /// The row may be older than the relay, or in a range that an operator has told it to skip.
     Skipped,
     /// The position proves nothing until this problem is fixed.
     Unusable(FatalProblem),
@@ -42,6 +42,8 @@ pub struct FoundRow {
     pub proof: RowProof,
     /// The time of the first cancellation that applies to its id, in microseconds since the Unix epoch.
     pub cancelled_us: Option<i64>,
+    /// Whether the row may differ from the one that the relay read.
+    pub may_have_changed: bool,
 }
 
 /// The result of [`Admin::find_events`].
@@ -55,20 +57,6 @@ pub struct FoundEvents {
     pub is_active: bool,
     /// The database's time in microseconds since the Unix epoch.
     pub now_us: i64,
-}
-
-/// The ranges of transactions whose rows the relay $1 may have skipped. The rows from before the schema count unless a
-/// backfill has sent them. The catalog row of `ctid` is written only when its table is created.
-fn skipped_ranges() -> String {
-    format!(
-        "select s.relation, s.from, s.to from postrider.relay r,
-           jsonb_to_recordset(r.skipped) s (relation oid, \"from\" bigint, \"to\" bigint)
-         where r.slot = $1
-         union all
-         select null, 0, {} from postrider.relay r, pg_attribute a
-         where r.slot = $1 and r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1",
-        full_xid("a.xmin")
-    )
 }
 
 /// An SQL expression for [`FoundRow::cancelled_us`].
@@ -108,30 +96,36 @@ impl Admin {
             }
         }
         let gaps = self.inspect(target).await?.gaps();
-        let skipped = self.query(what, Operation::Operate, &skipped_ranges(), &[slot]).await?;
+
         let evidence = |outbox: &Outbox| {
             let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
             format!(
-                "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us",
+                "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
+                 {} as may_be_skipped, {} as may_have_changed",
                 full_xid("o.xmin"),
-                cancelled_us(outbox)
+                cancelled_us(outbox),
+                may_be_skipped(slot, outbox),
+                may_have_changed(slot, outbox)
             )
         };
         let judge = |(row, result): (OutboxRow, tokio_postgres::Row)| {
             let (xid, table): (i64, u32) = (result.get("xid"), result.get("relation"));
             let is_here = |relation: Option<u32>| relation.is_none_or(|oid| oid == table);
             let gap = gaps.iter().find(|gap| is_here(gap.relation) && xid >= gap.from.cast_signed());
-            let is_skipped = skipped
-                .iter()
-                .any(|range| is_here(range.get(0)) && (range.get::<_, i64>(1)..range.get(2)).contains(&xid));
+
             let proof = match (&point, gap) {
                 (Err(problem), _) => RowProof::Unusable(problem.clone()),
                 (_, Some(gap)) => RowProof::Gap(gap.clone()),
-                _ if is_skipped => RowProof::Skipped,
+                _ if result.get("may_be_skipped") => RowProof::Skipped,
                 _ if result.get("passed") => RowProof::Passed,
                 _ => RowProof::NotPassed,
             };
-            FoundRow { row, proof, cancelled_us: result.get("cancelled_us") }
+            FoundRow {
+                row,
+                proof,
+                cancelled_us: result.get("cancelled_us"),
+                may_have_changed: result.get("may_have_changed"),
+            }
         };
         let rows: Vec<_> = self
             .last_rows(&outboxes, columns, filter, limit, evidence)
@@ -148,32 +142,6 @@ impl Admin {
         stored.dedup_by_key(|row| row.event.position);
         let now = self.query(what, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
         Ok(FoundEvents { rows, stored, is_active, now_us: now[0].get(0) })
-    }
-
-    /// Records that an operator has chosen not to send the rows of some transactions, so that they are not reported as
-    /// delivered. The range starts at the slot's checkpoint and ends now, unless `from` and `to` say otherwise.
-    #[doc(hidden)]
-    pub async fn record_skipped(
-        &self,
-        slot: &str,
-        relation: Option<u32>,
-        from: Option<u64>,
-        to: Option<u64>,
-    ) -> Result<(), Error> {
-        if SchemaLevel::read(self).await? < SchemaLevel::SCHEDULING {
-            return Ok(());
-        }
-        let statement = "
-            update postrider.relay set skipped = coalesce(skipped, '[]') || jsonb_build_object('relation', $2::bigint,
-              'from', coalesce($3::bigint, confirmed_xid::text::bigint, 0),
-              'to', coalesce($4::bigint, pg_current_xact_id()::text::bigint))
-            where slot = $1";
-        let [relation, from, to] =
-            [relation.map(u64::from), from, to].map(|number| number.map(|number| number.to_string()));
-        let parameters = [Some(slot), relation.as_deref(), from.as_deref(), to.as_deref()];
-        self.query_nullable("record the skipped rows", Operation::Relay, statement, &parameters)
-            .await
-            .map(drop)
     }
 
     /// Whether the slot has an undelivered or discarded row for this aggregate. A table without an id column allows no

@@ -4,7 +4,8 @@
 //! with other events, and needs no access to the outbox. The request is deleted in the same transaction, so
 //! the copy of the payload exists only in the WAL or in `postrider.captured`.
 
-mod control;
+pub(crate) mod control;
+mod location;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -13,16 +14,19 @@ use postrider_relay::{AggregateKey, Columns, Lsn, Role, RowFilter};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use self::location::{RowLocation, from_locations, query_locations};
 use crate::connect::admin::Admin;
-use crate::connect::client::Parameter;
+
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::events::EventFilter;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::source::backfill::order;
 use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::records::Records;
 use crate::sql::quote::{comma_list, literal, quoted};
-use crate::sql::state::RowState::Parked;
+use crate::sql::state::RowState::{Cancelled, Parked};
+use crate::sql::state::{HAS_REPLAY_HEADER, IS_DECISION};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
@@ -46,23 +50,6 @@ pub struct ReplayPlan {
     is_order_approximate: bool,
 }
 
-/// Identifies one version of an outbox row.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct RowLocation {
-    table: u32,
-    /// The partition that stores the row, or the table itself.
-    relation: u32,
-    ctid: String,
-    xmin: String,
-}
-
-impl RowLocation {
-    /// Reads the first four columns of a query result.
-    fn read(row: &Row) -> RowLocation {
-        RowLocation { table: row.get(0), relation: row.get(1), ctid: row.get(2), xmin: row.get(3) }
-    }
-}
-
 /// Requests per transaction.
 const BATCH: usize = 500;
 
@@ -80,6 +67,13 @@ impl ReplayPlan {
     /// Whether no event was selected.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
+    }
+
+    /// Removes the rows with these indexes, and returns their number.
+    fn remove(&mut self, indexes: &HashSet<usize>) -> usize {
+        let mut numbers = 0..;
+        self.rows.retain(|_| numbers.next().is_some_and(|number| !indexes.contains(&number)));
+        indexes.len()
     }
 }
 
@@ -125,60 +119,88 @@ impl Admin {
                 so consumers would treat replayed events as new ones";
             return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
         }
+        let table = |outbox: &Outbox| {
+            format!(
+                "select e.number, e.approximate, {}
+                 from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
+                RowLocation::columns(outbox),
+                outbox.from(),
+                outbox.oid
+            )
+        };
         let statement = format!(
-            "select e.outbox, e.relation, e.place::text, e.xid::text, e.approximate from ({}) e order by e.number",
-            order::in_order(&outboxes, |outbox| filter.condition(outbox, columns))
+            "with e as materialized ({}) {} order by 1",
+            order::in_order(&outboxes, |outbox| filter.condition(outbox, columns)),
+            outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
         );
         self.create_helper_functions("look for the events", &statement).await?;
         let found =
             self.query_within("look for the events", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
         let found = found.map_err(|error| self.with_select_grants(error, &outboxes))?;
-        let is_order_approximate = found.iter().any(|row| row.get(4));
+        let is_order_approximate = found.iter().any(|row| row.get("approximate"));
         Ok(ReplayPlan { outboxes, rows: found.iter().map(RowLocation::read).collect(), is_order_approximate })
     }
 
     /// Removes the rows that `filter` rejects from the plan, and returns their number.
     pub async fn filter_replay(&self, plan: &mut ReplayPlan, filter: &RowFilter) -> Result<usize, Error> {
-        let what = "apply outbox.only";
         let mut rejected = HashSet::new();
-        for mut outbox in plan.outboxes.iter().cloned() {
-            outbox.columns.retain(|column| filter.reads(&column.name));
+        for outbox in &plan.outboxes {
+            let mut filtered = outbox.clone();
+            filtered.columns.retain(|column| filter.reads(&column.name));
             let columns: Vec<_> =
-                outbox.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
-            let statement = format!(
-                "select e.outbox, e.relation, e.place::text, e.xid::text, {} {}",
-                outbox.bytes(self.0.encoding),
-                from_locations(&outbox)
-            );
-            self.create_helper_functions(what, &statement).await?;
-            for batch in plan.rows.chunks(BATCH) {
-                for row in self.query_locations(what, &statement, batch).await? {
-                    if !filter.matches(&columns, &row.get::<_, Vec<_>>(4)) {
-                        rejected.insert(RowLocation::read(&row));
-                    }
+                filtered.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
+            let on_row = |number, row: &Row| {
+                if !filter.matches(&columns, &row.get::<_, Vec<_>>(1)) {
+                    rejected.insert(number);
                 }
-            }
+            };
+            self.scan_plan("apply outbox.only", plan, outbox, &filtered.bytes(self.0.encoding), on_row)
+                .await?;
         }
-        plan.rows.retain(|row| !rejected.contains(row));
-        Ok(rejected.len())
+        Ok(plan.remove(&rejected))
     }
 
-    /// Runs a statement that contains [`from_locations`] for the given rows.
-    async fn query_locations(
+    /// Removes the events that an operator has cancelled from the plan. Returns their number, and the number of discarded
+    /// events, which stay in the plan.
+    #[doc(hidden)]
+    pub async fn apply_decisions(
+        &self,
+        target: &RelayTarget,
+        plan: &mut ReplayPlan,
+    ) -> Result<(usize, usize), Error> {
+        let Some(records) = Records::of(self, target).await? else { return Ok((0, 0)) };
+        let (mut cancelled, mut discarded) = (HashSet::new(), 0);
+        for outbox in &plan.outboxes {
+            let Some(records) = records.of_row(outbox) else { continue };
+            let columns = format!("(select every(q.state = {Cancelled}) {records} and {IS_DECISION})");
+            let on_row = |number, row: &Row| match row.get(1) {
+                Some(true) => _ = cancelled.insert(number),
+                Some(false) => discarded += 1,
+                None => {}
+            };
+            self.scan_plan("look for discarded events", plan, outbox, &columns, on_row).await?;
+        }
+        Ok((plan.remove(&cancelled), discarded))
+    }
+
+    /// Selects `columns` for the plan's rows of one table, and passes each result with its index in the plan. The columns
+    /// start at number 1.
+    async fn scan_plan(
         &self,
         what: &str,
-        statement: &str,
-        rows: &[RowLocation],
-    ) -> Result<Vec<Row>, Error> {
-        let (tables, relations, ctids, xmins): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
-            rows.iter().map(|row| (row.table, row.relation, &row.ctid, &row.xmin)).collect();
-        let parameters: [Parameter<'_>; 4] = [
-            (&tables, Type::OID_ARRAY),
-            (&relations, Type::OID_ARRAY),
-            (&ctids, Type::TEXT_ARRAY),
-            (&xmins, Type::TEXT_ARRAY),
-        ];
-        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
+        plan: &ReplayPlan,
+        outbox: &Outbox,
+        columns: &str,
+        mut on_row: impl FnMut(usize, &Row),
+    ) -> Result<(), Error> {
+        let statement = format!("select e.at::oid, {columns} {}", from_locations(outbox));
+        self.create_helper_functions(what, &statement).await?;
+        for (number, batch) in plan.rows.chunks(BATCH).enumerate() {
+            for row in query_locations(self, what, &statement, batch).await? {
+                on_row(number * BATCH + row.get::<_, u32>(0) as usize - 1, &row);
+            }
+        }
+        Ok(())
     }
 
     /// Adds the SELECT grants for the outbox tables to a privilege error.
@@ -229,7 +251,7 @@ impl Admin {
         let what = "submit the replay requests";
         let statement = insert(target, &plan.outboxes, to, id);
         self.begin(what).await?;
-        let inserted = self.query_locations(what, &statement, &plan.rows[rows]).await?;
+        let inserted = query_locations(self, what, &statement, &plan.rows[rows]).await?;
         let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
         let delete = "delete from postrider.command where id = any($1)";
         self.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)])
@@ -246,7 +268,7 @@ impl Admin {
         for outbox in &plan.outboxes {
             let statement =
                 format!("select e.at::oid, octet_length(row(o.*)::text)::oid {}", from_locations(outbox));
-            for row in self.query_locations("measure the events", &statement, rows).await? {
+            for row in query_locations(self, "measure the events", &statement, rows).await? {
                 sizes[row.get::<_, u32>(0) as usize - 1] = row.get::<_, u32>(1) as usize;
             }
         }
@@ -255,30 +277,30 @@ impl Admin {
 
     /// Counts the replayed events that were quarantined at or after this position.
     pub async fn replays_parked(&self, target: &RelayTarget, since: Lsn) -> Result<u64, Error> {
+        Ok(self.parked_replay_rows(target, since, None).await?.iter().map(|(_, events)| events).sum())
+    }
+
+    /// Like [`Self::replays_parked`], but for each reason, and only for one replay if its id is known.
+    #[doc(hidden)]
+    pub async fn parked_replay_rows(
+        &self,
+        target: &RelayTarget,
+        since: Lsn,
+        id: Option<i64>,
+    ) -> Result<Vec<(String, u64)>, Error> {
+        let own = id.map_or_else(String::new, |id| format!("and coalesce(q.replay_id, {id}) = {id}"));
         let statement = format!(
-            "select count(*)::text from postrider.quarantine q
-                         where q.slot = $1 and q.commit_lsn >= $2::text::pg_lsn and q.state = {Parked}
-                           and q.headers::text like '%\"postrider_replay\"%'"
+            "select q.reason, count(*) from postrider.quarantine q
+             where q.slot = $1 and q.commit_lsn >= '{since}' and q.state = {Parked} and {HAS_REPLAY_HEADER} {own}
+             group by 1 order by 1"
         );
-        let parameters = [target.slot(), &since.to_string()];
         let rows =
-            self.query("count quarantined replays", Operation::Operate, &statement, &parameters).await?;
-        Ok(rows.first().and_then(|row| row.get::<_, &str>(0).parse().ok()).unwrap_or_default())
+            self.query("count quarantined replays", Operation::Operate, &statement, &[target.slot()]).await?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).cast_unsigned())).collect())
     }
 }
 
-/// Builds the FROM and WHERE clauses that join locations (`e`) to the rows of one table (`o`).
-fn from_locations(outbox: &Outbox) -> String {
-    format!(
-        "from unnest($1, $2, $3::tid[], $4::xid[]) with ordinality e(outbox, relation, place, xid, at)
-         join {} o on o.ctid = e.place and o.tableoid = e.relation and o.xmin = e.xid
-         where e.outbox = {}",
-        outbox.from(),
-        outbox.oid
-    )
-}
-
-/// Builds the INSERT of the requests, for [`Admin::query_locations`].
+/// Builds the INSERT of the requests, for [`query_locations`].
 fn insert(target: &RelayTarget, outboxes: &[Outbox], to: ReplayTo<'_>, id: Option<i64>) -> String {
     let id = id.map_or_else(String::new, |id| format!("'id', {id},"));
     let destination = match to {

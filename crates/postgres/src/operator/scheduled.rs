@@ -1,14 +1,18 @@
 //! Queries behind `postrider scheduled`. Scheduled events are rows of `postrider.quarantine`.
 
+use std::time::SystemTime;
+
 use postrider_relay::{OperatorAction, Position};
+use tokio_postgres::types::Type;
 
 use super::filter::{Condition, Filter, pending};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use super::requests::SubmittedRequest;
 use crate::connect::admin::Admin;
 use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position::position;
-use crate::sql::state::RowState::Scheduled;
+use crate::sql::state::RowState::{Cancelled, Scheduled};
 
 const WHAT: &str = "list the scheduled events";
 
@@ -62,27 +66,58 @@ impl Admin {
     pub async fn send_scheduled(&self, slot: &str, filter: &Filter) -> Result<SubmittedRequest, Error> {
         self.submit_rows(slot, OperatorAction::Retry, filter, &pending()).await
     }
+}
 
-    /// Cancels the matching events, unless `dry_run` is set. Returns their number, and how many of them cannot be
-    /// cancelled because their outbox table has no id column.
-    #[doc(hidden)]
-    pub async fn cancel_scheduled(
-        &self,
-        slot: &str,
-        filter: &Filter,
-        dry_run: bool,
-    ) -> Result<(u64, u64), Error> {
+/// The result of [`Cancellation::run`].
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Cancellation {
+    /// The number of matching events.
+    pub events: u64,
+    /// The number of events that were cancelled.
+    pub cancelled: u64,
+    /// The cancelled events that were already due, so that a running relay may have read them.
+    pub due: Vec<Position>,
+}
+
+impl Cancellation {
+    /// Cancels exactly the matching events of this relay, or only counts them.
+    pub async fn run(admin: &Admin, slot: &str, filter: &Filter, dry_run: bool) -> Result<Self, Error> {
         let condition = pending_rows(slot, filter);
-        let insert = ", cancelled as (insert into postrider.cancellation (outbox_id)
-            select distinct outbox_id from chosen where outbox_id is not null)";
+        let has_function = SchemaLevel::read(admin).await? >= SchemaLevel::TIMERS;
+        let (change, cancelled) = match (dry_run, has_function) {
+            (true, _) => ("", "0::bigint"),
+            (false, true) => ("", "postrider.cancel_stored($1, array_agg(commit_lsn), array_agg(index))"),
+            (false, false) => (CANCEL_BY_ID, "(select count(*) from cancelled)"),
+        };
         let statement = format!(
-            "with chosen as (select q.outbox_id from postrider.quarantine q where {}){}
-             select count(*), count(*) - count(outbox_id) from chosen",
-            condition.text(),
-            if dry_run { "" } else { insert }
+            "with chosen as materialized (select commit_lsn, index, outbox_id from postrider.quarantine q where {}){change}
+             select count(*), {cancelled}, now() from chosen",
+            condition.text()
         );
-        let found = self.query_quarantine("cancel the events", &statement, &condition).await?;
-        let number = |column| found.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
-        Ok((number(0), number(1)))
+        let rows = admin.query_quarantine("cancel the events", &statement, &condition).await?;
+        let [events, cancelled] = [0, 1].map(|column| rows[0].get::<_, i64>(column).cast_unsigned());
+        if !dry_run && !has_function && cancelled < events {
+            SchemaLevel::TIMERS.require(admin).await?;
+        }
+        // This needs a second statement, because the time must be after the commit.
+        let mut condition = Condition::of_slot(slot);
+        let changed_at = condition.add(rows[0].get::<_, SystemTime>(2), Type::TIMESTAMPTZ);
+        let statement = format!(
+            "select q.commit_lsn, q.index from postrider.quarantine q
+             where {} and q.state = {Cancelled} and q.changed_at = {changed_at} and q.due_at <= now()",
+            condition.text()
+        );
+        let due = admin.query_quarantine("cancel the events", &statement, &condition).await?;
+        let due = due.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)?;
+        Ok(Self { events, cancelled, due })
     }
 }
+
+/// The schema of release 0.2 can only cancel an id, for all relays and replays. This does so if that affects nothing else.
+const CANCEL_BY_ID: &str = ",
+cancelled as (
+  insert into postrider.cancellation (outbox_id) select outbox_id from chosen
+  where (select count(*) from postrider.relay) = 1 and (select count(*) from chosen) = (
+    select count(*) from postrider.quarantine where state = 'scheduled' and outbox_id in (select outbox_id from chosen))
+  returning 1)";

@@ -18,6 +18,8 @@ impl SchemaLevel {
     pub(crate) const OUTBOX_IDS: Self = Self(5);
     /// Release 0.2.0 adds waiting and scheduled rows, cancellations, `cause` and `acknowledged_lsn`.
     pub(crate) const SCHEDULING: Self = Self(7);
+    /// Release 0.3.0 adds timers and `postrider.cancel_stored`.
+    pub(crate) const TIMERS: Self = Self(8);
 
     /// An SQL expression for the level. It reads only the catalog, so it needs no privilege.
     pub(crate) const SQL: &str = "greatest(0,

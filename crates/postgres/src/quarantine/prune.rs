@@ -3,7 +3,8 @@
 //! Nothing may be deleted that the slot could send again. A server crash resets the slot to its last saved
 //! state, and the server saves it whenever `restart_lsn` or `catalog_xmin` moves. Rows below `restart_lsn`
 //! and requests older than `catalog_xmin` are therefore safe to delete. A polling relay never goes back
-//! behind its stored position, and has its own copy of each request.
+//! behind its stored position, and has its own copy of each request. A recovery can read an event again for as long as its
+//! outbox row exists, so [`super::decisions`] keeps some rows longer.
 
 use std::time::Duration;
 
@@ -36,13 +37,15 @@ where slot = $1 and (commit_lsn, index) > ($2, $3)
   and commit_lsn < coalesce($5, (select s.restart_lsn from pg_replication_slots s where s.slot_name = $1))
 order by commit_lsn, index limit $4";
 
-/// Deletes finished rows after ($2, $3) up to ($4, $5) that are older than $6 seconds. Skips locked rows.
+/// The finished rows `q` after ($2, $3) up to ($4, $5) that are older than $6 seconds.
+static EXPIRED: Sql = sql! {"
+slot = $1 and (commit_lsn, index) > ($2, $3) and (commit_lsn, index) <= ($4, $5)
+  and state in {FINAL} and changed_at < now() - $6 * interval '1 second'"};
+
+/// Deletes the expired rows, except those at the physical locations $7. Skips locked rows.
 static DELETE: Sql = sql! {"
 delete from postrider.quarantine where ctid = any (array(
-  select ctid from postrider.quarantine
-  where slot = $1 and (commit_lsn, index) > ($2, $3) and (commit_lsn, index) <= ($4, $5)
-    and state in {FINAL} and changed_at < now() - $6 * interval '1 second'
-  for update skip locked))"};
+  select ctid from postrider.quarantine where {EXPIRED} and ctid <> all ($7::tid[]) for update skip locked))"};
 
 /// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.
 /// A replay's start and cancellation are kept while it may still have events to send.
@@ -96,7 +99,10 @@ impl Transaction<'_> {
         let (to, to_index) = position::of(last);
         let range: [Parameter<'_>; 3] =
             [(&to, Type::PG_LSN), (&to_index, Type::INT8), (&keep_s, Type::FLOAT8)];
-        let rows = self.execute(&DELETE, &[&from[..], &range].concat()).await?;
+        let expired = [&from[..], &range].concat();
+        let kept = self.needed_decisions(&EXPIRED, &expired).await?;
+        let rows = self.execute(&DELETE, &[&expired[..], &[(&kept, Type::TEXT_ARRAY)]].concat()).await?;
+        self.remove_messages(&kept).await?;
         Ok((rows, (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last)))
     }
 }

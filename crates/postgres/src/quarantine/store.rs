@@ -15,7 +15,9 @@ use super::{PIPELINED, Transaction, headers, more_messages};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position;
+use crate::sql::state::HAS_REPLAY_HEADER;
 use crate::sql::state::RowState::{self, Parked, Released, Scheduled, Waiting};
+use crate::sql::text::{Sql, sql};
 
 /// The maximum number of rows per statement.
 const ROWS: usize = 1000;
@@ -45,6 +47,17 @@ fn due_at(row: &RowToStore) -> Option<Timestamp<SystemTime>> {
         .map(|us| if us == i64::MAX { Timestamp::PosInfinity } else { Timestamp::Value(time(us.max(0))) })
 }
 
+/// The condition that a backfill has already stored the new row `t`, which happens if its event was also in the stream. The
+/// copy's commit time is that of the backfill, or for a scheduled event that of the insert. A spilled event is always
+/// stored, because the relay counts on its row.
+static IS_COPIED: Sql = sql! {"
+t.state <> {Waiting} and t.replay_id is null
+and exists (select from postrider.relay where slot = $1 and existing_rows > 0)
+and exists (select from (select * from postrider.quarantine where outbox_id = t.outbox_id offset 0) q
+  where q.slot = $1 and q.replay_id is null and not {HAS_REPLAY_HEADER}
+    and (q.committed_at > t.committed_at or q.committed_at = t.committed_at and t.due_at is not null)
+    and (q.aggregate_key, q.timestamp_s, q.due_at, q.body) is not distinct from (t.aggregate_key, t.timestamp_s, t.due_at, t.body))"};
+
 /// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
 /// copy it again.
 fn insert_statement(schema: SchemaLevel) -> String {
@@ -55,6 +68,7 @@ fn insert_statement(schema: SchemaLevel) -> String {
         _ if schema >= SchemaLevel::OUTBOX_IDS => "outbox_id,",
         _ => "",
     };
+    let is_copied = if schema >= SchemaLevel::SCHEDULING { &*IS_COPIED } else { "false" };
     // In a FROM clause, each array would be copied into a tuple store first.
     let arrays = (2..=26).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
     format!(
@@ -63,6 +77,7 @@ fn insert_statement(schema: SchemaLevel) -> String {
            select $1, {COLUMNS}, headers::json, outbox_row::json, committed_at, {optional} body
            from (select {arrays})
              as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, cause, due_at, replay_id, body)
+           where not ({is_copied})
            on conflict do nothing returning state, {SIZE} as size)
          select {COUNTS} from new"
     )

@@ -16,6 +16,7 @@ pub(crate) mod order;
 pub(crate) mod outbox_table;
 pub(crate) mod published_column;
 mod reader;
+pub(crate) mod records;
 mod selection;
 
 use std::time::Duration;

@@ -8,6 +8,7 @@ use std::fmt::{self, Display, Formatter};
 use RowState::{Cancelled, Delivered, Discarded, Parked, Released, Scheduled, Waiting};
 
 use crate::sql::quote::comma_list;
+use crate::sql::text::{Sql, sql};
 
 /// The column `state`.
 #[doc(hidden)]
@@ -73,6 +74,20 @@ pub(crate) const DEFERRED: States = States(&[Waiting, Scheduled]);
 pub(crate) const FINAL: States = States(&[Delivered, Discarded, Cancelled]);
 /// Events that are or were in quarantine.
 pub(crate) const FAILED: States = States(&[Parked, Released, Delivered, Discarded]);
+
+/// The condition that a replay has made the row `q`, on any schema.
+pub(crate) const HAS_REPLAY_HEADER: &str = "q.headers::text like '%\"postrider_replay\"%'";
+
+/// The condition that the row `q` is the only record of an operator's decision not to send an event. A cancellation by the
+/// application has its own record in `postrider.cancellation`.
+pub(crate) static IS_DECISION: Sql = sql!(
+    "((q.state = {Discarded} or q.state = {Cancelled} and q.changed_by is not null) and not {HAS_REPLAY_HEADER})"
+);
+
+/// Assignments that remove the message from a row, and keep what identifies its event. The column `further` is left to the
+/// caller, because an old schema lacks it.
+pub(crate) const WITHOUT_MESSAGE: &str =
+    "body = null, headers = '{}', outbox_row = null, correlation_id = null";
 
 impl Display for States {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {

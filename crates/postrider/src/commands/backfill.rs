@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair, Source};
+use postrider_postgres::{
+    Admin, BackfillProgress, Error, Recovery, RelayTarget, RowState, SlotRepair, Source, stored_backfill_rows,
+};
+use postrider_relay::Ignored;
 
 use super::failure;
 use super::setup_progress::print_progress;
@@ -61,15 +64,29 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
         return Ok(failure(&format!("{} of {rows} existing rows are sent; {advice}", now.sent)));
     }
     admin.finish_backfill(target).await?;
-    let quarantined = quarantined(&health_state);
-    let in_quarantine = match quarantined {
-        0 => String::new(),
-        _ => format!(", {quarantined} in quarantine (postrider quarantine list)"),
-    };
-    report::add("sent", rows.saturating_sub(quarantined));
-    report::add("quarantined", quarantined);
-    print(&format!("existing rows: {} sent{in_quarantine}\n", rows.saturating_sub(quarantined)))?;
+    report_rows(admin, target, rows, filtered(&health_state)).await?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints what has become of the rows of a finished backfill.
+async fn report_rows(admin: &Admin, target: &RelayTarget, rows: u64, filtered: u64) -> anyhow::Result<()> {
+    let stored = stored_backfill_rows(admin, target.slot()).await?;
+    let count = |state: RowState| stored.get(state.as_str()).copied().unwrap_or_default();
+    let quarantined = count(RowState::Parked) + count(RowState::Released);
+    let unsent = [
+        (quarantined, "in quarantine (postrider quarantine list)"),
+        (count(RowState::Waiting), "waiting"),
+        (count(RowState::Scheduled), "scheduled"),
+        (count(RowState::Cancelled), "cancelled"),
+        (count(RowState::Discarded), "discarded"),
+        (filtered, "skipped by outbox.only"),
+    ];
+    let sent = rows.saturating_sub(unsent.iter().map(|(rows, _)| rows).sum());
+    report::add("sent", sent);
+    report::add("quarantined", quarantined);
+    let mut parts = vec![format!("{sent} sent")];
+    parts.extend(unsent.iter().filter(|(rows, _)| *rows > 0).map(|(rows, state)| format!("{rows} {state}")));
+    print(&format!("existing rows: {}\n", parts.join(", ")))
 }
 
 /// Carries out the recovery that `driver` has previewed, and sends its rows.
@@ -140,6 +157,16 @@ async fn run_source(
 /// The number of rows that this process has quarantined.
 fn quarantined(health_state: &HealthState) -> u64 {
     health_state.read().relay.as_ref().map_or(0, |relay| relay.counters.quarantined.values().sum())
+}
+
+/// The number of rows that this process has skipped because of `outbox.only`.
+fn filtered(health_state: &HealthState) -> u64 {
+    let state = health_state.read();
+    state
+        .relay
+        .as_ref()
+        .and_then(|relay| relay.counters.ignored.get(Ignored::Filtered.as_str()).copied())
+        .unwrap_or(0)
 }
 
 /// How often the progress bar is updated.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, EventFilter};
+use postrider_postgres::{Admin, EventFilter, RelayTarget};
 use serde::Serialize;
 
 use super::{connect, failure, unconfirmed};
@@ -36,9 +36,12 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     // The outbox is first, so that no backfill or replay copies a row afterwards.
     let mut rows: BTreeMap<_, _> =
         admin.erase_rows(&target, &config.outbox.columns(), &filter, !args.yes).await?.into_iter().collect();
-    let behind =
-        if args.yes { wait_for_relays(&admin, Duration::from_secs(args.wait)).await? } else { Vec::new() };
-    let (stored, discarded) = admin.erase_stored(&filter, !args.yes).await?;
+    let wait = Duration::from_secs(args.wait);
+    let mut behind = if args.yes { wait_for_relays(&admin, wait, |_| true).await? } else { Vec::new() };
+    let (stored, discarded) = admin.erase_stored(&target, &filter, !args.yes).await?;
+    if args.yes && discarded > 0 && behind.is_empty() {
+        behind = wait_for_active_relays(&admin, &target, wait).await?;
+    }
     rows.insert("postrider.quarantine".to_owned(), stored);
     let result = ResultJson { erased: args.yes, rows, discarded, behind };
     if args.output.json {
@@ -68,10 +71,29 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     })
 }
 
-/// Returns the relays that have not passed the committed events within `limit`.
-async fn wait_for_relays(admin: &Admin, limit: Duration) -> anyhow::Result<Vec<String>> {
+/// Waits until the running relays have read the requests to drop events from their memory. Returns those that have not.
+async fn wait_for_active_relays(
+    admin: &Admin,
+    target: &RelayTarget,
+    limit: Duration,
+) -> anyhow::Result<Vec<String>> {
+    let mut active = Vec::new();
+    for (slot, _) in admin.relay_ends().await? {
+        if admin.has_active_relay(&target.with_slot(&slot)?).await? {
+            active.push(slot);
+        }
+    }
+    wait_for_relays(admin, limit, |slot| active.iter().any(|active| active == slot)).await
+}
+
+/// Returns those of the wanted relays that have not passed the committed events and requests within `limit`.
+pub(super) async fn wait_for_relays(
+    admin: &Admin,
+    limit: Duration,
+    is_wanted: impl Fn(&str) -> bool,
+) -> anyhow::Result<Vec<String>> {
     let (deadline, mut behind) = (Instant::now() + limit, Vec::new());
-    for (slot, end) in admin.relay_ends().await? {
+    for (slot, end) in admin.relay_ends().await?.into_iter().filter(|(slot, _)| is_wanted(slot)) {
         while !admin.has_passed(&slot, end).await? {
             if Instant::now() >= deadline {
                 behind.push(slot);

@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Source};
+use postrider_postgres::{
+    Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Skipped, Source,
+};
 
 use super::backfill;
 use super::setup_progress::print_progress;
@@ -66,6 +68,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
             bail!("skip the existing rows: they are being sent (server pid {pid}); stop that process first");
         }
+        Skipped::Existing.record(&admin, target.slot()).await?;
         admin.finish_backfill(&target).await?;
         print(&format!("backfill abandoned: {}\n", unfinished.what))?;
     }
@@ -79,7 +82,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         Source::Wal => admin.init_with_backfill(&target, options, backfill, on_progress).await?,
     }
     if is_new && !publishes {
-        admin.record_skipped(target.slot(), None, Some(0), None).await?;
+        Skipped::Existing.record(&admin, target.slot()).await?;
     }
     // A plain init of a second relay must not remove the comment of one that polls the same table.
     if init.source == Some(cli::Source::Wal) {
@@ -151,7 +154,7 @@ async fn handle_existing_rows(
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
         if has_added_rows && init.existing == Some(cli::Existing::Skip) {
             for gap in admin.dismiss_gaps(&target, is_added_table).await? {
-                admin.record_skipped(target.slot(), gap.relation, Some(gap.from), gap.to).await?;
+                Skipped::Gap(&gap).record(admin, target.slot()).await?;
                 print(&format!("skipped: {gap}\n"))?;
             }
         } else if let Err(gap) = inspection.check_no_gap(&target) {

@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use postrider_postgres::{
-    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair, SourceFacts,
+    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, Skipped, SlotRepair, SourceFacts,
 };
 
 use super::{backfill, connect, exit_code, unconfirmed};
@@ -106,7 +106,7 @@ async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow
         ));
     }
     for gap in admin.dismiss_gaps(target, |_| true).await? {
-        admin.record_skipped(target.slot(), gap.relation, Some(gap.from), gap.to).await?;
+        Skipped::Gap(&gap).record(admin, target.slot()).await?;
         report::add("dismissed", gap);
     }
     print("the gap is dismissed\n")?;

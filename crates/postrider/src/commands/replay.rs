@@ -6,14 +6,15 @@ mod window;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use postrider_postgres::{Admin, RelayTarget, Source};
-use postrider_relay::RowFilter;
+use anyhow::bail;
+use postrider_postgres::{Admin, RelayTarget, ReplaySupport, Source};
+use postrider_relay::{Reason, RowFilter};
 use serde::Serialize;
 
 use self::submission::{Interruption, Submission};
 use self::window::Window;
 use super::backfill::APPROXIMATE_ORDER;
-use super::{connect, failure, selection};
+use super::{connect, exit_code, selection};
 use crate::cli::Replay;
 use crate::config::{Config, build};
 use crate::output::table::count;
@@ -22,6 +23,9 @@ use crate::output::{notice, print, print_json};
 /// How long submission may stall with `--no-wait`.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+const OUTDATED_RELAY: &str =
+    "the active relay may be too old to understand this request; upgrade all relays, and run postrider init";
+
 /// The output of `--json`.
 #[derive(Default, Serialize)]
 struct ResultJson {
@@ -29,6 +33,12 @@ struct ResultJson {
     events: usize,
     /// The number of rows skipped because they do not match `outbox.only`.
     filtered: usize,
+    /// The number of events skipped because `scheduled cancel` has cancelled them.
+    withdrawn: usize,
+    /// The number of matching events that an operator has discarded. They are sent like the others.
+    discarded: usize,
+    /// The number of matching events whose rows were deleted before they could be submitted.
+    missing: u64,
     /// The number of requests submitted: 0 with `--dry-run`, and less than `events` if rows were deleted
     /// meanwhile or the replay ended early.
     asked: u64,
@@ -60,6 +70,13 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         Some(only) if !replay.include_filtered => admin.filter_replay(&mut found, &only).await?,
         _ => 0,
     };
+    let (withdrawn, discarded) = admin.apply_decisions(&target, &mut found).await?;
+    if discarded > 0 {
+        notice(&format!(
+            "the selection includes {}, which a replay sends after all",
+            count(discarded as u64, "discarded event")
+        ));
+    }
     if found.is_order_approximate() {
         notice(APPROXIMATE_ORDER);
     }
@@ -69,9 +86,14 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
             "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
         ))?;
     }
+    if withdrawn > 0 && !json {
+        print(&format!("rows skipped because their events are cancelled: {withdrawn}\n"))?;
+    }
     let mut output = ResultJson {
         events: found.len(),
         filtered,
+        withdrawn,
+        discarded,
         since: filter.since,
         until: filter.until,
         ..ResultJson::default()
@@ -84,6 +106,10 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         return Ok(ExitCode::SUCCESS);
     }
     admin.check_relay_reads_requests(&target).await?;
+    let support = ReplaySupport::of(&admin, &target).await?;
+    if support != ReplaySupport::Full && replay.queue.is_some() {
+        bail!("replay to one queue: {OUTDATED_RELAY}");
+    }
     let before = admin.source_end(target.slot()).await?;
     // Without a relay there is no pace to keep.
     let window = if admin.has_active_relay(&target).await? {
@@ -92,9 +118,12 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         Window::new(usize::MAX, usize::MAX)
     };
     let wait = replay.waiting.limit();
-    let mut submission = Submission::start(&admin, &target, window, wait.unwrap_or(SUBMIT_TIMEOUT)).await?;
+    let id = if support == ReplaySupport::Basic { None } else { admin.start_replay(target.slot()).await? };
+    let mut submission = Submission::new(&admin, &target, id, window, wait.unwrap_or(SUBMIT_TIMEOUT))?;
     let mut interruption = submission.submit(&found, replay.destination()).await?;
     (output.asked, output.end_lsn) = (submission.asked, Some(submission.end.to_string()));
+    output.missing = submission.rows as u64 - submission.asked;
+    let mut parked = Vec::new();
     if !json {
         print(&format!("asked the relay to send {} again\n", count(output.asked, "event")))?;
     }
@@ -103,67 +132,92 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
             interruption = submission.settle().await?;
         }
         output.settled = Some(interruption.is_none());
-        output.parked = Some(admin.replays_parked(&target, before).await?);
+        parked = admin.parked_replay_rows(&target, before, id).await?;
+        output.parked = Some(parked.iter().map(|(_, events)| events).sum());
         output.unrouted = Some(submission.unrouted);
     }
     output.cancelled = interruption == Some(Interruption::Cancelled);
     if json {
         print_json(&output)?;
     }
+    // These problems can also accompany an interruption.
+    let mut problems = Vec::from_iter(explain_parked(&parked, replay));
+    if output.missing > 0 {
+        problems.push(format!(
+            "{} could not be sent: the outbox row was deleted meanwhile, or was updated and has no unique id",
+            count(output.missing, "event")
+        ));
+    }
+    // A slot that is advanced or replaced also passes the requests.
+    let unreported = output.asked.saturating_sub(submission.done + output.parked.unwrap_or_default());
+    if unreported > 0 && output.settled == Some(true) && id.is_some() {
+        problems.push(format!(
+            "the relay has not reported a result for {}, which happens if its slot was advanced or replaced; repeat the command",
+            count(unreported, "event")
+        ));
+    }
     match interruption {
         Some(interruption) => {
-            Ok(failure(&explain(&admin, &target, &submission, interruption, found.len()).await))
+            problems.push(explain(&admin, &target, &submission, interruption, found.len()).await);
         }
-        None => conclude(&output, &submission, replay),
+        None => problems.extend(conclude(&output, &submission, replay, problems.is_empty())?),
     }
+    for problem in &problems {
+        notice(problem);
+    }
+    Ok(exit_code(problems.is_empty()))
 }
 
-/// Reports the result of a replay that was not interrupted.
-fn conclude(output: &ResultJson, submission: &Submission<'_>, replay: &Replay) -> anyhow::Result<ExitCode> {
-    let (parked, unrouted) = (output.parked.unwrap_or_default(), output.unrouted.unwrap_or_default());
+/// Says how to send the copies that were quarantined. `parked` has their number for each reason.
+fn explain_parked(parked: &[(String, u64)], replay: &Replay) -> Option<String> {
+    let events: u64 = parked.iter().map(|(_, events)| events).sum();
+    let is_refused = parked.iter().any(|(reason, _)| reason == Reason::ChannelClosed.as_str());
+    let hint = if is_refused && replay.queue.is_some() {
+        "; --queue requires the relay's write permission on amq.default. Grant it, then run: postrider quarantine retry \
+         --reason channel_closed"
+    } else {
+        ""
+    };
+    (events > 0).then(|| {
+        format!("{} could not be delivered: see postrider quarantine list{hint}", count(events, "event"))
+    })
+}
+
+/// Prints the result of a replay that was not interrupted, and returns the problem if events reached no queue.
+fn conclude(
+    output: &ResultJson,
+    submission: &Submission<'_>,
+    replay: &Replay,
+    is_complete: bool,
+) -> anyhow::Result<Option<String>> {
+    let unrouted = output.unrouted.unwrap_or_default();
+    let events = count(unrouted, "event");
     if let Some(queue) = replay.queue.as_ref().filter(|_| unrouted > 0) {
-        let events = count(unrouted, "event");
-        return Ok(failure(&format!(
-            "{events} reached no queue, because the queue {queue:?} does not exist"
-        )));
-    }
-    if unrouted > 0 && !replay.output.json {
-        print(&format!("events that the exchange routed to no queue: {unrouted} of {}\n", output.asked))?;
-    }
-    if parked > 0 {
-        let hint = replay
-            .queue
-            .as_ref()
-            .map_or("", |_| "; --queue requires the relay's write permission on amq.default");
-        return Ok(failure(&format!(
-            "{} could not be delivered: see postrider quarantine list{hint}",
-            count(parked, "event")
-        )));
+        return Ok(Some(format!("{events} reached no queue, because the queue {queue:?} does not exist")));
     }
     // Another exchange is expected to route only the events that its consumers want.
-    if unrouted > 0 && (replay.exchange.is_none() || unrouted == output.asked) {
-        return Ok(failure(&format!(
-            "{} reached no queue: bind one, and replay again",
-            count(unrouted, "event")
-        )));
+    let problem = (unrouted > 0 && (replay.exchange.is_none() || unrouted == output.asked))
+        .then(|| format!("{events} reached no queue: bind one, and replay again"));
+    if output.settled.is_none() || replay.output.json {
+        return Ok(problem);
     }
-    if output.settled.is_some() && !replay.output.json {
-        let Submission { scheduled, withdrawn, .. } = *submission;
-        if scheduled > 0 {
-            print(&format!(
-                "events that will be sent when they are due, unless you run replay --cancel: {scheduled}\n"
-            ))?;
-        }
-        if withdrawn > 0 {
-            print(&format!("cancelled events, which were not sent: {withdrawn}\n"))?;
-        }
-        print(if unrouted + scheduled + withdrawn > 0 {
-            "all other events were delivered\n"
-        } else {
-            "all events were delivered\n"
-        })?;
+    let Submission { scheduled, withdrawn, .. } = *submission;
+    if unrouted > 0 {
+        print(&format!("events that the exchange routed to no queue: {unrouted} of {}\n", output.asked))?;
     }
-    Ok(ExitCode::SUCCESS)
+    if scheduled > 0 {
+        print(&format!(
+            "events that will be sent when they are due, unless you run replay --cancel: {scheduled}\n"
+        ))?;
+    }
+    if withdrawn > 0 {
+        print(&format!("cancelled events, which were not sent: {withdrawn}\n"))?;
+    }
+    if is_complete && problem.is_none() {
+        let is_all = unrouted + scheduled + withdrawn == 0 && output.withdrawn == 0;
+        print(if is_all { "all events were delivered\n" } else { "all other events were delivered\n" })?;
+    }
+    Ok(problem)
 }
 
 /// Says what an interrupted replay of `events` rows has and has not submitted.
@@ -193,16 +247,15 @@ async fn explain(
         ),
         Interruption::Stalled if admin.confirmed(target).await.is_ok_and(|lsn| lsn >= Some(submission.end)) => {
             "all events were submitted, but some still wait for the broker to accept them. Do not repeat the command: \
-             the relay will send them, unless you run postrider replay --cancel. See postrider status"
+             the relay keeps trying, unless you run postrider replay --cancel. See postrider status"
                 .to_owned()
         }
         Interruption::Stalled => {
             let polls = matches!(admin.source(target.slot()).await, Ok(Source::Polling));
             let position = if polls { "the confirmed position" } else { "the slot" };
             format!(
-                "the result is not known yet, because {position} has not passed the requests. Do not repeat \
-                 the command: the relay has published these events or will do so, and an earlier event may \
-                 be holding {position} back. See postrider status and postrider quarantine list"
+                "the result is not known yet, because {position} has not passed the requests. Do not repeat the command: \
+                 the relay keeps trying, unless you run postrider replay --cancel. postrider status shows what holds it back"
             )
         }
     }
@@ -212,6 +265,9 @@ async fn explain(
 pub(crate) async fn cancel_replays(config: &Config, json: bool) -> anyhow::Result<ExitCode> {
     let admin = connect(config).await?;
     admin.require_current_schema().await?;
+    if ReplaySupport::of(&admin, &build::target(config)?).await? == ReplaySupport::Basic {
+        bail!("cancel the replays: {OUTDATED_RELAY}");
+    }
     let cancelled = admin.cancel_replay(&config.postgres.slot, None).await?;
     if json {
         return print_json(&ResultJson { cancelled, ..ResultJson::default() });

@@ -7,7 +7,9 @@ mod adopt;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, AdvanceTo, Error, Progress, Slot, SlotOptions, Source};
+use postrider_postgres::{
+    Admin, AdvanceTo, Error, Progress, Reason, Skipped, Slot, SlotOptions, Source, UnsentEvents,
+};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
@@ -15,7 +17,7 @@ use super::setup_progress::{print_progress, print_waiting};
 use super::{EXIT_USAGE, connect, unconfirmed};
 use crate::cli;
 use crate::config::{Config, ConfigError, build};
-use crate::output::table::{self, or_dash, print_table, size_cell};
+use crate::output::table::{self, count, or_dash, print_table, size_cell};
 use crate::output::{notice, print, print_json};
 use crate::run::recovery::facts::Holder;
 use crate::run::recovery::named_slot::NamedSlot;
@@ -153,7 +155,11 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
             matches!(&progress, Progress::Object { object, created: true } if object.starts_with("slot "));
         print_waiting(&progress);
     };
+    let is_new = admin.inspect(&target).await.is_ok_and(|inspection| inspection.record.is_none());
     admin.slot_create(&target, options, &mut print_progress).await?;
+    if is_new {
+        Skipped::Existing.record(&admin, name).await?;
+    }
     if json {
         return print_json(&CreateJson { slot: name, created });
     }
@@ -168,6 +174,8 @@ struct DropJson<'a> {
     dropped: bool,
     /// Bytes of WAL that had not been acknowledged.
     lost_bytes: Option<i64>,
+    /// The events that stay in `postrider.quarantine`. Null if the role may not read that table.
+    stored: Option<UnsentEvents>,
 }
 
 async fn drop_slot(
@@ -189,10 +197,38 @@ async fn drop_slot(
     } else if !json {
         print(&format!("slot {name}: dropped, with {lost} of WAL undelivered\n"))?;
     }
+    let stored =
+        if slot.elsewhere { Some(UnsentEvents::default()) } else { unsent_events(admin, name).await? };
+    if let Some(events) = stored.and_then(describe) {
+        notice(&format!(
+            "the relay has also stored {events}, and cannot send them without a slot. To send them, run postrider \
+             recover with its configuration; to delete them, run postrider slot forget {name} --yes"
+        ));
+    }
     if json {
-        print_json(&DropJson { slot: name, dropped: yes, lost_bytes: slot.lag_bytes })?;
+        print_json(&DropJson { slot: name, dropped: yes, lost_bytes: slot.lag_bytes, stored })?;
     }
     Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
+}
+
+/// Counts the relay's stored events, unless the role may not read them.
+async fn unsent_events(admin: &Admin, slot: &str) -> Result<Option<UnsentEvents>, Error> {
+    match UnsentEvents::count(admin, slot).await {
+        Err(Error::Stop(problem)) if problem.reason == Reason::Rights => Ok(None),
+        counts => counts.map(Some),
+    }
+}
+
+/// Formats the counts, as in "3 unsent events (2 quarantined, 1 scheduled)". Returns `None` if there is no event.
+fn describe(UnsentEvents { quarantined, waiting, scheduled }: UnsentEvents) -> Option<String> {
+    let states = [(quarantined, "quarantined"), (waiting, "waiting"), (scheduled, "scheduled")];
+    let parts: Vec<_> = states
+        .iter()
+        .filter(|(events, _)| *events > 0)
+        .map(|(events, state)| format!("{events} {state}"))
+        .collect();
+    let total = quarantined + waiting + scheduled;
+    (total > 0).then(|| format!("{} ({})", count(total, "unsent event"), parts.join(", ")))
 }
 
 /// The output of `slot advance --json`.
@@ -226,7 +262,7 @@ async fn advance(
     };
     let description = new_lsn.map_or_else(|| "the end of the WAL".to_owned(), |lsn| lsn.to_string());
     if yes {
-        admin.record_skipped(name, None, None, None).await?;
+        Skipped::SinceCheckpoint.record(admin, name).await?;
         if !json {
             print(&format!("slot {name}: advanced from {from} to {description}\n"))?;
         }
@@ -257,20 +293,29 @@ fn skipped_wal(slot: &Slot, to: AdvanceTo) -> String {
 
 async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode> {
     if !yes {
+        let stored = unsent_events(admin, name).await?.and_then(describe);
+        let stored = stored
+            .map_or_else(String::new, |events| format!(", and {events} that it has stored would be deleted"));
         return Ok(unconfirmed(&format!(
-            "prune could then delete rows that the slot {name} has not delivered, and no relay would send its \
-             scheduled or spilled events; add --yes to confirm"
+            "prune could then delete rows that the slot {name} has not delivered{stored}; add --yes to confirm"
         )));
     }
     if admin.source(name).await? == Source::Polling {
-        bail!("forget the relay {name}: it polls; remove it with: select postrider.stop_polling('{name}')");
+        bail!(
+            "forget the relay {name}: it polls; remove it with: select postrider.stop_polling('{name}'); if it has stored \
+             events, repeat this command afterwards to delete them"
+        );
     }
-    if !admin.slot_forget(name).await? {
+    let was_recorded = admin.slot_forget(name).await?;
+    // Stored events also outlive their relay after `stop_polling`, and after this command in earlier releases.
+    let deleted = describe(UnsentEvents::delete(admin, name).await?);
+    if !was_recorded && deleted.is_none() {
         bail!(
             "forget the slot {name}: it is not recorded, or it still exists (run postrider slot drop first)"
         );
     }
-    print(&format!("slot {name}: forgotten\n"))?;
+    let deleted = deleted.map_or_else(String::new, |events| format!("; deleted {events}"));
+    print(&format!("slot {name}: forgotten{deleted}\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,7 +4,9 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::preflight::relay_row::ACKNOWLEDGED;
 use crate::preflight::schema_level::SchemaLevel;
+use crate::preflight::source_facts::SourceFacts;
 use crate::sql::quote::literal;
 use crate::sql::state::RowState::{Cancelled, Scheduled, Waiting};
 use crate::sql::target::RelayTarget;
@@ -25,6 +27,42 @@ select coalesce((r.replays #>> array[$2, 'done'])::bigint, 0), coalesce((r.repla
     where c.id > $2::bigint and c.verb = 'cancel_replay' and c.argument ->> 'slot' = $1
       and to_jsonb($2::bigint) between c.argument -> 'from' and c.argument -> 'to')
 from postrider.relay r where r.slot = $1";
+
+/// Whether the active relay understands the replay requests of release 0.2. An older one cannot follow or cancel a replay,
+/// and would send a replay for one queue to another.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplaySupport {
+    /// It does, or no relay is active.
+    Full,
+    /// The relay polls and does not show its version, and one of release 0.2 has polled before.
+    Unknown,
+    /// The relay or the schema is older.
+    Basic,
+}
+
+impl ReplaySupport {
+    /// Since release 0.2, a relay stores the positions that it acknowledges, or else the timeline on which it polls.
+    pub async fn of(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
+        let inspection = admin.inspect(target).await?;
+        let stores_positions =
+            format!("select from postrider.relay r where slot = $1 and {ACKNOWLEDGED} is not null");
+        let (what, slot) = ("check the relay's version", [target.slot()]);
+        Ok(match inspection.source() {
+            source if !source.is_active() => Self::Full,
+            SourceFacts::Wal(_)
+                if admin.exists(what, Operation::Operate, &stores_positions, &slot).await? =>
+            {
+                Self::Full
+            }
+            SourceFacts::Polling(poller) if poller.relay_version.is_some() => Self::Full,
+            SourceFacts::Polling(_) if inspection.record.as_ref().is_some_and(|row| row.timeline != 0) => {
+                Self::Unknown
+            }
+            _ => Self::Basic,
+        })
+    }
+}
 
 impl Admin {
     /// Returns the id of a new replay, or `None` if the schema is too old to track replays.

@@ -24,6 +24,8 @@ pub struct PollerFacts {
     pub pending_events: u64,
     /// The age of the oldest of them, or 0.
     pub oldest_pending_seconds: f64,
+    /// The version of the relay that last took the lease, from release 0.3 on.
+    pub(crate) relay_version: Option<String>,
     sequence_problem: Option<String>,
     /// Whether `postrider.command` has a working trigger.
     captures_requests: bool,

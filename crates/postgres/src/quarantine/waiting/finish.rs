@@ -12,7 +12,7 @@ use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::{Parameter, Transaction};
 use crate::sql::position;
 use crate::sql::state::DEFERRED;
-use crate::sql::state::RowState::{Parked, Waiting};
+use crate::sql::state::RowState::{Cancelled, Parked, Waiting};
 
 /// The rows `q` at the positions in $2 and $3, with their number `at` in those arrays.
 const NAMED: &str = "
@@ -43,9 +43,10 @@ impl Transaction<'_> {
     ) -> Result<(), Error> {
         if !delivered.is_empty() {
             let (lsns, indexes) = position::of_all(delivered);
+            // A row that was cancelled while its event was at the broker must not claim that it was never sent.
             let delete = format!(
                 "delete from postrider.quarantine
-                 where ctid = any (array(select q.place from {NAMED} where q.state in {DEFERRED}))
+                 where ctid = any (array(select q.place from {NAMED} where q.state in {DEFERRED} or q.state = {Cancelled}))
                  returning state, {SIZE} as size"
             );
             self.remove(&delete, &[(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)]).await?;

@@ -7,7 +7,7 @@ use crate::error::Error;
 /// The column that the standard outbox has for this purpose. It holds the time of the insert in microseconds, because a
 /// sequence would change the writer's `lastval()`. Commit timestamps are not used beside it, because a restore replaces
 /// them.
-const INSERT_ORDER: &str = "insert_order";
+pub(super) const INSERT_ORDER: &str = "insert_order";
 
 /// What a table offers to order its rows, besides the mapped columns.
 #[derive(Clone, Debug, Default)]

@@ -76,6 +76,43 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
     )
 }
 
+/// Like [`in_order`], but only the last `limit` rows are certain to be included, and their numbers are smaller.
+///
+/// Sorting every matching row is slow. The last rows belong to the aggregates that have the latest event times, so only
+/// those aggregates are sorted.
+pub(crate) fn last_in_order(
+    outboxes: &[Outbox],
+    condition: impl Fn(&Outbox) -> String,
+    limit: u32,
+) -> String {
+    let aggregate = |outbox: &Outbox| {
+        [Role::AggregateType, Role::AggregateId].map(|role| format!("({})::text", outbox.value(role)))
+    };
+    let table = |outbox: &Outbox| {
+        let ([kind, id], time) = (aggregate(outbox), outbox.time().unwrap_or_else(|| "null".to_owned()));
+        format!(
+            "select ({time})::timestamptz as at, {kind} as type, {id} as id from {} o where {}",
+            outbox.from(),
+            condition(outbox)
+        )
+    };
+    let is_latest = |outbox: &Outbox| {
+        let [kind, id] = aggregate(outbox);
+        format!(
+            "({}) and ((coalesce({kind}, ''), coalesce({id}, '')) in (table latest)) is true",
+            condition(outbox)
+        )
+    };
+    format!(
+        "with latest as materialized (
+           select coalesce(type, ''), coalesce(id, '')
+           from (select * from ({}) r order by at desc nulls last, type desc, id desc limit {limit}) r)
+         {}",
+        outboxes.iter().map(table).collect::<Vec<_>>().join(" union all "),
+        in_order(outboxes, is_latest)
+    )
+}
+
 /// Returns SQL expressions for the commit timestamp of the row `o`, and for whether it is certainly that of the insert.
 /// An uncertain timestamp is used only if the table has no serial column.
 fn commit_time(CommitTimes { loaded, counted }: &CommitTimes, has_serial: bool) -> (String, String) {

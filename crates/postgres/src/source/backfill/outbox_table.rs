@@ -16,6 +16,13 @@ use crate::sql::target::{RelayTarget, TableName};
 /// `int8`, `int2`, `int4`, `float4`, `float8` and `numeric`.
 pub(super) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
 
+pub(crate) const UUID: u32 = 2950;
+/// `int8`, `int2` and `int4`.
+pub(crate) const INTEGERS: [u32; 3] = [20, 21, 23];
+const BPCHAR: u32 = 1042;
+/// `text`, `bpchar` and `varchar`.
+const TEXTS: [u32; 3] = [25, BPCHAR, 1043];
+
 /// Temporary functions used by [`Outbox::part`], [`Outbox::time`] and [`Outbox::bytes`].
 ///
 /// They catch conversion errors, so that one row with invalid JSON, an invalid time or an unconvertible
@@ -210,7 +217,6 @@ impl Outbox {
 
     /// The event's timestamp, or `None` if the column is missing or a number without a unit. Needs [`FUNCTIONS`].
     pub(crate) fn time(&self) -> Option<String> {
-        const TEXTS: [u32; 3] = [25, 1042, 1043];
         if let (name, Some(unit)) = EpochUnit::split(&self.sources.occurred_at.column) {
             let column = self.find_column(name).filter(|column| NUMBERS.contains(&column.type_id))?;
             let seconds = format!("{}::numeric / {}", column.reference(), unit.per_second);
@@ -229,6 +235,36 @@ impl Outbox {
     /// The id column if it is numeric.
     pub(super) fn numeric_id(&self) -> Option<String> {
         self.mapped_column(Role::Id).filter(|id| NUMBERS.contains(&id.type_id)).map(Column::reference)
+    }
+
+    /// The type of the id, if it has a column of its own.
+    pub(super) fn id_type(&self) -> Option<u32> {
+        self.mapped_column(Role::Id).map(|column| column.type_id)
+    }
+
+    /// The id as `postrider.quarantine` stores it, or `None` if the table has no id. Needs [`FUNCTIONS`].
+    pub(crate) fn id_text(&self) -> Option<String> {
+        self.part(Role::Id).map(|id| format!("nullif(format('%s', {id}), '')"))
+    }
+
+    /// A condition that holds if [`Self::id_text`] equals the SQL expression `text`. It can use the id's index.
+    pub(crate) fn has_id(&self, text: &str) -> String {
+        let (Some(id), Some(id_text)) = (self.part(Role::Id), self.id_text()) else {
+            return "false".to_owned();
+        };
+        match self.id_type() {
+            Some(UUID) => format!(
+                "{id} = case when {text} ~ '^[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}$' then {text}::uuid end"
+            ),
+            Some(type_id) if INTEGERS.contains(&type_id) => format!(
+                "{id} = case when {text} !~ '^-?[0-9]+$' then null
+                   when abs({text}::numeric) <= {} then {text}::bigint end",
+                i64::MAX
+            ),
+            Some(BPCHAR) => format!("{id} = {text}::bpchar"),
+            Some(type_id) if TEXTS.contains(&type_id) => format!("{id} = {text}"),
+            _ => format!("{id_text} = {text}"),
+        }
     }
 
     /// Like [`Self::column`], but also resolves JSON paths and alternatives. Needs [`FUNCTIONS`].

@@ -7,6 +7,7 @@ use postrider_relay::Columns;
 use super::delivered_before::DeliveredBefore;
 use super::outbox_table::Outbox;
 use super::published_column::PublishedColumn;
+use super::records::Records;
 use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::preflight::coverage::full_xid;
@@ -14,7 +15,8 @@ use crate::preflight::coverage::gap::Gap;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 
-/// Selects the rows to backfill. The rows of the slot's open gaps are always included.
+/// Selects the rows to backfill. The rows of the slot's open gaps are included, but never a row whose event is in the slot's
+/// quarantine table, whatever its state there.
 #[derive(Clone, Debug)]
 pub struct Backfill {
     /// The outbox column mapping, which determines the order of the rows.
@@ -35,6 +37,7 @@ pub(crate) struct Selection {
     checkpoint_at: Option<String>,
     /// With `outbox.published_at`, the condition for unmarked rows, by table OID.
     unmarked: BTreeMap<u32, String>,
+    records: Option<Records>,
 }
 
 impl Selection {
@@ -44,10 +47,11 @@ impl Selection {
         let gaps = self.gaps.iter().map(|gap| gap.condition(time.as_deref(), self.checkpoint));
         let terms = self.delivered.iter().map(|delivered| delivered.is_missing(outbox)).chain(gaps);
         let selected = terms.reduce(|all, term| all + " or " + &term).unwrap_or_else(|| "false".to_owned());
-        match self.unmarked.get(&outbox.oid) {
-            Some(unmarked) => format!("({selected}) and {unmarked}"),
-            None => selected,
-        }
+        let records = self.records.as_ref().and_then(|records| records.of_row(outbox));
+        let mut terms = vec![format!("({selected})")];
+        terms.extend(self.unmarked.get(&outbox.oid).cloned());
+        terms.extend(records.map(|records| format!("not exists (select {records})")));
+        terms.join(" and ")
     }
 
     /// An SQL condition that holds if the selected row `o` was probably not inserted during a gap: a table rewrite or an
@@ -116,6 +120,16 @@ impl Admin {
             }
         }
         let has_coverage = inspection.has_coverage;
-        Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, checkpoint_at, unmarked })
+        let records = Records::of(self, target).await?;
+        Ok(Selection {
+            outboxes,
+            has_coverage,
+            delivered,
+            gaps,
+            checkpoint,
+            checkpoint_at,
+            unmarked,
+            records,
+        })
     }
 }

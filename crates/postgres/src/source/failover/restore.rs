@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::lost_discards;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
@@ -48,14 +49,17 @@ impl Admin {
     /// Moves the slot's quarantine rows to the start of the WAL, if they were restored from a cluster whose WAL had
     /// grown further. Otherwise new events would overtake them, and no request could change them.
     ///
-    /// The rows keep their order, whatever their state. No relay may be streaming from the slot.
+    /// The rows keep their order, whatever their state. The discard requests that name their old positions are
+    /// executed first. No relay may be streaming from the slot.
     pub(crate) async fn renumber_restored_rows(&self, slot: &str) -> Result<(), Error> {
-        if self.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await?
-            && self
+        if self.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await? {
+            lost_discards::execute(self, slot, RENUMBER_TIMEOUT).await?;
+            if self
                 .exists(WHAT, Operation::Relay, &format!("select {FOREIGN_REQUESTS} limit 1"), &[slot])
                 .await?
-        {
-            self.execute(WHAT, Operation::Relay, &format!("delete {FOREIGN_REQUESTS}"), slot).await?;
+            {
+                self.execute(WHAT, Operation::Relay, &format!("delete {FOREIGN_REQUESTS}"), slot).await?;
+            }
         }
         if !self.exists(WHAT, Operation::Relay, HAS_FOREIGN_POSITIONS, &[slot]).await? {
             return Ok(());

@@ -37,7 +37,8 @@ pub struct LeaseHolder {
 
 impl std::fmt::Display for LeaseHolder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:016x}/{}", self.process, self.session)
+        // The version shows commands which requests this relay understands. Releases before 0.3 omit it.
+        write!(f, "{:016x}/{}/{}", self.process, self.session, env!("CARGO_PKG_VERSION"))
     }
 }
 

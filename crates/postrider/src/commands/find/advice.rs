@@ -85,7 +85,9 @@ fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<S
         }
         ("follower", _) => (
             None,
-            format!("resolve the aggregate's first quarantined event; postrider find {selection} shows it"),
+            format!(
+                "fix or discard the earlier events that postrider find {selection} shows as quarantined; then run: {retry}"
+            ),
         ),
         ("unrouted", _) if is_bound => (Some("a queue is bound now".to_owned()), retry),
         ("unrouted", _) => {

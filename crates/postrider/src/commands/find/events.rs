@@ -124,6 +124,7 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
         Some(format!("if a consumer lacks it: postrider replay --id {ID}")).filter(|_| event.id.is_some());
     let is_cancelled =
         row.cancelled_us.zip(due_us).is_some_and(|(cancelled_us, due_us)| cancelled_us < due_us);
+    let has_filter = !config.outbox.only.is_empty();
     let is_early = due_us.is_some_and(|due_us| due_us > now_us);
     let (state, detail, next_step) = match &row.proof {
         _ if is_cancelled => (State::Cancelled, "it was cancelled before it was due".to_owned(), None),
@@ -138,7 +139,7 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
         ),
         RowProof::Skipped => (
             State::Unknown,
-            "the row is older than the relay, or an operator has skipped its range".to_owned(),
+            "the row may be older than the relay, or in a range that an operator has skipped".to_owned(),
             replay,
         ),
         RowProof::NotPassed if is_early => {
@@ -151,14 +152,25 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
         RowProof::Passed if is_early => {
             (State::Unknown, "it is not due yet, but the relay no longer stores it".to_owned(), replay)
         }
+        RowProof::Passed if has_filter && row.may_have_changed => (
+            State::Unknown,
+            "the row may have been updated, and it was sent only if it matched outbox.only when it was inserted".to_owned(),
+            replay,
+        ),
         RowProof::Passed => {
             event.reason = None;
-            let mut detail = "RabbitMQ has confirmed it".to_owned();
+            let mut detail = if has_filter {
+                "it was sent, unless an update of the last few seconds has made it match outbox.only"
+            } else {
+                "RabbitMQ has confirmed it"
+            }
+            .to_owned();
             if config.quarantine.unrouted == Unrouted::Accept {
                 detail += ", and has dropped it if no queue was bound (quarantine.unrouted)";
             }
             let age_us = row.row.time_us.map(|time_us| u128::try_from(now_us - time_us).unwrap_or(0));
-            if config.quarantine.retention.zip(age_us).is_some_and(|(kept, age_us)| age_us > kept.as_micros())
+            let is_old = config.quarantine.retention.zip(age_us).is_some_and(|(kept, age_us)| age_us > kept.as_micros());
+            if is_old && row.row.id.is_none()
             {
                 detail += ", unless it was discarded more than quarantine.retention_days ago";
             }
@@ -186,6 +198,9 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
         }
         Some(RowState::Scheduled) => {
             (State::Scheduled, format!("it is due at {}", due_at(stored.due_us.unwrap_or(i64::MAX))))
+        }
+        Some(RowState::Cancelled) if row.changed_by.is_some() && !stored.is_erased => {
+            (State::Cancelled, format!("it was cancelled{by} at {at}Z"))
         }
         Some(RowState::Cancelled) => (State::Cancelled, "it was cancelled before it was due".to_owned()),
         Some(RowState::Delivered) if stored.is_erased => {

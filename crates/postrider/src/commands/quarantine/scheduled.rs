@@ -1,17 +1,22 @@
 //! `postrider scheduled`: lists, sends or cancels events that are not due yet.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use postrider_postgres::{Admin, Filter, ParkedEvent};
+use postrider_postgres::{Admin, Cancellation, Filter, ParkedEvent, RelayTarget};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
 use super::{PAGE_ROWS, aggregate, request};
 use crate::cli::Scheduled;
+use crate::commands::erase::wait_for_relays;
 use crate::commands::{connect, failure, unconfirmed};
 use crate::config::{Config, build};
 use crate::output::table::{Table, count, escape_or_dash, or_dash, size_cell};
 use crate::output::{JsonArray, notice, print, print_json};
+
+/// How long `cancel` waits for the relay to drop events that it may already have read.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
@@ -24,7 +29,9 @@ pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::R
     admin.require_current_schema().await?;
     match command {
         Scheduled::List { limit, output, .. } => list(&admin, slot, &filter, *limit, output.json).await,
-        Scheduled::Cancel { yes, output, .. } => cancel(&admin, slot, &filter, *yes, output.json).await,
+        Scheduled::Cancel { yes, output, .. } => {
+            cancel(&admin, &build::target(config)?, &filter, *yes, output.json).await
+        }
         Scheduled::Send(args) => {
             admin.check_relay_reads_requests(&build::target(config)?).await?;
             let submitted = admin.send_scheduled(slot, &filter).await?;
@@ -101,13 +108,19 @@ struct CancelJson {
 
 async fn cancel(
     admin: &Admin,
-    slot: &str,
+    target: &RelayTarget,
     filter: &Filter,
     yes: bool,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let (events, without_id) = admin.cancel_scheduled(slot, filter, !yes).await?;
-    let cancelled = if yes { events - without_id } else { 0 };
+    let slot = target.slot();
+    let Cancellation { events, mut cancelled, due } = Cancellation::run(admin, slot, filter, !yes).await?;
+    let mut is_certain = true;
+    if !due.is_empty() && admin.has_active_relay(target).await? {
+        is_certain = wait_for_relays(admin, WITHDRAW_TIMEOUT, |relay| relay == slot).await?.is_empty();
+        // The relay deletes the row of an event that it has delivered.
+        cancelled -= (due.len() - admin.stored_events_at(slot, &due).await?.len()) as u64;
+    }
     if json {
         print_json(&CancelJson { events, cancelled })?;
     } else if events == 0 {
@@ -120,10 +133,13 @@ async fn cancel(
             "no consumer will receive {}; add --yes to confirm",
             count(events, "scheduled event")
         ))
-    } else if without_id > 0 {
+    } else if cancelled < events {
+        failure(&format!("the cancellation came too late for {}", count(events - cancelled, "event")))
+    } else if !is_certain {
         failure(&format!(
-            "{} cannot be cancelled, because the outbox has no id column",
-            count(without_id, "event")
+            "the relay has not confirmed the cancellation, so it may still send {} whose time had come; see postrider \
+             status, and postrider find for the result",
+            count(due.len() as u64, "event")
         ))
     } else {
         ExitCode::SUCCESS

@@ -24,7 +24,7 @@ pub(super) enum Interruption {
 pub(super) struct Submission<'a> {
     admin: &'a Admin,
     target: &'a RelayTarget,
-    /// `None` if the schema is too old to track replays.
+    /// `None` if the schema or the relay is too old to track replays.
     pub(super) id: Option<i64>,
     signals: Signals,
     window: Window,
@@ -32,7 +32,7 @@ pub(super) struct Submission<'a> {
     last_progress: Instant,
     confirmed: Lsn,
     /// The number of events that the relay has counted as done.
-    done: u64,
+    pub(super) done: u64,
     /// The number of events in batches that have left the window.
     passed: u64,
     /// The number of rows of the plan that have been submitted or found deleted.
@@ -49,9 +49,10 @@ pub(super) struct Submission<'a> {
 }
 
 impl<'a> Submission<'a> {
-    pub(super) async fn start(
+    pub(super) fn new(
         admin: &'a Admin,
         target: &'a RelayTarget,
+        id: Option<i64>,
         window: Window,
         timeout: Duration,
     ) -> anyhow::Result<Self> {
@@ -59,7 +60,7 @@ impl<'a> Submission<'a> {
             admin,
             target,
             signals: Signals::listen()?,
-            id: admin.start_replay(target.slot()).await?,
+            id,
             window,
             timeout,
             last_progress: Instant::now(),

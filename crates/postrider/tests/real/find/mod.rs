@@ -1,9 +1,11 @@
 //! `postrider find`, and the commands that resolve what it finds. All of them run with the operator's role.
 
+mod decisions;
 mod erase;
 mod extended;
 mod json;
 mod resend;
+mod selections;
 mod states;
 
 use anyhow::{Context as _, Result};

@@ -1,0 +1,107 @@
+//! Matches outbox rows with the quarantine rows that record their events.
+//!
+//! A row that is read from the outbox again gets a new position, so only its id can show that the event is already
+//! stored, delivered, discarded or cancelled. A doubtful match counts as none, because a wrong one would lose an event.
+
+use std::collections::BTreeMap;
+
+use postrider_relay::Role;
+
+use super::COPY_TIMEOUT;
+use super::evidence::INSERT_ORDER;
+use super::outbox_table::{Outbox, UUID};
+use crate::connect::admin::Admin;
+use crate::connect::client::text_parameters;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
+use crate::preflight::source_kind::POLLS;
+use crate::sql::quote::literal;
+use crate::sql::state::HAS_REPLAY_HEADER;
+use crate::sql::target::RelayTarget;
+
+/// The quarantine rows of one relay, without the copies that replays have made.
+pub(crate) struct Records {
+    slot: String,
+    schema: SchemaLevel,
+    has_several_tables: bool,
+}
+
+impl Records {
+    /// Returns `None` if the relay has no quarantine row, which saves a look-up for each outbox row.
+    pub(crate) async fn of(admin: &Admin, target: &RelayTarget) -> Result<Option<Self>, Error> {
+        let (schema, slot) = (SchemaLevel::read(admin).await?, target.slot());
+        let any = "select from postrider.quarantine where slot = $1 limit 1";
+        let has_rows = admin.has_own_table("quarantine").await?
+            && admin.exists("read the quarantine", Operation::Relay, any, &[slot]).await?;
+        let has_several_tables = target.tables().len() > 1;
+        Ok(has_rows.then(|| Self { slot: slot.to_owned(), schema, has_several_tables }))
+    }
+
+    /// FROM and WHERE clauses that select the records `q` of the outbox row `o`. Returns `None` if the table has no id.
+    pub(crate) fn of_row(&self, outbox: &Outbox) -> Option<String> {
+        let id = outbox.id_text()?;
+        let stored_id = self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id");
+        let mut terms = vec![
+            format!("q.slot = {}", literal(&self.slot)),
+            format!("not {HAS_REPLAY_HEADER}"),
+            format!("{} is null", self.schema.or_null(SchemaLevel::SCHEDULING, "q.replay_id")),
+            format!("({}) is not true", self.is_inserted_later(outbox)),
+        ];
+        // Other ids can recur in another table, or after a sequence was reset.
+        if outbox.id_type() != Some(UUID) {
+            terms.push(format!(
+                "(q.aggregate_key is null or q.aggregate_id is not null
+                  and (q.aggregate_type <> ({})::text or q.aggregate_id <> ({})::text) is not true)",
+                outbox.part_value(Role::AggregateType),
+                outbox.part_value(Role::AggregateId)
+            ));
+            let time = outbox.time().filter(|_| self.has_several_tables);
+            terms.extend(time.map(|time| format!("(q.timestamp_s <> {}) is not true", unix_s(&time))));
+        }
+        // `offset 0` makes the planner use the indexes on the ids, whatever the statistics say about the slot.
+        Some(format!(
+            "from (select * from postrider.quarantine
+                   where {stored_id} = {id} or {stored_id} is null and message_id = {id} offset 0) q
+             where {}",
+            terms.join(" and ")
+        ))
+    }
+
+    /// An SQL condition that holds if the row `o` was inserted after the event of `q`, and therefore only reuses its id.
+    fn is_inserted_later(&self, outbox: &Outbox) -> String {
+        if outbox.order.serial.as_ref().is_some_and(|(column, _)| column == INSERT_ORDER) {
+            return format!("o.{INSERT_ORDER} > extract(epoch from q.committed_at) * 1000000");
+        }
+        let Some(time) = outbox.time() else { return "false".to_owned() };
+        // The application's clock may be ahead, but then the stored message has the same time. `emit` can reuse the id of
+        // a scheduled event within one second, and takes its time from the database.
+        let is_scheduled =
+            format!("{} is not null", self.schema.or_null(SchemaLevel::SCHEDULING, "q.due_at"));
+        format!(
+            "{time} > q.committed_at and ({is_scheduled} or q.timestamp_s is distinct from {})",
+            unix_s(&time)
+        )
+    }
+}
+
+/// Counts the rows of the slot's last backfill that are in the quarantine table, for each state.
+#[doc(hidden)]
+pub async fn stored_backfill_rows(admin: &Admin, slot: &str) -> Result<BTreeMap<String, u64>, Error> {
+    // With polling, each row has its own position, and `existing_lsn` follows the last.
+    let statement = format!(
+        "select q.state, count(*) from postrider.relay r, lateral (
+           select state from postrider.quarantine where slot = $1
+             and commit_lsn >= r.existing_lsn - case when {POLLS} then r.existing_rows else 0 end
+             and commit_lsn < r.existing_lsn + case when {POLLS} then 0 else 1 end offset 0) q
+         where r.slot = $1 group by 1"
+    );
+    let (what, slot) = ("count the stored rows", [slot]);
+    let rows =
+        admin.query_within(what, Operation::Relay, COPY_TIMEOUT, &statement, &text_parameters(&slot)).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).cast_unsigned())).collect())
+}
+
+fn unix_s(time: &str) -> String {
+    format!("floor(extract(epoch from ({time})::timestamptz))")
+}

@@ -1,0 +1,180 @@
+//! A decision belongs to the event: no recovery sends a discarded or cancelled event, or stores an event twice.
+
+use anyhow::Result;
+use testenv::consumer::drain;
+use testenv::{Scope, Source};
+
+use super::{emit, find, operator, wait_found};
+use crate::support::{BINARY, LIMIT, TestEnv, expect};
+
+const TOMORROW: &str = ", due_at => now() + '1 day'";
+
+/// Starts with no binding, so that each event is quarantined at once.
+async fn unrouted(name: &str, source: Source) -> Result<TestEnv> {
+    let scope = Scope::shared(name).await?;
+    let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
+    env.set("retry.attempts", "1");
+    env.queue.unbind(env.name(), "#").await?;
+    Ok(env)
+}
+
+/// Makes the next recovery read every row of the outbox. No relay may be running.
+async fn lose_source(env: &TestEnv, source: Source) -> Result<()> {
+    env.execute("update postrider.relay set confirmed_xid = '3'").await?;
+    if source == Source::Polling {
+        return env
+            .execute(
+                "alter table postrider.outbox disable trigger user; alter table postrider.outbox enable trigger user",
+            )
+            .await;
+    }
+    env.wait_slot_free().await?;
+    expect(&env.admin, "slot drop --yes", 0).await.map(drop)
+}
+
+async fn delivered_ids(env: &TestEnv) -> Result<Vec<String>> {
+    Ok(drain(&env.queue).await?.iter().map(|delivery| delivery.message_id().to_owned()).collect())
+}
+
+#[tokio::test]
+async fn a_recovery_skips_the_events_that_are_stored_or_decided() -> Result<()> {
+    tokio::try_join!(Box::pin(recover_stored(Source::Wal)), Box::pin(recover_stored(Source::Polling)))
+        .map(drop)
+}
+
+async fn recover_stored(source: Source) -> Result<()> {
+    let env = unrouted("decisions", source).await?;
+    let operator = operator(&env).await?;
+    let mut relay = env.start_relay().await?;
+    // The application's clock is ahead of the database's.
+    let discarded = emit(&env, "discarded", "placed", ", occurred_at => now() + '1 hour'").await?;
+    let reused = emit(&env, "reused", "placed", "").await?;
+    emit(&env, "parked", "placed", "").await?;
+    emit(&env, "scheduled", "reminder", TOMORROW).await?;
+    let cancelled = emit(&env, "cancelled", "reminder", TOMORROW).await?;
+    env.wait_rows("five rows", |rows| rows.len() == 5).await?;
+    expect(&operator, &format!("quarantine discard --id {discarded} --id {reused} --yes"), 0).await?;
+    expect(&operator, "scheduled cancel --aggregate order/cancelled --yes", 0).await?;
+    relay.expect_drain().await?;
+    let before = env.rows().await?;
+
+    env.queue.bind(env.name(), "#").await?;
+    lose_source(&env, source).await?;
+    env.execute("delete from postrider.outbox where aggregate_id = 'reused'").await?;
+    emit(&env, "reused", "placed", &format!(", id => '{reused}'")).await?;
+    env.execute("update postrider.outbox set event_version = 2").await?;
+    let (printed, _) = expect(&env.admin, "recover", 0).await?;
+    assert!(printed.contains("5 events, 1 of them"), "{printed}");
+    assert_eq!(delivered_ids(&env).await?[0], reused);
+    let mut relay = env.start_relay().await?;
+    env.wait_acknowledged().await?;
+    assert!(delivered_ids(&env).await?.iter().all(|id| *id == reused));
+    assert_eq!(env.rows().await?, before);
+
+    // A replay sends a discarded event after saying so, and never a cancelled one.
+    let (printed, stderr) =
+        expect(&operator, &format!("replay --id {discarded} --id {cancelled}"), 0).await?;
+    assert!(
+        stderr.contains("1 discarded event") && printed.contains("are cancelled: 1"),
+        "{printed}{stderr}"
+    );
+    assert_eq!(delivered_ids(&env).await?, [discarded]);
+    assert_eq!(env.rows().await?, before);
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_discard_survives_the_loss_of_its_request_and_an_automatic_recovery() -> Result<()> {
+    let mut env = unrouted("lost discard", Source::Wal).await?;
+    let mut relay = env.start_relay().await?;
+    let by_id = emit(&env, "1", "placed", "").await?;
+    emit(&env, "2", "placed", "").await?;
+    env.wait_rows("two rows", |rows| rows.len() == 2).await?;
+    relay.expect_drain().await?;
+    for selection in [format!("--id {by_id}"), "--aggregate order/2".to_owned()] {
+        expect(&env.admin, &format!("quarantine discard {selection} --yes --no-wait"), 0).await?;
+    }
+    env.queue.bind(env.name(), "#").await?;
+    lose_source(&env, Source::Wal).await?;
+    let missed = emit(&env, "2", "paid", "").await?;
+    env.set("recover.auto", "true");
+    let mut relay = env.start_relay().await?;
+    assert_eq!(env.next_message().await?.message_id(), missed);
+    env.wait_states(&[("1", "discarded"), ("2", "discarded")]).await?;
+    env.expect_empty_queue().await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
+    // A polling relay may prune at once, whereas a slot's restart position advances slowly.
+    let env = unrouted("old decisions", Source::Polling).await?;
+    let mut relay = env.start_relay().await?;
+    for order in ["kept", "gone"] {
+        emit(&env, order, "placed", "").await?;
+    }
+    emit(&env, "cancelled", "reminder", TOMORROW).await?;
+    env.wait_rows("three rows", |rows| rows.len() == 3).await?;
+    expect(&env.admin, "quarantine discard --all --yes", 0).await?;
+    expect(&env.admin, "scheduled cancel --all --yes", 0).await?;
+    relay.expect_drain().await?;
+    env.execute(
+        "update postrider.quarantine set changed_at = now() - interval '1 year';
+         delete from postrider.outbox where aggregate_id = 'gone'",
+    )
+    .await?;
+    let mut relay = env.start_relay().await?;
+    relay.wait_log("older than quarantine.retention_days", LIMIT).await?;
+    let rows = env.wait_states(&[("kept", "discarded"), ("cancelled", "cancelled")]).await?;
+    assert!(rows.iter().all(|row| row["body"].is_null()), "{rows:?}");
+    relay.expect_drain().await?;
+
+    env.queue.bind(env.name(), "#").await?;
+    lose_source(&env, Source::Polling).await?;
+    expect(&env.admin, "recover", 0).await?;
+    env.expect_empty_queue().await?;
+    wait_found(&env.admin, "--all", &["discarded", "cancelled"]).await.map(drop)
+}
+
+#[tokio::test]
+async fn an_event_that_is_both_recovered_and_streamed_is_stored_once() -> Result<()> {
+    let env = unrouted("stored once", Source::Wal).await?;
+    let name = env.name();
+    env.execute(&format!("alter publication {name} drop table postrider.outbox")).await?;
+    env.execute(&format!("alter publication {name} add table postrider.outbox")).await?;
+    emit(&env, "1", "placed", "").await?;
+    emit(&env, "2", "reminder", TOMORROW).await?;
+    let (printed, _) = expect(&env.admin, "recover", 0).await?;
+    assert!(
+        printed.contains("existing rows: 0 sent, 1 in quarantine") && printed.contains("1 scheduled"),
+        "{printed}"
+    );
+    let mut relay = env.start_relay().await?;
+    env.wait_acknowledged().await?;
+    assert_eq!(env.rows().await?.len(), 2);
+    env.queue.bind(name, "#").await?;
+    env.retry("--all").await?;
+    let next = emit(&env, "1", "paid", "").await?;
+    env.wait_message(&next).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn the_same_id_in_another_table_is_another_event() -> Result<()> {
+    let columns =
+        "id serial, aggregate_type text default 'order', aggregate_id text, event_type text default 'placed',
+        payload json default '{}', headers json";
+    let tables = format!("create table a ({columns}); create table b ({columns})");
+    let env = TestEnv::with_tables("same id", &tables, &[("outbox.table", "public.a,public.b")]).await?;
+    let mut relay = env.start_relay().await?;
+    env.execute("insert into a (aggregate_id, headers) values ('1', '[]')").await?;
+    env.wait_rows("one row", |rows| rows.len() == 1).await?;
+    expect(&env.admin, "quarantine discard --all --yes", 0).await?;
+    relay.expect_drain().await?;
+    lose_source(&env, Source::Wal).await?;
+    env.execute("update a set headers = null; insert into b (aggregate_id) values ('2')").await?;
+    expect(&env.admin, "recover", 0).await?;
+    assert_eq!(delivered_ids(&env).await?, ["1"]);
+    assert_eq!(find(&env.admin, "--aggregate order/1").await?[0]["state"], "discarded");
+    Ok(())
+}
