@@ -1,7 +1,8 @@
 -- The inbox: each message handled once, whatever language the consumer is written in. An administrator runs
--- `postrider init --inbox` or `psql -f inbox.sql`, as often as wanted; PostgreSQL 14 or newer, no extension.
+-- `postrider init --inbox` or `psql --single-transaction -f inbox.sql`, and may run it again. The file does not commit,
+-- so a migration tool can run it in its own transaction. It needs PostgreSQL 14 or later, and no extension.
 --
--- The consumer logs in as a member of postrider_consumer and, in READ COMMITTED:
+-- The consumer logs in as a member of postrider_consumer and runs:
 --
 --     begin;
 --     select postrider.inbox_claim('report-worker', 'E-42', content => $1);   -- its first statement
@@ -10,14 +11,17 @@
 --
 -- Called outside a transaction it marks the message as handled before it is.
 --
+-- The transaction must be READ COMMITTED, unless it has set postrider.any_isolation to on. With that setting, the
+-- caller undertakes to repeat the transaction after a serialization failure (40001). The functions are safe at every
+-- level, because each decision to hand out work inserts, updates or locks the row that it depends on, and PostgreSQL
+-- raises that failure if the row has changed since the transaction's snapshot.
+--
 -- Errors of our own:
---   PR001  the transaction is not READ COMMITTED
+--   PR001  the transaction is not READ COMMITTED, and postrider.any_isolation is not on
 --   PR002  the fence is stale: another worker has taken the message over, or it is done
 --   PR003  the prune would reach into the duplicate window
 --   PR004  an argument is missing or out of its range
 --   PR005  a message that is being handled in two phases was claimed in one
-
-begin;
 
 create schema if not exists postrider;
 
@@ -90,15 +94,17 @@ $$;
 
 grant usage on schema postrider to postrider_consumer;
 
--- Raises unless the call can do what it promises. Later statements must see what others committed while
--- the first one waited for them: only READ COMMITTED does that.
+-- Raises unless the isolation level is allowed and the arguments can identify a message.
 create or replace function postrider.inbox_check(consumer text, message_id text, source text)
 returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 begin
-    if current_setting('transaction_isolation') not in ('read committed', 'read uncommitted') then
+    if current_setting('transaction_isolation') not in ('read committed', 'read uncommitted')
+        and current_setting('postrider.any_isolation', true) is distinct from 'on'
+    then
         raise exception 'the inbox works in READ COMMITTED only, this transaction is %',
             upper(current_setting('transaction_isolation'))
-            using errcode = 'PR001', hint = 'begin it with: begin isolation level read committed';
+            using errcode = 'PR001', hint = 'begin it with: begin isolation level read committed; or, if you repeat '
+                || 'transactions after a serialization failure, run: set local postrider.any_isolation = on';
     end if;
     if consumer is null or octet_length(consumer) not between 1 and 255 then
         raise exception 'consumer must have 1 to 255 bytes' using errcode = 'PR004';
@@ -174,7 +180,8 @@ begin
     -- A new message with valid arguments and no sequence number needs one statement. All other cases, including
     -- a conflict here, are decided below.
     if inbox_claim.aggregate is null and inbox_claim.seq is null
-        and current_setting('transaction_isolation') = 'read committed'
+        and (current_setting('transaction_isolation') = 'read committed'
+            or current_setting('postrider.any_isolation', true) = 'on')
         and octet_length(inbox_claim.consumer) between 1 and 255
         and octet_length(inbox_claim.message_id) between 1 and 255
         and octet_length(inbox_claim.source) <= 255
@@ -424,7 +431,30 @@ $$;
 revoke execute on function postrider.inbox_heartbeat from public;
 grant execute on function postrider.inbox_heartbeat to postrider_consumer;
 
--- Goes on with an aggregate behind a gap: the next number to be handled is seq. Never backwards.
+-- Prepares a library's transaction for a handler, for drivers that send one statement per round trip:
+--
+--     select postrider.inbox_claim(...) from postrider.inbox_guard(process, 30000);
+--
+-- It sets the timeouts and postrider.any_isolation for this transaction, takes the lock by which inbox_heartbeat
+-- recognises the process, and declares a cursor that makes a commit fail. The library closes the cursor just before
+-- its own commit.
+create or replace function postrider.inbox_guard(process integer, timeout_ms integer)
+returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    -- A new statement_timeout applies from the next statement, so lock_timeout has to limit the claim.
+    perform set_config('statement_timeout', timeout_ms::text, true),
+        set_config('lock_timeout', timeout_ms::text, true),
+        set_config('idle_in_transaction_session_timeout', '0', true),
+        set_config('postrider.any_isolation', 'on', true),
+        pg_advisory_xact_lock_shared(1886352244, process);
+    execute 'declare postrider_guard cursor with hold '
+        || 'for select current_setting(''postrider: a handler must not commit'')';
+end
+$$;
+revoke execute on function postrider.inbox_guard from public;
+grant execute on function postrider.inbox_guard to postrider_consumer;
+
+-- Skips missing sequence numbers, so that seq is the aggregate's next one. It never moves the number backwards.
 create or replace function postrider.inbox_resynchronise(
     consumer  text,
     aggregate text,
@@ -732,8 +762,6 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 5 $$;
+returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 6 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
-
-commit;

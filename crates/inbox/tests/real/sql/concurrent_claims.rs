@@ -2,9 +2,10 @@
 //! deadlock.
 
 use anyhow::{Result, bail};
-use postrider_inbox::{Inbox, Message, Verdict};
+use postrider_inbox::{Error, Inbox, Message, Verdict};
 use testenv::Sql;
 use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
 
 use super::fixture::{InboxDatabase, LIMIT, deliver, pid};
 
@@ -62,6 +63,35 @@ async fn duplicate_of_an_unsequenced_claim_sets_no_baseline() -> Result<()> {
     ended?;
     assert_eq!(verdict?, Verdict::Duplicate);
     assert_eq!(db.number("select count(*) from postrider.inbox_sequence").await?, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_claim_with_an_old_snapshot_fails_to_serialize_and_is_then_a_duplicate() -> Result<()> {
+    let db = InboxDatabase::new("old snapshot", LEDGER).await?;
+    let (mut first, mut second) = (db.connect().await?, db.connect().await?);
+    for level in ["repeatable read", "serializable"] {
+        let settings =
+            format!("set default_transaction_isolation = '{level}'; set postrider.any_isolation = on");
+        second.batch_execute(&settings).await?;
+        let inbox = Inbox::new(level);
+        inbox.record_failure(&first, Message::new("failed"), "no paper").await?;
+        for message in [
+            Message::new("new"),
+            Message::new("failed"),
+            Message::new("baseline").sequence("order 1", 1),
+            Message::new("next").sequence("order 1", 2),
+        ] {
+            let late = second.transaction().await?;
+            late.batch_execute(ENTRIES).await?;
+            assert_eq!(deliver(&mut first, &inbox, message, WORK).await?, Verdict::Process);
+            let claimed = inbox.claim(&late, message).await;
+            let code = if let Err(Error::Postgres(error)) = &claimed { error.code() } else { None };
+            assert_eq!(code, Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{level}, {message:?}: {claimed:?}");
+            late.rollback().await?;
+            assert_eq!(deliver(&mut second, &inbox, message, WORK).await?, Verdict::Duplicate);
+        }
+    }
     Ok(())
 }
 
