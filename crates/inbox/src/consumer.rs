@@ -10,6 +10,7 @@
 //!
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
+mod attempt;
 mod batch;
 mod compat;
 mod connect;
@@ -25,12 +26,12 @@ mod session;
 mod transaction;
 mod worker;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::select;
 use tokio::sync::RwLock;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub use compat::*;
 pub use connect::{BoxError, Connect, Database, Urls};
@@ -140,8 +141,10 @@ struct Shared<C, H> {
     handler: H,
     metrics: Arc<ConsumerMetrics>,
     liveness: Liveness,
-    /// Every attempt holds this lock, exclusively if its message may have crashed a process.
+    /// Every attempt holds this lock, exclusively if its message must run alone.
     turn: RwLock<()>,
+    /// Until when batches run one at a time, because one of them had a conflict.
+    turns_until: Mutex<Instant>,
 }
 
 /// A queue consumer. Call [`run`](Self::run) to start it.
@@ -211,14 +214,15 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
             metrics,
             liveness: Liveness::new(),
             turn: RwLock::default(),
+            turns_until: Mutex::new(Instant::now()),
         }))
     }
 
     /// Lets up to `size` messages share a transaction. A message waits at most `wait` for its batch to fill. Raise
     /// [`Settings::prefetch`] to two batches for each worker, because it also limits a batch.
     ///
-    /// If a batch fails or exceeds [`Settings::handle_limit`], its messages are handled singly, so the handler can
-    /// be called again for a message on which it succeeded. Redelivered messages are always handled singly.
+    /// If a batch fails, its messages are handled singly, so the handler can be called again for a message on which
+    /// it succeeded. Redelivered messages are always handled singly.
     #[must_use]
     pub fn batches(mut self, size: usize, wait: Duration) -> Self {
         self.unshared().batches = Batches { size: size.max(1), wait: wait.min(LONGEST) };

@@ -3,7 +3,7 @@
 /// Why an inbox call failed. The message completes "failed to …".
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The transaction's isolation level is not READ COMMITTED (PR001).
+    /// The transaction's isolation level is not READ COMMITTED, and `postrider.any_isolation` is not on (PR001).
     #[error("use the inbox: {0}")]
     NotReadCommitted(String),
     /// Another worker has taken over or completed the message (PR002), so the effect may have happened twice.

@@ -43,8 +43,9 @@
 //! - *Claim first, in the same transaction as the work.* Otherwise a crash can lose or repeat the work.
 //! - *Acknowledge after the commit.* Otherwise a crash loses the message.
 //! - *Commit with [`commit`].* A plain COMMIT of a failed transaction rolls back without an error.
-//! - *Use READ COMMITTED.* A concurrent copy waits for the first and must then see its result. Other isolation
-//!   levels give [`Error::NotReadCommitted`].
+//! - *Use READ COMMITTED, or retry serialization failures.* At other isolation levels, a claim gives
+//!   [`Error::NotReadCommitted`] unless the transaction has run `set local postrider.any_isolation = on`. The
+//!   consumer loop does that, and retries.
 //! - *Use [`TwoPhase`] for effects outside the database,* such as sending an email, which cannot be rolled back.
 //! - *Pass the body to [`Message::content`].* Otherwise a sender that reuses an id for different content has its
 //!   second message silently treated as a duplicate.

@@ -1,94 +1,157 @@
 //! Handles several messages in one transaction.
 //!
-//! A batch deals only with success. After any other result it is rolled back, and its messages are handled singly.
+//! Each message is claimed just before its handler runs, so a batch can commit early: at a shutdown, after
+//! `handle_limit`, or before a message that cannot be handled now. After a failure it is rolled back, and the
+//! messages that it has reached are handled singly.
 
-use tokio::time::Instant;
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
 
 use super::connect::{BoxError, Connect, Database, describe};
-use super::handle::Handle;
+use super::handle::{Handle, HandleError};
 use super::outcome::Outcome;
 use super::scheduler::Delivery;
-use super::transaction::{check_guard, commit, roll_back};
+use super::transaction::{State, claim_next, commit, is_conflict, roll_back, sqlstate};
 use super::worker::{AttemptResult, Worker};
 use crate::inbox::Verdict;
 
-enum BatchResult {
-    Committed(Vec<Outcome>),
-    /// The handler failed on the message with this index.
-    Failed(usize, AttemptResult),
-    /// A message is early or a mismatch.
-    Refused,
+/// For how long batches take turns after one of them had a conflict. Concurrent batches that update the same rows
+/// would deadlock again and again.
+const TURNS: Duration = Duration::from_secs(30);
+
+/// The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
+const INTERFERENCE: [&str; 3] = ["55P03", "57014", "42P07"];
+
+/// What a batch has achieved.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum BatchEnd {
+    /// This many of its first messages can be acknowledged.
+    Committed(usize),
+    /// The database is unavailable.
+    Outage,
 }
 
 impl<C: Connect, H: Handle> Worker<C, H> {
-    /// Returns whether the batch was committed. A connection that can be reused is left in `idle`.
-    pub(super) async fn work_on_batch(self, batch: &mut [Delivery], idle: &mut Option<Database>) -> bool {
-        self.try_batch(batch, idle).await.unwrap_or_else(|error| {
-            tracing::info!("a batch failed, so its messages are handled singly: {}", describe(&*error));
-            false
-        })
+    /// A connection that can be reused is left in `idle`.
+    pub(super) async fn work_on_batch(self, batch: &mut [Delivery], idle: &mut Option<Database>) -> BatchEnd {
+        batch[0].batchable = false;
+        let mut outcomes = Vec::new();
+        let Err(error) = self.try_batch(batch, idle, &mut outcomes).await else {
+            return BatchEnd::Committed(outcomes.len());
+        };
+        tracing::warn!("a batch failed, so its messages are handled singly: {}", describe(&*error));
+        if is_conflict(&*error) {
+            self.take_turns();
+        } else if outcomes.is_empty() {
+            return BatchEnd::Outage;
+        }
+        BatchEnd::Committed(0)
     }
 
-    async fn try_batch(&self, batch: &mut [Delivery], idle: &mut Option<Database>) -> Result<bool, BoxError> {
+    /// On success, leaves the outcomes of the committed messages in `outcomes`.
+    async fn try_batch(
+        &self,
+        batch: &mut [Delivery],
+        idle: &mut Option<Database>,
+        outcomes: &mut Vec<Outcome>,
+    ) -> Result<(), BoxError> {
+        let shared = &self.shared;
         let mut database = self.take_database(idle).await?;
         let started = Instant::now();
-        let result = self.in_turn(false, self.attempt_batch(batch, &mut database)).await;
-        let share = started.elapsed() / u32::try_from(batch.len()).unwrap_or(u32::MAX);
-        let committed = match result.ok_or("it exceeded the time limit")?? {
-            BatchResult::Committed(outcomes) => {
-                for (delivery, outcome) in batch.iter().zip(outcomes) {
-                    self.shared.report(&delivery.event, outcome, share);
-                }
-                true
-            }
-            BatchResult::Failed(index, AttemptResult::Lost(error)) => {
-                batch[index].lost = true;
+        let failure = shared.in_turn(false, self.attempt_batch(batch, &mut database, outcomes)).await?;
+        let share = started.elapsed() / u32::try_from(outcomes.len().max(1)).unwrap_or(u32::MAX);
+        if let Some((error, state)) = failure {
+            let index = outcomes.len() - 1;
+            if index > 0 && state == State::Open && INTERFERENCE.contains(&sqlstate(&error)) {
                 return Err(error.into());
             }
-            BatchResult::Failed(index, result) => {
-                batch[index].duration = share;
-                // If this finds the message completed by another process, so does its next claim.
-                self.record_result(&mut batch[index], &mut database, result).await?;
-                false
+            let result = shared.classify(error, state);
+            match result {
+                AttemptResult::Lost(_) => batch[index].lost = true,
+                AttemptResult::Conflict(_) => self.take_turns(),
+                _ => {}
             }
-            BatchResult::Refused => false,
-        };
+            batch[index].duration = share;
+            // If this finds the message completed by another process, so does its next claim.
+            self.record_result(&mut batch[index], &mut database, result).await?;
+            outcomes.clear();
+        }
+        for (delivery, outcome) in batch.iter().zip(outcomes) {
+            shared.report(&delivery.event, *outcome, share);
+        }
         *idle = Some(database);
-        Ok(committed)
+        Ok(())
     }
 
-    /// Claims, handles and commits. An error cannot be attributed to one message.
+    /// Claims, handles and commits, and adds an outcome for each claim. Returns the failure of the last claimed
+    /// message's handler, if any. An error cannot be attributed to one message.
     async fn attempt_batch(
         &self,
-        batch: &[Delivery],
+        batch: &mut [Delivery],
         database: &mut Database,
-    ) -> Result<BatchResult, BoxError> {
-        let check_sequence = self.shared.settings.check_sequence;
-        let aggregates: Vec<_> =
-            batch.iter().map(|delivery| delivery.event.aggregate().filter(|_| check_sequence)).collect();
-        let messages: Vec<_> = std::iter::zip(batch, &aggregates)
-            .map(|(Delivery { event, .. }, name)| event.message(name.as_deref().zip(event.aggregate_seq)))
-            .collect();
-        let (transaction, verdicts) = database.begin_claims(&self.shared.inbox, &messages).await?;
-        let outcomes = verdicts.into_iter().map(|verdict| match verdict {
-            Verdict::Process => Some(Outcome::Process),
-            Verdict::Duplicate => Some(Outcome::Duplicate),
-            Verdict::Stale => Some(Outcome::Stale),
-            Verdict::Early | Verdict::Mismatch => None,
-        });
-        let Some(outcomes) = outcomes.collect::<Option<Vec<_>>>() else { return Ok(BatchResult::Refused) };
-        for index in (0..batch.len()).filter(|&index| outcomes[index] == Outcome::Process) {
-            // The next handler must not run unless this one has left the transaction intact.
-            let handled = match self.call_handler(&batch[index].event, &transaction).await {
-                Ok(()) => check_guard(&transaction).await.map_err(Into::into),
-                failed => failed,
-            };
-            if let Err(error) = handled {
-                let state = roll_back(transaction).await;
-                return Ok(BatchResult::Failed(index, self.classify(error, state)));
+        outcomes: &mut Vec<Outcome>,
+    ) -> Result<Option<(HandleError, State)>, BoxError> {
+        let (shared, limit) = (&self.shared, self.shared.settings.handle_limit);
+        let started = Instant::now();
+        let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let aggregate = shared.sequenced_aggregate(&batch[0].event);
+        let message = batch[0].event.message(aggregate.as_deref().zip(batch[0].event.aggregate_seq));
+        let (transaction, mut verdict) =
+            timeout(limit, database.begin_claim(&shared.inbox, message, take_turn)).await??;
+        for (index, delivery) in batch.iter_mut().enumerate() {
+            let event = &delivery.event;
+            if self.draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
+                if index == 0 {
+                    return Ok(None);
+                }
+                break;
+            }
+            if index > 0 {
+                delivery.batchable = false;
+                let aggregate = shared.sequenced_aggregate(event);
+                let message = event.message(aggregate.as_deref().zip(event.aggregate_seq));
+                let broken = match timeout(limit, claim_next(&transaction, &shared.inbox, message)).await? {
+                    Ok(Some(next)) => {
+                        verdict = next;
+                        None
+                    }
+                    Ok(None) => Some(HandleError::transient("the inbox's transaction has ended")),
+                    Err(error) if sqlstate(&error) == "25P02" => Some(HandleError::transient(error)),
+                    Err(error) => return Err(error.into()),
+                };
+                if let Some(error) = broken {
+                    return Ok(Some((error, timeout(limit, roll_back(transaction)).await?)));
+                }
+            }
+            outcomes.push(match verdict {
+                Verdict::Process => Outcome::Process,
+                Verdict::Duplicate => Outcome::Duplicate,
+                Verdict::Stale => Outcome::Stale,
+                Verdict::Early | Verdict::Mismatch => break,
+            });
+            if verdict == Verdict::Process
+                && let Err(error) = timeout(limit, shared.call_handler(event, &transaction)).await?
+            {
+                return Ok(Some((error, timeout(limit, roll_back(transaction)).await?)));
             }
         }
-        commit(transaction).await.map_err(|(error, _)| error)?;
-        Ok(BatchResult::Committed(outcomes))
+        match timeout(limit, commit(transaction)).await? {
+            Ok(()) => Ok(None),
+            // The last handler has broken or ended the transaction.
+            Err((error, state))
+                if matches!(sqlstate(&error), "25P02" | "34000")
+                    && outcomes.last() == Some(&Outcome::Process) =>
+            {
+                Ok(Some((error.into(), state)))
+            }
+            Err((error, _)) => Err(error.into()),
+        }
+    }
+
+    fn take_turns(&self) {
+        *self.shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + TURNS;
     }
 }

@@ -46,6 +46,8 @@ pub struct Database {
     pub(super) client: Client,
     /// The `SET LOCAL` statements that start each transaction.
     pub(super) overrides: String,
+    /// Whether handlers must run in READ COMMITTED, because the inbox is too old for the session's default.
+    pub(super) read_committed: bool,
     /// Aborted on drop.
     _driver: JoinSet<()>,
 }
@@ -62,7 +64,7 @@ impl Database {
             // Connection errors also surface in the client's calls.
             let _ = connection.await;
         });
-        Self { client, overrides: String::new(), _driver: driver }
+        Self { client, overrides: String::new(), read_committed: false, _driver: driver }
     }
 }
 

@@ -15,6 +15,9 @@ pub trait Handle: Send + Sync + 'static {
     /// whatever the handler returns. Effects outside the transaction may be repeated. The connection
     /// is reused, so session state (`set` without `local`, temporary tables, session advisory locks) carries
     /// over to later messages.
+    ///
+    /// The transaction has the session's default isolation level. A serialization failure or a deadlock is retried
+    /// without costing an attempt, if the returned error has the database's error among its sources.
     fn handle(
         &self,
         event: &Event,

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 /// The delay between attempts, which doubles from `first` up to `max`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Retry {
@@ -29,6 +31,42 @@ impl Retry {
         let delay = self.first.saturating_mul(1 << doublings).min(self.max);
         let spread = self.jitter.clamp(0.0, 1.0) * (2.0 * fastrand::f64() - 1.0);
         Duration::try_from_secs_f64(delay.as_secs_f64() * (1.0 + spread)).unwrap_or(delay).max(SHORTEST)
+    }
+}
+
+/// The longest pause of all workers, which an error that concerns only one message can also cause.
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// Paces a session during an outage of the database: all workers together make one try after each pause.
+#[derive(Debug, Default)]
+pub(super) struct Outage {
+    tries: u32,
+    paused_until: Option<Instant>,
+}
+
+impl Outage {
+    /// The end of the current pause, if there is one.
+    pub(super) fn pause(&self, now: Instant) -> Option<Instant> {
+        self.paused_until.filter(|until| now < *until)
+    }
+
+    /// Notes that a worker has started. During an outage, this begins the next pause.
+    pub(super) fn on_start(&mut self, retry: &Retry, now: Instant) {
+        if self.tries > 0 {
+            self.extend(retry, now);
+        }
+    }
+
+    /// Notes that a worker could not use the database.
+    pub(super) fn on_failure(&mut self, retry: &Retry, now: Instant) {
+        if self.tries == 0 {
+            self.extend(retry, now);
+        }
+    }
+
+    fn extend(&mut self, retry: &Retry, now: Instant) {
+        self.tries = self.tries.saturating_add(1);
+        self.paused_until = Some(now + retry.delay(self.tries).min(LONGEST_PAUSE));
     }
 }
 

@@ -44,11 +44,13 @@ pub(super) struct Delivery {
     pub(super) parking: Option<Parking>,
     /// The number of consecutive tries that failed because of an outage.
     pub(super) outages: u32,
-    /// Whether the message may have crashed a process, so that no other handler may run beside it.
+    /// The number of tries that ended in a serialization failure or a deadlock.
+    pub(super) conflicts: u32,
+    /// Whether no other handler may run beside it, because it may have crashed a process or keeps conflicting.
     pub(super) alone: bool,
     /// Whether the last attempt lost its database connection.
     pub(super) lost: bool,
-    /// Whether the message may join a batch. That ends with its first attempt.
+    /// Whether the message may join a batch. That ends when a transaction reaches it.
     pub(super) batchable: bool,
     /// How long the last attempt took.
     pub(super) duration: Duration,
@@ -63,6 +65,7 @@ impl Delivery {
             not_before: now,
             early_since: None,
             outages: 0,
+            conflicts: 0,
             alone: false,
             lost: false,
             // A redelivered message may have caused a crash, which must be attributed to it alone.
@@ -161,23 +164,30 @@ impl Scheduler {
             let (key, _) = self.waiting.remove(tag)?;
             let aggregate = self.aggregate(&key);
             aggregate.busy = true;
-            Some(Delivery { batchable: false, ..aggregate.queue.pop_front()? })
+            aggregate.queue.pop_front()
         });
         Batch::Ready(batch.collect())
     }
 
-    /// Frees the aggregates of a batch. Unless it was committed, its messages are queued again.
-    pub(super) fn finish_batch(&mut self, batch: Vec<Delivery>, committed: bool, now: Instant) {
+    /// Frees the aggregates of a batch whose first `committed` messages are settled. The others are queued again.
+    pub(super) fn finish_batch(&mut self, batch: Vec<Delivery>, committed: usize, now: Instant) {
         let mut by_aggregate = HashMap::<Key, Vec<Delivery>>::new();
-        for delivery in batch {
-            by_aggregate.entry(delivery.key()).or_default().push(delivery);
+        for (index, delivery) in batch.into_iter().enumerate() {
+            by_aggregate.entry(delivery.key()).or_default().extend((index >= committed).then_some(delivery));
         }
-        for (key, deliveries) in by_aggregate {
-            if committed {
+        for (key, remaining) in by_aggregate {
+            if remaining.is_empty() {
                 self.settled(&key, now);
             } else {
-                self.reschedule(&key, deliveries);
+                self.reschedule(&key, remaining);
             }
+        }
+    }
+
+    /// Forgets which waiting messages have lost a connection, because an outage explains that.
+    pub(super) fn forget_lost_connections(&mut self) {
+        for delivery in self.aggregates.values_mut().flat_map(|aggregate| &mut aggregate.queue) {
+            delivery.lost = false;
         }
     }
 

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -22,10 +23,12 @@ use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::batch::BatchEnd;
 use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
 use super::handle::Handle;
 use super::parking::ParkingPublisher;
+use super::retry::Outage;
 use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
 use super::worker::{Next, Worker};
 use super::{REQUEST_TIMEOUT, Settings, Shared};
@@ -54,7 +57,7 @@ struct Draining {
 /// The result of a worker task.
 enum TaskResult {
     Processed { key: Key, delivery: Box<Delivery>, next: Next, database: Option<Database> },
-    Batch { batch: Vec<Delivery>, committed: bool, database: Option<Database> },
+    Batch { batch: Vec<Delivery>, end: BatchEnd, database: Option<Database> },
     GapResolved { key: Key, deliveries: Vec<Delivery> },
 }
 
@@ -70,6 +73,10 @@ pub(super) struct Session<C, H> {
     tasks: JoinSet<TaskResult>,
     /// When the batch that is waiting for more messages must start.
     batch_due: Option<Instant>,
+    outage: Outage,
+    /// The end of the pause that kept `start_workers` from starting more.
+    paused_until: Option<Instant>,
+    draining: Arc<AtomicBool>,
     /// The delivery tags of all messages that this session holds.
     unacknowledged: BTreeSet<u64>,
     acknowledged_anything: bool,
@@ -95,6 +102,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 shared: Arc::clone(&shared),
                 connection: Arc::clone(&connection),
                 parking: Arc::clone(&parking),
+                draining: Arc::default(),
             };
             if let Err(outage) = worker.step(delivery, &mut database).await {
                 let id = &delivery.event.message_id;
@@ -116,6 +124,9 @@ impl<C: Connect, H: Handle> Session<C, H> {
             idle: database.into_iter().collect(),
             tasks: JoinSet::new(),
             batch_due: None,
+            outage: Outage::default(),
+            paused_until: None,
+            draining: Arc::default(),
             unacknowledged: BTreeSet::new(),
             acknowledged_anything: false,
             blocked: BTreeMap::new(),
@@ -145,6 +156,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 Some(_) if self.tasks.is_empty() => return draining.map_or(End::Stopped, |state| state.end),
                 Some(state) => self.drain(stop.as_mut(), state).await.err(),
             };
+            self.draining.store(draining.is_some(), Ordering::Relaxed);
             self.shared.metrics.set_in_progress(self.tasks.len());
             match (lost, &draining) {
                 (None, _) => {}
@@ -166,7 +178,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
         // While all workers are busy, a due retry must not wake the loop.
         let free = self.tasks.len() < settings.workers;
         let deadline = if free { self.scheduler.deadline(settings.early_wait) } else { None };
-        let deadline = deadline.into_iter().chain(self.batch_due).min();
+        let deadline = self.paused_until.or(deadline.into_iter().chain(self.batch_due).min());
         select! {
             biased;
             () = stop => *draining = Some(self.stopped()),
@@ -192,7 +204,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 }
                 self.scheduler.push(Delivery::new(tag, event, Instant::now()));
             }
-            // A retry, a gap or a batch is due.
+            // A retry, a gap or a batch is due, or a pause has ended.
             () = sleep_until(deadline.unwrap_or(far)), if free => {}
         }
         Ok(())
@@ -235,12 +247,17 @@ impl<C: Connect, H: Handle> Session<C, H> {
     /// Starts a worker for each due message or batch, up to the concurrency limit.
     fn start_workers(&mut self) {
         let now = Instant::now();
-        self.batch_due = None;
+        (self.batch_due, self.paused_until) = (None, None);
         while self.tasks.len() < self.shared.settings.workers {
+            self.paused_until = self.outage.pause(now);
+            if self.paused_until.is_some() {
+                return;
+            }
             let worker = Worker {
                 shared: Arc::clone(&self.shared),
                 connection: Arc::clone(&self.connection),
                 parking: Arc::clone(&self.parking),
+                draining: Arc::clone(&self.draining),
             };
             if let Some((key, deliveries)) = self.scheduler.next_gap(now, self.shared.settings.early_wait) {
                 self.tasks.spawn(async move {
@@ -252,8 +269,8 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 Batch::Ready(mut batch) => {
                     let mut database = self.idle.pop();
                     self.tasks.spawn(async move {
-                        let committed = worker.work_on_batch(&mut batch, &mut database).await;
-                        TaskResult::Batch { batch, committed, database }
+                        let end = worker.work_on_batch(&mut batch, &mut database).await;
+                        TaskResult::Batch { batch, end, database }
                     });
                 }
                 Batch::Filling(until) => {
@@ -269,6 +286,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                     });
                 }
             }
+            self.outage.on_start(&self.shared.settings.retry, now);
         }
     }
 
@@ -305,14 +323,19 @@ impl<C: Connect, H: Handle> Session<C, H> {
         let now = Instant::now();
         match done {
             TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
-            TaskResult::Batch { batch, committed, database } => {
+            TaskResult::Batch { batch, end, database } => {
                 self.idle.extend(database);
-                let tags = batch.iter().filter(|_| committed).map(|delivery| delivery.tag).collect();
+                self.note_database(matches!(end, BatchEnd::Committed(_)), now);
+                let committed = if let BatchEnd::Committed(count) = end { count } else { 0 };
+                let tags = batch[..committed].iter().map(|delivery| delivery.tag).collect();
                 self.scheduler.finish_batch(batch, committed, now);
                 return tags;
             }
             TaskResult::Processed { key, delivery, next, database } => {
                 self.idle.extend(database);
+                if delivery.parking.is_none() && !delivery.lost {
+                    self.note_database(delivery.outages == 0, now);
+                }
                 if delivery.outages > 0 {
                     self.blocked.insert(delivery.tag, (*delivery).clone());
                 } else {
@@ -329,6 +352,15 @@ impl<C: Connect, H: Handle> Session<C, H> {
             }
         }
         Vec::new()
+    }
+
+    fn note_database(&mut self, is_usable: bool, now: Instant) {
+        if is_usable {
+            self.outage = Outage::default();
+        } else {
+            self.outage.on_failure(&self.shared.settings.retry, now);
+            self.scheduler.forget_lost_connections();
+        }
     }
 }
 

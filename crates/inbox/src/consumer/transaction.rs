@@ -1,10 +1,11 @@
-//! Starts the consumer's transactions, overriding the defaults of the role, the database and the URL.
+//! Starts the consumer's transactions, overriding the timeouts of the role, the database and the URL. Handlers
+//! keep the default isolation level.
 //!
 //! Nothing is set for the session. Behind a transaction pooler, a session setting would be missing from the next
 //! transaction and would leak to other clients.
 
 use futures_util::future::join;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::{Client, IsolationLevel, Transaction};
 
 use super::connect::Database;
@@ -18,6 +19,15 @@ const DISABLE_TIMEOUTS: &str = "
     from unnest(array['statement_timeout', 'lock_timeout', 'idle_in_transaction_session_timeout',
                       'transaction_timeout']) as name
     where current_setting(name, true) <> '0'";
+
+/// Whether the default isolation level needs a newer inbox. The function `inbox_guard` came with the other levels.
+const NEEDS_NEWER_INBOX: &str = "
+    select current_setting('default_transaction_isolation') not in ('read committed', 'read uncommitted')
+        and not exists (select from pg_catalog.pg_proc where proname = 'inbox_guard')";
+
+/// Like the plain claim, but null if a handler has ended the transaction, so that it cannot commit by itself.
+const CLAIM_IF_GUARDED: &str = "select (select postrider.inbox_claim($1, $2, $3, null, $4, $5, $6, $7)
+    from pg_cursors where name = 'postrider_guard')";
 
 /// An abandoned statement holds its claim until it ends, so the server should notice a disconnect.
 const DETECT_DISCONNECT: &str = "set local client_connection_check_interval = '1s'";
@@ -41,7 +51,17 @@ impl Database {
     /// `postrider.inbox_heartbeat` recognises the process.
     pub(super) async fn detect_overrides(&mut self, process: i32) -> Result<(), Error> {
         let timeouts: String = self.client.query_typed_one(DISABLE_TIMEOUTS, &[]).await?.try_get(0)?;
-        self.overrides = format!("{timeouts} select pg_advisory_xact_lock_shared(1886352244, {process});");
+        self.overrides = format!(
+            "{timeouts} set local postrider.any_isolation = on;
+            select pg_advisory_xact_lock_shared(1886352244, {process});"
+        );
+        self.read_committed = self.client.query_typed_one(NEEDS_NEWER_INBOX, &[]).await?.try_get(0)?;
+        if self.read_committed {
+            tracing::warn!(
+                "handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is \
+                 too old: run `postrider init --inbox` and restart the consumer"
+            );
+        }
         let transaction = self.client.transaction().await?;
         // Not every platform supports this setting.
         match transaction.batch_execute(DETECT_DISCONNECT).await {
@@ -51,44 +71,61 @@ impl Database {
         Ok(transaction.rollback().await?)
     }
 
+    /// Begins a transaction for the consumer's own records.
     pub(super) async fn begin(&mut self) -> Result<Transaction<'_>, Error> {
-        let transaction = start(&mut self.client).await?;
+        let transaction = start(&mut self.client, true).await?;
         transaction.batch_execute(&self.overrides).await?;
         Ok(transaction)
     }
 
     /// Begins a transaction and claims a message in it. The overrides share a round trip with the claim.
+    ///
+    /// With `take_turn`, it first waits for the consumer's other transactions that were begun so, in any process.
     pub(super) async fn begin_claim(
         &mut self,
         inbox: &Inbox,
         message: Message<'_>,
+        take_turn: bool,
     ) -> Result<(Transaction<'_>, Verdict), Error> {
-        let transaction = start(&mut self.client).await?;
-        let setup = format!("{};{GUARD}", self.overrides);
+        let transaction = start(&mut self.client, self.read_committed).await?;
+        let turn = if take_turn {
+            let name: String = inbox.consumer().bytes().flat_map(hex_digits).collect();
+            format!("select pg_advisory_xact_lock(1886352245, hashtext('{name}'));")
+        } else {
+            String::new()
+        };
+        let setup = format!("{};{turn}{GUARD}", self.overrides);
         let (overridden, verdict) =
             join(transaction.batch_execute(&setup), inbox.claim(&transaction, message)).await;
         overridden?;
         Ok((transaction, verdict?))
     }
-
-    /// Like [`Self::begin_claim`], for a batch.
-    pub(super) async fn begin_claims(
-        &mut self,
-        inbox: &Inbox,
-        messages: &[Message<'_>],
-    ) -> Result<(Transaction<'_>, Vec<Verdict>), Error> {
-        let transaction = start(&mut self.client).await?;
-        let setup = format!("{};{GUARD}", self.overrides);
-        let (overridden, verdicts) =
-            join(transaction.batch_execute(&setup), inbox.claim_all(&transaction, messages)).await;
-        overridden?;
-        Ok((transaction, verdicts?))
-    }
 }
 
-/// Fails if the transaction that `begin_claims` began has failed or ended.
-pub(super) async fn check_guard(transaction: &Transaction<'_>) -> Result<(), tokio_postgres::Error> {
-    transaction.batch_execute("move 0 in postrider_guard").await
+fn hex_digits(byte: u8) -> impl Iterator<Item = char> {
+    [byte >> 4, byte & 15].into_iter().filter_map(|digit| char::from_digit(digit.into(), 16))
+}
+
+/// Claims a further message in a transaction that `begin_claim` began. Returns `None` if a handler has ended that.
+pub(super) async fn claim_next(
+    transaction: &Transaction<'_>,
+    inbox: &Inbox,
+    message: Message<'_>,
+) -> Result<Option<Verdict>, Error> {
+    let row = inbox.call_claim(transaction, CLAIM_IF_GUARDED, message).await?;
+    row.try_get::<_, Option<&str>>(0)?.map(Verdict::parse).transpose()
+}
+
+/// The SQLSTATE of a database error, which the handler may have wrapped. Empty if there is none.
+pub(super) fn sqlstate<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a str {
+    std::iter::successors(Some(error), |error| error.source())
+        .find_map(|error| error.downcast_ref::<DbError>())
+        .map_or("", |error| error.code().code())
+}
+
+/// Whether PostgreSQL aborted the transaction for a serialization failure or a deadlock.
+pub(super) fn is_conflict(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(sqlstate(error), "40001" | "40P01")
 }
 
 /// Commits a transaction that `begin_claim` began, in one round trip.
@@ -119,6 +156,9 @@ pub(super) async fn roll_back(transaction: Transaction<'_>) -> State {
     }
 }
 
-async fn start(client: &mut Client) -> Result<Transaction<'_>, tokio_postgres::Error> {
-    client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).read_only(false).start().await
+async fn start(client: &mut Client, read_committed: bool) -> Result<Transaction<'_>, tokio_postgres::Error> {
+    let builder = client.build_transaction().read_only(false);
+    if read_committed { builder.isolation_level(IsolationLevel::ReadCommitted) } else { builder }
+        .start()
+        .await
 }

@@ -1,34 +1,41 @@
-//! Processes one message: claims, handles and commits it, or records the failure and retries or parks it.
+//! Processes one message: makes an attempt, and after a failure records it and retries or parks the message.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
 use lapin::Connection;
-use tokio::select;
 use tokio::time::{Instant, timeout};
-use tokio_postgres::Transaction;
-use tokio_postgres::error::SqlState;
-use tracing::Instrument as _;
 
 use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
-use super::handle::{Gap, GapAnswer, Handle, HandleError};
-use super::liveness::Start;
+use super::handle::{Gap, GapAnswer, Handle};
 use super::outcome::Outcome;
 use super::parking::{Parking, ParkingPublisher, Reason};
+use super::retry::Retry;
 use super::scheduler::Delivery;
-use super::transaction::{State, commit, roll_back};
 use super::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
-use crate::inbox::{Failed, Message, Verdict, storable_texts};
+use crate::inbox::{Failed, Message, storable_texts};
+
+/// After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
+const CONFLICTS_BEFORE_ALONE: u32 = 5;
+
+/// Further conflicts count as failures, so that a handler that always causes one is parked in the end.
+const FREE_CONFLICTS: u32 = 50;
+
+const AFTER_CONFLICT: Retry =
+    Retry { first: Duration::from_millis(10), max: Duration::from_millis(500), jitter: 0.2 };
 
 /// The context of one worker task.
 pub(super) struct Worker<C, H> {
     pub(super) shared: Arc<Shared<C, H>>,
     pub(super) connection: Arc<Connection>,
     pub(super) parking: Arc<ParkingPublisher>,
+    /// Set when the session is ending, so that a batch starts no further handler.
+    pub(super) draining: Arc<AtomicBool>,
 }
 
 /// What the session should do with a message next.
@@ -54,6 +61,8 @@ pub(super) enum AttemptResult {
     Exhausted(Parking),
     /// The handler lost its connection, which is an outage unless it recurs while the database works.
     Lost(String),
+    /// A serialization failure or a deadlock, which is retried without counting as an attempt.
+    Conflict(String),
     /// The handler failed, and a retry may succeed.
     Failed(String),
     /// No retry can succeed.
@@ -86,7 +95,7 @@ impl<C: Connect, H> Shared<C, H> {
     pub(super) async fn checked_database(&self) -> Result<Database, BoxError> {
         let mut database = self.database().await?;
         let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
-        let (transaction, _) = database.begin_claim(&self.inbox, Message::new(&id)).await?;
+        let (transaction, _) = database.begin_claim(&self.inbox, Message::new(&id), false).await?;
         transaction.rollback().await?;
         Ok(database)
     }
@@ -147,8 +156,11 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             let was_lost = std::mem::take(&mut delivery.lost);
             let mut database = self.take_database(idle).await?;
             let (started, alone) = (Instant::now(), delivery.alone || settings.workers == 1);
-            let result =
-                self.in_turn(delivery.alone, self.attempt(&delivery.event, &mut database, alone)).await;
+            let attempt = async {
+                timeout(settings.handle_limit, self.shared.attempt(&delivery.event, &mut database, alone))
+                    .await
+            };
+            let result = self.shared.in_turn(delivery.alone, attempt).await.ok();
             delivery.duration = started.elapsed();
             let result = match result {
                 Some(AttemptResult::Lost(error)) if !was_lost => {
@@ -223,7 +235,13 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 return Ok(Recorded::Marked);
             }
             AttemptResult::Outage(error) | AttemptResult::Lost(error) => return Err(error.into()),
-            AttemptResult::Failed(error) => (None, error),
+            AttemptResult::Conflict(_) if delivery.conflicts < FREE_CONFLICTS => {
+                delivery.conflicts += 1;
+                delivery.alone |= delivery.conflicts >= CONFLICTS_BEFORE_ALONE;
+                delivery.not_before = Instant::now() + AFTER_CONFLICT.delay(delivery.conflicts);
+                return Ok(Recorded::Marked);
+            }
+            AttemptResult::Failed(error) | AttemptResult::Conflict(error) => (None, error),
             AttemptResult::Permanent(reason, error) => (Some(reason), error),
         };
         let (mut attempts, mut first_failed_at) = (0, SystemTime::now());
@@ -262,105 +280,6 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             delivery.not_before = Instant::now() + shared.settings.retry.delay(failures);
         }
         Ok(Recorded::Marked)
-    }
-
-    /// Makes an attempt as soon as other handlers allow it. Returns `None` if it exceeds its time limit.
-    pub(super) async fn in_turn<T>(&self, exclusive: bool, attempt: impl Future<Output = T>) -> Option<T> {
-        let shared = &self.shared;
-        let _turn = if exclusive {
-            (None, Some(shared.turn.write().await))
-        } else {
-            (Some(shared.turn.read().await), None)
-        };
-        select! {
-            biased;
-            result = timeout(shared.settings.handle_limit, attempt) => result.ok(),
-            never = shared.send_heartbeats() => match never {},
-        }
-    }
-
-    /// Claims, handles and commits, or rolls back.
-    async fn attempt(&self, event: &Event, database: &mut Database, alone: bool) -> AttemptResult {
-        let (shared, metrics) = (&self.shared, &self.shared.metrics);
-        if shared.settings.check_sequence && event.has_invalid_sequence() {
-            let error = "its aggregate_seq is not a whole number of 64 bits".to_owned();
-            return AttemptResult::Permanent(Reason::Poison, error);
-        }
-        if event.redelivered {
-            match shared.note_start(database, &event.message_id, alone).await {
-                // The claim reports an unusable id.
-                Ok(Start::Now) | Err(Error::Argument(_)) => {}
-                Ok(Start::Alone) => return AttemptResult::Alone,
-                Ok(Start::Exhausted(parking)) => return AttemptResult::Exhausted(parking),
-                Err(error) => return AttemptResult::Outage(describe(&error)),
-            }
-        }
-        let aggregate = event.aggregate().filter(|_| shared.settings.check_sequence);
-        let message = event.message(aggregate.as_deref().zip(event.aggregate_seq));
-        let transaction = match database.begin_claim(&shared.inbox, message).await {
-            Ok((transaction, Verdict::Process)) => transaction,
-            Ok((_, Verdict::Duplicate)) => return AttemptResult::Settled(Outcome::Duplicate),
-            Ok((_, Verdict::Stale)) => return AttemptResult::Stale,
-            Ok((_, Verdict::Early)) => {
-                metrics.early.increment();
-                return AttemptResult::Early;
-            }
-            Ok((_, Verdict::Mismatch)) => {
-                metrics.mismatches.increment();
-                let error = "its id was completed with other content".to_owned();
-                return AttemptResult::Permanent(Reason::Mismatch, error);
-            }
-            Err(error @ (Error::Argument(_) | Error::TwoPhase(_))) => {
-                return AttemptResult::Permanent(Reason::Poison, describe(&error));
-            }
-            Err(error) => return AttemptResult::Outage(describe(&error)),
-        };
-        let (error, state) = match self.call_handler(event, &transaction).await {
-            Ok(()) => match commit(transaction).await {
-                Ok(()) => return AttemptResult::Settled(Outcome::Process),
-                // After a connection error the outcome is unknown, and the next claim reveals it.
-                Err((error, state)) => (HandleError::from(error), state),
-            },
-            Err(error) => (error, roll_back(transaction).await),
-        };
-        self.classify(error, state)
-    }
-
-    /// Runs the handler in its span. A panic fails only this message.
-    pub(super) async fn call_handler(
-        &self,
-        event: &Event,
-        transaction: &Transaction<'_>,
-    ) -> Result<(), HandleError> {
-        let (handler, started) = (&self.shared.handler, Instant::now());
-        let call = async {
-            let span = handler.span(event);
-            async { handler.handle(event, transaction).await }.instrument(span).await
-        };
-        let result = AssertUnwindSafe(call).catch_unwind().await;
-        self.shared.metrics.handler_took(started.elapsed());
-        result.unwrap_or_else(|_| Err(HandleError::transient("the handler panicked")))
-    }
-
-    /// Decides what a handler's failure means, given the state in which it left the transaction.
-    pub(super) fn classify(&self, error: HandleError, state: State) -> AttemptResult {
-        match error {
-            // Another attempt could repeat what the handler wrote outside the transaction.
-            _ if state == State::Ended => {
-                let ended =
-                    "the handler committed or rolled back, and may have written outside the transaction";
-                AttemptResult::Permanent(Reason::Poison, format!("{ended}: {}", describe(&error)))
-            }
-            _ if state == State::Lost => AttemptResult::Lost(describe(&error)),
-            HandleError::Poison(error) => AttemptResult::Permanent(Reason::Poison, describe(&*error)),
-            HandleError::Transient(error) => {
-                let code = error.downcast_ref().and_then(tokio_postgres::Error::code);
-                if code == Some(&SqlState::UNIQUE_VIOLATION) {
-                    self.shared.metrics.unique_violations.increment();
-                }
-                AttemptResult::Failed(describe(&*error))
-            }
-        }
     }
 
     /// Asks the handler about a gap, then marks the waiting messages for parking or skips the gap.

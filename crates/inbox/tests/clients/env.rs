@@ -11,14 +11,18 @@ use tokio::sync::OnceCell;
 pub(crate) const PASSWORD: &str = "secret";
 
 /// The examples update `report`. The drivers call `handle`, which fails for the type `fail`, and fails the first
-/// two times for the type `flaky`. For the type `disconnect` it ends its session.
+/// two times for the type `flaky`. For the type `disconnect` it ends its session. For `conflict` it reports
+/// six serialization failures and deadlocks before it succeeds, and for `increment` it updates the row of
+/// `report` that the tenant names.
 const SCHEMA: &str = "
     create table report (id text primary key, counter bigint not null);
     insert into report values ('daily', 0);
     create table handled (
         position serial, id text, type text, tenant text, body bytea, correlation text,
-        transaction xid8 default pg_current_xact_id(), at timestamptz default clock_timestamp());
+        transaction xid8 default pg_current_xact_id(), at timestamptz default clock_timestamp(),
+        isolation text default current_setting('transaction_isolation'));
     create sequence flaky_calls;
+    create sequence conflict_calls;
     create function handle(id text, type text, tenant text, body bytea, correlation text)
     returns int language plpgsql as $$
     begin
@@ -29,9 +33,16 @@ const SCHEMA: &str = "
         if type = 'fail' or (type = 'flaky' and nextval('flaky_calls') <= 2) then
             raise 'out of stock';
         end if;
+        if type = 'conflict' and nextval('conflict_calls') <= 6 then
+            raise 'conflict' using errcode = (array['40001', '40P01'])[currval('conflict_calls') % 2 + 1];
+        end if;
+        if type = 'increment' then
+            update report set counter = counter + 1 where report.id = tenant;
+            perform pg_sleep(0.002);
+        end if;
         return 0;
     end $$;
-    grant all on report, handled, handled_position_seq, flaky_calls to public";
+    grant all on report, handled, handled_position_seq, flaky_calls, conflict_calls to public";
 
 pub(crate) struct TestEnv {
     pub(crate) scope: Scope,

@@ -13,6 +13,8 @@
 //! - `commit`: commits, ignores the result, and fails.
 //! - `crash`: ends the process. The Rust driver is not a process and hangs instead.
 //! - `sleep`: waits for the milliseconds in the body, and fails if the loop is stopped meanwhile.
+//! - `busy`: waits likewise, but does not look for a stop.
+//! - `late`: fails at once. A thread or task of it calls `handle` 50 ms later, and then prints `late ID`.
 //!
 //! It prints `outcome ID OUTCOME` for each attempt at a type other than `placed`.
 
@@ -151,6 +153,15 @@ impl Consumer {
                 eventually(text, LIMIT, async || Ok(task.output.contains(text).then_some(()))).await
             }
         }
+    }
+
+    /// The lines that the driver has printed so far and that start with `prefix`.
+    pub(crate) fn lines(&self, prefix: &str) -> Vec<String> {
+        let lines = match &self.driver {
+            Driver::Process(program) => program.0.log(),
+            Driver::Task(task) => task.output.lines(),
+        };
+        lines.into_iter().filter(|line| line.starts_with(prefix)).collect()
     }
 
     pub(crate) fn has_crashed(&mut self) -> Result<bool> {

@@ -43,7 +43,11 @@ impl Output {
     }
 
     pub(crate) fn contains(&self, text: &str) -> bool {
-        self.0.lock().expect("the mutex is not poisoned").iter().any(|line| line.contains(text))
+        self.lines().iter().any(|line| line.contains(text))
+    }
+
+    pub(crate) fn lines(&self) -> Vec<String> {
+        self.0.lock().expect("the mutex is not poisoned").clone()
     }
 }
 
@@ -88,6 +92,11 @@ struct Handler(Output);
 
 impl Handle for Handler {
     async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        if event.event_type == "late" {
+            // The borrow checker does not let a task outlive the handler with its transaction.
+            self.0.print(format!("late {}", event.message_id));
+            return Err(HandleError::transient("one step failed"));
+        }
         if event.event_type == "restart" {
             transaction.batch_execute("rollback").await?;
         }
@@ -105,7 +114,7 @@ impl Handle for Handler {
                 self.0.print("crashed".to_owned());
                 std::future::pending::<()>().await;
             }
-            "sleep" => {
+            "sleep" | "busy" => {
                 let time = String::from_utf8_lossy(&event.body).parse().map_err(HandleError::poison)?;
                 tokio::time::sleep(Duration::from_millis(time)).await;
             }

@@ -4,18 +4,22 @@ using System.Text;
 
 namespace Postrider;
 
-/// <summary>A consumer's inbox. All calls need a READ COMMITTED transaction.</summary>
+/// <summary>A consumer's inbox. Above READ COMMITTED, repeat the transaction after SQLSTATE 40001.</summary>
 /// <param name="consumer">The name under which handled messages are recorded.</param>
 /// <param name="source">Separates senders whose message ids could collide.</param>
 public sealed class Inbox(string consumer, string source = "")
 {
+    // A call that selects from this is allowed at every isolation level.
+    private const string AnyIsolation = "set_config('postrider.any_isolation', 'on', true)";
+
     /// <summary>Claims a message. Call this first in the transaction that handles it.</summary>
     /// <returns>False if the message was already handled.</returns>
     /// <exception cref="MismatchException">The message must not be acknowledged.</exception>
     public async Task<bool> ClaimAsync(
         DbTransaction transaction, string messageId, ReadOnlyMemory<byte> body, CancellationToken cancellation = default)
     {
-        const string Claim = "select postrider.inbox_claim($1, $2, source => $3, content_sha256 => $4)";
+        const string Claim =
+            "select postrider.inbox_claim($1, $2, source => $3, content_sha256 => $4) from " + AnyIsolation;
         object[] values = [consumer, messageId, source, SHA256.HashData(body.Span)];
         return await Sql.ScalarAsync(transaction, Claim, values, cancellation).ConfigureAwait(false) switch
         {
@@ -38,7 +42,8 @@ public sealed class Inbox(string consumer, string source = "")
     public async Task<int?> RecordFailureAsync(
         DbTransaction transaction, string messageId, Exception error, CancellationToken cancellation = default)
     {
-        const string Record = "select attempts from postrider.inbox_record_failure($1, $2, $3, source => $4)";
+        const string Record =
+            "select (postrider.inbox_record_failure($1, $2, $3, source => $4)).attempts from " + AnyIsolation;
         // PostgreSQL stores neither NULs nor lone surrogates. Encoding to UTF-8 replaces the latter.
         var text = Encoding.UTF8.GetString(Encoding.UTF8.GetBytes(error.Message)).Replace('\0', ' ');
         object[] values = [consumer, messageId, text, source];

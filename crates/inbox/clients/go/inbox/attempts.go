@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"database/sql"
 	"errors"
 	"fmt"
 	"math"
@@ -13,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel"
@@ -22,26 +22,20 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
-// library's transaction, so they also reveal that a handler has replaced it.
-var guard = []string{
-	"declare postrider_guard cursor with hold for select current_setting('postrider: a handler must not commit')",
-	"savepoint postrider_guard",
-}
-
 const (
-	checkGuard   = "move 0 in postrider_guard"
-	releaseGuard = "close postrider_guard"
-	examineGuard = "rollback to savepoint postrider_guard"
-
 	// postrider.inbox_heartbeat allows 20 seconds.
 	heartbeatInterval = 3 * time.Second
+
+	// After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
+	conflictsBeforeAlone = 5
+	// Further conflicts count as failures, so that a handler that always causes one is parked in the end.
+	freeConflicts = 50
+	// For how long batches take turns after one of them had a conflict.
+	turns = 30 * time.Second
 )
 
-var (
-	errRollback = errors.New("rolled back by the inbox")
-	errEnded    = errors.New("the handler committed or rolled back, and may have written outside the transaction")
-)
+// The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
+var interference = []string{"55P03", "57014", "42P07"}
 
 // attempts runs handlers in inbox transactions, and decides what becomes of each message. It is safe for
 // concurrent use, as long as each job has one caller at a time.
@@ -50,7 +44,10 @@ type attempts[T any] struct {
 	config   Options
 	transact transactor[T]
 	process  int32
-	setup    []string
+
+	avoidOneCall  atomic.Bool // postrider.inbox_guard is missing or cannot be used.
+	readCommitted atomic.Bool // The inbox is too old for other isolation levels.
+	turnsUntil    atomic.Pointer[time.Time]
 
 	heartbeat sync.Mutex
 	warned    sync.Map
@@ -64,52 +61,45 @@ func newAttempts[T any](inbox Inbox, transact transactor[T], config Options) (*a
 	if min(config.Attempts, config.Workers, config.BatchSize) < 0 {
 		return nil, errors.New("the settings Attempts, Workers and BatchSize must not be negative")
 	}
-	config, process := config.withDefaults(), mathrand.Int32()
-	// These override the role's defaults, locally so that a pooler can be used, and name the process.
-	setup := []string{
-		"set transaction isolation level read committed read write",
-		fmt.Sprintf(`select set_config('statement_timeout', '%d', true), set_config('lock_timeout', '0', true),
-			set_config('idle_in_transaction_session_timeout', '0', true),
-			pg_advisory_xact_lock_shared(1886352244, %d)::text`,
-			min(config.StatementTimeout.Milliseconds(), math.MaxInt32), process),
-	}
-	return &attempts[T]{inbox: inbox, config: config, transact: transact, process: process, setup: setup}, nil
+	return &attempts[T]{inbox: inbox, config: config.withDefaults(), transact: transact, process: mathrand.Int32()}, nil
 }
 
 // check returns an error unless the database accepts a claim. The trial claim is rolled back.
 func (a *attempts[T]) check(ctx context.Context) error {
-	err := a.transact(ctx, func(_ T, s session) error {
-		_, err := s.fetch(ctx, a.setup, a.inbox.claim(claimRow{ID: rand.Text(), Hash: Message{}.hash()}))
-		return cmp.Or(err, errRollback)
-	})
+	trial, err := a.inbox.claimArguments(Message{ID: rand.Text()})
+	if err == nil {
+		err = a.claimAnd(ctx, trial, &progress{}, false, func(T, session) error { return errRollback })
+	}
 	if errors.Is(err, errRollback) {
 		return nil
 	}
 	return err
 }
 
-// run makes one attempt. Afterwards each job has an outcome, a rejection, or the time of its next try.
+// run makes one attempt. A job is left with an outcome, a rejection or the time of its next try. Jobs of a batch
+// can also be left unchanged.
 func (a *attempts[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T]) {
 	first, started := jobs[0], time.Now()
-	rows := make([]claimRow, len(jobs))
-	for i, j := range jobs {
-		var err error
-		if rows[i], err = a.inbox.claimRow(j.message.Message); err != nil {
-			a.afterError(j, err)
-			a.report(j, 0)
-			return
-		}
+	first.tried = true
+	arguments, err := a.inbox.claimArguments(first.message.Message)
+	if err != nil {
+		a.afterError(jobs, err)
+		a.report(first, 0)
+		return
 	}
 	defer a.watch(ctx)()
 	var failed *job
 	mayRun, err := a.noteStart(ctx, first)
 	if mayRun {
-		failed, err = a.handle(ctx, jobs, rows, handler)
+		failed, err = a.handle(ctx, jobs, arguments, handler)
 	}
 	if err == nil {
 		first.outages = 0
-	} else if len(jobs) == 1 && ctx.Err() == nil {
-		a.afterError(first, err)
+	} else if ctx.Err() == nil {
+		a.afterError(jobs, err)
+	}
+	if unreached := slices.IndexFunc(jobs, func(j *job) bool { return !j.tried }); unreached > 0 {
+		jobs = jobs[:unreached]
 	}
 	for _, j := range jobs {
 		if j.outcome != "" || j.rejection != nil || j == failed {
@@ -130,73 +120,126 @@ func (a *attempts[T]) abandon(jobs []*job) {
 	}
 }
 
-// handle claims, handles and commits. It returns the job whose failure was counted, if any.
-func (a *attempts[T]) handle(ctx context.Context, jobs []*job, rows []claimRow, handler HandlerOf[T]) (*job, error) {
-	var verdicts []string
-	var current *job
-	var failure error
-	var lost bool
-	err := a.transact(ctx, func(argument T, s session) error {
-		claimed, err := s.fetch(ctx, slices.Concat(a.setup, guard), a.inbox.claim(rows...))
-		verdicts = strings.Fields(claimed)
-		var work []*job
-		for i, verdict := range verdicts {
-			if err = cmp.Or(err, Verdict(verdict).err()); Verdict(verdict) == Process {
-				work = append(work, jobs[i])
+// claimAnd claims a message in a new transaction and calls work.
+func (a *attempts[T]) claimAnd(ctx context.Context, arguments []any, p *progress, takeTurn bool, work func(T, session) error) error {
+	for {
+		readCommitted := a.readCommitted.Load()
+		err := a.transact(ctx, func(argument T, s session) error {
+			// database/sql needs a round trip for each statement of the setup.
+			_, isSQL := s.(sqlSession)
+			*p = progress{oneCall: isSQL && !a.avoidOneCall.Load() && !readCommitted && !takeTurn}
+			source, setup := anyIsolation, []string(nil)
+			if p.oneCall {
+				source = fmt.Sprintf("postrider.inbox_guard(%d, %d)", a.process, a.timeout())
+			} else {
+				setup = a.setup(readCommitted)
+				if takeTurn {
+					// This waits for the consumer's other batches that have taken the lock, in any process.
+					setup = append(setup, fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer))
+				}
+				setup = append(setup, guard...)
 			}
-		}
-		if err != nil {
+			verdict, err := s.fetch(ctx, setup, claim(arguments, source))
+			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
+				return err
+			}
+			p.verdicts = append(p.verdicts, Verdict(verdict))
+			return work(argument, s)
+		})
+		if err == nil || len(p.verdicts) > 0 || !a.fallBack(err, p.oneCall, readCommitted) {
 			return err
 		}
-		for i, j := range work {
-			current = j
-			if failure = a.call(ctx, handler, j.message, argument); failure == nil && i < len(work)-1 {
-				failure = s.exec(ctx, checkGuard)
-			}
-			if failure != nil {
-				break
-			}
-		}
-		if failure == nil {
-			if failure = s.exec(ctx, releaseGuard); failure == nil || current == nil {
-				return failure
-			}
-		}
-		err = s.exec(ctx, examineGuard)
-		if code := sqlstate(err); code == "25P01" || code == "3B001" || errors.Is(err, sql.ErrTxDone) {
-			failure = fmt.Errorf("%w: %w", errEnded, failure)
-		} else {
-			// pgx also closes the connection when the handler's own deadline passes, which is not an outage.
-			lost = err != nil && !errors.Is(failure, context.DeadlineExceeded)
-		}
-		return errRollback
+		*p = progress{}
+	}
+}
+
+// fallBack returns whether a claim that has failed can succeed with another setup, and selects that.
+func (a *attempts[T]) fallBack(err error, oneCall, readCommitted bool) bool {
+	if sqlstate(err) == "PR001" && !readCommitted {
+		a.readCommitted.Store(true)
+		a.warnOnce("handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is too old: " +
+			"run `postrider init --inbox` and restart the consumer")
+		return true
+	}
+	// A function cannot override a role's default_transaction_read_only.
+	avoid := oneCall && (sqlstate(err) == "25006" || a.isMissing("inbox_guard", err))
+	a.avoidOneCall.Store(avoid)
+	return avoid
+}
+
+// handle claims, handles and commits. It returns the job whose failure was counted, if any.
+func (a *attempts[T]) handle(ctx context.Context, jobs []*job, arguments []any, handler HandlerOf[T]) (*job, error) {
+	var p progress
+	until := a.turnsUntil.Load()
+	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
+	err := a.claimAnd(ctx, arguments, &p, takeTurn, func(argument T, s session) error {
+		return p.handleAll(ctx, s, a.inbox, jobs, func(j *job) error {
+			lent, takeBack := lend(argument, s)
+			defer takeBack()
+			return a.call(ctx, handler, j.message, lent)
+		})
 	})
 	switch {
 	case err == nil:
-		for i, j := range jobs {
-			if Verdict(verdicts[i]) == Stale {
-				if err := a.cancelNote(ctx, j); err != nil {
+		for i, verdict := range p.verdicts {
+			if verdict == Stale {
+				if err := a.cancelNote(ctx, jobs[i]); err != nil {
 					return nil, err
 				}
 			}
-			j.outcome, j.noted = Verdict(verdicts[i]), false
+			jobs[i].outcome, jobs[i].noted = verdict, false
 		}
 		return nil, nil
 	case errors.Is(err, ErrEarly) || errors.Is(err, ErrMismatch):
 		return nil, cmp.Or(a.cancelNote(ctx, jobs[0]), err)
-	case current == nil || ctx.Err() != nil || failure == nil && len(jobs) > 1:
+	case ctx.Err() != nil:
 		return nil, err
-	case failure == nil: // The commit failed.
+	case p.failure != nil:
+	case len(jobs) > 1 && jobs[1].tried:
+		a.split(err)
+		return nil, nil
+	case len(p.verdicts) == 0 || p.verdicts[0] != Process:
+		return nil, err
+	default: // The commit failed.
 		code := sqlstate(err)
-		failure, lost = err, code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P")
+		p.failure, p.lost = err, code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P")
 	}
-	if lost && !current.lost {
+	j := jobs[len(p.verdicts)-1]
+	j.err = p.failure
+	switch {
+	case p.lost && !j.lost:
 		// This is probably an outage. The handler is blamed if it recurs while the database works.
-		a.config.Logger.Warn(current.message.ID+": lost the database connection, retrying", "error", failure)
-		current.lost, current.due = true, time.Now().Add(backoff(1, time.Second))
+		a.config.Logger.Warn(j.message.ID+": lost the database connection, retrying", "error", p.failure)
+		j.lost, j.due = true, time.Now().Add(backoff(1, time.Second))
+		return nil, nil
+	case errors.Is(p.failure, ErrPoison) || errors.Is(p.failure, errEnded):
+	case isConflict(p.failure) && j.conflicts < freeConflicts:
+		a.afterConflict(jobs, j, p.failure)
+		return nil, nil
+	case j != jobs[0] && slices.Contains(interference, sqlstate(p.failure)):
+		a.split(p.failure)
 		return nil, nil
 	}
-	return current, a.recordFailure(ctx, current, failure)
+	return j, a.recordFailure(ctx, j, p.failure)
+}
+
+func (a *attempts[T]) afterConflict(jobs []*job, j *job, err error) {
+	j.conflicts++
+	j.alone = j.alone || j.conflicts >= conflictsBeforeAlone
+	j.due = time.Now().Add(backoff(j.conflicts, 5*time.Second) / 10)
+	if len(jobs) > 1 {
+		a.split(err)
+	}
+}
+
+// split deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried.
+func (a *attempts[T]) split(err error) {
+	a.config.Logger.Warn("a batch failed, so its messages are handled singly", "error", err)
+	if isConflict(err) {
+		// Concurrent batches that update the same rows would deadlock again and again.
+		until := time.Now().Add(turns)
+		a.turnsUntil.Store(&until)
+	}
 }
 
 // call runs the handler in a span that is a child of the span that emitted the message.
@@ -247,7 +290,9 @@ func (a *attempts[T]) recordFailure(ctx context.Context, j *job, cause error) er
 }
 
 // afterError deals with an error that did not come from the handler.
-func (a *attempts[T]) afterError(j *job, err error) {
+func (a *attempts[T]) afterError(jobs []*job, err error) {
+	j := jobs[0]
+	j.err = err
 	switch now := time.Now(); {
 	case errors.Is(err, ErrEarly):
 		j.earlySince, j.due = cmp.Or(j.earlySince, now), now.Add(100*time.Millisecond)
@@ -260,10 +305,12 @@ func (a *attempts[T]) afterError(j *job, err error) {
 	case errors.Is(err, ErrPoison),
 		slices.Contains([]string{"22P02", "22P05", "22021", "22003", "PR004", "PR005"}, sqlstate(err)):
 		j.rejection = &RejectedError{"poison", 1, now, err}
+	case isConflict(err):
+		a.afterConflict(jobs, j, err)
 	default:
 		a.config.Logger.Warn("cannot use the database, retrying", "error", err)
 		j.outages++
-		j.lost, j.due = false, now.Add(backoff(j.outages, 5*time.Second))
+		j.lost, j.unreachable, j.due = false, true, now.Add(backoff(j.outages, 5*time.Second))
 	}
 }
 
@@ -327,10 +374,26 @@ func (a *attempts[T]) beat(ctx context.Context) {
 // fetch runs a query in a transaction of its own.
 func (a *attempts[T]) fetch(ctx context.Context, query string, arguments ...any) (value string, err error) {
 	err = a.transact(ctx, func(_ T, s session) (err error) {
-		value, err = s.fetch(ctx, a.setup, statement{query, arguments})
+		value, err = s.fetch(ctx, a.setup(true), statement{query, arguments})
 		return err
 	})
 	return value, err
+}
+
+// setup overrides the role's defaults, locally so that a pooler can be used, and names the process.
+func (a *attempts[T]) setup(readCommitted bool) []string {
+	mode := "set transaction read write"
+	if readCommitted {
+		mode = "set transaction isolation level read committed read write"
+	}
+	return []string{mode, fmt.Sprintf(`select set_config('statement_timeout', '%d', true),
+		set_config('lock_timeout', '0', true), set_config('idle_in_transaction_session_timeout', '0', true),
+		pg_advisory_xact_lock_shared(1886352244, %d)::text`, a.timeout(), a.process)}
+}
+
+// timeout returns the time limit of a statement in milliseconds.
+func (a *attempts[T]) timeout() int64 {
+	return min(a.config.StatementTimeout.Milliseconds(), math.MaxInt32)
 }
 
 // isMissing recognises the inbox of an earlier release, and warns once.
@@ -338,10 +401,14 @@ func (a *attempts[T]) isMissing(function string, err error) bool {
 	if sqlstate(err) != "42883" {
 		return false
 	}
-	if _, warned := a.warned.LoadOrStore(function, true); !warned {
-		a.config.Logger.Warn("postrider." + function + " is missing: run `postrider init --inbox`")
-	}
+	a.warnOnce("postrider." + function + " is missing: run `postrider init --inbox`")
 	return true
+}
+
+func (a *attempts[T]) warnOnce(text string) {
+	if _, warned := a.warned.LoadOrStore(text, true); !warned {
+		a.config.Logger.Warn(text)
+	}
 }
 
 func (a *attempts[T]) report(j *job, duration time.Duration) {

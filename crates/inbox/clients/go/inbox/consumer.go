@@ -143,7 +143,7 @@ func (c *consumer[T]) work(ctx context.Context, jobs []*job) {
 	if j.rejection == nil {
 		c.run(ctx, jobs, c.handler)
 	}
-	if j.rejection == nil || len(jobs) > 1 || ctx.Err() != nil {
+	if j.rejection == nil || ctx.Err() != nil {
 		return
 	}
 	err := c.brokers.park(ctx, c.config.Queue, parkedCopy(j.delivery, c.inbox.Consumer, c.config.Queue, j.rejection))

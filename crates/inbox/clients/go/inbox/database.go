@@ -7,6 +7,7 @@ import (
 	"errors"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -48,6 +49,8 @@ type session interface {
 	exec(ctx context.Context, text string) error
 	// fetch runs the setup statements and then the query.
 	fetch(ctx context.Context, setup []string, query statement) (string, error)
+	// finish runs the transaction's last statement, and may send the commit with it.
+	finish(ctx context.Context, text string) error
 }
 
 // transactor is a Database for either kind of driver.
@@ -62,6 +65,10 @@ type sqlSession struct{ tx SQLTx }
 func (s sqlSession) exec(ctx context.Context, text string) error {
 	_, err := s.tx.ExecContext(ctx, text)
 	return err
+}
+
+func (s sqlSession) finish(ctx context.Context, text string) error {
+	return s.exec(ctx, text)
 }
 
 func (s sqlSession) fetch(ctx context.Context, setup []string, query statement) (string, error) {
@@ -87,6 +94,10 @@ type pooled struct {
 	// The handlers' view of conn. pgx needs a round trip to create one, so it serves many transactions, which
 	// begin and end in SQL.
 	tx pgx.Tx
+	// A transaction that has ended, and so refuses every call.
+	ended pgx.Tx
+	// Whether a handler has taken conn out of tx, so that a goroutine could still use it.
+	exposed atomic.Bool
 }
 
 func newPool(url string) (*pool, error) {
@@ -110,22 +121,35 @@ func (p *pool) transact(ctx context.Context, work func(pgx.Tx, session) error) e
 	if err != nil {
 		return err
 	}
-	if c.tx == nil {
+	if c.ended == nil {
+		if c.ended, err = c.conn.Begin(ctx); err == nil {
+			err = c.ended.Rollback(ctx)
+		}
+	}
+	if c.tx == nil && err == nil {
 		c.tx, err = c.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "begin; commit"})
 	}
 	if err == nil {
 		err = work(c.tx, c)
 	}
-	if err == nil {
-		err = c.exec(ctx, "commit")
-	} else {
+	if err != nil {
 		c.tx = nil // The handler may have closed it.
+	} else if c.conn.PgConn().TxStatus() != 'I' {
+		err = c.exec(ctx, "commit")
 	}
-	// After any other error, the same address may lead to another server because of a failover.
-	reusable := err == nil || (errors.Is(err, errRollback) || errors.Is(err, ErrEarly)) && c.exec(ctx, "rollback") == nil
-	if !reusable {
-		c.close()
-		return err
+	exposed := c.exposed.Swap(false)
+	if err != nil {
+		// After any other error, the same address may lead to another server because of a failover.
+		expected := errors.Is(err, errRollback) || errors.Is(err, ErrEarly) || errors.Is(err, ErrMismatch) || isConflict(err)
+		if expected && exposed {
+			c.close()
+			return err
+		}
+		if !expected || c.exec(ctx, "rollback") != nil {
+			c.close()
+			p.close() // The idle connections have probably been lost too, and each would cost a try.
+			return err
+		}
 	}
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
@@ -165,10 +189,16 @@ func (c *pooled) exec(ctx context.Context, text string) error {
 	return err
 }
 
-// fetch sends BEGIN, the setup and the query in one round trip.
+func (c *pooled) finish(ctx context.Context, text string) error {
+	return c.exec(ctx, text+"; commit")
+}
+
+// fetch sends the query in one round trip. If there is a setup, that includes BEGIN and the setup.
 func (c *pooled) fetch(ctx context.Context, setup []string, query statement) (string, error) {
 	var batch pgx.Batch
-	batch.Queue("begin")
+	if len(setup) > 0 {
+		batch.Queue("begin")
+	}
 	for _, text := range setup {
 		batch.Queue(text)
 	}
@@ -191,4 +221,10 @@ func sqlstate(err error) string {
 		return reported.SQLState()
 	}
 	return ""
+}
+
+// isConflict reports whether PostgreSQL aborted the transaction for a serialization failure or a deadlock.
+func isConflict(err error) bool {
+	code := sqlstate(err)
+	return code == "40001" || code == "40P01"
 }

@@ -11,7 +11,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
@@ -103,52 +102,48 @@ func (i Inbox) ClaimSQL(ctx context.Context, tx SQLTx, m Message) (bool, error) 
 type row interface{ Scan(...any) error }
 
 func (i Inbox) claimWith(m Message, query func(statement) row) (bool, error) {
-	identity, err := i.claimRow(m)
+	arguments, err := i.claimArguments(m)
 	if err != nil {
 		return false, err
 	}
 	var verdict string
-	if err := query(i.claim(identity)).Scan(&verdict); err != nil {
+	if err := query(claim(arguments, anyIsolation)).Scan(&verdict); err != nil {
 		return false, err
 	}
 	return Verdict(verdict) == Process, Verdict(verdict).err()
 }
 
-// claimRow is a message's part of a claim.
-type claimRow struct {
-	ID        string `json:"id"`
-	Hash      string `json:"hash"`
-	Aggregate any    `json:"aggregate"`
-	Seq       any    `json:"seq"`
-}
-
-func (i Inbox) claimRow(m Message) (claimRow, error) {
-	identity := claimRow{ID: m.ID, Hash: m.hash()}
-	if m.ID == "" || !utf8.ValidString(m.ID) || strings.Contains(m.ID, "\x00") {
-		return identity, fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
+// claimArguments returns the arguments of claim, or ErrPoison if the message cannot be claimed.
+func (i Inbox) claimArguments(m Message) ([]any, error) {
+	if m.ID == "" || !isText(m.ID) {
+		return nil, fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
 	}
+	arguments := []any{i.Consumer, m.ID, i.Source, i.StartAtOne, m.hash()}
 	kind, id, seq := m.Headers["aggregate_type"], m.Headers["aggregate_id"], m.Headers["aggregate_seq"]
 	if !i.CheckSequence || kind == nil || id == nil || seq == nil {
-		return identity, nil
+		return append(arguments, nil, nil), nil
 	}
 	if number := reflect.ValueOf(seq); !number.CanInt() && !number.CanUint() {
-		return identity, fmt.Errorf("%w: its aggregate_seq header is not an integer", ErrPoison)
+		return nil, fmt.Errorf("%w: its aggregate_seq header is not an integer", ErrPoison)
 	}
 	aggregate := aggregateName(kind, id)
-	if !utf8.ValidString(aggregate) {
-		return identity, fmt.Errorf("%w: its aggregate is not valid text", ErrPoison)
+	if !isText(aggregate) {
+		return nil, fmt.Errorf("%w: its aggregate is not valid text", ErrPoison)
 	}
-	identity.Aggregate, identity.Seq = aggregate, seq
-	return identity, nil
+	return append(arguments, aggregate, fmt.Sprintf("%d", seq)), nil
 }
 
-// claim claims messages in order, and returns their verdicts separated by spaces.
-func (i Inbox) claim(rows ...claimRow) statement {
-	const query = `select string_agg(postrider.inbox_claim($1, id, $2, content_sha256 => decode(hash, 'hex'),
-			aggregate => aggregate, seq => seq, start_at_one => $3), ' ')
-		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)`
-	encoded, _ := json.Marshal(rows) // Strings and integers always have an encoding.
-	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded)}}
+// anyIsolation is a source for claim that allows it at every isolation level.
+const anyIsolation = "set_config('postrider.any_isolation', 'on', true)"
+
+// claim claims a message and returns the verdict, which is null if source has no row.
+func claim(arguments []any, source string) statement {
+	const call = "postrider.inbox_claim($1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex'))"
+	return statement{"select (select " + call + " from " + source + ")", arguments}
+}
+
+func isText(text string) bool {
+	return utf8.ValidString(text) && !strings.Contains(text, "\x00")
 }
 
 // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.

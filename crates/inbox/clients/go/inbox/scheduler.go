@@ -17,18 +17,21 @@ type job struct {
 	key      string // Jobs with equal keys are handled in order.
 	received time.Time
 	running  bool
-	tried    bool // A worker has taken the job before, so it does not join a batch.
 
 	// These belong to the worker while the job is running.
-	due        time.Time // The earliest time of the next attempt.
-	alone      bool      // The message may have crashed a process, so no other handler may run beside it.
-	noted      bool      // The inbox has a note that an attempt has started.
-	lost       bool      // The last attempt lost its database connection.
-	outages    int       // How many tries in a row have failed because of an outage.
-	earlySince time.Time
-	outcome    Verdict        // Set when the message may be acknowledged.
-	rejection  *RejectedError // Set when the message must be parked.
-	parked     bool
+	tried       bool      // A transaction has reached the job before, so it does not join a batch.
+	due         time.Time // The earliest time of the next attempt.
+	alone       bool      // No other handler may run beside it, because it may have crashed a process or keeps conflicting.
+	noted       bool      // The inbox has a note that an attempt has started.
+	lost        bool      // The last attempt lost its database connection.
+	outages     int       // How many tries in a row have failed because of an outage.
+	unreachable bool      // The last try could not use the database. The scheduler reads and clears this.
+	conflicts   int       // How many tries have ended in a serialization failure or a deadlock.
+	err         error     // Why the last try failed, whether or not that counted as an attempt.
+	earlySince  time.Time
+	outcome     Verdict        // Set when the message may be acknowledged.
+	rejection   *RejectedError // Set when the message must be parked.
+	parked      bool
 }
 
 // scheduler chooses the messages to handle next, keeping each aggregate in order. It performs no I/O.
@@ -37,6 +40,10 @@ type scheduler struct {
 	jobs      []*job // In delivery order.
 	running   int    // How many workers are busy.
 	exclusive bool
+
+	// During an outage of the database, all workers together make one try after each pause.
+	outages     int
+	pausedUntil time.Time
 }
 
 func (s *scheduler) add(j *job) {
@@ -53,7 +60,7 @@ func (s *scheduler) add(j *job) {
 // dropUntried is for the end of a subscription, after which RabbitMQ delivers everything again. Finishing the
 // jobs that have begun keeps an outage from using up their deliveries.
 func (s *scheduler) dropUntried() {
-	s.jobs = slices.DeleteFunc(s.jobs, func(j *job) bool { return !j.tried && !j.running })
+	s.jobs = slices.DeleteFunc(s.jobs, func(j *job) bool { return !j.running && !j.tried })
 }
 
 // take returns the jobs for one transaction, or else how long to wait before asking again.
@@ -61,6 +68,9 @@ func (s *scheduler) take() (batch []*job, wait time.Duration) {
 	now, wait := time.Now(), time.Hour
 	if s.exclusive || s.running >= s.config.Workers {
 		return nil, wait
+	}
+	if s.outages > 0 && now.Before(s.pausedUntil) {
+		return nil, s.pausedUntil.Sub(now)
 	}
 	blocked := map[string]bool{}
 	for _, j := range s.jobs {
@@ -93,7 +103,15 @@ func (s *scheduler) take() (batch []*job, wait time.Duration) {
 	return nil, wait
 }
 
+func (s *scheduler) pause() {
+	s.outages++
+	s.pausedUntil = time.Now().Add(backoff(s.outages, 5*time.Second))
+}
+
 func (s *scheduler) start(jobs []*job) []*job {
+	if s.outages > 0 {
+		s.pause()
+	}
 	s.running++
 	for _, j := range jobs {
 		j.running, s.exclusive = true, j.alone
@@ -105,7 +123,20 @@ func (s *scheduler) start(jobs []*job) []*job {
 func (s *scheduler) giveBack(jobs []*job) []*job {
 	s.running, s.exclusive = s.running-1, false
 	for _, j := range jobs {
-		j.running, j.tried = false, true
+		j.running = false
+	}
+	if first := jobs[0]; first.unreachable {
+		first.unreachable = false
+		if s.outages == 0 {
+			s.pause()
+		}
+		for _, j := range s.jobs {
+			if !j.running {
+				j.lost = false // The outage explains the lost connections.
+			}
+		}
+	} else if first.rejection == nil {
+		s.outages = 0
 	}
 	settled := func(j *job) bool { return !j.running && (j.outcome != "" || j.parked) }
 	s.jobs = slices.DeleteFunc(s.jobs, settled)

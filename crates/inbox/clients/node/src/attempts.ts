@@ -1,20 +1,31 @@
 /** Runs handlers in inbox transactions, and decides what becomes of each message. */
 
 import { randomInt, randomUUID } from 'node:crypto';
-import { type Database, fetch, type Queryable, type Statement, sqlstate } from './database';
+import {
+  type Database,
+  fetch,
+  isConflict,
+  Pipelined,
+  type Queryable,
+  type Statement,
+  sqlstate,
+} from './database';
 import { describe, EarlyError, PoisonError, RejectedError } from './errors';
 import {
-  claimRow,
+  ANY_ISOLATION,
   claimStatement,
+  claimValues,
   type Inbox,
   type Message,
   type Outcome,
   type Properties,
   shouldProcess,
 } from './inbox';
+import { lend } from './lending';
 import { backoffMs, type RetryOptions, warn } from './retry';
 import type { Job } from './scheduler';
 import { inSpan } from './tracing';
+import { type Failure, GUARD, handleAll, Progress, ROLLBACK } from './transaction';
 
 export type AnyHandler<T> = (message: Required<Message> & Properties, database: T) => Promise<unknown>;
 
@@ -33,34 +44,29 @@ export interface AttemptOptions extends RetryOptions {
   ): void;
 }
 
-// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
-// library's transaction, so they also reveal that a handler has replaced it.
-const GUARD = [
-  "declare postrider_guard cursor with hold for select current_setting('postrider: a handler must not commit')",
-  'savepoint postrider_guard',
-];
-const CHECK_GUARD: Statement = ['move 0 in postrider_guard'];
-const RELEASE_GUARD: Statement = ['close postrider_guard'];
-const EXAMINE: Statement = ['rollback to savepoint postrider_guard'];
-
 /** postrider.inbox_heartbeat allows 20 seconds. */
 const HEARTBEAT_MS = 3000;
 
 const ENDED = 'the handler committed or rolled back, and may have written outside the transaction';
 
-/** Leaves a transaction without a commit. */
-const ROLLBACK = new Error('rolled back by the inbox');
-
-/** A handler's error, and whether the library's transaction was still open, or ended by it, or lost. */
-interface Failure {
-  cause: unknown;
-  state: 'open' | 'ended' | 'lost';
-}
+/** After this many conflicts a message runs alone, so that it cannot keep losing to the other workers. */
+const CONFLICTS_BEFORE_ALONE = 5;
+/** Further conflicts count as failures, so that a handler that always causes one is parked in the end. */
+const FREE_CONFLICTS = 50;
+/** For how long batches take turns after one of them had a conflict. */
+const TURNS_MS = 30_000;
+/** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
+const INTERFERENCE = ['55P03', '57014', '42P07'];
 
 /** Safe for concurrent use, as long as each job has one caller at a time. */
 export class Attempts<T> {
   private readonly process = randomInt(2 ** 31);
-  private readonly setup: string[];
+  private readonly timeoutMs: number;
+  /** Whether `postrider.inbox_guard` is missing or cannot be used. */
+  private avoidOneCall = false;
+  /** Whether the inbox is too old for other isolation levels. */
+  private readCommitted = false;
+  private turnsUntil = 0;
   private readonly limit: number;
   private readonly earlyWaitMs: number;
   private readonly warned = new Set<string>();
@@ -81,53 +87,43 @@ export class Attempts<T> {
       throw new TypeError('attempts must be at least 1, and times between 0 and 24 days');
     }
     [this.limit, this.earlyWaitMs] = [Math.min(Math.ceil(attempts), 2 ** 31 - 1), earlyWaitMs];
-    // These override the role's defaults, locally so that a pooler can be used, and name the process.
-    this.setup = [
-      'set transaction isolation level read committed read write',
-      `select set_config('statement_timeout', '${Math.ceil(statementTimeoutMs)}', true) as a,
-        set_config('lock_timeout', '0', true) as b,
-        set_config('idle_in_transaction_session_timeout', '0', true) as c,
-        pg_advisory_xact_lock_shared(1886352244, ${this.process})::text as d`,
-    ];
+    this.timeoutMs = Math.ceil(statementTimeoutMs);
   }
 
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
   async check(): Promise<void> {
-    const trial = claimRow(this.inbox, { id: randomUUID(), body: Buffer.alloc(0) });
-    await this.database(async (_, sql) => {
-      await fetch(sql, claimStatement(this.inbox, [trial]), this.setup);
-      throw ROLLBACK;
-    }).catch((error) => {
-      if (error !== ROLLBACK) throw error;
-    });
+    const trial = claimValues(this.inbox, { id: randomUUID(), body: Buffer.alloc(0) });
+    await this.transact(trial, new Progress(), false, () => Promise.reject(ROLLBACK));
   }
 
-  /** Makes one attempt. Afterwards each job has an outcome, a rejection, or the time of its next try. */
+  /**
+   * Makes one attempt. A job is left with an outcome, a rejection or the time of its next try. Jobs of a batch
+   * can also be left unchanged.
+   */
   async run(jobs: Job[], handler: AnyHandler<T>): Promise<void> {
     const [first, started] = [jobs[0] as Job, performance.now()];
-    const rows: object[] = [];
-    for (const job of jobs) {
-      try {
-        rows.push(claimRow(this.inbox, job.message));
-      } catch (error) {
-        if (!(error instanceof PoisonError)) throw error;
-        job.rejection = error;
-        return this.report(job, 0);
-      }
+    first.tried = true;
+    let values: (string | null)[];
+    try {
+      values = claimValues(this.inbox, first.message);
+    } catch (error) {
+      if (!(error instanceof PoisonError)) throw error;
+      first.rejection = error;
+      return this.report(first, 0);
     }
     this.running.set(first, started);
     this.watcher ??= setInterval(() => this.watch(), HEARTBEAT_MS).unref();
     let failed: Job | undefined;
     try {
       if (!first.message.redelivered || first.noted || (await this.noteStart(first))) {
-        failed = await this.handle(jobs, rows, handler);
+        failed = await this.handle(jobs, values, handler);
       }
       first.outages = 0;
     } catch (error) {
-      if (jobs.length === 1) this.afterError(first, error);
+      this.afterError(jobs, error);
     }
     this.running.delete(first);
-    const ms = (performance.now() - started) / jobs.length;
+    const ms = (performance.now() - started) / jobs.filter((job) => job.tried).length;
     for (const job of jobs) if (job.outcome || job.rejection || job === failed) this.report(job, ms);
   }
 
@@ -140,46 +136,95 @@ export class Attempts<T> {
     }
   }
 
-  /** Claims, handles and commits. Returns the job whose failure was counted, if any. */
-  private async handle(jobs: Job[], rows: object[], handler: AnyHandler<T>): Promise<Job | undefined> {
-    let verdicts: string[] = [];
-    let current: Job | undefined;
-    let failure: Failure | undefined;
+  /** Claims a message in a new transaction and calls `work`. Returns whether it committed. */
+  private async transact(
+    values: (string | null)[],
+    progress: Progress,
+    takeTurn: boolean,
+    work: (transaction: T, sql: Queryable) => Promise<void>,
+  ): Promise<boolean> {
+    const { readCommitted } = this;
     try {
       await this.database(async (transaction, sql) => {
-        verdicts = (await fetch(sql, claimStatement(this.inbox, rows), [...this.setup, ...GUARD])).split(' ');
-        const work = jobs.filter((_, index) => shouldProcess(verdicts[index] ?? ''));
-        if (work.length === 0) await fetch(sql, RELEASE_GUARD);
-        for (const job of work) {
-          current = job;
-          try {
-            await inSpan(this.inbox.consumer, job.message, () => handler(job.message, transaction));
-            await fetch(sql, job === work.at(-1) ? RELEASE_GUARD : CHECK_GUARD);
-          } catch (cause) {
-            failure = { cause, state: await examine(sql) };
-            throw ROLLBACK;
-          }
-        }
+        // An ORM needs a round trip for each statement of the setup.
+        progress.oneCall = !(sql instanceof Pipelined || this.avoidOneCall || readCommitted || takeTurn);
+        const [source, setup] = progress.oneCall
+          ? [`postrider.inbox_guard(${this.process}, ${this.timeoutMs})`, []]
+          : [ANY_ISOLATION, [...this.setup(readCommitted), ...(takeTurn ? [this.turn()] : []), ...GUARD]];
+        const verdict = await fetch(sql, claimStatement(values, source), setup);
+        shouldProcess(verdict);
+        // A `Database` may repeat the transaction by itself.
+        progress.verdicts.splice(0, Infinity, verdict as Outcome);
+        progress.failure = undefined;
+        await work(transaction, sql);
+      });
+      return true;
+    } catch (error) {
+      if (error === ROLLBACK) return false;
+      if (progress.verdicts.length > 0 || !this.fallBack(error, progress.oneCall, readCommitted)) throw error;
+    }
+    return this.transact(values, progress, takeTurn, work);
+  }
+
+  /** Returns whether a claim that has failed can succeed with another setup, and selects that. */
+  private fallBack(error: unknown, oneCall: boolean, readCommitted: boolean): boolean {
+    if (sqlstate(error) === 'PR001' && !readCommitted) {
+      this.readCommitted = true;
+      this.warnOnce(
+        'handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is too ' +
+          'old: run `postrider init --inbox` and restart the consumer',
+      );
+      return true;
+    }
+    // A function cannot override a role's default_transaction_read_only.
+    this.avoidOneCall = oneCall && (sqlstate(error) === '25006' || this.isMissing('inbox_guard', error));
+    return this.avoidOneCall;
+  }
+
+  /** Claims, handles and commits. Returns the job whose failure was counted, if any. */
+  private async handle(
+    jobs: Job[],
+    values: (string | null)[],
+    handler: AnyHandler<T>,
+  ): Promise<Job | undefined> {
+    const [progress, { signal }] = [new Progress(), this.options];
+    const takeTurn = jobs.length > 1 && performance.now() < this.turnsUntil;
+    let committed = false;
+    try {
+      committed = await this.transact(values, progress, takeTurn, async (transaction, sql) => {
+        // This worker may have been waiting for a connection or a lock.
+        if (this.concurrent && signal?.aborted) throw ROLLBACK;
+        const handle = ({ message }: Job) =>
+          inSpan(this.inbox.consumer, message, () => lend(transaction, (lent) => handler(message, lent)));
+        await handleAll(sql, this.inbox, jobs, handle, progress, signal);
       });
     } catch (cause) {
-      if (!current) {
+      if (!progress.failure) {
+        if (jobs[1]?.tried) return this.split(cause);
         if (cause instanceof RejectedError) await this.cancelNote(jobs[0] as Job);
-        throw cause;
+        if (progress.verdicts[0] !== 'process') throw cause;
+        // The commit failed.
+        progress.failure = { cause, state: /^($|08|57P)/.test(sqlstate(cause)) ? 'lost' : 'open' };
       }
-      // Without a failure of the handler, the commit has failed.
-      if (!failure && jobs.length > 1) return undefined;
-      failure ??= { cause, state: /^($|08|57P)/.test(sqlstate(cause)) ? 'lost' : 'open' };
     }
-    if (current && failure) return this.afterFailure(current, failure);
-    for (const [index, job] of jobs.entries()) {
-      if (verdicts[index] === 'stale') await this.cancelNote(job);
-      [job.outcome, job.noted] = [verdicts[index] as Outcome, false];
+    if (progress.failure) return this.afterFailure(jobs, progress.verdicts.length - 1, progress.failure);
+    for (const [index, verdict] of committed ? progress.verdicts.entries() : []) {
+      const job = jobs[index] as Job;
+      if (verdict === 'stale') await this.cancelNote(job);
+      [job.outcome, job.noted] = [verdict, false];
     }
     return undefined;
   }
 
-  private async afterFailure(job: Job, { cause, state }: Failure): Promise<Job | undefined> {
+  /** Decides whether a handler's failure counts as an attempt. Returns its job if it does. */
+  private async afterFailure(
+    jobs: Job[],
+    index: number,
+    { cause, state }: Failure,
+  ): Promise<Job | undefined> {
+    const job = jobs[index] as Job;
     const text = state === 'ended' ? `${ENDED}: ${describe(cause)}` : describe(cause);
+    job.error = cause;
     // A handler can give up because the loop is stopping.
     if (state !== 'ended' && this.options.signal?.aborted) return undefined;
     if (state === 'lost' && !job.lost) {
@@ -187,6 +232,10 @@ export class Attempts<T> {
       warn(this.options, `${job.message.id}: lost the database connection, retrying: ${text}`);
       [job.lost, job.due] = [true, performance.now() + backoffMs(1, 5000)];
       return undefined;
+    }
+    if (state !== 'ended' && !(cause instanceof PoisonError)) {
+      if (isConflict(cause) && job.conflicts < FREE_CONFLICTS) return this.afterConflict(jobs, job, cause);
+      if (index > 0 && INTERFERENCE.includes(sqlstate(cause))) return this.split(cause);
     }
     // Another attempt could repeat what the handler wrote outside the transaction.
     if (state === 'ended') job.rejection = new PoisonError(text, { cause });
@@ -211,9 +260,23 @@ export class Attempts<T> {
     return job;
   }
 
+  private afterConflict(jobs: Job[], job: Job, error: unknown): undefined {
+    job.alone ||= job.conflicts + 1 >= CONFLICTS_BEFORE_ALONE;
+    job.due = performance.now() + backoffMs(++job.conflicts, 5000) / 10;
+    if (jobs.length > 1) this.split(error);
+  }
+
+  /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`. */
+  private split(error: unknown): undefined {
+    warn(this.options, `a batch failed, so its messages are handled singly: ${describe(error)}`);
+    // Concurrent batches that update the same rows would deadlock again and again.
+    if (isConflict(error)) this.turnsUntil = performance.now() + TURNS_MS;
+  }
+
   /** Deals with an error that did not come from the handler. */
-  private afterError(job: Job, error: unknown): void {
-    const now = performance.now();
+  private afterError(jobs: Job[], error: unknown): void {
+    const [job, now] = [jobs[0] as Job, performance.now()];
+    job.error = error;
     if (error instanceof EarlyError) {
       job.earlySince ??= now;
       job.due = now + 100;
@@ -223,9 +286,11 @@ export class Attempts<T> {
     } else if (/^(22P0[25]|22021|22003|PR00[45])$/.test(sqlstate(error))) {
       // These errors concern the message's own id or sequence number, so waiting does not help.
       job.rejection = Object.assign(new PoisonError(describe(error), { cause: error }), { attempts: 1 });
+    } else if (isConflict(error)) {
+      this.afterConflict(jobs, job, error);
     } else {
       warn(this.options, `cannot use the database, retrying: ${describe(error)}`);
-      [job.lost, job.due] = [false, now + backoffMs(++job.outages, 5000)];
+      [job.lost, job.unreachable, job.due] = [false, true, now + backoffMs(++job.outages, 5000)];
     }
   }
 
@@ -285,18 +350,38 @@ export class Attempts<T> {
   private async call(statement: Statement): Promise<string> {
     let value = '';
     await this.database(async (_, sql) => {
-      value = await fetch(sql, statement, this.setup);
+      value = await fetch(sql, statement, this.setup(true));
     });
     return value;
+  }
+
+  /** Overrides the role's defaults, locally so that a pooler can be used, and names the process. */
+  private setup(readCommitted: boolean): string[] {
+    return [
+      `set transaction ${readCommitted ? 'isolation level read committed ' : ''}read write`,
+      `select set_config('statement_timeout', '${this.timeoutMs}', true) as a,
+        set_config('lock_timeout', '0', true) as b,
+        set_config('idle_in_transaction_session_timeout', '0', true) as c,
+        pg_advisory_xact_lock_shared(1886352244, ${this.process})::text as d`,
+    ];
+  }
+
+  /** Waits for the other batches of this consumer that have taken this lock, in any process. */
+  private turn(): string {
+    const name = Buffer.from(this.inbox.consumer).toString('hex');
+    return `select pg_advisory_xact_lock(1886352245, hashtext('${name}'))::text`;
   }
 
   /** Recognises the inbox of an earlier release, and warns once. */
   private isMissing(name: string, error: unknown): boolean {
     if (sqlstate(error) !== '42883') return false;
-    if (!this.warned.has(name))
-      warn(this.options, `postrider.${name} is missing: run \`postrider init --inbox\``);
-    this.warned.add(name);
+    this.warnOnce(`postrider.${name} is missing: run \`postrider init --inbox\``);
     return true;
+  }
+
+  private warnOnce(line: string): void {
+    if (!this.warned.has(line)) warn(this.options, line);
+    this.warned.add(line);
   }
 
   private report(job: Job, ms: number): void {
@@ -307,11 +392,4 @@ export class Attempts<T> {
       warn(this.options, `onOutcome failed: ${describe(error)}`);
     }
   }
-}
-
-function examine(sql: Queryable): Promise<Failure['state']> {
-  return fetch(sql, EXAMINE).then(
-    () => 'open',
-    (error) => (['25P01', '3B001'].includes(sqlstate(error)) ? 'ended' : 'lost'),
-  );
 }

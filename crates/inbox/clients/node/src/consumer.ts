@@ -58,7 +58,7 @@ export async function consume<T = ClientBase>(
   async function work(jobs: Delivery[]): Promise<void> {
     const job = jobs[0] as Delivery;
     if (!job.rejection) await attempts.run(jobs, handler);
-    if (!job.rejection || jobs.length > 1) return;
+    if (!job.rejection) return;
     try {
       await queue.park(job.delivery, inbox.consumer, job.rejection);
       job.parked = true;

@@ -34,21 +34,35 @@ export async function fetch(
   return String(Object.values(rows[0] ?? {})[0] ?? '');
 }
 
+/** Whether PostgreSQL aborted the transaction for a serialization failure or a deadlock. */
+export function isConflict(error: unknown): boolean {
+  return ['40001', '40P01'].includes(sqlstate(error));
+}
+
 /** The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none. */
 export function sqlstate(error: unknown, depth = 0): string {
   if (!error || typeof error !== 'object' || depth > 5) return '';
   const { code, originalCode, severity, meta, driverAdapterError, cause } = error as Record<string, unknown>;
+  if (code === 'P2034') return '40001'; // Prisma's code for a serialization failure or a deadlock.
   // Node.js and Prisma use `code` for their own errors too. Prisma 6 has the SQLSTATE in `meta.code`.
   const own = originalCode ?? (severity ? code : (meta as { code?: unknown } | undefined)?.code);
   return typeof own === 'string' ? own : sqlstate(meta ?? driverAdapterError ?? cause, depth + 1);
 }
 
 /** A connection of the pool, which sends BEGIN, the setup and the first query in one round trip. */
-class Pipelined implements Queryable {
+export class Pipelined implements Queryable {
+  private committed = false;
+
   constructor(private readonly client: Client) {}
 
   query(text: string, values: unknown[]): Promise<QueryResult> {
     return this.client.query(text, values);
+  }
+
+  /** Sends a statement and COMMIT in one round trip. The commit is skipped if the statement fails. */
+  async commitAfter(statement: string): Promise<void> {
+    if (!this.committed) await this.client.query(`${statement};commit`);
+    this.committed = true;
   }
 
   async send(setup: string[], text: string, values: (string | null)[]): Promise<unknown[]> {
@@ -78,14 +92,18 @@ export class Pool {
   readonly transaction: Database<ClientBase> = async (work) => {
     const client = this.idle.pop() ?? (await this.connect());
     try {
-      await work(client, new Pipelined(client));
-      await client.query('commit');
+      const sql = new Pipelined(client);
+      await work(client, sql);
+      await sql.commitAfter('');
     } catch (error) {
       // After a failover, the same address may lead to another server.
-      const reusable =
-        !(error instanceof DatabaseError) && (await client.query('rollback').catch(() => false));
-      if (reusable) this.idle.push(client);
-      else await this.disconnect(client);
+      const suspect = error instanceof DatabaseError && !isConflict(error);
+      if (!suspect && (await client.query('rollback').catch(() => false))) {
+        this.idle.push(client);
+      } else {
+        // The idle connections have probably been lost too, and each would cost a try.
+        await Promise.all([client, ...this.idle.splice(0)].map((lost) => this.disconnect(lost)));
+      }
       throw error;
     }
     this.idle.push(client);

@@ -31,3 +31,7 @@ export function describe(error: unknown): string {
   const text = typeof own === 'string' && !own.includes(cause) ? `${own}: ${cause}` : own;
   return (typeof text === 'string' ? text : inspect(text)).replaceAll('\0', ' ');
 }
+
+export function unexpected(expected: string, value: unknown): TypeError {
+  return new TypeError(`expected ${expected}, got ${value == null ? value : value.constructor?.name}`);
+}

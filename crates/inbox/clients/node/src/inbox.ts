@@ -3,7 +3,7 @@
 import { createHash } from 'node:crypto';
 import type { ClientBase, Pool } from 'pg';
 import { fetch, type Statement } from './database';
-import { describe, EarlyError, MismatchError, PoisonError } from './errors';
+import { describe, EarlyError, MismatchError, PoisonError, unexpected } from './errors';
 import { asQueryable, autocommits, type Transaction } from './orms';
 
 /** A delivered message. The inbox identifies it by `id` and compares copies by `body`. */
@@ -70,8 +70,7 @@ export interface Lease {
 export async function claim(client: Transaction, name: Inbox | string, message: Message): Promise<boolean> {
   if (autocommits(client))
     throw new Error("a claim must commit with the handler's work: call it in a transaction");
-  const inbox = asInbox(name);
-  return shouldProcess(await fetch(asQueryable(client), claimStatement(inbox, [claimRow(inbox, message)])));
+  return shouldProcess(await fetch(asQueryable(client), claimStatement(claimValues(asInbox(name), message))));
 }
 
 /**
@@ -85,6 +84,7 @@ export async function begin(
   message: Message,
   leaseMs = 60_000,
 ): Promise<Lease> {
+  if (typeof client?.query !== 'function') throw unexpected('a pg client or pool', client);
   if ('getTransactionStatus' in client && client.getTransactionStatus() === 'T') {
     throw new Error('a lease must be committed before the side effect: end the open transaction first');
   }
@@ -128,24 +128,32 @@ export function shouldProcess(verdict: string): boolean {
   return verdict === 'process';
 }
 
-/** A message's part of `claimStatement`. Throws `PoisonError` if it cannot be claimed. */
-export function claimRow(inbox: Inbox, message: Message): object {
-  const row = { id: validId(message), hash: hash(message) };
+/** The values for `claimStatement`. Throws `PoisonError` if the message cannot be claimed. */
+export function claimValues(inbox: Inbox, message: Message): (string | null)[] {
+  const values = [
+    inbox.consumer,
+    validId(message),
+    inbox.source ?? '',
+    `${Boolean(inbox.startAtOne)}`,
+    hash(message),
+  ];
   const { aggregate_type: type, aggregate_id: id, aggregate_seq: seq } = message.headers ?? {};
-  if (!inbox.checkSequence || type == null || id == null || seq == null) return row;
+  if (!inbox.checkSequence || type == null || id == null || seq == null) return [...values, null, null];
   if (!Number.isSafeInteger(seq)) throw new PoisonError('the aggregate_seq header is not a safe integer');
   // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
-  return { ...row, aggregate: `${String(type).replace(/[\\/]/g, '\\$&')}/${id}`, seq };
+  const aggregate = `${String(type).replace(/[\\/]/g, '\\$&')}/${id}`;
+  if (aggregate.includes('\0')) throw new PoisonError('the aggregate is not valid text');
+  return [...values, aggregate, `${seq}`];
 }
 
-/** Claims messages in order, and returns their verdicts separated by spaces. */
-export function claimStatement(inbox: Inbox, rows: object[]): Statement {
-  return [
-    `select string_agg(postrider.inbox_claim($1::text, id, $2::text, content_sha256 => decode(hash, 'hex'),
-       aggregate => aggregate, seq => seq, start_at_one => ${Boolean(inbox.startAtOne)}), ' ')
-     from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)`,
-    [inbox.consumer, inbox.source ?? '', JSON.stringify(rows)],
-  ];
+/** A source for `claimStatement` that allows the claim at every isolation level. */
+export const ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
+
+/** Claims a message and returns the verdict, which is empty if `source` has no row. */
+export function claimStatement(values: (string | null)[], source = ANY_ISOLATION): Statement {
+  const call = `postrider.inbox_claim($1::text, $2::text, $3::text, null, $6::text, $7::text::bigint,
+    $4::text::boolean, decode($5::text, 'hex'))`;
+  return [`select (select ${call} from ${source}) as verdict`, values];
 }
 
 function validId({ id }: Message): string {

@@ -2,6 +2,7 @@
 
 import { EventEmitter } from 'node:events';
 import type { Database, Queryable } from './database';
+import { unexpected } from './errors';
 
 interface PrismaTransaction {
   $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -22,6 +23,7 @@ export function withPrisma<T extends PrismaTransaction>(
   client: { $transaction(work: (transaction: T) => Promise<void>, options: object): Promise<unknown> },
   { timeout = NO_TIMEOUT, maxWait = 10_000 } = {},
 ): Database<T> {
+  if (typeof client?.$transaction !== 'function') throw unexpected('a PrismaClient', client);
   return (work) => client.$transaction((tx) => work(tx, asQueryable(tx)), { timeout, maxWait });
 }
 
@@ -30,7 +32,9 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
   transaction(work: (transaction: T) => Promise<void>): Promise<unknown>;
   $client?: unknown;
 }): Database<T> {
-  const pool = database.$client;
+  if (typeof database?.transaction !== 'function') throw unexpected('the result of drizzle()', database);
+  // withReplicas() opens its transactions on the primary.
+  const pool = ((database as { $primary?: typeof database }).$primary ?? database).$client;
   if (pool instanceof EventEmitter) {
     if (!('idleCount' in pool)) throw new TypeError('give Drizzle a Pool or a URL, not a single Client');
     // pg ends the process if a lost connection has no listener. The next query reports the error instead.
@@ -41,6 +45,10 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
 }
 
 export function asQueryable(transaction: Transaction): Queryable {
+  const methods: Record<string, unknown> = Object(transaction);
+  if (!['$queryRawUnsafe', 'execute', 'query'].some((name) => typeof methods[name] === 'function')) {
+    throw unexpected('a pg client, a transaction of Prisma or Drizzle, or a Queryable', transaction);
+  }
   if ('$queryRawUnsafe' in transaction) {
     return {
       query: async (text, values) => ({
@@ -63,6 +71,7 @@ export function asQueryable(transaction: Transaction): Queryable {
 
 /** Whether each statement commits at once. Clients of older pg versions do not report their status. */
 export function autocommits(transaction: Transaction): boolean {
+  asQueryable(transaction); // Throws for an unknown type.
   const has = transaction as { $connect?: unknown; rollback?: unknown; getTransactionStatus?(): unknown };
   if ('$queryRawUnsafe' in transaction) return has.$connect !== undefined;
   if ('execute' in transaction) return has.rollback === undefined;

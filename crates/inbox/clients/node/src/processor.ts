@@ -4,6 +4,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { ClientBase } from 'pg';
 import { type AnyHandler, type AttemptOptions, Attempts } from './attempts';
 import { type Database, Pool } from './database';
+import { unexpected } from './errors';
 import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
 import { Job } from './scheduler';
 
@@ -23,6 +24,9 @@ export interface DatabaseOptions<T> extends AttemptOptions {
 export function open<T>(options: ProcessorOptions | DatabaseOptions<T>): [Database<T>, () => Promise<void>] {
   const { database, databaseUrl }: Partial<ProcessorOptions & DatabaseOptions<T>> = options;
   if (!database === !databaseUrl) throw new TypeError('either databaseUrl or database is required');
+  if (database && typeof database !== 'function') {
+    throw unexpected('withPrisma(client), withDrizzle(db) or another Database', database);
+  }
   const pool = new Pool(databaseUrl ?? '', options.statementTimeoutMs ?? 30_000);
   return [database ?? (pool.transaction as Database<T>), () => pool.close()];
 }

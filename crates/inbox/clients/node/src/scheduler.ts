@@ -2,6 +2,7 @@
 
 import type { RejectedError } from './errors';
 import type { Message, Outcome, Properties } from './inbox';
+import { backoffMs } from './retry';
 
 /** An unacknowledged message and its retry state. Times are those of `performance.now`. */
 export class Job {
@@ -11,9 +12,9 @@ export class Job {
   /** The earliest time of the next attempt. */
   due = 0;
   running = false;
-  /** A worker has taken the job before, so it does not join a batch. */
+  /** A transaction has reached the job before, so it does not join a batch. */
   tried = false;
-  /** The message may have crashed a process, so no other handler may run beside it. */
+  /** No other handler may run beside it, because it may have crashed a process or keeps conflicting. */
   alone = false;
   /** The inbox has a note that an attempt has started. */
   noted = false;
@@ -21,6 +22,12 @@ export class Job {
   lost = false;
   /** How many tries in a row have failed because of an outage. */
   outages = 0;
+  /** The last try could not use the database. The scheduler reads and clears this. */
+  unreachable = false;
+  /** How many tries have ended in a serialization failure or a deadlock. */
+  conflicts = 0;
+  /** Why the last try failed, whether or not that counted as an attempt. */
+  error?: unknown;
   earlySince?: number;
   /** Set when the message may be acknowledged. */
   outcome?: Outcome;
@@ -52,6 +59,9 @@ export class Scheduler<J extends Job> {
   private readonly batchSize: number;
   private readonly batchWaitMs: number;
   private exclusive = false;
+  // During an outage of the database, all workers together make one try after each pause.
+  private outages = 0;
+  private pausedUntil = 0;
 
   constructor({ workers = 1, batchSize = 1, batchWaitMs = 10, prefetch }: SchedulerOptions) {
     if (!(workers >= 1 && batchSize >= 1 && batchWaitMs >= 0 && batchWaitMs <= 3_600_000)) {
@@ -81,6 +91,7 @@ export class Scheduler<J extends Job> {
   take(): J[] | number {
     if (this.exclusive || this.running + 1 > this.workers) return Infinity;
     const now = performance.now();
+    if (this.outages > 0 && now < this.pausedUntil) return this.pausedUntil - now;
     const batch: J[] = [];
     const blocked = new Set();
     let wake = Infinity;
@@ -108,11 +119,24 @@ export class Scheduler<J extends Job> {
   giveBack(jobs: J[]): J[] {
     this.running--;
     this.exclusive = false;
-    for (const job of jobs) [job.running, job.tried] = [false, true];
+    for (const job of jobs) job.running = false;
+    const first = jobs[0] as J;
+    if (first.unreachable) {
+      first.unreachable = false;
+      if (this.outages === 0) this.pause();
+      for (const job of this.jobs) job.lost &&= job.running; // The outage explains the lost connections.
+    } else if (!first.rejection) {
+      this.outages = 0;
+    }
     return jobs.filter((job) => (job.outcome || job.parked) && this.jobs.delete(job));
   }
 
+  private pause(): void {
+    this.pausedUntil = performance.now() + backoffMs(++this.outages, 5000);
+  }
+
   private start(jobs: J[]): J[] {
+    if (this.outages > 0) this.pause();
     this.running++;
     for (const job of jobs) [job.running, this.exclusive] = [true, job.alone];
     return jobs;

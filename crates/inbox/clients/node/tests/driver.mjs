@@ -10,8 +10,18 @@ const stop = new AbortController();
 async function handle({ id, type, headers, body, correlationId }, database) {
   if (type === 'poison') throw new PoisonError('unknown product');
   if (type === 'panic') throw 'not storable: \0 \udcff';
+  const write = () =>
+    database.query('select handle($1, $2, $3, $4, $5)', [id, type, headers.tenant, body, correlationId]);
+  if (type === 'late') {
+    const late = sleep(50).then(write);
+    await Promise.all([
+      late.finally(() => console.log('late', id)),
+      Promise.reject(new Error('one step failed')),
+    ]);
+  }
   if (type === 'restart') await database.query('rollback');
-  await database.query('select handle($1, $2, $3, $4, $5)', [id, type, headers.tenant, body, correlationId]);
+  await write();
+  if (type === 'busy') await sleep(Number(body));
   if (type === 'swallow') await database.query('select 1 / 0').catch(() => {});
   if (type === 'rollback') await database.query('rollback');
   if (type === 'crash') process.exit(1);

@@ -1,5 +1,8 @@
 """Write outbox events and consume messages idempotently. `postrider.aio` has the same API for asyncio."""
 
+import warnings as _warnings
+from importlib.util import find_spec as _find_spec
+
 from ._consumer import consume
 from ._database import Database, Transaction
 from ._helpers import Lease, begin, cancel, claim, emit
@@ -26,3 +29,11 @@ __all__ = [
     "consume",
     "emit",
 ]
+
+if _find_spec("psycopg2") and _find_spec("django"):
+    _warnings.warn(
+        "postrider has installed psycopg 3, which Django 4.2 and later use instead of psycopg2 for the whole"
+        " project. Check your raw SQL against psycopg 3, then uninstall psycopg2 to remove this warning.",
+        RuntimeWarning,
+        stacklevel=2,
+    )

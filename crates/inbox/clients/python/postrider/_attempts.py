@@ -3,31 +3,34 @@
 The code is asynchronous so that both APIs share it. With a blocking database it never suspends.
 """
 
-import asyncio
 import os
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime, timezone
 from typing import Any
 from uuid import uuid4
 
-from . import _sql, _tracing
+from . import _sql
 from ._database import AsyncDatabase, AsyncTransaction
 from ._model import EarlyError, Inbox, Limits, Message, OnOutcome, PoisonError, RejectedError, describe
 from ._retry import backoff, log
 from ._scheduler import Job
+from ._transaction import AnyHandler, Progress, RollbackError, State, handle_all
 
 #: The seconds between heartbeats. postrider.inbox_heartbeat allows 20.
 HEARTBEAT = 3
 
+#: After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
+_CONFLICTS_BEFORE_ALONE = 5
+#: Further conflicts count as failures, so that a handler that always causes one is parked in the end.
+_FREE_CONFLICTS = 50
+#: For how many seconds batches take turns after one of them had a conflict.
+_TURNS = 30
+#: The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
+_INTERFERENCE = ("55P03", "57014", "42P07")
+
 _ENDED = "the handler committed or rolled back, and may have written outside the transaction"
-
-AnyHandler = Callable[[Message, Any], Awaitable[object]]
-
-
-class _RollbackError(Exception):
-    """Leaves a transaction without a commit."""
 
 
 class Attempts:
@@ -42,6 +45,11 @@ class Attempts:
         self._on_outcome = on_outcome
         self._seed = random.SystemRandom().getrandbits(31)
         self._warned: set[str] = set()
+        #: Whether `postrider.inbox_guard` is missing or cannot be used.
+        self._avoid_one_call = False
+        #: Whether the inbox is too old for other isolation levels.
+        self._read_committed = False
+        self._turns_until = 0.0
         #: Whether other handlers may be running in this process.
         self.concurrent = False
         self.is_stopping: Callable[[], bool] = lambda: False
@@ -50,34 +58,30 @@ class Attempts:
 
     async def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
-        try:
-            async with self._database.transaction() as transaction:
-                trial = _sql.claim_row(self._inbox, Message(str(uuid4()), b""))
-                await transaction.fetch(*_sql.claim(self._inbox, [trial]), self._setup())
-                raise _RollbackError
-        except _RollbackError:
-            pass
+
+        async def roll_back(_: AsyncTransaction) -> None:
+            raise RollbackError
+
+        trial = _sql.claim_arguments(self._inbox, Message(str(uuid4()), b""))
+        await self._transact(trial, Progress(), roll_back)
 
     async def run(self, jobs: list[Job], handler: AnyHandler) -> None:
-        """Makes one attempt. Afterwards each job has an outcome, a rejection, or the time of its next try."""
+        """Makes one attempt. A job is left with an outcome, a rejection or the time of its next try.
+
+        Jobs of a batch can also be left unchanged.
+        """
         first = jobs[0]
+        first.tried = True
         started = time.monotonic()
-        rows = []
-        for job in jobs:
-            try:
-                rows.append(_sql.claim_row(self._inbox, job.message))
-            except PoisonError as error:
-                job.rejection = error
-                return self._report(job, 0)
         failed = None
         try:
+            arguments = _sql.claim_arguments(self._inbox, first.message)
             if not first.message.redelivered or first.noted or await self._note_start(first):
-                failed = await self._handle(jobs, rows, handler)
+                failed = await self._handle(jobs, arguments, handler)
             first.outages = 0
         except Exception as error:
-            if len(jobs) == 1:
-                self._after_error(first, error)
-        seconds = (time.monotonic() - started) / len(jobs)
+            self._after_error(jobs, error)
+        seconds = (time.monotonic() - started) / sum(job.tried for job in jobs)
         for job in jobs:
             if job.outcome or job.rejection or job is failed:
                 self._report(job, seconds)
@@ -102,62 +106,129 @@ class Attempts:
             if not self._is_missing("inbox_heartbeat", error):
                 log.warning("cannot check for frozen consumers: %s", describe(error))
 
-    async def _handle(self, jobs: list[Job], rows: list[object], handler: AnyHandler) -> Job | None:
-        """Claims, handles and commits. Returns the job whose failure was counted, if any."""
-        current: Job | None = None
-        failure: BaseException | None = None
-        state = ""
+    async def _transact(
+        self,
+        arguments: Sequence[object],
+        progress: Progress,
+        work: Callable[[AsyncTransaction], Awaitable[None]],
+        take_turn: bool = False,
+    ) -> bool:
+        """Claims a message in a new transaction and calls `work`. Returns whether it committed."""
+        read_committed = self._read_committed
         try:
             async with self._database.transaction() as transaction:
-                claimed = await transaction.fetch(*_sql.claim(self._inbox, rows), self._setup() + _sql.GUARD)
-                verdicts = claimed.split()
-                work = [
-                    job for job, verdict in zip(jobs, verdicts, strict=True) if _sql.should_process(verdict)
-                ]
-                if not work:
-                    await transaction.fetch(_sql.RELEASE_GUARD, ())
-                for current in work:
-                    try:
-                        with _tracing.span(self._inbox.consumer, current.message):
-                            async with transaction.for_handler() as argument:
-                                await handler(current.message, argument)
-                        last = current is work[-1]
-                        await transaction.fetch(_sql.RELEASE_GUARD if last else _sql.CHECK_GUARD, ())
-                    except (Exception, asyncio.CancelledError) as error:
-                        if _is_shutdown(error):
-                            raise asyncio.CancelledError from error
-                        failure, state = error, await _examine(transaction)
-                        raise _RollbackError from None
+                # Such a driver needs a round trip for each statement of the setup.
+                progress.one_call = getattr(transaction, "_single_statements", False) and not (
+                    self._avoid_one_call or read_committed or take_turn
+                )
+                if progress.one_call:
+                    source, setup = _sql.guard_call(self._limits, self._process()), []
+                else:
+                    turn = [_sql.take_turn(self._inbox)] if take_turn else []
+                    source, setup = _sql.ANY_ISOLATION, self._setup(read_committed) + turn + _sql.GUARD
+                verdict = await transaction.fetch(*_sql.claim(arguments, source), setup)
+                _sql.should_process(verdict)
+                progress.verdicts.append(verdict)
+                await work(transaction)
+            return True
+        except RollbackError:
+            return False
         except Exception as error:
-            if current is None:
+            if progress.verdicts or not self._fall_back(error, progress.one_call, read_committed):
+                raise
+        return await self._transact(arguments, progress, work, take_turn)
+
+    def _fall_back(self, error: Exception, one_call: bool, read_committed: bool) -> bool:
+        """Returns whether a claim that has failed can succeed with another setup, and selects that."""
+        code = _sql.sqlstate(error)
+        if code == "PR001" and not read_committed:
+            self._read_committed = True
+            self._warn_once(
+                "handlers run in READ COMMITTED instead of the configured isolation level, because the inbox"
+                " is too old: run `postrider init --inbox` and restart the consumer"
+            )
+            return True
+        # A function cannot override a role's default_transaction_read_only.
+        self._avoid_one_call = one_call and (code == "25006" or self._is_missing("inbox_guard", error))
+        return self._avoid_one_call
+
+    async def _handle(self, jobs: list[Job], arguments: Sequence[object], handler: AnyHandler) -> Job | None:
+        """Claims, handles and commits. Returns the job whose failure was counted, if any."""
+        progress = Progress()
+
+        async def work(transaction: AsyncTransaction) -> None:
+            if self.concurrent and self.is_stopping():
+                raise RollbackError  # This worker has been waiting for a connection or a lock.
+            await handle_all(transaction, self._inbox, jobs, handler, progress, self.is_stopping)
+
+        take_turn = len(jobs) > 1 and time.monotonic() < self._turns_until
+        try:
+            committed = await self._transact(arguments, progress, work, take_turn)
+        except Exception as error:
+            if progress.failure is None:
+                if progress.verdicts and len(jobs) > 1 and jobs[1].tried:
+                    self._split(error)
+                    return None
                 if isinstance(error, RejectedError):
                     await self._cancel_note(jobs[0])
-                raise
-            if failure is None:  # The commit failed.
-                failure, state = error, "lost" if _sql.is_connection_error(error) else "open"
-                if len(jobs) > 1:
-                    return None
-        if current is None or failure is None:
-            for job, verdict in zip(jobs, verdicts, strict=True):
+                if progress.verdicts != ["process"]:
+                    raise
+                # The commit failed.
+                progress.failure = error
+                progress.state = "lost" if _sql.is_connection_error(error) else "open"
+            committed = False
+        if progress.failure is not None:
+            return await self._after_failure(
+                jobs, len(progress.verdicts) - 1, progress.failure, progress.state
+            )
+        if committed:
+            for job, verdict in zip(jobs, progress.verdicts, strict=False):
                 if verdict == "stale":
                     await self._cancel_note(job)
                 job.outcome, job.noted = verdict, False
-            return None
-        if state != "ended" and self.is_stopping():
-            return None  # A handler can give up because the loop is stopping.
-        if state == "lost" and not current.lost:
-            # This is probably an outage. The handler is blamed if it recurs while the database works.
-            log.warning(
-                "%s: lost the database connection, retrying: %s", current.message.id, describe(failure)
-            )
-            current.lost, current.due = True, time.monotonic() + backoff(1, 5)
-            return None
+        return None
+
+    async def _after_failure(
+        self, jobs: list[Job], index: int, failure: BaseException, state: State
+    ) -> Job | None:
+        """Decides whether a handler's failure counts as an attempt. Returns its job if it does."""
+        job = jobs[index]
+        job.error = failure
         if state == "ended":
             # Another attempt could repeat what the handler wrote outside the transaction.
             cause, failure = failure, PoisonError(f"{_ENDED}: {describe(failure)}")
             failure.__cause__ = cause
-        await self._record(current, failure)
-        return current
+        elif self.is_stopping():
+            return None  # A handler can give up because the loop is stopping.
+        elif state == "lost" and not job.lost:
+            # This is probably an outage. The handler is blamed if it recurs while the database works.
+            log.warning("%s: lost the database connection, retrying: %s", job.message.id, describe(failure))
+            job.lost, job.due = True, time.monotonic() + backoff(1, 5)
+            return None
+        elif not isinstance(failure, PoisonError):
+            if _sql.is_conflict(failure) and job.conflicts < _FREE_CONFLICTS:
+                self._after_conflict(jobs, job, failure)
+                return None
+            if index > 0 and _sql.sqlstate(failure) in _INTERFERENCE:
+                self._split(failure)
+                return None
+        await self._record(job, failure)
+        return job
+
+    def _after_conflict(self, jobs: list[Job], job: Job, error: BaseException) -> None:
+        log.debug("%s: conflict, retrying: %s", job.message.id, describe(error))
+        job.conflicts += 1
+        job.alone = job.alone or job.conflicts >= _CONFLICTS_BEFORE_ALONE
+        job.due = time.monotonic() + backoff(job.conflicts, 5) / 10
+        if len(jobs) > 1:
+            self._split(error)
+
+    def _split(self, error: BaseException) -> None:
+        """Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`."""
+        log.warning("a batch failed, so its messages are handled singly: %s", describe(error))
+        if _sql.is_conflict(error):
+            # Concurrent batches that update the same rows would deadlock again and again.
+            self._turns_until = time.monotonic() + _TURNS
 
     async def _record(self, job: Job, failure: BaseException) -> None:
         text = describe(failure)
@@ -179,9 +250,10 @@ class Attempts:
             log.warning("%s: failure %d: %s", job.message.id, attempts, text, exc_info=failure)
             job.due = time.monotonic() + backoff(attempts, 30)
 
-    def _after_error(self, job: Job, error: Exception) -> None:
+    def _after_error(self, jobs: list[Job], error: Exception) -> None:
         """Deals with an error that did not come from the handler."""
-        now = time.monotonic()
+        job, now = jobs[0], time.monotonic()
+        job.error = error
         if isinstance(error, EarlyError):
             job.early_since, job.due = job.early_since or now, now + 0.1
             if now - job.early_since >= self._limits.early_wait:
@@ -190,9 +262,11 @@ class Attempts:
             job.rejection = error
         elif _sql.is_about_the_message(error):
             job.rejection = PoisonError(describe(error), 1)
+        elif _sql.is_conflict(error):
+            self._after_conflict(jobs, job, error)
         else:
             log.warning("cannot use the database, retrying: %s", describe(error))
-            job.lost, job.outages = False, job.outages + 1
+            job.lost, job.unreachable, job.outages = False, True, job.outages + 1
             job.due = now + backoff(job.outages, 5)
 
     async def _note_start(self, job: Job) -> bool:
@@ -217,10 +291,10 @@ class Attempts:
 
     async def _call(self, statement: _sql.Statement) -> Any:
         async with self._database.transaction() as transaction:
-            return await transaction.fetch(*statement, self._setup())
+            return await transaction.fetch(*statement, self._setup(read_committed=True))
 
-    def _setup(self) -> list[str]:
-        return _sql.setup(self._limits, self._process())
+    def _setup(self, read_committed: bool) -> list[str]:
+        return _sql.setup(self._limits, self._process(), read_committed)
 
     def _process(self) -> int:
         """The pid tells apart processes that were forked after the processor was created."""
@@ -230,10 +304,13 @@ class Attempts:
         """Recognises the inbox of an earlier release, and warns once."""
         if _sql.sqlstate(error) != "42883":
             return False
-        if function not in self._warned:
-            self._warned.add(function)
-            log.warning("postrider.%s is missing: run `postrider init --inbox`", function)
+        self._warn_once(f"postrider.{function} is missing: run `postrider init --inbox`")
         return True
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            log.warning("%s", text)
 
     def _report(self, job: Job, seconds: float) -> None:
         if job.rejection:
@@ -244,24 +321,6 @@ class Attempts:
                 self._on_outcome(job.message, outcome, seconds)
             except Exception:
                 log.exception("on_outcome failed")
-
-
-async def _examine(transaction: AsyncTransaction) -> str:
-    """Whether the library's transaction is still "open", was "ended" by the handler, or was "lost"."""
-    try:
-        await transaction.fetch(_sql.EXAMINE, ())
-    except Exception as error:
-        return "ended" if _sql.sqlstate(error) in ("25P01", "3B001") else "lost"
-    return "open"
-
-
-def _is_shutdown(error: BaseException) -> bool:
-    """A handler can wrap the cancellation of its task, or raise that of another task as its own failure."""
-    try:
-        cancelling = getattr(asyncio.current_task(), "cancelling", None)  # New in Python 3.11.
-    except RuntimeError:
-        return False
-    return bool(cancelling()) if cancelling else isinstance(error, asyncio.CancelledError)
 
 
 def _time(epoch: int) -> datetime:

@@ -114,8 +114,7 @@ class _Session:
             while jobs := self._take():
                 if not jobs[0].rejection:
                     self._processor._attempt(jobs, self._handler)
-                if len(jobs) == 1:
-                    self._queue.try_to_park(jobs[0], self._processor.inbox.consumer)
+                self._queue.try_to_park(jobs[0], self._processor.inbox.consumer)
                 with self._changed:
                     settled = self._scheduler.give_back(jobs)
                 self._subscription.acknowledge(settled)

@@ -1,12 +1,18 @@
 """The interface through which the library reaches a driver or an ORM, and its implementation for psycopg."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from importlib import import_module
 from typing import Any, Protocol, runtime_checkable
 
 import psycopg
-from psycopg import ClientCursor, Connection
+from psycopg import AsyncConnection, ClientCursor, Connection
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
@@ -57,10 +63,63 @@ def packages_of(value: object) -> set[str]:
     return {base.__module__.partition(".")[0] for base in type(value).__mro__}
 
 
+def unexpected(expected: str, value: object) -> TypeError:
+    return TypeError(f"expected {expected}, got {type(value).__module__}.{type(value).__qualname__}")
+
+
+def require_database(database: object, expected: str) -> None:
+    """Catches an engine or a connection that was passed in place of its adapter."""
+    if not callable(getattr(database, "transaction", None)) or hasattr(database, "cursor"):
+        raise unexpected(expected, database)
+
+
+def as_psycopg(connection: Any, expected: str = "a psycopg 3 Connection") -> Any:
+    """Accepts a blocking psycopg connection, or a proxy for one."""
+    if isinstance(connection, AsyncConnection):
+        raise unexpected(f"{expected} (use postrider.aio with asyncio)", connection)
+    if not hasattr(connection, "pgconn") or not hasattr(connection, "cursor"):
+        raise unexpected(expected, connection)
+    return connection
+
+
 def as_transaction(connection: Any) -> Transaction:
+    if isinstance(connection, Transaction):
+        return connection
     for orm in packages_of(connection) & {"django", "sqlalchemy"}:
-        connection = import_module(f"postrider.{orm}").Transaction(connection)
-    return connection if isinstance(connection, Transaction) else _Borrowed(connection)
+        transaction: Transaction = import_module(f"postrider.{orm}").Transaction(connection)
+        return transaction
+    expected = "a psycopg 3 Connection, a Django connection, or an SQLAlchemy Session or Connection"
+    return _Borrowed(as_psycopg(connection, expected))
+
+
+#: What a handler's leftover thread or task is told.
+ATTEMPT_ENDED = "the handler has returned, so its database connection can no longer be used"
+
+
+class Lent:
+    """A second object for an open psycopg connection, which stops working when its handler has returned.
+
+    Otherwise a thread or task that outlives the handler would write outside the transaction, or in that of
+    another message. psycopg does all I/O of a connection and its cursors in `wait`.
+    """
+
+    def __init__(self, connection: object) -> None:
+        vars(self).update(vars(connection))
+        self._returned = False
+
+    def __del__(self, *_: object, **__: object) -> None:
+        """The connection stays open, so psycopg's warning about that does not apply."""
+
+    def wait(self, *arguments: Any, **options: Any) -> Any:
+        if self._returned:
+            raise psycopg.InterfaceError(ATTEMPT_ENDED)
+        return super().wait(*arguments, **options)  # type: ignore[misc]
+
+
+class _LentConnection(Lent, Connection[Any]):
+    def close(self) -> None:
+        if not self._returned:
+            super().close()
 
 
 class _Borrowed:
@@ -83,12 +142,29 @@ class _Borrowed:
 class _Pipelined(_Borrowed):
     """Sends BEGIN, the setup and the first query in one round trip, which needs client-side binding."""
 
+    _accepts_commit = True
+
     def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        cursor = ClientCursor(self._connection, row_factory=tuple_row)
-        cursor.execute(";".join(("begin", *setup, query)) if setup else query, parameters or None)
-        while cursor.nextset():
-            pass
-        return cursor.fetchall()[0][0] if cursor.description else None
+        return fetch_at_once(self._connection, query, parameters, ("begin", *setup) if setup else ())
+
+    @contextmanager
+    def for_handler(self) -> Iterator[Any]:
+        lent = _LentConnection(self._connection)
+        try:
+            yield lent
+        finally:
+            lent._returned = True
+
+
+def fetch_at_once(
+    connection: Connection[Any], query: str, parameters: Sequence[object], setup: Sequence[str]
+) -> Any:
+    """Like `Transaction.fetch`, in one round trip."""
+    cursor = ClientCursor(connection, row_factory=tuple_row)
+    cursor.execute(";".join((*setup, query)), parameters or None)
+    while cursor.nextset():
+        pass
+    return cursor.fetchall()[0][0] if cursor.rownumber is not None else None
 
 
 class Pool:
@@ -110,11 +186,14 @@ class Pool:
         try:
             yield _Pipelined(connection)
             connection.commit()
-        except psycopg.Error:
-            connection.close()  # After a failover, the same address may lead to another server.
-            raise
-        except Exception:
-            connection.rollback()
+        except Exception as error:
+            if isinstance(error, psycopg.Error) and not _sql.is_conflict(error):
+                # After a failover, the same address may lead to another server. The idle connections have
+                # probably been lost too, and each would cost a try.
+                connection.close()
+                self._close_idle()
+            else:
+                connection.rollback()
             raise
         finally:
             if connection.info.transaction_status == TransactionStatus.IDLE:
@@ -125,6 +204,12 @@ class Pool:
 
     def release(self) -> None:
         pass
+
+    def _close_idle(self) -> None:
+        with suppress(IndexError):
+            while connection := self._idle.pop():
+                self._open.discard(connection)
+                connection.close()
 
     def close(self) -> None:
         connections, self._open, self._idle = self._open, set(), []

@@ -9,7 +9,7 @@ from psycopg import Connection
 from psycopg.rows import tuple_row
 
 from . import _sql
-from ._database import as_transaction
+from ._database import as_psycopg, as_transaction
 from ._model import Inbox, LeaseVerdict, Message, as_inbox, describe
 
 
@@ -47,7 +47,7 @@ def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
     _sql.require_transaction(transaction.autocommits())
-    return _sql.should_process(transaction.fetch(*_sql.claim(inbox, [_sql.claim_row(inbox, message)])))
+    return _sql.should_process(transaction.fetch(*_sql.claim(_sql.claim_arguments(inbox, message))))
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Lease:
 
     def _update(self, connection: Connection[Any], query: str, value: object) -> None:
         parameters = [self.inbox.consumer, self.message_id, self.fence, value, self.inbox.source]
-        with connection.transaction():
+        with as_psycopg(connection).transaction():
             _fetch(connection, (query, parameters))
 
 
@@ -84,7 +84,7 @@ def begin(
     connection: Connection[Any], inbox: Inbox | str, message: Message, lease: timedelta = timedelta(minutes=1)
 ) -> Lease:
     """Commits a lease on a message whose side effect is outside the database. Raises `MismatchError`."""
-    _sql.require_no_transaction(connection)
+    _sql.require_no_transaction(as_psycopg(connection))
     inbox = as_inbox(inbox)
     with connection.transaction():
         verdict, fence = _fetch(connection, _sql.begin(inbox, message, lease))

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from ._attempts import HEARTBEAT, Attempts
-from ._database import Database, Pool, Transaction
+from ._database import Database, Pool, Transaction, require_database
 from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
 from ._scheduler import Job
 
@@ -37,6 +37,9 @@ class Processor:
             raise TypeError("pass either database_url or database")
         self.inbox = as_inbox(inbox)
         self._database = database or Pool(database_url or "")
+        require_database(
+            self._database, "postrider.django.Database, postrider.sqlalchemy.Database or the like"
+        )
         self._attempts = Attempts(self.inbox, _Awaitable(self._database), limits or Limits(), on_outcome)
         self._stop = stop or threading.Event()
         self._attempts.is_stopping = self._stop.is_set
@@ -132,6 +135,8 @@ class _Awaitable:
 class _AwaitableTransaction:
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
+        self._accepts_commit = getattr(transaction, "_accepts_commit", False)
+        self._single_statements = getattr(transaction, "_single_statements", False)
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         return self._transaction.fetch(query, parameters, setup)

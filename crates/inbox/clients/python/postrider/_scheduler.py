@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._model import Message, Outcome, RejectedError
+from ._retry import backoff
 
 
 @dataclass(eq=False)
@@ -20,9 +21,9 @@ class Job:
     #: The earliest time of the next attempt.
     due: float = 0
     running: bool = False
-    #: A worker has taken the job before, so it does not join a batch.
+    #: A transaction has reached the job before, so it does not join a batch.
     tried: bool = False
-    #: The message may have crashed a process, so no other handler may run beside it.
+    #: No other handler may run beside it, because it may have crashed a process or keeps conflicting.
     alone: bool = False
     #: The inbox has a note that an attempt has started.
     noted: bool = False
@@ -30,6 +31,12 @@ class Job:
     lost: bool = False
     #: How many tries in a row have failed because of an outage.
     outages: int = 0
+    #: The last try could not use the database. The scheduler reads and clears this.
+    unreachable: bool = False
+    #: How many tries have ended in a serialization failure or a deadlock.
+    conflicts: int = 0
+    #: Why the last try failed, whether or not that counted as an attempt.
+    error: BaseException | None = None
     early_since: float | None = None
     #: Set when the message may be acknowledged.
     outcome: Outcome | None = None
@@ -55,6 +62,9 @@ class Scheduler:
         self._batch_wait = batch_wait
         self._running = 0
         self._exclusive = False
+        # During an outage of the database, all workers together make one try after each pause.
+        self._outages = 0
+        self._paused_until = 0.0
 
     def receive(self, item: Job | Exception) -> None:
         if isinstance(item, Exception):
@@ -78,6 +88,8 @@ class Scheduler:
         if self._exclusive:
             return math.inf
         now, wake = time.monotonic(), math.inf
+        if self._outages and now < self._paused_until:
+            return self._paused_until - now
         batch: list[Job] = []
         blocked: set[object] = set()
         for job in self.jobs:
@@ -106,13 +118,27 @@ class Scheduler:
         self._running -= 1
         self._exclusive = False
         for job in jobs:
-            job.running, job.tried = False, True
+            job.running = False
+        if jobs[0].unreachable:
+            jobs[0].unreachable = False
+            if not self._outages:
+                self._pause()
+            for job in self.jobs:
+                job.lost = job.lost and job.running  # The outage explains the lost connections.
+        elif not jobs[0].rejection:
+            self._outages = 0
         settled = [job for job in jobs if job.outcome or job.parked]
         for job in settled:
             self.jobs.remove(job)
         return settled
 
+    def _pause(self) -> None:
+        self._outages += 1
+        self._paused_until = time.monotonic() + backoff(self._outages, 5)
+
     def _start(self, jobs: list[Job]) -> list[Job]:
+        if self._outages:
+            self._pause()
         self._running += 1
         self._exclusive = jobs[0].alone
         for job in jobs:

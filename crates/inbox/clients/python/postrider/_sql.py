@@ -18,6 +18,8 @@ from ._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonErr
 
 Statement = tuple[str, Sequence[object]]
 
+_NOT_TEXT = re.compile("[\0\ud800-\udfff]")
+
 # A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 # library's transaction, so they also reveal that a handler has replaced it.
 GUARD = [
@@ -27,7 +29,13 @@ GUARD = [
 ]
 CHECK_GUARD = "move 0 in postrider_guard"
 RELEASE_GUARD = "close postrider_guard"
+RELEASE_GUARD_AND_COMMIT = "close postrider_guard; commit"
 EXAMINE = "rollback to savepoint postrider_guard"
+
+# A claim selects from one of these. The first allows it at every isolation level. The second has no row if a
+# handler has ended the transaction, so that the claim cannot commit by itself.
+ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
+IF_GUARDED = "pg_cursors where name = 'postrider_guard'"
 
 COMPLETE = "select postrider.inbox_complete(%s, %s, %s, %s, source => %s)"
 FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
@@ -45,15 +53,25 @@ def conninfo(url: str) -> str:
     return make_conninfo(**{**defaults, **conninfo_to_dict(url)})
 
 
-def setup(limits: Limits, process: int) -> list[str]:
+def setup(limits: Limits, process: int, read_committed: bool) -> list[str]:
     """Overrides the role's defaults, locally so that a pooler can be used, and names the process."""
     return [
-        "set transaction isolation level read committed read write",
-        f"select set_config('statement_timeout', '{math.ceil(limits.statement_timeout * 1000)}', true),"
+        f"set transaction {'isolation level read committed ' if read_committed else ''}read write",
+        f"select set_config('statement_timeout', '{_timeout(limits)}', true),"
         " set_config('lock_timeout', '0', true),"
         " set_config('idle_in_transaction_session_timeout', '0', true),"
         f" pg_advisory_xact_lock_shared(1886352244, {process})::text",
     ]
+
+
+def guard_call(limits: Limits, process: int) -> str:
+    """A source for `claim` that stands in for `setup` and `GUARD`, except for the savepoint."""
+    return f"postrider.inbox_guard({process}, {_timeout(limits)})"
+
+
+def take_turn(inbox: Inbox) -> str:
+    """Waits for the other batches of this consumer that have taken this lock, in any process."""
+    return f"select pg_advisory_xact_lock(1886352245, hashtext('{inbox.consumer.encode().hex()}'))::text"
 
 
 def emit(
@@ -81,21 +99,17 @@ def cancel(event_id: object) -> Statement:
     return "select postrider.cancel(%s::text)::text", [None if event_id is None else str(event_id)]
 
 
-def claim_row(inbox: Inbox, message: Message) -> object:
-    """A message's part of `claim`. Raises `PoisonError` if it cannot be claimed."""
+def claim_arguments(inbox: Inbox, message: Message) -> Sequence[object]:
+    """The parameters of `claim`. Raises `PoisonError` if the message cannot be claimed."""
     aggregate, seq = _sequence(message) if inbox.check_sequence else (None, None)
     digest = hashlib.sha256(message.body).hexdigest()
-    return {"id": _valid_id(message), "hash": digest, "aggregate": aggregate, "seq": seq}
+    return [inbox.consumer, _valid_id(message), inbox.source, aggregate, seq, inbox.start_at_one, digest]
 
 
-def claim(inbox: Inbox, rows: Sequence[object]) -> Statement:
-    """Claims messages in order, and returns their verdicts separated by spaces."""
-    return (
-        "select string_agg(postrider.inbox_claim(%s, id, source => %s, content_sha256 => decode(hash, 'hex'),"
-        " aggregate => aggregate, seq => seq, start_at_one => %s), ' ')"
-        " from json_to_recordset(%s::text::json) as message (id text, hash text, aggregate text, seq bigint)",
-        [inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
-    )
+def claim(arguments: Sequence[object], source: str = ANY_ISOLATION) -> Statement:
+    """Claims a message and returns the verdict, which is null if `source` has no row."""
+    call = "postrider.inbox_claim(%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex'))"
+    return f"select (select {call} from {source})", arguments
 
 
 def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
@@ -135,12 +149,20 @@ def heartbeat(process: int) -> Statement:
 
 
 def sqlstate(error: BaseException | None) -> str:
-    """The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none."""
-    while error:
+    """The SQLSTATE of a driver's error, which an ORM or a task group may have wrapped, or an empty text."""
+    for _ in range(20):
         if code := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
             return str(code)
-        error = error.__cause__
+        members = getattr(error, "exceptions", None)
+        error = members[0] if members and isinstance(members, tuple) else getattr(error, "__cause__", None)
+        if error is None:
+            break
     return ""
+
+
+def is_conflict(error: BaseException) -> bool:
+    """Whether PostgreSQL aborted the transaction for a serialization failure or a deadlock."""
+    return sqlstate(error) in ("40001", "40P01")
 
 
 def is_connection_error(error: BaseException) -> bool:
@@ -181,8 +203,12 @@ def require_no_transaction(connection: Connection[Any] | AsyncConnection[Any]) -
         raise RuntimeError("a lease must be committed before the side effect: end the open transaction first")
 
 
+def _timeout(limits: Limits) -> int:
+    return math.ceil(limits.statement_timeout * 1000)
+
+
 def _valid_id(message: Message) -> str:
-    if not message.id or re.search("[\0\ud800-\udfff]", message.id):
+    if not message.id or _NOT_TEXT.search(message.id):
         raise PoisonError("the message id is missing or is not valid text")
     return message.id
 
@@ -195,4 +221,7 @@ def _sequence(message: Message) -> tuple[str | None, int | None]:
         raise PoisonError("the aggregate_seq header is not a 64-bit integer")
     # Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
     escaped = str(kind).replace("\\", "\\\\").replace("/", "\\/")
-    return f"{escaped}/{int(key) if isinstance(key, int) else key}", int(seq)
+    aggregate = f"{escaped}/{int(key) if isinstance(key, int) else key}"
+    if _NOT_TEXT.search(aggregate):
+        raise PoisonError("the aggregate is not valid text")
+    return aggregate, int(seq)

@@ -2,24 +2,46 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from functools import lru_cache
+from typing import Any, NoReturn, cast
 
-from sqlalchemy import Connection, Engine, text
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy import Connection, Engine, TextClause, text
+from sqlalchemy import Transaction as ConnectionTransaction
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
+
+from ._database import ATTEMPT_ENDED, unexpected
+from ._retry import log
+
+# The session's own commit() and rollback() then act on a savepoint.
+_JOIN: dict[str, Any] = {"join_transaction_mode": "create_savepoint"}
 
 
 class Transaction:
-    """Wraps a `Session` or a `Connection`."""
+    """Wraps a `Session`, a `scoped_session`, a `Connection`, or the result of their `begin()`."""
 
-    def __init__(self, source: Session | Connection, sessions: sessionmaker[Any] | None = None) -> None:
-        self._connection = source if isinstance(source, Connection) else source.connection()
-        self._sessions = sessions or Session
+    _single_statements = True
+
+    def __init__(self, source: Any, sessions: sessionmaker[Any] | scoped_session[Any] | None = None) -> None:
+        if isinstance(source, SessionTransaction):
+            source = source.session
+        if isinstance(source, Session | scoped_session):
+            source = source.connection()
+        elif isinstance(source, ConnectionTransaction):
+            source = source.connection
+        if not isinstance(source, Connection):
+            expected = "an SQLAlchemy Session, scoped_session or Connection (use postrider.aio with asyncio)"
+            raise unexpected(expected, source)
+        self._connection = source
+        self._sessions = sessions
+        #: The sessions that wait for the commit. Only a `Database` knows when that happens.
+        self._waiting: list[_LentSession] | None = None
 
     def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         for statement in setup:
             self._connection.exec_driver_sql(statement)
         named = {f"p{index}": value for index, value in enumerate(parameters)}
-        result = self._connection.execute(text(query % tuple(f"(:{name})" for name in named)), named)
+        result = self._connection.execute(_with_names(query, len(named)), named)
         return result.scalar() if result.returns_rows else None
 
     def autocommits(self) -> bool:
@@ -27,23 +49,130 @@ class Transaction:
 
     @contextmanager
     def for_handler(self) -> Iterator[Session]:
-        # The session's own commit() and rollback() then act on a savepoint.
-        with self._sessions(bind=self._connection, join_transaction_mode="create_savepoint") as session:
-            yield session
-            session.commit()
+        factory, registry = _unscope(self._sessions or Session)
+        session = factory(bind=self._connection, **_JOIN)
+        lent = _LentSession(session, self._waiting)
+        try:
+            with _current(registry, session):
+                yield session
+                lent.finish(session)
+        finally:
+            lent.take_back(session)
 
 
 class Database:
-    """An engine, or a `sessionmaker` that is bound to one. The handler's second argument is a session."""
+    """An engine, or a `sessionmaker` or `scoped_session` that is bound to one. Handlers get a session."""
 
-    def __init__(self, source: Engine | sessionmaker[Any]) -> None:
-        self._sessions = source if isinstance(source, sessionmaker) else sessionmaker(source)
-        self._engine: Engine = self._sessions.kw["bind"].execution_options(isolation_level="READ COMMITTED")
+    def __init__(self, source: Engine | sessionmaker[Any] | scoped_session[Any]) -> None:
+        self._sessions = sessionmaker(source) if isinstance(source, Engine) else source
+        engine = getattr(_unscope(self._sessions)[0], "kw", {}).get("bind")
+        if not isinstance(engine, Engine):
+            raise unexpected("an Engine, or a sessionmaker or scoped_session that is bound to one", source)
+        self._engine = engine
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        with self._engine.begin() as connection:
-            yield Transaction(connection, self._sessions)
+        with self._engine.connect() as connection:
+            _require_transactions(connection)
+            transaction = Transaction(connection, self._sessions)
+            transaction._waiting = []
+            with connection.begin():
+                yield transaction
+            _after_commit(connection, transaction._waiting)
 
     def release(self) -> None:
         pass
+
+
+class _LentSession:
+    """Keeps a session from outliving its handler, and delays `after_commit` until the real commit."""
+
+    def __init__(self, session: Session, waiting: "list[_LentSession] | None") -> None:
+        self._session = session
+        self._waiting = waiting
+        self._finished = False
+        events = cast(Any, session.dispatch)
+        self._listeners = events.after_commit.for_modify(events)
+        if waiting is not None:
+            events.after_commit = _Muted(self._listeners)
+
+    def finish(self, session: Session) -> None:
+        """Flushes the handler's work. Its objects stay loaded for the listeners."""
+        session.expire_on_commit = False
+        session.commit()
+        self._finished = True
+
+    def take_back(self, session: Session) -> None:
+        # A task that outlives the handler must not write. The session calls this method for every statement.
+        vars(session)["get_bind"] = _refuse
+        if self._finished and self._waiting is not None and self._listeners:
+            self._waiting.append(self)
+        else:
+            session.close()
+
+    def after_commit(self) -> None:
+        session = self._session
+        # A listener may read an object that the handler's own commit() has expired.
+        del vars(session)["get_bind"]
+        try:
+            self._listeners(session)
+        except Exception:
+            log.exception("an after_commit listener failed after its message was committed")
+        finally:
+            vars(session)["get_bind"] = _refuse
+            session.close()
+
+
+class _Muted:
+    """Stands in for the listeners of an event. They can be added and removed, but are not called."""
+
+    def __init__(self, listeners: Any) -> None:
+        self._listeners = listeners
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._listeners, name)
+
+    def __call__(self, *_: object) -> None:
+        pass
+
+
+def _refuse(*_: object, **__: object) -> NoReturn:
+    raise InvalidRequestError(ATTEMPT_ENDED)
+
+
+def _after_commit(_: Connection, sessions: list[_LentSession]) -> None:
+    for session in sessions:
+        session.after_commit()
+
+
+def _require_transactions(connection: Connection) -> None:
+    """Keeps the engine's isolation level, unless that is AUTOCOMMIT."""
+    if Transaction(connection).autocommits():
+        connection.execution_options(isolation_level="READ COMMITTED")
+
+
+def _unscope(sessions: Any) -> tuple[Any, Any]:
+    """The factory and the registry of a scoped session. Anything else is a factory without a registry."""
+    return getattr(sessions, "session_factory", sessions), getattr(sessions, "registry", None)
+
+
+@contextmanager
+def _current(registry: Any, session: object) -> Iterator[None]:
+    """Makes a scoped session lead to the handler's session, so that its users join the transaction."""
+    if registry is None:
+        yield
+        return
+    previous = registry() if registry.has() else None
+    registry.set(session)
+    try:
+        yield
+    finally:
+        if previous is None:
+            registry.clear()
+        else:
+            registry.set(previous)
+
+
+@lru_cache(maxsize=64)
+def _with_names(query: str, parameters: int) -> TextClause:
+    return text(query % tuple(f"(:p{index})" for index in range(parameters)))

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from contextlib import suppress
 from os import environ
 from typing import Any
@@ -52,26 +53,51 @@ def fail(message: Message) -> None:
         os._exit(1)
 
 
+def write_late(message: Message, cursor: psycopg.Cursor[Any]) -> None:
+    time.sleep(0.05)
+    with suppress(psycopg.Error):
+        cursor.execute(HANDLE, arguments(message))
+    os.write(1, f"late {message.id}\n".encode())
+
+
+async def write_late_async(message: Message, cursor: psycopg.AsyncCursor[Any]) -> None:
+    await asyncio.sleep(0.05)
+    with suppress(psycopg.Error):
+        await cursor.execute(HANDLE, arguments(message))
+    os.write(1, f"late {message.id}\n".encode())
+
+
+async def fail_async() -> None:
+    raise RuntimeError("one step failed")
+
+
 def handle(message: Message, database: psycopg.Connection[Any]) -> None:
+    if message.type == "late":
+        threading.Thread(target=write_late, args=(message, database.cursor())).start()
+        raise RuntimeError("one step failed")
     if message.type == "restart":
         database.rollback()
     database.execute(HANDLE, arguments(message))
     if message.type in SABOTAGE:
         with suppress(psycopg.Error):
             database.execute(SABOTAGE[message.type])
+    if message.type == "busy":
+        time.sleep(int(message.body) / 1000)
     if message.type == "sleep" and STOP.wait(int(message.body) / 1000):
         raise InterruptedError("gave up")
     fail(message)
 
 
 async def handle_async(message: Message, database: psycopg.AsyncConnection[Any]) -> None:
+    if message.type == "late":
+        await asyncio.gather(write_late_async(message, database.cursor()), fail_async())
     if message.type == "restart":
         await database.rollback()
     await database.execute(HANDLE, arguments(message))
     if message.type in SABOTAGE:
         with suppress(psycopg.Error):
             await database.execute(SABOTAGE[message.type])
-    if message.type == "sleep":
+    if message.type in ("sleep", "busy"):
         await asyncio.sleep(int(message.body) / 1000)
     fail(message)
 

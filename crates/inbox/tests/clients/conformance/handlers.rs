@@ -8,7 +8,7 @@ use testenv::{LIMIT, eventually};
 use tokio::time::sleep;
 
 use crate::env::{TestEnv, aggregate, message, typed};
-use crate::loops::Subject;
+use crate::loops::{Loop, Subject};
 
 fn sleeping(id: &str, milliseconds: u32) -> Message {
     Message { body: milliseconds.to_string().into(), ..typed(id, "sleep") }
@@ -126,10 +126,14 @@ pub(super) async fn the_inbox_of_the_previous_release_and_a_second_broker_url_wo
     subject: Subject,
 ) -> Result<()> {
     let env = TestEnv::new().await?;
+    // Older claims also ignore postrider.any_isolation.
     env.execute(
-            "drop function postrider.inbox_start_attempt, postrider.inbox_cancel_attempt, postrider.inbox_heartbeat",
-        )
-        .await?;
+        "drop function postrider.inbox_start_attempt, postrider.inbox_cancel_attempt, postrider.inbox_heartbeat,
+             postrider.inbox_guard;
+         alter function postrider.inbox_claim set postrider.any_isolation = off;
+         alter role ROLE set default_transaction_isolation = serializable",
+    )
+    .await?;
     let down = testenv::Link::start(env.scope.addresses().rabbitmq_port, testenv::Protocol::Amqp)?;
     down.refuse().await?;
     let blocker = env.block_handler().await?;
@@ -141,5 +145,9 @@ pub(super) async fn the_inbox_of_the_previous_release_and_a_second_broker_url_wo
     consumer.broker.cut().await?;
     sleep(Duration::from_secs(1)).await;
     blocker.batch_execute("commit").await?;
+    // The Rust driver does not collect the log.
+    if subject.kind != Loop::Rust {
+        consumer.wait_line("handlers run in READ COMMITTED").await?;
+    }
     env.expect_handled("E-1").await
 }

@@ -6,6 +6,7 @@ mod handlers;
 mod orms;
 mod outages;
 mod private_ca;
+mod round_trips;
 mod sessions;
 mod verdicts;
 mod workers;
@@ -86,9 +87,12 @@ side_by_side! {
     handlers::the_consumer_timeout_does_not_reorder_an_aggregate,
     handlers::a_classic_queue_works_with_a_prefetch,
     handlers::the_inbox_of_the_previous_release_and_a_second_broker_url_work,
-    workers::faults_with_one_worker,
-    workers::faults_with_eight_workers,
-    workers::faults_with_batches,
+    round_trips::a_message_needs_two_round_trips_besides_its_handler,
+    workers::faults_have_the_same_results_in_every_mode,
+    workers::faults_have_the_same_results_in_every_mode_through_a_pooler,
+    workers::real_conflicts_cost_no_attempt,
+    workers::workers_and_batches_share_one_backoff_in_an_outage,
+    workers::a_shutdown_does_not_wait_for_the_rest_of_a_batch,
     workers::aggregates_run_concurrently_and_batches_share_a_transaction,
 }
 

@@ -1,53 +1,65 @@
 //! Runs the examples of `docs/inbox-orms.md` as printed, and their variants in `more_orms.md`.
 
 use anyhow::Result;
+use testenv::{Link, Protocol};
 
+use super::round_trips;
 use crate::env::{TestEnv, message};
-use crate::project::{Example, Language, Project};
+use crate::project::{Example, Language, Project, run};
 
 const MANUAL: &str = "../../docs/inbox-orms.md";
 const MORE: &str = "tests/clients/conformance/more_orms.md";
 
-/// Makes the handler fail twice, after it has written through the ORM.
+/// Makes the handler fail twice after it has written through the ORM, and then meet a serialization failure.
 const FAIL_TWICE: &str = "
     create function fail_twice() returns trigger language plpgsql as $$
     begin
         if nextval('public.flaky_calls') <= 2 then
             raise 'out of stock';
+        elsif nextval('public.conflict_calls') = 1 then
+            raise 'conflict' using errcode = '40001';
+        elsif current_setting('transaction_isolation') <> 'serializable' then
+            raise 'the isolation level was not kept';
         end if;
         return new;
     end $$;
     create trigger fail_twice before insert on postrider.outbox for each row execute function fail_twice();
+    alter role ROLE set default_transaction_isolation = serializable;
     grant insert on postrider.outbox to ROLE;
     grant execute on all functions in schema postrider to ROLE";
 
 macro_rules! orms {
-    ($($name:ident: $language:ident, $page:ident, $heading:literal;)*) => {$(
+    ($($name:ident: $language:ident, $page:ident, $heading:literal, $requests:literal;)*) => {$(
         #[tokio::test]
         async fn $name() -> Result<()> {
-            check(Language::$language, stringify!($name), Example::read($page, $heading)?).await
+            check(Language::$language, stringify!($name), Example::read($page, $heading)?, $requests).await
         }
     )*};
 }
 
+// The number is that of the requests for one message. The ORM itself needs BEGIN, COMMIT and the handler's
+// statements, of which there are three for SQLAlchemy and JPA, and otherwise two. The inbox adds two requests.
+// SQLAlchemy adds two for each savepoint of its session, and the blocking example commits its session once more.
 orms! {
-    django: Python, MANUAL, "Django";
-    sqlalchemy: Python, MANUAL, "SQLAlchemy";
-    sqlalchemy_asyncio: Python, MANUAL, "SQLAlchemy with asyncio";
-    prisma: TypeScript, MANUAL, "Prisma";
-    drizzle: TypeScript, MANUAL, "Drizzle";
-    gorm: Go, MANUAL, "GORM and database/sql";
-    spring: Java, MANUAL, "Spring";
-    database_sql: Go, MORE, "database/sql";
-    jpa: Java, MORE, "JPA";
+    django: Python, MANUAL, "Django", 6;
+    sqlalchemy: Python, MANUAL, "SQLAlchemy", 11;
+    sqlalchemy_asyncio: Python, MANUAL, "SQLAlchemy with asyncio", 8;
+    prisma: TypeScript, MANUAL, "Prisma", 6;
+    drizzle: TypeScript, MANUAL, "Drizzle", 6;
+    gorm: Go, MANUAL, "GORM and database/sql", 6;
+    spring: Java, MANUAL, "Spring", 6;
+    database_sql: Go, MORE, "database/sql", 6;
+    jpa: Java, MORE, "JPA", 7;
 }
 
-async fn check(language: Language, name: &str, example: Example) -> Result<()> {
+async fn check(language: Language, name: &str, example: Example, requests: usize) -> Result<()> {
     let project = Project::build(language, name, example).await?;
     let env = TestEnv::for_examples(&[]).await?;
     env.admin.batch_execute(include_str!("../../../../../sql/schema.sql")).await?;
     env.execute(FAIL_TWICE).await?;
-    let mut example = env.start_example(project.program(&project.example.run), &env.database_url())?;
+    let database = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+    let mut example =
+        env.start_example(project.program(&project.example.run), &database.through(&env.database_url()))?;
     env.send([message("E-1"), message("E-1"), message("E\0")]).await?;
     env.expect_parked("E\0", "poison").await?;
     let totals = "select concat_ws(' ', counter, (select count(*) from postrider.outbox),
@@ -67,5 +79,22 @@ async fn check(language: Language, name: &str, example: Example) -> Result<()> {
     assert_eq!(env.text(totals).await?, "2 2 3");
     assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-2'").await?, "1");
 
-    example.stop().await
+    let counted = round_trips::count(&env, &database).await?;
+    assert!(counted <= requests, "{counted} requests");
+
+    // The inbox of 0.2.0 does not have this function.
+    env.execute("drop function postrider.inbox_guard").await?;
+    env.send(["E-3", "E-4", "E-5"].map(message)).await?;
+    env.wait_until("select count(*) = 1 from postrider.inbox where message_id = 'E-5'").await?;
+    assert_eq!(env.text(totals).await?, "9 9 3");
+    example.stop().await?;
+
+    // The tests of the other adapters run with their packages, which can afford to install the ORM.
+    if language == Language::TypeScript {
+        let mut tests = project.shell(r#"cp "$CLIENTS/node/tests/orms.mjs" . && node orms.mjs"#);
+        let env = TestEnv::new().await?;
+        tests.env("ORM", name).env("DATABASE_URL", env.database_url());
+        run(tests).await?;
+    }
+    Ok(())
 }

@@ -32,6 +32,7 @@ pub(super) async fn role_defaults_are_overridden(subject: Subject) -> Result<()>
     env.send([typed("E-2", "poison")]).await?;
     env.expect_parked("E-2", "poison").await?;
     assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-1'").await?, "1");
+    assert_eq!(env.text("select isolation from handled").await?, "serializable", "this default is kept");
     env.expect_handled("E-1").await
 }
 

@@ -1,22 +1,39 @@
 //! One worker, eight workers and batches, directly and through a pooler.
 
-use anyhow::Result;
-use testenv::LIMIT;
-use testenv::consumer::Message;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
-use crate::env::{TestEnv, text_header, typed};
-use crate::loops::Subject;
+use anyhow::Result;
+use testenv::consumer::Message;
+use testenv::{Direction, LIMIT, eventually};
+use tokio::time::sleep;
+
+use crate::env::{TestEnv, message, text_header, typed};
+use crate::loops::{Loop, Subject};
 use crate::modes::Mode;
+
+/// Everything about a backlog that must not depend on the mode.
+#[derive(Debug, PartialEq)]
+struct Results {
+    /// The driver's `outcome` lines, by message and then in the order of their attempts.
+    outcomes: Vec<String>,
+    parked: Vec<String>,
+    inbox: String,
+    /// What remains of the writes of the faulty handlers.
+    leftovers: String,
+}
 
 fn of_aggregate(aggregate: &str, id: &str, kind: &str) -> Message {
     let headers = [("aggregate_type", "order"), ("aggregate_id", aggregate), ("tenant", aggregate)];
     Message { headers: headers.map(|(name, value)| text_header(name, value)).into(), ..typed(id, kind) }
 }
 
-/// Mixes every kind of failure and a duplicate into a backlog of four aggregates.
-async fn check_faults(subject: Subject) -> Result<()> {
-    const FAULTS: [(&str, &str); 8] = [
+/// Mixes every kind of failure, a mismatch and duplicates into a backlog of four aggregates.
+async fn check_faults(subject: Subject) -> Result<Results> {
+    const FAULTS: [(&str, &str); 9] = [
         ("fail", "exhausted"),
+        ("late", "exhausted"),
         ("panic", "exhausted"),
         ("swallow", "exhausted"),
         ("disconnect", "exhausted"),
@@ -29,54 +46,154 @@ async fn check_faults(subject: Subject) -> Result<()> {
     let mut messages = Vec::new();
     for number in 0..100 {
         let aggregate = (number % 4).to_string();
-        let kind = if number == 5 { "flaky" } else { "placed" };
+        let kind = match number {
+            5 => "flaky",
+            16 => "conflict",
+            _ => "good",
+        };
         messages.push(of_aggregate(&aggregate, &number.to_string(), kind));
         if let (9, Some((kind, _))) = (number % 11, FAULTS.get(number / 11)) {
             messages.push(of_aggregate(&aggregate, kind, kind));
-            messages.push(of_aggregate("0", "0", "placed"));
+            messages.push(of_aggregate("0", "0", "good"));
         }
     }
+    messages.insert(50, Message { body: b"changed".to_vec(), ..of_aggregate("1", "1", "good") });
+    let total = messages.len();
     env.send(messages).await?;
     let consumer = subject.start_with(&env, |it| it.prefetch = 32).await?;
-    for _ in FAULTS {
-        let parked = env.parking.wait_take(LIMIT).await?;
-        let found = (parked.message_id(), parked.text("inbox_parked_reason").unwrap_or_default());
-        assert!(FAULTS.contains(&found), "{subject:?}: {parked:?}");
+    let mut parked = Vec::new();
+    for _ in 0..=FAULTS.len() {
+        let copy = env.parking.wait_take(LIMIT).await?;
+        let found = (copy.message_id(), copy.text("inbox_parked_reason").unwrap_or_default());
+        assert!(FAULTS.contains(&found) || found == ("1", "mismatch"), "{subject:?}: {copy:?}");
+        parked.push(format!("{found:?} {:?}", copy.headers.get("inbox_parked_attempts")));
     }
-    env.wait_until("select count(*) = 100 from postrider.inbox where status = 'completed'").await?;
+    parked.sort();
+    let mut outcomes = eventually("every outcome and late write", LIMIT, async || {
+        let lines = consumer.lines("outcome ");
+        let settled = lines.iter().filter(|line| !line.ends_with(" retry")).count();
+        Ok((settled >= total && consumer.lines("late ").len() >= 3).then_some(lines))
+    })
+    .await?;
+    outcomes.sort_by_key(|line| line.split(' ').nth(1).map(str::to_owned));
+    let of = |id: &str| -> Vec<_> {
+        outcomes.iter().filter_map(|line| line.strip_prefix(&format!("outcome {id} "))).collect()
+    };
+    assert_eq!(of("5"), ["retry", "retry", "process"], "{subject:?}");
+    assert_eq!(of("16"), ["process"], "{subject:?}: a conflict is not an attempt");
+    assert_eq!(of("fail"), ["retry", "retry", "exhausted"], "{subject:?}");
+
     let summary =
         "select concat_ws(' ', count(*), count(distinct id), count(*) filter (where id::int < previous))
         from (select id, lag(id::int) over (partition by tenant order by position) as previous
-              from handled where type in ('placed', 'flaky')) as ordered";
+              from handled where type in ('good', 'flaky', 'conflict')) as ordered";
     assert_eq!(env.text(summary).await?, "100 100 0", "{subject:?}: each once and in order");
     // Only a write that followed the handler's own rollback can remain, and it is not repeated.
-    let faulty =
-        env.text("select string_agg(id, ' ') from handled where type not in ('placed', 'flaky')").await?;
-    assert!(["", "restart"].contains(&faulty.as_str()), "{subject:?}: {faulty}");
-    for line in ["outcome 5 retry", "outcome 5 process", "outcome commit poison", "outcome fail exhausted"] {
-        consumer.wait_line(line).await?;
-    }
+    let leftovers = "select string_agg(id, ' ') from handled where type not in ('good', 'flaky', 'conflict')";
+    let leftovers = env.text(leftovers).await?;
+    assert!(["", "restart"].contains(&leftovers.as_str()), "{subject:?}: {leftovers}");
     let shared = env.text("select count(distinct transaction) < count(*) from handled").await?;
     assert!(subject.mode.batch_size > 1 || shared == "false", "{subject:?}");
+    let inbox = "select string_agg(concat_ws(' ', message_id, status, attempts), ', ' order by message_id)
+        from postrider.inbox";
+    Ok(Results { outcomes, parked, inbox: env.text(inbox).await?, leftovers })
+}
+
+/// Runs the same backlog in every mode, whichever is selected.
+async fn compare_modes(subject: Subject, pooled: bool) -> Result<()> {
+    let run = |mode| check_faults(Subject { mode: Mode { pooled, ..mode }, ..subject });
+    let single = run(Mode::SINGLE).await?;
+    for mode in [Mode::WORKERS, Mode::BATCHES] {
+        assert_eq!(run(mode).await?, single, "{:?} in {mode:?}", subject.kind);
+    }
     Ok(())
 }
 
-/// These run in every mode, whichever is selected.
-macro_rules! modes {
-    ($($name:ident: $mode:ident;)*) => {$(
-        pub(super) async fn $name(subject: Subject) -> Result<()> {
-            for pooled in [false, true] {
-                check_faults(Subject { mode: Mode { pooled, ..Mode::$mode }, ..subject }).await?;
-            }
-            Ok(())
-        }
-    )*};
+pub(super) async fn faults_have_the_same_results_in_every_mode(subject: Subject) -> Result<()> {
+    compare_modes(subject, false).await
 }
 
-modes! {
-    faults_with_one_worker: SINGLE;
-    faults_with_eight_workers: WORKERS;
-    faults_with_batches: BATCHES;
+pub(super) async fn faults_have_the_same_results_in_every_mode_through_a_pooler(
+    subject: Subject,
+) -> Result<()> {
+    compare_modes(subject, true).await
+}
+
+/// Concurrent batches update the same rows in different orders, so they deadlock or fail to serialize.
+pub(super) async fn real_conflicts_cost_no_attempt(subject: Subject) -> Result<()> {
+    let check = async |level: &str| {
+        let env = TestEnv::new().await?;
+        env.execute(&format!(
+            "alter role ROLE set default_transaction_isolation = '{level}';
+             alter role ROLE set deadlock_timeout = '50ms';
+             insert into report select row::text, 0 from generate_series(0, 6) as row"
+        ))
+        .await?;
+        env.send((0..120).map(|id: u32| {
+            let mut increment = of_aggregate(&id.to_string(), &id.to_string(), "increment");
+            increment.headers[2] = text_header("tenant", &(id % 7).to_string());
+            increment
+        }))
+        .await?;
+        let mode = Mode { workers: 4, batch_size: 10, prefetch: 80, ..subject.mode };
+        let _consumer = Subject { mode, ..subject }.start(&env).await?;
+        env.wait_until("select count(*) = 120 from postrider.inbox").await?;
+        let summary = "select concat_ws(' ', (select sum(counter) from report), max(attempts), max(status),
+            (select string_agg(distinct isolation, ', ') from handled)) from postrider.inbox";
+        assert_eq!(env.text(summary).await?, format!("120 1 completed {level}"), "{subject:?}");
+        anyhow::Ok(())
+    };
+    tokio::try_join!(check("read committed"), check("serializable")).map(drop)
+}
+
+pub(super) async fn workers_and_batches_share_one_backoff_in_an_outage(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let mode = Mode { workers: 4, batch_size: 100, prefetch: 800, pooled: false };
+    let consumer = Subject { mode, ..subject }.start(&env).await?;
+    env.send([message("first")]).await?;
+    env.wait_handled(1).await?;
+    env.execute("alter role ROLE nologin").await?;
+    env.execute("select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'ROLE'")
+        .await?;
+    // The predicate only counts error responses and never cuts.
+    let refusals = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&refusals);
+    let _armed = consumer.database.cut_inside_frame(Direction::ToClient, move |frame| {
+        count.fetch_add(usize::from(frame.kind == b'E'), Relaxed);
+        false
+    });
+    env.send((0..100).map(|id| of_aggregate(&id.to_string(), &id.to_string(), "placed"))).await?;
+    eventually("a refused login", LIMIT, async || Ok((refusals.load(Relaxed) > 0).then_some(()))).await?;
+    sleep(Duration::from_secs(2)).await;
+    // One worker makes five tries in this time. With a backoff for each message, there would be hundreds.
+    let refused = refusals.load(Relaxed);
+    assert!(refused <= 20, "{subject:?}: {refused} logins");
+    env.execute("alter role ROLE login").await?;
+    env.wait_handled(101).await?;
+    assert_eq!(env.text("select max(attempts) from postrider.inbox").await?, "1", "{subject:?}");
+    Ok(())
+}
+
+pub(super) async fn a_shutdown_does_not_wait_for_the_rest_of_a_batch(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    env.send((0..100).map(|id| Message { body: b"300".to_vec(), ..typed(&id.to_string(), "busy") })).await?;
+    let mode = Mode { workers: 1, batch_size: 100, prefetch: 100, ..subject.mode };
+    let consumer = Subject { mode, ..subject }.start(&env).await?;
+    // The first batch can be small, because it starts while the messages are still arriving.
+    env.wait_until("select last_value >= (select count(*) + 3 from handled) from handled_position_seq")
+        .await?;
+    let calls = "select last_value from handled_position_seq";
+    let before: u32 = env.text(calls).await?.parse()?;
+    consumer.stop().await?;
+    let after: u32 = env.text(calls).await?.parse()?;
+    assert!(after < before + 20, "{subject:?}: {before} calls, then {after}");
+    let rows = "select count(*) from postrider.inbox";
+    assert_eq!(env.text(rows).await?, env.text("select count(*) from handled").await?, "{subject:?}");
+    // The other loops cancel the running handler, at once or after a time limit.
+    if matches!(subject.kind, Loop::Python | Loop::TypeScript | Loop::Java) {
+        assert_eq!(env.text(rows).await?, after.to_string(), "{subject:?}: finished work is committed");
+    }
+    Ok(())
 }
 
 pub(super) async fn aggregates_run_concurrently_and_batches_share_a_transaction(

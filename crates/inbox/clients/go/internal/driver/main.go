@@ -21,6 +21,13 @@ func handle(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 		_, err := tx.Exec(ctx, "select handle($1, $2, $3, $4, $5)", m.ID, m.Type, m.Headers["tenant"], m.Body, m.CorrelationID)
 		return err
 	}
+	if m.Type == "late" {
+		time.AfterFunc(50*time.Millisecond, func() {
+			_ = write()
+			fmt.Println("late", m.ID)
+		})
+		return errors.New("one step failed")
+	}
 	if m.Type == "restart" {
 		_, _ = tx.Exec(ctx, "rollback")
 		return write()
@@ -42,6 +49,8 @@ func handle(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 		return errors.New("the second half failed")
 	case "crash":
 		os.Exit(1)
+	case "busy":
+		time.Sleep(time.Duration(must(strconv.Atoi(string(m.Body)))) * time.Millisecond)
 	case "sleep":
 		select {
 		case <-time.After(time.Duration(must(strconv.Atoi(string(m.Body)))) * time.Millisecond):

@@ -68,7 +68,7 @@ async def _subscribe(
         try:
             if not jobs[0].rejection:
                 await processor._attempt(jobs, handler)
-            if len(jobs) == 1 and jobs[0].rejection:
+            if jobs[0].rejection:
                 await asyncio.to_thread(queue.try_to_park, jobs[0], processor.inbox.consumer)
         finally:
             if settled := scheduler.give_back(jobs):
@@ -89,8 +89,6 @@ async def _subscribe(
             changed.clear()
         raise scheduler.error
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await processor._cancel(tasks)
         await processor._abandon(list(scheduler.jobs))
         await asyncio.to_thread(subscription.close)

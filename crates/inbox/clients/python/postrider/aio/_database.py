@@ -11,13 +11,31 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
 from .. import _sql
-from .._database import AsyncTransaction, packages_of
+from .._database import AsyncTransaction, Lent, packages_of, unexpected
+
+
+def as_psycopg(connection: Any, expected: str = "a psycopg 3 AsyncConnection") -> Any:
+    """Accepts an asynchronous psycopg connection, or a proxy for one."""
+    if isinstance(connection, psycopg.Connection) or not (
+        hasattr(connection, "pgconn") and hasattr(connection, "cursor")
+    ):
+        raise unexpected(expected, connection)
+    return connection
 
 
 def as_transaction(connection: Any) -> AsyncTransaction:
     if "sqlalchemy" in packages_of(connection):
         connection = import_module("postrider.aio.sqlalchemy").Transaction(connection)
-    return connection if isinstance(connection, AsyncTransaction) else _Borrowed(connection)
+    if isinstance(connection, AsyncTransaction):
+        return connection
+    expected = "a psycopg 3 AsyncConnection, or an SQLAlchemy AsyncSession or AsyncConnection"
+    return _Borrowed(as_psycopg(connection, expected))
+
+
+class _LentConnection(Lent, AsyncConnection[Any]):
+    async def close(self) -> None:
+        if not self._returned:
+            await super().close()
 
 
 class _Borrowed:
@@ -41,12 +59,22 @@ class _Borrowed:
 class _Pipelined(_Borrowed):
     """Sends BEGIN, the setup and the first query in one round trip, which needs client-side binding."""
 
+    _accepts_commit = True
+
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         cursor = AsyncClientCursor(self._connection, row_factory=tuple_row)
         await cursor.execute(";".join(("begin", *setup, query)) if setup else query, parameters or None)
         while cursor.nextset():
             pass
-        return (await cursor.fetchall())[0][0] if cursor.description else None
+        return (await cursor.fetchall())[0][0] if cursor.rownumber is not None else None
+
+    @asynccontextmanager
+    async def for_handler(self) -> AsyncIterator[Any]:
+        lent = _LentConnection(self._connection)
+        try:
+            yield lent
+        finally:
+            lent._returned = True
 
 
 class Pool:
@@ -70,11 +98,16 @@ class Pool:
         try:
             yield _Pipelined(connection)
             await connection.commit()
-        except psycopg.Error:
-            await connection.close()  # After a failover, the same address may lead to another server.
-            raise
-        except Exception:
-            await connection.rollback()
+        except Exception as error:
+            if isinstance(error, psycopg.Error) and not _sql.is_conflict(error):
+                # After a failover, the same address may lead to another server. The idle connections have
+                # probably been lost too, and each would cost a try.
+                suspects, self._idle = [connection, *self._idle], []
+                for suspect in suspects:
+                    self._open.discard(suspect)
+                    await suspect.close()
+            else:
+                await connection.rollback()
             raise
         finally:
             if connection.info.transaction_status == TransactionStatus.IDLE:

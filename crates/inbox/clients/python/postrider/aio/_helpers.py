@@ -10,7 +10,7 @@ from psycopg.rows import tuple_row
 
 from .. import _sql
 from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe
-from ._database import as_transaction
+from ._database import as_psycopg, as_transaction
 
 
 async def emit(
@@ -47,7 +47,7 @@ async def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
     _sql.require_transaction(await transaction.autocommits())
-    return _sql.should_process(await transaction.fetch(*_sql.claim(inbox, [_sql.claim_row(inbox, message)])))
+    return _sql.should_process(await transaction.fetch(*_sql.claim(_sql.claim_arguments(inbox, message))))
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Lease:
 
     async def _update(self, connection: AsyncConnection[Any], query: str, value: object) -> None:
         parameters = [self.inbox.consumer, self.message_id, self.fence, value, self.inbox.source]
-        async with connection.transaction():
+        async with as_psycopg(connection).transaction():
             await _fetch(connection, (query, parameters))
 
 
@@ -87,7 +87,7 @@ async def begin(
     lease: timedelta = timedelta(minutes=1),
 ) -> Lease:
     """Commits a lease on a message whose side effect is outside the database. Raises `MismatchError`."""
-    _sql.require_no_transaction(connection)
+    _sql.require_no_transaction(as_psycopg(connection))
     inbox = as_inbox(inbox)
     async with connection.transaction():
         verdict, fence = await _fetch(connection, _sql.begin(inbox, message, lease))

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from .._attempts import HEARTBEAT, Attempts
-from .._database import AsyncDatabase
+from .._database import AsyncDatabase, require_database
 from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
 from .._scheduler import Job
 from ._database import Pool
@@ -33,7 +33,12 @@ class Processor:
             raise TypeError("pass either database_url or database")
         self.inbox = as_inbox(inbox)
         self._database = database or Pool(database_url or "")
+        require_database(self._database, "postrider.aio.sqlalchemy.Database or the like")
         self._attempts = Attempts(self.inbox, self._database, limits or Limits(), on_outcome)
+        #: Whether the running attempts are being cancelled. `Task.cancelling` cannot tell, because on Python
+        #: 3.11 it stays set after a failure in a handler's `TaskGroup`.
+        self._stopping = False
+        self._attempts.is_stopping = lambda: self._stopping
         self._lock = asyncio.Lock()
         self._watcher: asyncio.Task[None] | None = None
 
@@ -46,7 +51,12 @@ class Processor:
         async with self._lock:
             try:
                 while True:
-                    await self._attempt([job], handler)
+                    task = asyncio.create_task(self._attempt([job], handler))
+                    try:
+                        await asyncio.shield(task)
+                    except asyncio.CancelledError:
+                        await self._cancel({task})
+                        raise
                     if job.rejection:
                         raise job.rejection
                     if job.outcome:
@@ -77,6 +87,16 @@ class Processor:
             await self._attempts.run(jobs, handler)
         finally:
             del self._attempts.running[jobs[0]]
+
+    async def _cancel(self, tasks: set[asyncio.Task[None]]) -> None:
+        """Cancels the tasks that run attempts, without counting that as a failure, and waits for them."""
+        self._stopping = True
+        try:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        finally:
+            self._stopping = False
 
     async def _abandon(self, jobs: list[Job]) -> None:
         with suppress(asyncio.TimeoutError):

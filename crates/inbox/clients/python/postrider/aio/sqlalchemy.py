@@ -4,19 +4,40 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy.ext.asyncio import (
+    AsyncConnection,
+    AsyncEngine,
+    AsyncSession,
+    AsyncSessionTransaction,
+    AsyncTransaction,
+    async_scoped_session,
+    async_sessionmaker,
+)
 
 from .. import sqlalchemy as blocking
+from .._database import unexpected
 
 
 class Transaction:
-    """Wraps an `AsyncSession` or an `AsyncConnection`."""
+    """Wraps an `AsyncSession`, a scoped one, an `AsyncConnection`, or the result of their `begin()`."""
+
+    _single_statements = True
 
     def __init__(
-        self, source: AsyncSession | AsyncConnection, sessions: async_sessionmaker[Any] | None = None
+        self, source: Any, sessions: async_sessionmaker[Any] | async_scoped_session[Any] | None = None
     ) -> None:
+        if isinstance(source, async_scoped_session):
+            source = source()
+        elif isinstance(source, AsyncSessionTransaction):
+            source = source.session
+        elif isinstance(source, AsyncTransaction):
+            source = source.connection
+        if not isinstance(source, AsyncSession | AsyncConnection):
+            raise unexpected("an SQLAlchemy AsyncSession, async_scoped_session or AsyncConnection", source)
         self._source: Any = source
-        self._sessions = sessions or AsyncSession
+        self._sessions = sessions
+        #: The sessions that wait for the commit. Only a `Database` knows when that happens.
+        self._waiting: list[blocking._LentSession] | None = None
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         return await self._source.run_sync(
@@ -28,22 +49,34 @@ class Transaction:
 
     @asynccontextmanager
     async def for_handler(self) -> AsyncIterator[AsyncSession]:
-        # The session's own commit() and rollback() then act on a savepoint.
-        async with self._sessions(bind=self._source, join_transaction_mode="create_savepoint") as session:
-            yield session
-            await session.commit()
+        factory, registry = blocking._unscope(self._sessions or AsyncSession)
+        session = factory(bind=self._source, **blocking._JOIN)
+        lent = blocking._LentSession(session.sync_session, self._waiting)
+        try:
+            with blocking._current(registry, session):
+                yield session
+                await session.run_sync(lent.finish)
+        finally:
+            await session.run_sync(lent.take_back)
 
 
 class Database:
-    """An engine, or an `async_sessionmaker` that is bound to one. The handler receives a session."""
+    """An engine, or a session factory or scoped session that is bound to one. Handlers get a session."""
 
-    def __init__(self, source: AsyncEngine | async_sessionmaker[Any]) -> None:
-        self._sessions = source if isinstance(source, async_sessionmaker) else async_sessionmaker(source)
-        self._engine: AsyncEngine = self._sessions.kw["bind"].execution_options(
-            isolation_level="READ COMMITTED"
-        )
+    def __init__(self, source: AsyncEngine | async_sessionmaker[Any] | async_scoped_session[Any]) -> None:
+        self._sessions = async_sessionmaker(source) if isinstance(source, AsyncEngine) else source
+        engine = getattr(blocking._unscope(self._sessions)[0], "kw", {}).get("bind")
+        if not isinstance(engine, AsyncEngine):
+            expected = "an AsyncEngine, or an async_sessionmaker or async_scoped_session that is bound to one"
+            raise unexpected(expected, source)
+        self._engine = engine
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[Transaction]:
-        async with self._engine.begin() as connection:
-            yield Transaction(connection, self._sessions)
+        async with self._engine.connect() as connection:
+            await connection.run_sync(blocking._require_transactions)
+            transaction = Transaction(connection, self._sessions)
+            transaction._waiting = []
+            async with connection.begin():
+                yield transaction
+            await connection.run_sync(blocking._after_commit, transaction._waiting)

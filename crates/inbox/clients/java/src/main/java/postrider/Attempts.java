@@ -3,11 +3,11 @@ package postrider;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.nio.channels.ClosedByInterruptException;
-import java.sql.Connection;
+import java.nio.charset.StandardCharsets;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.time.Instant;
-import java.util.ArrayList;
+import java.util.HexFormat;
 import java.util.List;
 import java.util.Objects;
 import java.util.Set;
@@ -17,7 +17,9 @@ import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicReference;
-import java.util.stream.Stream;
+import java.util.function.BooleanSupplier;
+import postrider.Progress.Rollback;
+import postrider.Progress.State;
 import postrider.RejectedException.Reason;
 
 /**
@@ -27,13 +29,14 @@ import postrider.RejectedException.Reason;
 final class Attempts {
     private static final Logger LOG = System.getLogger("postrider");
 
-    // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
-    // library's transaction, so they also reveal that a handler has replaced it.
-    private static final String GUARD = "declare postrider_guard cursor with hold"
-            + " for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard;";
-    private static final String CHECK_GUARD = "move 0 in postrider_guard";
-    private static final String RELEASE_GUARD = "close postrider_guard";
-    private static final String EXAMINE = "rollback to savepoint postrider_guard";
+    /** After this many conflicts a message runs alone, so that it cannot keep losing to the other workers. */
+    private static final int CONFLICTS_BEFORE_ALONE = 5;
+    /** Further conflicts count as failures, so that a handler that always causes one is parked in the end. */
+    private static final int FREE_CONFLICTS = 50;
+    /** For how long batches take turns after one of them had a conflict. */
+    private static final Duration TURNS = Duration.ofSeconds(30);
+    /** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
+    private static final String INTERFERENCE = "55P03|57014|42P07";
 
     /** postrider.inbox_heartbeat allows 20 seconds. */
     private static final int HEARTBEAT_SECONDS = 3;
@@ -46,7 +49,12 @@ final class Attempts {
     OutcomeListener listener = (message, outcome, duration) -> {};
     /** Whether other handlers may be running in this process. */
     boolean concurrent;
+    BooleanSupplier isStopping = () -> false;
     Transactions transactions;
+
+    /** Whether the inbox is too old for other isolation levels. */
+    private volatile boolean readCommitted;
+    private volatile long turnsUntil = System.nanoTime();
 
     private final Inbox inbox;
     private final int process = ThreadLocalRandom.current().nextInt(Integer.MAX_VALUE);
@@ -57,22 +65,6 @@ final class Attempts {
         return thread;
     });
 
-    /** What has become of the library's transaction when a handler fails. */
-    private enum State { OPEN, ENDED, LOST }
-
-    /** Leaves a transaction without a commit. */
-    private static final class Rollback extends RuntimeException {
-        private static final long serialVersionUID = 1;
-    }
-
-    /** How far one transaction has come. */
-    private static final class Progress {
-        String[] verdicts;
-        Job current;
-        Throwable failure;
-        State state;
-    }
-
     Attempts(Inbox inbox) {
         this.inbox = inbox;
         heartbeats.setRemoveOnCancelPolicy(true);
@@ -82,51 +74,42 @@ final class Attempts {
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
     void check() throws SQLException {
-        var trial = inbox.claimRow(new Message(UUID.randomUUID().toString(), new byte[0]));
+        var trial = inbox.claimArguments(new Message(UUID.randomUUID().toString(), new byte[0]));
         try {
-            transactions.run(database -> {
-                inbox.claimQuery(List.of(trial)).after(setup()).fetch(database);
+            transact(trial, new Progress(), false, database -> {
                 throw new Rollback();
             });
-        } catch (Rollback expected) {
-            LOG.log(Level.TRACE, "the database accepts claims");
         } catch (Exception error) {
             throw error instanceof SQLException own ? own : new SQLException(Query.describe(error), error);
         }
     }
 
-    /** Makes one attempt. Afterwards each job has an outcome, a rejection, or the time of its next try. */
+    /**
+     * Makes one attempt. A job is left with an outcome, a rejection or the time of its next try. Jobs of a batch can
+     * also be left unchanged.
+     */
     void run(List<Job> jobs, Handler handler) throws InterruptedException {
         var first = jobs.get(0);
+        first.tried = true;
         long started = System.nanoTime();
-        var rows = new ArrayList<String>();
-        for (var job : jobs) {
-            try {
-                rows.add(inbox.claimRow(job.message));
-            } catch (RejectedException rejection) {
-                job.rejection = rejection;
-                report(job, 0);
-                return;
-            }
-        }
         Job failed = null;
         var watch = heartbeats.scheduleWithFixedDelay(this::heartbeat, 1, HEARTBEAT_SECONDS, TimeUnit.SECONDS);
         try {
+            var arguments = inbox.claimArguments(first.message);
             if (!first.message.redelivered() || first.noted || noteStart(first)) {
-                failed = handle(jobs, rows, handler);
+                failed = handle(jobs, arguments, handler);
             }
             first.outages = 0;
         } catch (Exception error) {
             throwIfInterrupted(error);
-            if (jobs.size() == 1) {
-                afterError(first, error);
-            }
+            afterError(jobs, error);
         } finally {
             watch.cancel(false);
         }
+        long nanos = (System.nanoTime() - started) / jobs.stream().filter(job -> job.tried).count();
         for (var job : jobs) {
             if (job.outcome != null || job.rejection != null || job == failed) {
-                report(job, (System.nanoTime() - started) / jobs.size());
+                report(job, nanos);
             }
         }
     }
@@ -142,65 +125,79 @@ final class Attempts {
         }
     }
 
-    /** Claims, handles and commits. Returns the job whose failure was counted, if any. */
-    private Job handle(List<Job> jobs, List<String> rows, Handler handler) throws Exception {
-        var progress = new Progress();
+    /** Claims a message in a new transaction and runs the work. Returns whether it committed. */
+    private boolean transact(Object[] arguments, Progress progress, boolean takeTurn, Transactions.Work work)
+            throws Exception {
+        boolean wasReadCommitted = readCommitted;
+        var setup = setup(wasReadCommitted) + (takeTurn ? turn() : "") + Progress.GUARD;
         try {
-            transactions.run(database -> work(database, jobs, rows, handler, progress));
+            transactions.run(database -> {
+                var verdict = Inbox.claimQuery(arguments, Inbox.ANY_ISOLATION).after(setup).fetch(database)[0];
+                // An implementation of Transactions may repeat the transaction by itself.
+                progress.verdicts.clear();
+                progress.failure = null;
+                progress.verdicts.add(Verdict.parse(verdict));
+                work.run(database);
+            });
+            return true;
+        } catch (Rollback expected) {
+            return false;
         } catch (Exception error) {
-            if (progress.current == null) {
+            if (wasReadCommitted || !progress.verdicts.isEmpty() || !Query.sqlState(error).equals("PR001")) {
+                throw error;
+            }
+        }
+        readCommitted = true;
+        warnOnce("handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is too"
+                + " old: run `postrider init --inbox` and restart the consumer");
+        return transact(arguments, progress, takeTurn, work);
+    }
+
+    /** Claims, handles and commits. Returns the job whose failure was counted, if any. */
+    private Job handle(List<Job> jobs, Object[] arguments, Handler handler) throws Exception {
+        var progress = new Progress();
+        boolean committed = false;
+        try {
+            committed = transact(arguments, progress, jobs.size() > 1 && turnsUntil - System.nanoTime() > 0, it -> {
+                if (concurrent && isStopping.getAsBoolean()) {
+                    throw new Rollback(); // This worker has been waiting for a connection or a lock.
+                }
+                progress.handleAll(it, transactions, inbox, jobs, handler, isStopping);
+            });
+        } catch (Exception error) {
+            if (progress.failure == null) {
+                if (jobs.size() > 1 && jobs.get(1).tried) {
+                    throwIfInterrupted(error);
+                    split(error);
+                    return null;
+                }
                 if (error instanceof RejectedException) {
                     cancelNote(jobs.get(0));
                 }
-                throw error;
-            }
-            if (progress.failure == null) { // The commit failed.
-                if (jobs.size() > 1) {
-                    return null;
+                if (!progress.verdicts.contains(Verdict.PROCESS)) {
+                    throw error;
                 }
-                progress.failure = error;
-                progress.state = sqlState(error).matches("08...|57P..") ? State.LOST : State.OPEN;
+                progress.failure = error; // The commit failed.
+                progress.state = Query.sqlState(error).matches("08...|57P..") ? State.LOST : State.OPEN;
             }
-            return afterFailure(progress.current, progress.failure, progress.state);
         }
-        for (int i = 0; i < jobs.size(); i++) {
-            var verdict = Verdict.parse(progress.verdicts[i]);
-            if (verdict == Verdict.STALE) {
+        if (progress.failure != null) {
+            return afterFailure(jobs, jobs.get(progress.verdicts.size() - 1), progress.failure, progress.state);
+        }
+        for (int i = 0; committed && i < progress.verdicts.size(); i++) {
+            if (progress.verdicts.get(i) == Verdict.STALE) {
                 cancelNote(jobs.get(i));
             }
-            jobs.get(i).outcome = verdict;
+            jobs.get(i).outcome = progress.verdicts.get(i);
             jobs.get(i).noted = false;
         }
         return null;
     }
 
-    private void work(Connection database, List<Job> jobs, List<String> rows, Handler handler, Progress progress)
-            throws SQLException {
-        progress.verdicts = inbox.claimQuery(rows).after(setup() + GUARD).fetch(database)[0].split(" ");
-        var work = new ArrayList<Job>();
-        for (int i = 0; i < jobs.size(); i++) {
-            if (Verdict.parse(progress.verdicts[i]) == Verdict.PROCESS) {
-                work.add(jobs.get(i));
-            }
-        }
-        if (work.isEmpty()) {
-            execute(database, RELEASE_GUARD);
-        }
-        for (var job : work) {
-            progress.current = job;
-            try {
-                Tracing.handle(inbox.consumer(), handler, job.message, database);
-                execute(database, job == work.get(work.size() - 1) ? RELEASE_GUARD : CHECK_GUARD);
-            } catch (Exception | Error cause) {
-                progress.failure = cause;
-                progress.state = examine(database);
-                throw new Rollback();
-            }
-        }
-    }
-
-    private Job afterFailure(Job job, Throwable cause, State state) throws Exception {
+    /** Decides whether a handler's failure counts as an attempt. Returns its job if it does. */
+    private Job afterFailure(List<Job> jobs, Job job, Throwable cause, State state) throws Exception {
         throwIfInterrupted(cause);
+        job.error = cause;
         var text = (state == State.ENDED ? ENDED : "") + Query.describe(cause);
         if (state == State.LOST && !job.lost) {
             // This is probably an outage. The handler is blamed if it recurs while the database works.
@@ -208,6 +205,16 @@ final class Attempts {
             job.lost = true;
             job.retryAfter(1, 5000);
             return null;
+        }
+        if (state != State.ENDED && !(cause instanceof RejectedException)) {
+            if (Query.isConflict(cause) && job.conflicts < FREE_CONFLICTS) {
+                afterConflict(jobs, job, cause);
+                return null;
+            }
+            if (job != jobs.get(0) && Query.sqlState(cause).matches(INTERFERENCE)) {
+                split(cause);
+                return null;
+            }
         }
         // Another attempt could repeat what the handler wrote outside the transaction.
         var reason = state == State.ENDED ? Reason.POISON
@@ -230,8 +237,28 @@ final class Attempts {
         return job;
     }
 
+    private void afterConflict(List<Job> jobs, Job job, Throwable error) {
+        job.conflicts++;
+        job.alone |= job.conflicts >= CONFLICTS_BEFORE_ALONE;
+        job.due = System.nanoTime() + Outage.backoffMillis(job.conflicts, 5000) * 1_000_000 / 10;
+        if (jobs.size() > 1) {
+            split(error);
+        }
+    }
+
+    /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried. */
+    private void split(Throwable error) {
+        LOG.log(Level.WARNING, "a batch failed, so its messages are handled singly: " + error);
+        if (Query.isConflict(error)) {
+            // Concurrent batches that update the same rows would deadlock again and again.
+            turnsUntil = System.nanoTime() + TURNS.toNanos();
+        }
+    }
+
     /** Deals with an error that did not come from the handler. */
-    private void afterError(Job job, Exception error) {
+    private void afterError(List<Job> jobs, Exception error) {
+        var job = jobs.get(0);
+        job.error = error;
         if (error instanceof RejectedException rejection) {
             job.earlySince = Objects.requireNonNullElse(job.earlySince, System.nanoTime());
             job.retryAfter(1, 100);
@@ -239,11 +266,14 @@ final class Attempts {
             if (rejection.reason() != Reason.EARLY || waited.compareTo(earlyWait) >= 0) {
                 job.rejection = rejection;
             }
-        } else if (sqlState(error).matches("22P0[25]|22021|22003|PR00[45]")) {
+        } else if (Query.sqlState(error).matches("22P0[25]|22021|22003|PR00[45]")) {
             // These errors concern the message's own id or sequence number, so waiting does not help.
             job.rejection = RejectedException.poison(Query.describe(error));
+        } else if (Query.isConflict(error)) {
+            afterConflict(jobs, job, error);
         } else {
             LOG.log(Level.WARNING, "cannot use the database, retrying: " + error);
+            job.unreachable = true;
             job.lost = false;
             job.retryAfter(++job.outages, 5000);
         }
@@ -296,25 +326,37 @@ final class Attempts {
     /** Runs a query in a transaction of its own. */
     private String[] call(Query query) throws Exception {
         var row = new AtomicReference<String[]>();
-        transactions.run(database -> row.set(query.after(setup()).fetch(database)));
+        transactions.run(database -> row.set(query.after(setup(true)).fetch(database)));
         return row.get();
     }
 
     /** Overrides the role's defaults, locally so that a pooler can be used, and names the process. */
-    private String setup() {
-        return "set transaction isolation level read committed read write;"
+    private String setup(boolean inReadCommitted) {
+        return "set transaction " + (inReadCommitted ? "isolation level read committed " : "") + "read write;"
                 + " set local statement_timeout = " + statementTimeoutMillis + "; set local lock_timeout = 0;"
                 + " set local idle_in_transaction_session_timeout = 0;"
                 + " select pg_advisory_xact_lock_shared(1886352244, " + process + ");";
     }
 
+    /** Waits for the other batches of this consumer that have taken this lock, in any process. */
+    private String turn() {
+        var name = HexFormat.of().formatHex(inbox.consumer().getBytes(StandardCharsets.UTF_8));
+        return "select pg_advisory_xact_lock(1886352245, hashtext('" + name + "'));";
+    }
+
     /** Recognises the inbox of an earlier release, and warns once. */
     private boolean isMissing(String function, Exception error) {
-        boolean isMissing = sqlState(error).equals("42883");
-        if (isMissing && warned.add(function)) {
-            LOG.log(Level.WARNING, "postrider." + function + " is missing: run `postrider init --inbox`");
+        boolean isMissing = Query.sqlState(error).equals("42883");
+        if (isMissing) {
+            warnOnce("postrider." + function + " is missing: run `postrider init --inbox`");
         }
         return isMissing;
+    }
+
+    private void warnOnce(String text) {
+        if (warned.add(text)) {
+            LOG.log(Level.WARNING, text);
+        }
     }
 
     private void report(Job job, long nanos) {
@@ -335,36 +377,12 @@ final class Attempts {
         return new RejectedException(reason, text, cause, Integer.parseInt(row[0]), since);
     }
 
-    private static State examine(Connection database) {
-        try {
-            execute(database, EXAMINE);
-            return State.OPEN;
-        } catch (SQLException error) {
-            return sqlState(error).matches("25P01|3B001") ? State.ENDED : State.LOST;
-        }
-    }
-
-    private static void execute(Connection database, String sql) throws SQLException {
-        try (var statement = database.createStatement()) {
-            statement.execute(sql);
-        }
-    }
-
     /** Recognises an interrupt, also if a handler or a driver has wrapped it. */
     private static void throwIfInterrupted(Throwable error) throws InterruptedException {
-        if (Thread.interrupted() || causes(error).anyMatch(cause -> cause instanceof InterruptedException
+        if (Thread.interrupted() || Query.causes(error).anyMatch(cause -> cause instanceof InterruptedException
                 || cause instanceof ClosedByInterruptException)) {
             throw error instanceof InterruptedException own ? own
                     : (InterruptedException) new InterruptedException().initCause(error);
         }
-    }
-
-    private static String sqlState(Throwable error) {
-        return causes(error).map(cause -> cause instanceof SQLException reported ? reported.getSQLState() : null)
-                .filter(Objects::nonNull).findFirst().orElse("");
-    }
-
-    private static Stream<Throwable> causes(Throwable error) {
-        return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(20);
     }
 }

@@ -106,6 +106,7 @@ public final class Consumer {
     public void run(Handler handler) throws InterruptedException {
         var outage = new Outage("cannot consume from " + queue);
         processor.attempts.concurrent = workers > 1;
+        processor.attempts.isStopping = () -> stopping.getCount() == 0 || Thread.currentThread().isInterrupted();
         running.lock();
         try (processor) {
             while (stopping.getCount() > 0) {
@@ -117,6 +118,7 @@ public final class Consumer {
                 }
             }
         } finally {
+            processor.attempts.isStopping = () -> false;
             running.unlock();
         }
     }
@@ -230,7 +232,7 @@ public final class Consumer {
             if (first.rejection == null) {
                 processor.attempts.run(batch, handler);
             }
-            if (first.rejection != null && batch.size() == 1) {
+            if (first.rejection != null) {
                 tryToPark(first);
             }
             for (var job : jobs.giveBack(batch)) {

@@ -4,8 +4,6 @@ import java.nio.charset.StandardCharsets;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.HexFormat;
-import java.util.List;
 
 /**
  * A consumer's inbox, called on the caller's own connection.
@@ -16,6 +14,9 @@ import java.util.List;
  * @param startAtOne expect each aggregate to start at 1 instead of at the first number seen
  */
 public record Inbox(String consumer, String source, boolean checkSequence, boolean startAtOne) {
+    /** A source for a claim that allows it at every isolation level. */
+    static final String ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
+
     public Inbox {
         // The database would raise the same error as for a bad message id, and every message would be parked.
         if (consumer.isEmpty() || consumer.getBytes(StandardCharsets.UTF_8).length > 255
@@ -39,7 +40,7 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         if (database.getAutoCommit()) {
             throw new IllegalStateException("a claim must commit with the handler's work: turn auto-commit off");
         }
-        return Verdict.parse(claimQuery(List.of(claimRow(message))).fetch(database)[0]) == Verdict.PROCESS;
+        return Verdict.parse(claimQuery(claimArguments(message), ANY_ISOLATION).fetch(database)[0]) == Verdict.PROCESS;
     }
 
     /**
@@ -57,8 +58,8 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         return new Lease(Verdict.parse(row[0]), Long.parseLong(row[1]), consumer, source, message.id());
     }
 
-    /** A message's part of a claim, as a JSON object. */
-    String claimRow(Message message) {
+    /** The parameters of a claim. Throws {@link RejectedException} if the message cannot be claimed. */
+    Object[] claimArguments(Message message) {
         var type = message.headers().get("aggregate_type");
         var id = message.headers().get("aggregate_id");
         var seq = checkSequence && type != null && id != null ? message.headers().get("aggregate_seq") : null;
@@ -69,30 +70,15 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         } else if (seq != null) {
             throw RejectedException.poison("the aggregate_seq header is not an integer");
         }
-        return "{\"id\":" + json(message.validId()) + ",\"hash\":" + json(HexFormat.of().formatHex(message.hash()))
-                + ",\"aggregate\":" + json(aggregate) + ",\"seq\":" + seq + "}";
+        if (aggregate != null && aggregate.indexOf('\0') >= 0) {
+            throw RejectedException.poison("the aggregate is not valid text");
+        }
+        return new Object[] {consumer, message.validId(), source, aggregate, seq, startAtOne, message.hash()};
     }
 
-    /** Claims messages in order, and returns their verdicts separated by spaces. */
-    Query claimQuery(List<String> rows) {
-        return new Query("select string_agg(postrider.inbox_claim(?, id, ?, content_sha256 => decode(hash, 'hex'),"
-                + " aggregate => aggregate, seq => seq, start_at_one => ?), ' ')"
-                + " from json_to_recordset(?) as message (id text, hash text, aggregate text, seq bigint)",
-                consumer, source, startAtOne, rows.toString());
-    }
-
-    private static String json(String text) {
-        if (text == null) {
-            return "null";
-        }
-        var quoted = new StringBuilder("\"");
-        for (char c : text.toCharArray()) {
-            if (c < ' ' || c == '"' || c == '\\') {
-                quoted.append("\\u").append(HexFormat.of().toHexDigits(c));
-            } else {
-                quoted.append(c);
-            }
-        }
-        return quoted.append('"').toString();
+    /** Claims a message and returns the verdict, which is null if the source has no row. */
+    static Query claimQuery(Object[] arguments, String from) {
+        var call = "postrider.inbox_claim(?, ?, ?, null, ?, ?, ?, ?)";
+        return new Query("select (select " + call + " from " + from + ")", arguments);
     }
 }

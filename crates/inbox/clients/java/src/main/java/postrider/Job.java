@@ -12,9 +12,9 @@ final class Job {
     /** The earliest time of the next attempt. */
     long due = received;
     boolean running;
-    /** A worker has taken the job before, so it does not join a batch. */
+    /** A transaction has reached the job before, so it does not join a batch. */
     boolean tried;
-    /** The message may have crashed a process, so no other handler may run beside it. */
+    /** No other handler may run beside it, because it may have crashed a process or keeps conflicting. */
     boolean alone;
     /** The inbox has a note that an attempt has started. */
     boolean noted;
@@ -22,6 +22,12 @@ final class Job {
     boolean lost;
     /** How many tries in a row have failed because of an outage. */
     int outages;
+    /** The last try could not use the database. The scheduler reads and clears this. */
+    boolean unreachable;
+    /** How many tries have ended in a serialization failure or a deadlock. */
+    int conflicts;
+    /** Why the last try failed, whether or not that counted as an attempt. */
+    Throwable error;
     Long earlySince;
     /** Set when the message may be acknowledged. */
     Verdict outcome;

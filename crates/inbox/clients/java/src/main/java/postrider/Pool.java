@@ -7,8 +7,12 @@ import java.util.Deque;
 import java.util.concurrent.ConcurrentLinkedDeque;
 import java.util.function.IntSupplier;
 import javax.sql.DataSource;
+import org.postgresql.PGConnection;
 
-/** Takes connections from a data source as they are needed, and keeps them. */
+/**
+ * Takes connections from a data source as they are needed. It keeps the driver's own connections, and gives those of a
+ * connection pool back after each transaction, so that more workers than connections can queue for them.
+ */
 final class Pool implements Transactions {
     private final Deque<Connection> idle = new ConcurrentLinkedDeque<>();
     private final DataSource dataSource;
@@ -36,14 +40,18 @@ final class Pool implements Transactions {
             connection.commit();
             isReusable = true;
         } catch (RuntimeException error) {
-            // A connection is not kept after an SQLException, because there may have been a failover.
             isReusable = rollBack(connection);
             throw error;
+        } catch (SQLException error) {
+            // A connection is not kept after any other SQLException, because there may have been a failover.
+            isReusable = Query.isConflict(error) && rollBack(connection);
+            throw error;
         } finally {
-            if (isReusable) {
+            if (isReusable && connection instanceof PGConnection) {
                 idle.push(connection);
             } else {
                 disconnect(connection);
+                close(); // The idle connections have probably been lost too, and each would cost a try.
             }
         }
     }

@@ -20,7 +20,7 @@ public final class Processor implements AutoCloseable {
         this(inbox, DatabaseUrl.dataSource(databaseUrl));
     }
 
-    /** Keeps one connection of the data source per worker, and one for heartbeats, until it is closed. */
+    /** Takes a connection for each transaction. It keeps them until it is closed, unless they come from a pool. */
     public Processor(Inbox inbox, DataSource dataSource) {
         this(inbox);
         Objects.requireNonNull(dataSource, "dataSource");

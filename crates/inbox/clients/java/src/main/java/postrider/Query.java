@@ -5,6 +5,7 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Types;
 import java.util.Objects;
+import java.util.stream.Stream;
 
 /** An SQL statement that returns one row, with its parameters. */
 record Query(String sql, Object... parameters) {
@@ -42,6 +43,20 @@ record Query(String sql, Object... parameters) {
             columns[i] = rows.getString(i + 1);
         }
         return columns;
+    }
+
+    static String sqlState(Throwable error) {
+        return causes(error).map(cause -> cause instanceof SQLException reported ? reported.getSQLState() : null)
+                .filter(Objects::nonNull).findFirst().orElse("");
+    }
+
+    /** Whether PostgreSQL aborted the transaction for a serialization failure or a deadlock. */
+    static boolean isConflict(Throwable error) {
+        return sqlState(error).matches("40001|40P01");
+    }
+
+    static Stream<Throwable> causes(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(20);
     }
 
     /** The error's text without NULs, which PostgreSQL cannot store. */

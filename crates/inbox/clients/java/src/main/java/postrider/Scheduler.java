@@ -19,6 +19,9 @@ final class Scheduler {
     private boolean exclusive;
     private boolean ended;
     private boolean stopped;
+    // During an outage of the database, all workers together make one try after each pause.
+    private int outages;
+    private long pausedUntil;
 
     Scheduler(int workers, int batchSize, Duration batchWait, int prefetch) {
         this.workers = workers;
@@ -43,7 +46,7 @@ final class Scheduler {
      */
     synchronized void end() {
         ended = true;
-        jobs.removeIf(job -> !job.tried && !job.running);
+        jobs.removeIf(job -> !job.running && !job.tried);
         notifyAll();
     }
 
@@ -65,6 +68,9 @@ final class Scheduler {
             var batch = new ArrayList<Job>();
             long wait = exclusive ? Long.MAX_VALUE : choose(batch);
             if (wait <= 0) {
+                if (outages > 0) {
+                    pause();
+                }
                 running++;
                 exclusive = batch.get(0).alone;
                 batch.forEach(job -> job.running = true);
@@ -81,18 +87,33 @@ final class Scheduler {
     synchronized List<Job> giveBack(List<Job> batch) {
         running--;
         exclusive = false;
-        for (var job : batch) {
-            job.running = false;
-            job.tried = true;
+        batch.forEach(job -> job.running = false);
+        var first = batch.get(0);
+        if (first.unreachable) {
+            first.unreachable = false;
+            if (outages == 0) {
+                pause();
+            }
+            // The outage explains the lost connections.
+            jobs.stream().filter(job -> !job.running).forEach(job -> job.lost = false);
+        } else if (first.rejection == null) {
+            outages = 0;
         }
         var settled = batch.stream().filter(job -> job.outcome != null || job.parked).toList();
         settled.forEach(jobs::remove);
         return settled;
     }
 
+    private void pause() {
+        pausedUntil = System.nanoTime() + Outage.backoffMillis(++outages, 5000) * 1_000_000;
+    }
+
     /** Fills the batch. Returns 0 if it can start, or else the nanoseconds to wait before asking again. */
     private long choose(List<Job> batch) {
         long now = System.nanoTime();
+        if (outages > 0 && pausedUntil - now > 0) {
+            return pausedUntil - now;
+        }
         long wait = Long.MAX_VALUE;
         var blocked = new HashSet<>();
         for (var job : jobs) {

@@ -8,6 +8,12 @@ public interface Transactions {
     /** Calls the work with the connection of a new transaction, and commits unless it throws. */
     void run(Work work) throws Exception;
 
+    /**
+     * Called in the transaction of a batch, between two handlers. An ORM should write its pending changes and empty
+     * its cache here. An exception is a failure of the preceding handler.
+     */
+    default void betweenHandlers() throws Exception {}
+
     /** The claim and the handler. */
     @FunctionalInterface
     interface Work {

@@ -3,13 +3,26 @@ package postrider;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
 
 /** The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour. */
 public final class Driver {
     static void handle(Message message, Connection database) throws SQLException {
         var write = new Query("select handle(?, ?, ?, ?, ?)", message.id(), message.type(),
                 message.headers().get("tenant"), message.body(), message.properties().getCorrelationId());
+        if (message.type().equals("late")) {
+            CompletableFuture.delayedExecutor(50, TimeUnit.MILLISECONDS).execute(() -> {
+                try {
+                    write.fetch(database);
+                } catch (SQLException refused) {
+                    // The test checks that nothing was written.
+                }
+                System.out.println("late " + message.id());
+            });
+            throw new IllegalStateException("one step failed");
+        }
         if (message.type().equals("restart")) {
             database.rollback();
         }
@@ -22,6 +35,9 @@ public final class Driver {
                 case "rollback" -> database.rollback();
                 case "commit" -> database.commit();
                 case "crash" -> Runtime.getRuntime().halt(1);
+                case "busy" -> new CompletableFuture<Boolean>()
+                        .completeOnTimeout(true, Long.parseLong(new String(message.body())), TimeUnit.MILLISECONDS)
+                        .join();
                 case "sleep" -> Thread.sleep(Long.parseLong(new String(message.body())));
                 default -> { }
             }

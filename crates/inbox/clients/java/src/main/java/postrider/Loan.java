@@ -1,0 +1,70 @@
+package postrider;
+
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
+import java.lang.reflect.Proxy;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.concurrent.locks.ReadWriteLock;
+import java.util.concurrent.locks.ReentrantReadWriteLock;
+import java.util.stream.Stream;
+import org.postgresql.PGConnection;
+import org.postgresql.PGStatement;
+
+/**
+ * A handler's view of a connection. It and its statements stop working when the handler has returned. Otherwise a
+ * thread that outlives the handler would write in the transaction of another message.
+ */
+final class Loan implements AutoCloseable {
+    private final ReadWriteLock lock = new ReentrantReadWriteLock();
+    private final Connection connection;
+    private boolean returned;
+
+    Loan(Connection database) {
+        connection = (Connection) view(database, Connection.class);
+    }
+
+    Connection connection() {
+        return connection;
+    }
+
+    /** Waits for a statement that is running, and refuses all later ones. */
+    @Override
+    public void close() {
+        lock.writeLock().lock();
+        returned = true;
+        lock.writeLock().unlock();
+    }
+
+    private Object view(Object target, Class<?> type) {
+        var types = Stream.of(type, PGConnection.class, PGStatement.class).filter(it -> it.isInstance(target));
+        return Proxy.newProxyInstance(Loan.class.getClassLoader(), types.toArray(Class<?>[]::new),
+                (proxy, method, arguments) -> method.getName().equals("equals") ? proxy == arguments[0]
+                        : call(target, method, arguments));
+    }
+
+    private Object call(Object target, Method method, Object[] arguments) throws Throwable {
+        lock.readLock().lock();
+        try {
+            if (returned && method.getDeclaringClass() != Object.class) {
+                return switch (method.getName()) {
+                    case "close" -> target instanceof Statement ? method.invoke(target) : null;
+                    case "isClosed" -> true;
+                    default -> throw new SQLException(
+                            "the handler has returned, so its database connection can no longer be used", "08003");
+                };
+            }
+            var result = method.invoke(target, arguments);
+            var type = method.getReturnType();
+            if (type == Connection.class) {
+                return connection;
+            }
+            return Statement.class.isAssignableFrom(type) ? view(result, type) : result;
+        } catch (InvocationTargetException error) {
+            throw error.getCause();
+        } finally {
+            lock.readLock().unlock();
+        }
+    }
+}

@@ -1,0 +1,105 @@
+package postrider;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.function.BooleanSupplier;
+
+/** Runs the claims and handlers of one transaction, and records how far it has come. */
+final class Progress {
+    // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
+    // library's transaction, so they also reveal that a handler has replaced it.
+    static final String GUARD = "declare postrider_guard cursor with hold"
+            + " for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard;";
+    private static final String RELEASE_GUARD = "close postrider_guard";
+    private static final String EXAMINE = "rollback to savepoint postrider_guard";
+    /** This has no row if a handler has ended the transaction, so that a claim cannot commit by itself. */
+    private static final String IF_GUARDED = "pg_cursors where name = 'postrider_guard'";
+
+    /** What has become of the library's transaction when a handler fails. */
+    enum State { OPEN, ENDED, LOST }
+
+    /** Leaves a transaction without a commit. */
+    static final class Rollback extends RuntimeException {
+        private static final long serialVersionUID = 1;
+    }
+
+    /** The verdicts of the jobs that have been claimed, which are the first of the batch. */
+    final List<Verdict> verdicts = new ArrayList<>();
+    /** The error of the last claimed job's handler. */
+    Throwable failure;
+    State state;
+
+    /**
+     * Handles the first job, which has been claimed, and then claims and handles one job after another.
+     *
+     * <p>The batch ends early at a shutdown, or before a message that cannot be handled now. The work done until then
+     * is committed. After a handler's failure, this sets {@link #failure} and throws {@link Rollback}.
+     */
+    void handleAll(Connection database, Transactions transactions, Inbox inbox, List<Job> jobs, Handler handler,
+            BooleanSupplier isStopping) throws Exception {
+        boolean inHandler = false;
+        try {
+            for (var job : jobs) {
+                if (job != jobs.get(0) && (isStopping.getAsBoolean() || !claimNext(database, inbox, job))) {
+                    break;
+                }
+                if (lastVerdict() == Verdict.PROCESS) {
+                    inHandler = true;
+                    try (var loan = new Loan(database)) {
+                        Tracing.handle(inbox.consumer(), handler, job.message, loan.connection());
+                    }
+                    if (job != jobs.get(jobs.size() - 1)) {
+                        transactions.betweenHandlers();
+                    }
+                    inHandler = false;
+                }
+            }
+            // The driver sends nothing for the pool's own commit() if the transaction has already ended.
+            execute(database, transactions instanceof Pool ? RELEASE_GUARD + "; commit" : RELEASE_GUARD);
+        } catch (Exception | Error cause) {
+            // The statement after a handler fails like this if the handler has broken or ended the transaction.
+            boolean blamed = inHandler || Query.sqlState(cause).matches("|25P02|34000");
+            if (!blamed || lastVerdict() != Verdict.PROCESS) {
+                throw cause;
+            }
+            failure = cause;
+            state = examine(database);
+            throw new Rollback();
+        }
+    }
+
+    private Verdict lastVerdict() {
+        return verdicts.get(verdicts.size() - 1);
+    }
+
+    /** Returns false for a message that must be dealt with on its own. */
+    private boolean claimNext(Connection database, Inbox inbox, Job job) throws SQLException {
+        job.tried = true;
+        try {
+            var verdict = Inbox.claimQuery(inbox.claimArguments(job.message), IF_GUARDED).fetch(database)[0];
+            if (verdict == null) {
+                throw new SQLException("the inbox's transaction has ended");
+            }
+            return verdicts.add(Verdict.parse(verdict));
+        } catch (RejectedException rejection) {
+            return false;
+        }
+    }
+
+    private static State examine(Connection database) {
+        try {
+            execute(database, EXAMINE);
+            return State.OPEN;
+        } catch (SQLException error) {
+            return Query.sqlState(error).matches("25P01|3B001") ? State.ENDED : State.LOST;
+        }
+    }
+
+    private static void execute(Connection database, String sql) throws SQLException {
+        try (var statement = database.createStatement()) {
+            statement.execute(sql);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+/**
+ * Gives each handler a connection that stops working when the handler has settled. Otherwise a promise that
+ * outlives its handler, as after a failure in `Promise.all`, would write outside the transaction or in that of
+ * another message.
+ */
+
+type Members = Record<PropertyKey, unknown>;
+
+/** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
+export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
+  let returned = false;
+  const guard = (client: object) => guarded(client, () => returned);
+  const members: Members = Object(transaction);
+  try {
+    if (isDrizzle(members)) await handler(withClient(members, guard) as T);
+    else if (isPg(members)) await handler(guard(members) as T);
+    else await handler(transaction);
+  } finally {
+    returned = true;
+  }
+}
+
+function isPg(value: Members): boolean {
+  return typeof value.query === 'function' && typeof value.escapeLiteral === 'function';
+}
+
+function isDrizzle(value: Members): boolean {
+  return typeof value.execute === 'function' && Boolean((value.session as Members | undefined)?.client);
+}
+
+/** The methods by which pg and Drizzle's drivers send a statement, or close the connection. */
+const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
+
+function guarded(client: object, isReturned: () => boolean): object {
+  return new Proxy(client, {
+    get(target, name) {
+      const member = (target as Members)[name];
+      if (typeof member !== 'function' || !SENDING.includes(name)) return member;
+      return (...values: unknown[]) => {
+        if (!isReturned()) return member.apply(target, values);
+        const error = new Error('the handler has returned, so its database connection can no longer be used');
+        const callback = values.at(-1);
+        if (name !== 'query' || typeof callback !== 'function') return Promise.reject(error);
+        return process.nextTick(callback, error);
+      };
+    },
+  });
+}
+
+/** A view of a Drizzle transaction. Its query builders and nested transactions all use its session's client. */
+function withClient(transaction: Members, wrap: (client: object) => object): object {
+  const original = transaction.session as { client: object };
+  const session = { value: Object.create(original, { client: { value: wrap(original.client) } }) };
+  const relational = () =>
+    Object.fromEntries(
+      Object.entries(transaction.query ?? {}).map(([table, builder]) => [
+        table,
+        Object.create(builder, { session }),
+      ]),
+    );
+  return Object.create(transaction, { session, query: { get: relational } });
+}

@@ -1,0 +1,84 @@
+// Tests an adapter in the project of its example. Needs ORM, and DATABASE_URL with the inbox and `report`.
+
+import assert from 'node:assert/strict';
+import { after, test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import pg from 'pg';
+import { emit, Processor, withDrizzle, withPrisma } from 'postrider';
+
+const connectionString = process.env.DATABASE_URL;
+const pool = new pg.Pool({ connectionString });
+after(() => pool.end());
+
+/**
+ * @typedef {object} Orm
+ * @property {import('postrider').Database<any>} database Its transactions are SERIALIZABLE.
+ * @property {(tx: any, text: string) => Promise<any[]>} query
+ */
+
+/** @returns {Promise<Orm>} */
+async function prisma() {
+  const [{ PrismaPg }, { PrismaClient }] = [
+    await import('@prisma/adapter-pg'),
+    await import('@prisma/client'),
+  ];
+  const adapter = new PrismaPg({ connectionString });
+  const client = new PrismaClient({ adapter, transactionOptions: { isolationLevel: 'Serializable' } });
+  after(() => client.$disconnect());
+  return { database: withPrisma(client.$extends({})), query: async (tx, text) => tx.$queryRawUnsafe(text) };
+}
+
+/** @returns {Promise<Orm>} */
+async function drizzle() {
+  const options = '-c default_transaction_isolation=serializable';
+  const db = (await import('drizzle-orm/node-postgres')).drizzle({
+    connection: { connectionString, options },
+  });
+  after(() => db.$client.end());
+  return { database: withDrizzle(db), query: async (tx, text) => (await tx.execute(text)).rows };
+}
+
+const { database, query } = await (process.env.ORM === 'prisma' ? prisma() : drizzle());
+const options = { database, attempts: 2, logger: { warn() {} } };
+const message = (/** @type {string} */ id) => ({ id, body: Buffer.alloc(0) });
+const counter = async () => Number((await pool.query('select counter from report')).rows[0].counter);
+
+test('a promise that outlives a failed handler cannot write', async () => {
+  const [before, late] = [await counter(), []];
+  const handler = async (_, tx) => {
+    late.push(sleep(50).then(() => query(tx, 'update report set counter = counter + 1 returning id')));
+    await Promise.all([late.at(-1), Promise.reject(new Error('one step failed'))]);
+  };
+  await assert.rejects(new Processor('c', options).process(message('late'), handler), /one step failed/);
+  const results = (await Promise.allSettled(late)).map(({ status }) => status);
+  assert.deepEqual([results, await counter()], [['rejected', 'rejected'], before]);
+});
+
+test('the isolation level is kept, and conflicts cost no attempt', async () => {
+  const before = await counter();
+  const increment = async (_, tx) => {
+    const [{ seen }] = await query(tx, 'select counter::int as seen from report');
+    await query(tx, `update report set counter = ${seen + 1} returning id`);
+  };
+  const processor = () => new Processor('c', { ...options, attempts: 1 });
+  await Promise.all([...'abcdefgh'].map((id) => processor().process(message(id), increment)));
+  assert.equal(await counter(), before + 8);
+});
+
+test('a handler that ends the transaction is parked at once', async () => {
+  for (const statement of ['commit', 'rollback']) {
+    const handler = (_, tx) => query(tx, statement);
+    const processed = new Processor('c', options).process(message(statement), handler);
+    await assert.rejects(processed, { reason: 'poison', attempts: 1 });
+  }
+});
+
+test('a wrong argument is named', async () => {
+  const event = { aggregateType: 'o', aggregateId: 1, eventType: 'placed', payload: {} };
+  for (const wrong of [undefined, {}, 'url']) {
+    await assert.rejects(emit(wrong, event), /^TypeError: expected a pg client/);
+    assert.throws(() => withPrisma(wrong), /expected a PrismaClient/);
+    assert.throws(() => withDrizzle(wrong), /expected the result of drizzle/);
+  }
+  assert.throws(() => new Processor('c', { database: pool }), /expected withPrisma/);
+});

@@ -1,0 +1,103 @@
+"""The statements of one inbox transaction: the claims, the handlers and the commit."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from . import _sql, _tracing
+from ._database import AsyncTransaction
+from ._model import Inbox, Message, Outcome, PoisonError
+from ._scheduler import Job
+
+AnyHandler = Callable[[Message, Any], Awaitable[object]]
+
+#: Whether the library's transaction is still open after a failure, was ended by the handler, or was lost.
+State = Literal["open", "ended", "lost"]
+
+#: The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction.
+_GONE = ("34000", "3B001", "25P01")
+
+
+class RollbackError(Exception):
+    """Leaves a transaction without a commit."""
+
+
+@dataclass
+class Progress:
+    """How far one transaction has come."""
+
+    #: Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint.
+    one_call: bool = False
+    #: The verdicts of the jobs that it has claimed, which are the first of the batch.
+    verdicts: list[Outcome] = field(default_factory=list)
+    #: The error of the last claimed job's handler.
+    failure: BaseException | None = None
+    state: State = "open"
+
+
+async def handle_all(
+    transaction: AsyncTransaction,
+    inbox: Inbox,
+    jobs: Sequence[Job],
+    handler: AnyHandler,
+    progress: Progress,
+    is_stopping: Callable[[], bool],
+) -> None:
+    """Handles the first job, which has been claimed, and then claims and handles one job after another.
+
+    The batch ends early at a shutdown, or before a message that cannot be handled now. The work
+    done until then is committed. After a handler's failure, this sets `progress.failure` and raises
+    `RollbackError`.
+    """
+    in_handler = False
+    try:
+        for job in jobs:
+            if job is not jobs[0]:
+                if is_stopping() or not (verdict := await _claim_next(transaction, inbox, job)):
+                    break
+                progress.verdicts.append(verdict)
+            if progress.verdicts[-1] == "process":
+                in_handler = True
+                with _tracing.span(inbox.consumer, job.message):
+                    async with transaction.for_handler() as argument:
+                        await handler(job.message, argument)
+                in_handler = False
+        commits = getattr(transaction, "_accepts_commit", False)
+        await transaction.fetch(_sql.RELEASE_GUARD_AND_COMMIT if commits else _sql.RELEASE_GUARD, ())
+    except (Exception, asyncio.CancelledError) as error:
+        # A handler can raise the cancellation of another task, which is an ordinary failure.
+        if isinstance(error, asyncio.CancelledError) and (is_stopping() or not in_handler):
+            raise
+        # The statement after a handler fails like this if the handler has broken or ended the transaction.
+        blamed = in_handler or _sql.sqlstate(error) in ("", "25P02", "34000")
+        if not blamed or progress.verdicts[-1] != "process":
+            raise
+        progress.failure, progress.state = error, await _examine(transaction, progress.one_call, error)
+        raise RollbackError from None
+
+
+async def _claim_next(transaction: AsyncTransaction, inbox: Inbox, job: Job) -> Outcome | None:
+    """Returns None for a message that must be dealt with on its own."""
+    job.tried = True
+    try:
+        arguments = _sql.claim_arguments(inbox, job.message)
+    except PoisonError:
+        return None
+    verdict: Outcome | None = await transaction.fetch(*_sql.claim(arguments, _sql.IF_GUARDED))
+    if verdict is None:
+        raise RuntimeError("the inbox's transaction has ended")
+    return verdict if verdict in ("process", "duplicate", "stale") else None
+
+
+async def _examine(transaction: AsyncTransaction, one_call: bool, failure: BaseException) -> State:
+    try:
+        await transaction.fetch(_sql.CHECK_GUARD if one_call else _sql.EXAMINE, ())
+    except Exception as error:
+        code, earlier = _sql.sqlstate(error), _sql.sqlstate(failure)
+        # An aborted transaction without the savepoint cannot be examined, so its error has to tell. The same
+        # applies if SQLAlchemy refuses all statements because it could not release its own savepoint.
+        if code == "25P02" or (not code and earlier in (*_GONE, "25P02")):
+            return "ended" if earlier in _GONE else "open"
+        return "ended" if code in _GONE else "lost"
+    return "open"

@@ -1,0 +1,49 @@
+//! How many requests a message costs. Unlike a rate, this does not depend on the machine or its load.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use anyhow::Result;
+use testenv::{Direction, Link};
+
+use crate::env::{TestEnv, message};
+use crate::loops::{Loop, Subject};
+use crate::modes::Mode;
+
+/// Counts the requests to PostgreSQL for one message, including those of its handler.
+///
+/// The result is the lowest of several counts, because a first use prepares statements and a slow attempt adds a
+/// heartbeat.
+pub(super) async fn count(env: &TestEnv, database: &Link) -> Result<usize> {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    // A request ends with a Sync or a simple Query. The predicate only counts and never cuts.
+    let _armed = database.cut_inside_frame(Direction::ToServer, move |frame| {
+        counter.fetch_add(usize::from(matches!(frame.kind, b'S' | b'Q')), Relaxed);
+        false
+    });
+    let mut lowest = usize::MAX;
+    for number in 0..4 {
+        env.send([message(&format!("counted-{number}"))]).await?;
+        env.wait_until(&format!(
+            "select count(*) = 1 from postrider.inbox where message_id = 'counted-{number}'"
+        ))
+        .await?;
+        lowest = lowest.min(requests.swap(0, Relaxed));
+    }
+    Ok(lowest)
+}
+
+pub(super) async fn a_message_needs_two_round_trips_besides_its_handler(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let consumer = Subject { mode: Mode::SINGLE, ..subject }.start(&env).await?;
+    let extra = match subject.kind {
+        // The JDBC driver sends BEGIN as a request of its own, but does not wait for the answer.
+        Loop::Java => 1,
+        // tokio-postgres waits for its BEGIN. The setup is another request, which is pipelined with the claim.
+        Loop::Rust => 2,
+        _ => 0,
+    };
+    assert_eq!(count(&env, &consumer.database).await?, 3 + extra, "{subject:?}");
+    Ok(())
+}
