@@ -256,6 +256,9 @@ $$;
 
 -- The trigger on the outbox tables. Its arguments are the slot and the table's number. The first eight settings make it
 -- print values exactly as the relay's replication session does.
+--
+-- Numbering a row at once, instead of staging it, saves about a third of the server's CPU time for a transaction that
+-- writes one event. That is why the trigger looks at the text of the current command.
 create or replace function postrider.capture() returns trigger
 language plpgsql security definer
 set search_path = pg_catalog, pg_temp set datestyle = 'ISO' set intervalstyle = 'postgres' set timezone = 'UTC'
