@@ -5,7 +5,7 @@ from importlib.util import find_spec as _find_spec
 
 from ._consumer import consume
 from ._database import Database, Transaction
-from ._helpers import Lease, begin, cancel, claim, emit
+from ._helpers import Lease, begin, cancel, cancel_timer, claim, emit, schedule
 from ._model import EarlyError, Inbox, Limits, Message, MismatchError, OnOutcome, PoisonError, RejectedError
 from ._processor import Handler, Processor
 
@@ -25,9 +25,11 @@ __all__ = [
     "Transaction",
     "begin",
     "cancel",
+    "cancel_timer",
     "claim",
     "consume",
     "emit",
+    "schedule",
 ]
 
 if _find_spec("psycopg2") and _find_spec("django"):

@@ -40,6 +40,34 @@ def cancel(connection: Any, event_id: UUID | str) -> None:
     as_transaction(connection).fetch(*_sql.cancel(event_id))
 
 
+def schedule(
+    connection: Any,
+    aggregate_type: str,
+    aggregate_id: str | int | UUID,
+    event_type: str,
+    payload: object,
+    due_at: datetime,
+    *,
+    name: str | None = None,
+    **columns: object,
+) -> UUID:
+    """Sets a timer in the caller's transaction, replacing its pending event. Returns the new event's id.
+
+    `name` identifies the timer within its aggregate, and defaults to the event type.
+    The other arguments are those of `emit`.
+    """
+    named = columns | {"due_at": due_at, "name": name}
+    statement = _sql.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
+    transaction = as_transaction(connection)
+    _sql.warn_outside_transaction(transaction.autocommits(), "schedule")
+    return UUID(transaction.fetch(*statement))
+
+
+def cancel_timer(connection: Any, aggregate_type: str, aggregate_id: str | int | UUID, name: str) -> None:
+    """Cancels the pending event of a timer, if there is one, in the caller's transaction."""
+    as_transaction(connection).fetch(*_sql.cancel_timer(aggregate_type, aggregate_id, name))
+
+
 def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     """Claims a message. Call this first in the transaction that handles it. `connection` is as for `emit`.
 

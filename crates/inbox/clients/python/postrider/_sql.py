@@ -75,7 +75,12 @@ def take_turn(inbox: Inbox) -> str:
 
 
 def emit(
-    aggregate_type: str, aggregate_id: object, event_type: str, payload: object, columns: Mapping[str, object]
+    aggregate_type: str,
+    aggregate_id: object,
+    event_type: str,
+    payload: object,
+    columns: Mapping[str, object],
+    function: str = "emit",
 ) -> Statement:
     named = {name: value for name, value in columns.items() if value is not None}
     if not all(name.isidentifier() for name in named):
@@ -90,7 +95,7 @@ def emit(
     key = None if aggregate_id is None else str(aggregate_id)
     body = None if payload is None else json.dumps(payload)
     return (
-        f"select postrider.emit(%s, %s, %s, %s{arguments})::text",
+        f"select postrider.{function}(%s, %s, %s, %s{arguments})::text",
         [aggregate_type, key, event_type, body, *named.values()],
     )
 

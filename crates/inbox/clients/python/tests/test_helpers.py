@@ -62,6 +62,16 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         await result(self.api.cancel(self.db, event))
         self.assertIsNotNone((await self.sql("select pg_current_xact_id_if_assigned() as id"))[0]["id"])
 
+    async def test_a_timer_is_replaced_and_cancelled_by_name(self) -> None:
+        due_at = datetime(2100, 1, 1, tzinfo=timezone.utc)
+        await self.sql("begin")
+        first = await result(self.api.schedule(self.db, "cart", 42, "idle", {}, due_at))
+        second = await result(self.api.schedule(self.db, "cart", 42, "other", {}, due_at, name="idle"))
+        query = "select outbox_id::uuid as id from postrider.cancellation where at >= now() order by number"
+        self.assertEqual(await self.sql(query), [{"id": first}])
+        await result(self.api.cancel_timer(self.db, "cart", 42, "idle"))
+        self.assertEqual(await self.sql(query), [{"id": first}, {"id": second}])
+
     async def test_the_trace_goes_from_emit_to_the_handler(self) -> None:
         await self.sql("begin")
         with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 8, is_remote=False))):

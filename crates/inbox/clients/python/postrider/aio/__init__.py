@@ -3,7 +3,7 @@
 from .._database import AsyncDatabase as Database
 from .._database import AsyncTransaction as Transaction
 from ._consumer import consume
-from ._helpers import Lease, begin, cancel, claim, emit
+from ._helpers import Lease, begin, cancel, cancel_timer, claim, emit, schedule
 from ._processor import Handler, Processor
 
 __all__ = [
@@ -14,7 +14,9 @@ __all__ = [
     "Transaction",
     "begin",
     "cancel",
+    "cancel_timer",
     "claim",
     "consume",
     "emit",
+    "schedule",
 ]
