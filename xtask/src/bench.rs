@@ -14,6 +14,7 @@ mod quantile;
 mod steady;
 mod table;
 mod throughput;
+mod timers;
 mod traces;
 mod waiting;
 
@@ -51,6 +52,9 @@ pub(crate) struct Arguments {
     /// Measure other events behind this many spilled or scheduled ones instead, such as 100000,1000000
     #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["all", "skew", "polling", "against"], value_parser = clap::value_parser!(u32).range(1000..))]
     waiting: Vec<u32>,
+    /// Measure this many postponements of timers instead, such as 10000,100000
+    #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["all", "skew", "rtt", "polling", "waiting", "traces", "against"], value_parser = clap::value_parser!(u32).range(1000..))]
+    timers: Vec<u32>,
     /// Measure the cost of exporting a span for every event instead
     #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "polling", "waiting", "against"])]
     traces: bool,
@@ -133,6 +137,9 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         let steady = arguments.steady().last().context("choose a rate")?;
         return polling::compare(&env, Case::new(events), steady, runs, Some(events.saturating_mul(10)))
             .await;
+    }
+    if !arguments.timers.is_empty() {
+        return timers::measure(&env, &arguments.timers, |title| arguments.selects(title)).await;
     }
     if !arguments.waiting.is_empty() {
         env.set_rtt_ms(arguments.rtt[0])?;
