@@ -54,6 +54,10 @@ pub struct EventRow {
     pub result: Result<Mapped, UnmappableRow>,
     /// The due time of a scheduled event, in microseconds since the Unix epoch. `i64::MAX` is `infinity`.
     pub due_us: Option<i64>,
+    /// When the row of a scheduled event was inserted, if the outbox records that.
+    pub inserted_us: Option<i64>,
+    /// The row has a due time without an offset, which may be a local time.
+    pub due_lacks_offset: bool,
     /// Set if the event is replayed.
     pub replay: Option<ReplayOrigin>,
     /// The event's type, if `message.type_names` is set but does not list it.
@@ -62,7 +66,14 @@ pub struct EventRow {
 
 impl From<UnmappableRow> for EventRow {
     fn from(row: UnmappableRow) -> Self {
-        Self { result: Err(row), due_us: None, replay: None, unlisted_type: None }
+        Self {
+            result: Err(row),
+            due_us: None,
+            inserted_us: None,
+            due_lacks_offset: false,
+            replay: None,
+            unlisted_type: None,
+        }
     }
 }
 
@@ -246,9 +257,12 @@ impl Mapping {
             } else {
                 self.map_all_routes(row, position, due.as_ref().err())
             };
+            let due_us = due.unwrap_or_default();
             EventRow {
                 result,
-                due_us: due.unwrap_or_default(),
+                due_us,
+                inserted_us: due_us.and_then(|_| self.inserted_us(row)),
+                due_lacks_offset: self.due_lacks_offset(row),
                 replay: None,
                 unlisted_type: self.take_unlisted_type(),
             }

@@ -32,7 +32,7 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
         tables.push(pruned);
     }
     if args.yes {
-        admin.prune_cancellations(&target, &retention).await?;
+        admin.prune_cancellations(&target).await?;
     }
     if let Some(archive) = &config.prune.archive_table {
         notice(&format!("rows deleted from the outbox are kept in {archive}"));

@@ -1,5 +1,5 @@
-//! Background work that only the active relay does: pruning the outbox, filling `outbox.published_at`, and
-//! counting the quarantine.
+//! Background work that only the active relay does: pruning the outbox, filling `outbox.published_at`, counting
+//! the quarantine, and looking after scheduled events.
 //!
 //! Each task has its own connection and is cancelled when the session ends. Its failures do not affect delivery.
 
@@ -7,13 +7,14 @@ mod monitor;
 mod outbox_pruner;
 mod published_marker;
 mod quarantine_counts;
+mod scheduling;
 
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::{LocalBoxFuture, join3};
+use futures_util::future::{LocalBoxFuture, join4};
 use postrider_postgres::{RelayTarget, Server};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -52,7 +53,7 @@ impl Maintenance {
             let prune = outbox_pruner::run(&context, &server);
             let mark = published_marker::run(&context, &server);
             let count = quarantine_counts::run(&context, &server);
-            Box::pin(join3(prune, mark, count)).await;
+            Box::pin(join4(prune, mark, count, scheduling::run(&context, &server))).await;
         }));
     }
 

@@ -68,6 +68,7 @@ pub(crate) struct Telemetry {
     /// Sampled events that the caller has not taken yet, or `None` if it does not export traces.
     pub(crate) traced: Option<Vec<TracedEvent>>,
     pub(crate) stuck: StuckEvents,
+    pub(crate) saw_due_without_offset: bool,
     already_logged: BTreeSet<String>,
 }
 

@@ -14,13 +14,33 @@ impl Mapping {
     /// or else that of the event, stands in for the commit. A cancellation therefore still applies when the due time has
     /// passed meanwhile.
     pub(super) fn due(&self, row: &Row<'_>, is_copy: bool) -> Result<Option<i64>, MappingError> {
-        let configured = self.settings.due.map(|number| row.extra(number));
-        for cell in configured.into_iter().chain(row.default_due(self.settings.extras.len())) {
+        let mut latest = None;
+        for cell in self.due_cells(row) {
             if let Some(text) = cell.text()?.filter(|text| !text.is_empty()) {
-                return self.parse_due(row, cell, text, is_copy);
+                latest = latest.max(self.parse_due(row, cell, text, is_copy)?);
             }
         }
-        Ok(None)
+        Ok(latest)
+    }
+
+    /// Whether the row's due time lacks an offset, so that it is read as UTC.
+    pub(super) fn due_lacks_offset(&self, row: &Row<'_>) -> bool {
+        self.due_cells(row).filter_map(|cell| cell.text().ok()?).any(|text| {
+            let day_and_time = text.splitn(3, '-').nth(2);
+            day_and_time.is_some_and(|rest| !rest.contains(['Z', '+', '-']))
+                && text.parse::<Timestamp>().is_ok()
+        })
+    }
+
+    /// When the row was inserted, if its `insert_order` holds a time before the commit.
+    pub(super) fn inserted_us(&self, row: &Row<'_>) -> Option<i64> {
+        const YEAR_2001_US: i64 = 1_000_000_000 * SECOND_US;
+        row.inserted_us().filter(|us| (YEAR_2001_US..=self.committed_us).contains(us))
+    }
+
+    fn due_cells<'a>(&self, row: &Row<'a>) -> impl Iterator<Item = Cell<'a>> {
+        let configured = self.settings.due.map(|number| row.extra(number));
+        configured.into_iter().chain(row.default_due(self.settings.extras.len()))
     }
 
     fn parse_due(
@@ -47,12 +67,7 @@ impl Mapping {
                 let written_us = inserted_us.unwrap_or(self.committed_us);
                 (written_us.saturating_add(delay_us), written_us)
             }
-            // Zero is no delay in any unit.
-            (Err(_), None) if text.contains('0') && !text.contains(|digit| matches!(digit, '1'..='9')) => {
-                return Ok(None);
-            }
-            // PostgreSQL prints a plus sign before a positive part that follows a negative one.
-            (Err(_), None) if text.starts_with('-') && !text.contains('+') => return Ok(None),
+            (Err(_), None) if is_no_delay(text) => return Ok(None),
             (Err(_), None) => {
                 return refuse(
                     "contains neither a time nor a delay in days and hours, such as 2 days 01:30:00",
@@ -70,6 +85,15 @@ impl Mapping {
             Ok(Some(due_us))
         }
     }
+}
+
+/// Whether the text is a duration of zero or less, in any unit and in the style of PostgreSQL or ISO 8601.
+fn is_no_delay(text: &str) -> bool {
+    let amount = text.trim_start_matches(['-', 'P', 'T']);
+    let is_zero = !text.contains(|digit| matches!(digit, '1'..='9'));
+    // PostgreSQL prints a plus sign before a positive part that follows a negative one.
+    let is_negative = text.starts_with('-') && !text.contains('+');
+    amount.starts_with(|first: char| first.is_ascii_digit()) && (is_zero || is_negative)
 }
 
 fn unix_us(unix_s: i64, micros: u32) -> i64 {
@@ -137,9 +161,37 @@ mod tests {
         assert_eq!((at("infinity"), at("-infinity"), at("0")), (Ok(Some(i64::MAX)), Ok(None), Ok(None)));
         assert_eq!((at("5"), at("1 mon")), (Err(Reason::Scheduled), Err(Reason::Scheduled)));
         assert_eq!((at("-00:00:05"), at("-1 days +25:00:00")), (Ok(None), Err(Reason::Scheduled)));
+        assert_eq!(
+            (at("PT0S"), at("tomorrow 00:00"), at("-soon")),
+            (Ok(None), Err(Reason::Scheduled), Err(Reason::Scheduled))
+        );
         assert_eq!(due("events", &[("due_at", "infinity")], false), Ok(None), "another table");
         let numbered = due("outbox", &[("due_at", "infinity"), ("aggregate_seq", "1")], false);
         assert_eq!(numbered, Err(Reason::Scheduled));
+    }
+
+    #[test]
+    fn a_time_without_an_offset_is_noticed() {
+        let mapping = Mapping::new(Settings::default());
+        let layout = mapping.layout(RelationName::new("postrider", "outbox"), [("due_at", 25)].into_iter());
+        let lacks_offset = |text: &str| {
+            layout.with_row(&[Value::Text(text.as_bytes())], |row| mapping.due_lacks_offset(row))
+        };
+        assert!(["2026-12-03", "2026-12-03T10:00", "2026-12-03 10:00:00.5"].into_iter().all(lacks_offset));
+        assert!(
+            !["2026-12-03T10:00Z", "2026-12-03 10:00-05", "infinity", "00:05:00", ""]
+                .into_iter()
+                .any(lacks_offset)
+        );
+    }
+
+    #[test]
+    fn a_logical_message_can_have_a_due_time() {
+        let mut mapping = Mapping::new(Settings::default());
+        mapping.schedules = true;
+        let content =
+            br#"{"aggregate_type": "a", "aggregate_id": "1", "event_type": "e", "due_at": "infinity"}"#;
+        assert_eq!(mapping.map_message(content, crate::Position::default()).due_us, Some(i64::MAX));
     }
 
     #[test]

@@ -56,7 +56,8 @@ impl Mapping {
         let Settings { columns, extras, .. } = &self.settings;
         let standard = Role::ALL.map(|role| &*columns.get(role).column);
         let settings = standard.into_iter().chain(extras.iter().map(|extra| &*extra.column));
-        let used: Vec<_> = settings.flat_map(|setting| columns_of(setting).chain([setting])).collect();
+        let used: Vec<_> =
+            settings.flat_map(|setting| columns_of(setting).chain([setting])).chain(["due_at"]).collect();
         let text = std::str::from_utf8(content).map_err(|_| "is not valid UTF-8")?;
         let mut fields = BTreeMap::new();
         for_each_member(text, |name, raw| {

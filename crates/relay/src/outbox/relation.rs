@@ -92,7 +92,7 @@ pub(crate) enum Relation {
 pub(crate) struct Layout {
     pub(crate) table: RelationName,
     pub(crate) columns: Columns<ColumnRef>,
-    /// The extra columns in the order of the settings, followed by `due_at` if the table is `postrider.outbox`.
+    /// The extra columns in the order of the settings, followed by `due_at` in `postrider.outbox` or a logical message.
     pub(crate) extras: Vec<ColumnRef>,
     /// The index of the column `insert_order` of `postrider.outbox`.
     pub(crate) insert_order: Option<usize>,
@@ -137,7 +137,8 @@ impl Layout {
         let columns = columns.map(|source| locate(&source.column, source.default.as_deref()));
         let mut extras: Vec<_> = extras.iter().map(|extra| locate(&extra.column, None)).collect();
         let is_standard = (&*table.schema, &*table.name) == ("postrider", "outbox");
-        if is_standard {
+        // A logical message has no schema, and its members are named like the standard columns.
+        if is_standard || table.schema.is_empty() {
             extras.extend(Some(locate("due_at", None)).filter(|column| column.index.is_some()));
         }
         let insert_order = locate("insert_order", None).index.filter(|_| is_standard);

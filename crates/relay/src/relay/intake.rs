@@ -138,7 +138,10 @@ impl Relay {
             }
         };
         let target = AckTarget::Slot(acks.track()?);
-        let mut event = OutstandingEvent::new(position, first, more, target, self.transaction.committed_us);
+        telemetry.saw_due_without_offset |= row.due_lacks_offset;
+        // The time of the insert tells the versions of a reused id apart, even within a transaction or a backfill.
+        let committed_us = row.inserted_us.unwrap_or(self.transaction.committed_us);
+        let mut event = OutstandingEvent::new(position, first, more, target, committed_us);
         if let Some(replay) = row.replay {
             event.replay = replay.id.filter(|_| !options.ignore_replay_ids);
             event.is_redirected = replay.is_redirected;

@@ -1,60 +1,132 @@
-//! Deletes the rows of `postrider.cancellation` that can no longer apply to an event.
-
-use postrider_relay::Role;
+//! Deletes the cancellations and the timer records that can no longer affect an event.
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::{full_xid, table_array};
-use crate::prune::old_rows::Retention;
 use crate::sql::state::FINAL;
-use crate::sql::target::RelayTarget;
+use crate::sql::state::RowState::{Cancelled, Scheduled};
+use crate::sql::target::{RelayTarget, TableName};
 
-const WHAT: &str = "prune the cancellations";
+const WHAT: &str = "delete old cancellations and timers";
 
-const MAY_DELETE: &str = "select where has_table_privilege(to_regclass('postrider.cancellation'), 'delete')";
+/// The number of pages that one statement examines. It bounds the time for which timers are locked.
+const BATCH_PAGES: usize = 32;
+
+/// The number of pages of the table $1, or 0 if the table is missing or the role may not delete from it.
+const PAGES: &str = "
+select case when has_table_privilege(t, 'delete') then pg_relation_size(t) / current_setting('block_size')::bigint else 0 end
+from to_regclass($1) t";
+
+/// The condition that the id of the record `c` was both cancelled and reused later, which makes `c` redundant. The
+/// concatenation keeps the planner from choosing the hash index, which would return all records of the id.
+const SUPERSEDED: &str = "(select count(*) = 2 from unnest('{f,t}'::boolean[]) kind where exists (
+  select from postrider.cancellation l
+  where hashtextextended(l.outbox_id, 0) = hashtextextended(c.outbox_id, 0) and l.number > c.number
+    and l.outbox_id || '' = c.outbox_id and l.reused = kind offset 0))";
+
+/// Selects a transaction id below which every relay has stored all events and will not read them again. A crash resets
+/// a slot to its saved state, which the server writes whenever `catalog_xmin` moves.
+fn horizon(target: &RelayTarget) -> String {
+    format!(
+        "select coalesce(min(case
+             when r.gap_from is not null or r.existing_sent < r.existing_rows
+               or r.system_identifier <> (select system_identifier::text from pg_control_system()) then 0
+             else least(coalesce(r.confirmed_xid::text::bigint, 0), case when r.source = 'wal' then coalesce({}, 0) end)
+           end), 0) as xid,
+           coalesce(bool_and(r.coverage is not null and not exists (
+             select from jsonb_each(r.coverage -> 'relations') e where e.value ->> 'table' <> all ({}))), false)
+             as lists_all_tables,
+           exists (select from pg_replication_slots where slot_type = 'physical') as has_standbys,
+           has_table_privilege('postrider.quarantine', 'delete') as may_delete_events
+         from postrider.relay r left join pg_replication_slots s on s.slot_name = r.slot",
+        full_xid("s.catalog_xmin"),
+        table_array(target)
+    )
+}
 
 impl Admin {
-    /// Deletes an old cancellation if every relay has passed it, its event is not pending, and no outbox row remains
-    /// from which `recover` or `replay` could send the event. Does nothing without the DELETE privilege, or if a
-    /// relay reads a table that `target` does not list.
+    /// Deletes the timers whose event is not pending, and the cancellations whose event is neither pending nor in the
+    /// outbox, from which `recover` or `replay` could send it. The stored copy of a cancelled event goes with its
+    /// cancellation.
+    ///
+    /// A table is skipped without the DELETE privilege. Cancellations are also skipped if a relay reads a table that
+    /// `target` does not list.
     #[doc(hidden)]
-    pub async fn prune_cancellations(
-        &self,
-        target: &RelayTarget,
-        retention: &Retention,
-    ) -> Result<(), Error> {
-        if !self.exists(WHAT, Operation::Relay, MAY_DELETE, &[]).await? {
+    pub async fn prune_cancellations(&self, target: &RelayTarget) -> Result<(), Error> {
+        let (timers, cancellations) = (batches(self, "timer").await?, batches(self, "cancellation").await?);
+        if timers.is_empty() && cancellations.is_empty() {
             return Ok(());
         }
-        let mut columns = target.mapping().clone();
-        columns.id.column = retention.id.as_str().into();
-        let mut terms = vec![
-            format!("c.at < now() - interval '{} seconds'", retention.older_than.as_secs()),
-            // Every relay has passed it.
-            format!(
-                "not exists (select from postrider.relay r
-                   where (r.confirmed_at > c.at and r.confirmed_xid::text::bigint > {}) is not true)",
-                full_xid("c.xmin")
-            ),
-            // No relay has a gap, an unfinished backfill or a table that is not listed.
-            format!(
-                "not exists (select from postrider.relay r
-                   where r.gap_from is not null or r.existing_sent < r.existing_rows or r.coverage is null or exists (
-                     select from jsonb_each(r.coverage -> 'relations') e where e.value ->> 'table' <> all ({})))",
-                table_array(target)
-            ),
-            // Its event is not pending.
-            format!("not exists (select from postrider.quarantine q
-               where q.outbox_id = c.outbox_id and q.state not in {FINAL})"),
-        ];
-        for outbox in self.outboxes(target, &columns).await? {
-            terms.extend(outbox.part(Role::Id).map(|id| {
-                format!("not exists (select from {} o where format('%s', {id}) = c.outbox_id)", outbox.from())
-            }));
+        // This is read first, so that the statements below see every event that was stored before it.
+        let horizon = &self.query(WHAT, Operation::Relay, &horizon(target), &[]).await?[0];
+        let passed = format!("{} < {}", full_xid("c.xmin"), horizon.get::<_, i64>("xid"));
+        // `offset 0` makes the planner use the index even if its statistics say that the table is empty.
+        let stored = "select from (select state from postrider.quarantine where outbox_id = c.outbox_id::text offset 0) q";
+        for batch in timers {
+            let statement = format!(
+                "delete from postrider.timer where ctid = any (array(
+                   select c.ctid from postrider.timer c
+                   where {batch} and {passed} and not exists ({stored} where q.state = {Scheduled})
+                   for update of c skip locked))"
+            );
+            self.retry_while_locked(WHAT, &statement, &[]).await?;
         }
-        let statement = format!("delete from postrider.cancellation c where {}", terms.join(" and "));
-        self.create_helper_functions(WHAT, &statement).await?;
-        self.retry_while_locked(WHAT, &statement, &[]).await.map(drop)
+        if cancellations.is_empty() || !horizon.get::<_, bool>("lists_all_tables") {
+            return Ok(());
+        }
+        // A promoted standby may resend recent events, and a replay may have copied rows that were deleted since.
+        let grace = if horizon.get("has_standbys") { "1 hour" } else { "0" };
+        let passed = format!(
+            "{passed} and c.at < now() - interval '{grace}' and not exists (
+               select from postrider.command where verb = 'start_replay' and requested_at > now() - interval '1 day')"
+        );
+        let mut conditions =
+            vec![SUPERSEDED.to_owned(), format!("not exists ({stored} where q.state not in {FINAL})")];
+        for outbox in self.outboxes(target, target.mapping()).await? {
+            let rows = format!("select from {} o where {}", outbox.from(), outbox.has_id("c.outbox_id"));
+            if outbox.name == TableName::default_outbox() {
+                // A partitioned outbox can hold earlier versions beside the current one.
+                conditions[0] += &format!(" and not exists ({rows} offset 1)");
+                conditions[1] += &format!(" and not exists ({rows} offset 0)");
+            } else {
+                conditions[1] += &format!(" and not exists ({rows})");
+            }
+        }
+        self.create_helper_functions(WHAT, &conditions[1]).await?;
+        for condition in conditions {
+            for batch in &cancellations {
+                let delete = format!(
+                    "delete from postrider.cancellation c where {batch} and {passed} and {condition}"
+                );
+                let statement = if horizon.get("may_delete_events") { with_events(&delete) } else { delete };
+                self.retry_while_locked(WHAT, &statement, &[]).await?;
+            }
+        }
+        Ok(())
     }
+}
+
+/// Divides a table into conditions on the location of the row `c`.
+async fn batches(admin: &Admin, table: &str) -> Result<Vec<String>, Error> {
+    let pages: i64 =
+        admin.query(WHAT, Operation::Relay, PAGES, &[&format!("postrider.{table}")]).await?[0].get(0);
+    let firsts = (0..usize::try_from(pages).unwrap_or(0)).step_by(BATCH_PAGES);
+    Ok(firsts
+        .map(|first| format!("c.ctid >= '({first},0)' and c.ctid < '({},0)'", first + BATCH_PAGES))
+        .collect())
+}
+
+/// Extends the deletion of cancellations to the stored events that they have cancelled. An event that an operator has
+/// cancelled stays, because its row is the only record of that decision.
+fn with_events(delete: &str) -> String {
+    format!(
+        "with deleted as ({delete} returning c.outbox_id, c.at)
+         delete from postrider.quarantine where ctid = any (array(
+           select q.place from (select outbox_id, max(at) as at from deleted group by 1) d
+           cross join lateral (
+             select ctid as place, state, changed_by, committed_at from postrider.quarantine
+             where outbox_id = d.outbox_id offset 0) q
+           where q.state = {Cancelled} and q.changed_by is null and q.committed_at <= d.at))"
+    )
 }

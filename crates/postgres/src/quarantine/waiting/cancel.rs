@@ -3,6 +3,8 @@
 //! Only the check in the transaction that reads a due row is needed for correctness. The others keep the number of
 //! pending events accurate.
 
+use std::collections::BTreeSet;
+
 use postrider_relay::quarantine::task::RowCounts;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -14,18 +16,19 @@ use crate::sql::text::{Sql, sql};
 
 /// The condition that the quarantine row `q` is cancelled.
 ///
-/// A cancellation does not apply to an event that `emit` wrote after it with the same id. It applies to a replay of
-/// the event only if it came before the due time, or if it stopped the original.
-pub(crate) static CANCELLED: Sql = sql!("exists (
-  select from postrider.cancellation c
-  where c.outbox_id = q.outbox_id and not c.reused
-    and not exists (
-      select from postrider.cancellation r
-      where r.outbox_id = c.outbox_id and r.reused and r.number > c.number and r.at <= q.committed_at)
-    and (q.replay_id is null or c.at < q.due_at or exists (
+/// The latest record that concerns the row decides. A record of reuse concerns the events that were written after it, so
+/// it shields them from earlier cancellations. A cancellation concerns a replay of the event only if it came before the
+/// due time, or if it stopped the original.
+///
+/// The hash is bounded instead of compared, so that only the index `cancellation_latest` provides the order.
+pub(crate) static CANCELLED: Sql = sql! {"coalesce((
+  select not c.reused from postrider.cancellation c
+  where hashtextextended(c.outbox_id, 0) between hashtextextended(q.outbox_id, 0) and hashtextextended(q.outbox_id, 0)
+    and c.outbox_id = q.outbox_id
+    and case when c.reused then c.at <= q.committed_at else q.replay_id is null or c.at < q.due_at or exists (
       select from (select o.slot, o.state from postrider.quarantine o where o.outbox_id = q.outbox_id offset 0) o
-      where o.slot = q.slot and o.state = {Cancelled}))
-  offset 0)");
+      where o.slot = q.slot and o.state = {Cancelled}) end
+  order by hashtextextended(c.outbox_id, 0) desc, c.number desc limit 1), false)"};
 
 /// The number of cancellations that one survey examines.
 const BATCH: i64 = 5000;
@@ -42,7 +45,8 @@ from (select number, at, lag(number, 1, $2) over (order by number) as previous
 impl Transaction<'_> {
     /// Marks the cancelled rows among those with these outbox ids.
     pub(in crate::quarantine) async fn cancel_among(&self, ids: &[Option<&str>]) -> Result<(), Error> {
-        self.cancel("outbox_id = any ($2)", &[(&ids, Type::TEXT_ARRAY)]).await
+        let ids = Vec::from_iter(BTreeSet::from_iter(ids));
+        self.cancel("select unnest($2)", &[(&ids, Type::TEXT_ARRAY)]).await
     }
 
     /// Applies the next cancellations after `number`, and returns the number after which to continue.
@@ -52,14 +56,17 @@ impl Transaction<'_> {
         let Some((end, next)) = self.query(BATCH_END, &batch, numbers).await?.pop().flatten() else {
             return Ok(None);
         };
-        self.cancel("number > $2 and number <= $3", &[(&number, Type::INT8), (&end, Type::INT8)]).await?;
+        let ids =
+            "select outbox_id from postrider.cancellation where number > $2 and number <= $3 group by 1";
+        self.cancel(ids, &[(&number, Type::INT8), (&end, Type::INT8)]).await?;
         Ok(Some(next))
     }
 
-    async fn cancel(&self, cancellations: &str, parameters: &[Parameter<'_>]) -> Result<(), Error> {
+    /// Marks the cancelled rows among those whose outbox ids the query `ids` returns. It must not repeat an id.
+    async fn cancel(&self, ids: &str, parameters: &[Parameter<'_>]) -> Result<(), Error> {
         let statement = format!(
             "update postrider.quarantine set state = {Cancelled}, changed_at = now() where ctid = any (array(
-               select q.place from (select outbox_id from postrider.cancellation where {cancellations}) n
+               select q.place from ({ids}) n (outbox_id)
                cross join lateral (
                  select ctid as place, slot, state, outbox_id, committed_at, due_at, replay_id
                  from postrider.quarantine where outbox_id = n.outbox_id offset 0) q

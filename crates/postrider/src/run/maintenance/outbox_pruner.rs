@@ -28,7 +28,6 @@ async fn prune(server: &Server, target: &RelayTarget, retention: &Retention) -> 
     for table in target.tables() {
         tables.push(admin.outbox_prune(target, table, retention, delivered, false, &mut |_, _| {}).await?);
     }
-    admin.prune_cancellations(target, retention).await?;
     Ok(tables)
 }
 

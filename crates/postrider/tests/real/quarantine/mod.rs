@@ -11,6 +11,7 @@ mod requests;
 mod retries;
 mod scheduled;
 mod table_unavailable;
+mod timers;
 mod undeliverable;
 mod unrouted;
 mod waiting_rows;

@@ -111,6 +111,7 @@ async fn prune_keeps_a_cancellation_while_its_event_could_be_replayed() -> Resul
     eventually("only the cancelled event's rows", LIMIT, async || {
         // A relay stores a checkpoint when it stops, and otherwise only every 30 seconds.
         let mut relay = env.start_relay().await?;
+        env.execute("checkpoint").await?;
         env.wait_acknowledged().await?;
         relay.expect_drain().await?;
         expect(&env.admin, "prune --older-than 1s --yes", 0).await?;

@@ -1,0 +1,152 @@
+//! Finds the ways in which an outbox table's due times would be ignored or misread, so that events are sent early.
+
+use postrider_relay::Role;
+
+use super::CANCELLED;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::schema_level::SchemaLevel;
+use crate::preflight::untrusted_code::Access;
+use crate::source::backfill::outbox_table::{Column, Outbox};
+use crate::sql::quote::quoted;
+use crate::sql::state::RowState::Scheduled;
+use crate::sql::target::{RelayTarget, TableName};
+
+const WHAT: &str = "check the due times";
+
+const DATE: u32 = 1082;
+const TIME: u32 = 1083;
+const TIMESTAMP: u32 = 1114;
+const TIMESTAMPTZ: u32 = 1184;
+const INTERVAL: u32 = 1186;
+
+/// Usual names of a due column, in lower case and without underscores.
+const DUE_NAMES: &str = "dueat duetime scheduledat scheduledfor scheduledtime deliverat deliverafter sendat sendafter \
+    publishat publishafter availableat visibleat runat executeat notbefore delayuntil delay enqueuetime";
+
+/// The number of rows that a check of values reads.
+const SAMPLE: u32 = 1000;
+
+impl Admin {
+    /// Returns a warning for each problem. `due` is the value of `outbox.due`, which may be empty. Rows are examined only
+    /// with `reads_rows`, and if the role may read them.
+    #[doc(hidden)]
+    pub async fn check_due_times(
+        &self,
+        target: &RelayTarget,
+        due: &str,
+        reads_rows: bool,
+    ) -> Result<Vec<FatalProblem>, Error> {
+        let mut problems = Vec::new();
+        for (name, facts) in target.tables().iter().zip(self.inspect(target).await?.tables) {
+            let Some(outbox) = self.describe_outbox(name, target.mapping()).await? else { continue };
+            let is_standard = *name == TableName::default_outbox();
+            if is_standard && facts.unpublished.iter().any(|column| column == "due_at") {
+                let why = "the relay does not receive its values, so every event is sent at once";
+                let fix = format!("alter table {name} alter column due_at drop expression");
+                problems.push(problem(name, "due_at", "is generated", why).fix(fix));
+            }
+            for column in &outbox.columns {
+                if column.name == due || (is_standard && column.name == "due_at") {
+                    problems.extend(check_type(&outbox, column));
+                    if reads_rows {
+                        problems.extend(check_values(self, target, &outbox, column).await?);
+                    }
+                } else if due.is_empty()
+                    && looks_like_due_time(column)
+                    && !target.columns().contains(&column.name)
+                {
+                    let why = "the relay sends events at once, unless outbox.due names their due time";
+                    let fix = format!("set outbox.due = {:?}", column.name);
+                    problems.push(problem(name, &column.name, "looks like a due time", why).fix(fix));
+                }
+            }
+        }
+        Ok(problems)
+    }
+}
+
+fn problem(table: &TableName, column: &str, what: &str, why: &str) -> FatalProblem {
+    FatalProblem::new(Reason::MissingColumn, format!("the column {column:?} of {table} {what}"), why)
+}
+
+fn looks_like_due_time(column: &Column) -> bool {
+    let name = column.name.to_lowercase().replace('_', "");
+    DUE_NAMES.split(' ').any(|usual| usual == name)
+}
+
+fn check_type(outbox: &Outbox, column: &Column) -> Option<FatalProblem> {
+    let (table, name) = (&outbox.name, &column.name);
+    let convert = |column: &str| {
+        let column = quoted(column);
+        format!("alter table {table} alter column {column} type timestamptz")
+    };
+    match column.type_id {
+        DATE | TIMESTAMP => {
+            let why = "its values are read as UTC, so a local time from west of Greenwich is sent early";
+            Some(problem(table, name, "has no time zone", why).fix(convert(name)))
+        }
+        TIME => {
+            let why = "its values are read as delays from the commit; use timestamptz or interval";
+            Some(problem(table, name, "holds a time of day", why))
+        }
+        INTERVAL => {
+            let is_naive =
+                |time: &&Column| outbox.time() == Some(time.reference()) && time.type_id != TIMESTAMPTZ;
+            let time = outbox.columns.iter().find(is_naive)?;
+            let why = "recover and replay read it as UTC and count the delay from it, so they can send an event early";
+            Some(problem(table, &time.name, "has no time zone", why).fix(convert(&time.name)))
+        }
+        _ => None,
+    }
+}
+
+/// Looks for a pending event whose row was postponed with UPDATE, and for text that gives a time without an offset.
+async fn check_values(
+    admin: &Admin,
+    target: &RelayTarget,
+    outbox: &Outbox,
+    column: &Column,
+) -> Result<Option<FatalProblem>, Error> {
+    let (table, due) = (outbox.from(), column.reference());
+    let (statement, what, why) = match column.type_id {
+        DATE | TIME | TIMESTAMP | INTERVAL => return Ok(None),
+        TIMESTAMPTZ => {
+            if outbox.column(Role::Id).is_none() || SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING
+            {
+                return Ok(None);
+            }
+            let statement = format!(
+                "select from (select * from postrider.quarantine where slot = $1 and state = {Scheduled}
+                   order by due_at limit {SAMPLE}) q
+                 where exists (select from {table} o where {} and {due} > q.due_at) and not {CANCELLED} limit 1",
+                outbox.has_id("q.outbox_id")
+            );
+            let why = "the relay reads only inserts, so it keeps the original time; to postpone an event, use \
+                postrider.schedule, or cancel it and write a new one";
+            (statement, "was updated for a pending event", why)
+        }
+        _ => {
+            let statement = format!(
+                r"select from (select {due}::text as due from {table} o limit {SAMPLE}) s
+                  where s.due ~ '^\d+-\d\d-\d\d([ T][0-9:.]+)?$' limit 1"
+            );
+            (
+                statement,
+                "holds times without an offset",
+                "they are read as UTC; end them with Z or an offset such as -05:00",
+            )
+        }
+    };
+    let found = async {
+        admin.require_trusted_code(&outbox.name, Access::Select).await?;
+        admin.exists(WHAT, Operation::Relay, &statement, &[target.slot()]).await
+    };
+    match found.await {
+        Ok(found) => Ok(found.then(|| problem(&outbox.name, &column.name, what, why))),
+        // Delivery needs no privilege on the outbox.
+        Err(Error::Stop(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
