@@ -104,6 +104,11 @@ def cancel(event_id: object) -> Statement:
     return "select postrider.cancel(%s::text)::text", [None if event_id is None else str(event_id)]
 
 
+def cancel_timer(aggregate_type: str, aggregate_id: object, name: str) -> Statement:
+    key = None if aggregate_id is None else str(aggregate_id)
+    return "select postrider.cancel(%s::text, %s::text, %s::text)::text", [aggregate_type, key, name]
+
+
 def claim_arguments(inbox: Inbox, message: Message) -> Sequence[object]:
     """The parameters of `claim`. Raises `PoisonError` if the message cannot be claimed."""
     aggregate, seq = _sequence(message) if inbox.check_sequence else (None, None)
