@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::{Addresses, Postgres, PostgresOptions, Scope};
 
 use super::scenario::{self, wait_states};
-use super::{RECORDED_NAME, expect_entries, releases, releases_with};
+use super::{RECORDED_NAME, expect_entries, releases, releases_with, waiting};
 use crate::support::{TestEnv, expect};
 
 /// Columns, indexes, function definitions and privileges of the schema.
@@ -62,6 +62,7 @@ async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> 
     env.execute(&std::fs::read_to_string(release.join(dump))?.replace(RECORDED_NAME, env.name())).await?;
     env.admin = env.admin.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
     env.program = env.program.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
+    waiting::declare_queue(&env, &[]).await?;
     Ok(env)
 }
 
@@ -71,7 +72,7 @@ async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
     let env = load(server, release, "database.dump").await?;
     let name = env.name();
     while env
-        .text("select (max(command_lsn) >= pg_current_wal_lsn())::text from postrider.quarantine")
+        .text("select (max(greatest(commit_lsn, command_lsn)) >= pg_current_wal_lsn())::text from postrider.quarantine")
         .await?
         == "true"
     {
@@ -180,7 +181,7 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
     let (server, _) = fresh_installation().await?;
     let fresh = empty_database(&server).await?;
     expect(&fresh.admin, "init --roles --source polling", 0).await?;
-    let interface = scenario::run_polling(&fresh).await?;
+    let interface = scenario::run_polling(&fresh, true).await?;
     for release in releases_with("polling.dump")? {
         expect_entries(&release.join("polling-interface.txt"), &interface)?;
         for upgrade_first in [false, true] {
@@ -208,6 +209,33 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
             assert!(!has_gaps(&env).await?);
         }
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
+    let (server, _) = fresh_installation().await?;
+    let mut checked = 0;
+    // Every release that can schedule events can also poll.
+    for release in releases_with("polling.dump")? {
+        for (polling, upgrade_first) in [(false, false), (false, true), (true, false), (true, true)] {
+            println!("{}, polling: {polling}, upgraded first: {upgrade_first}", release.display());
+            let env = if polling {
+                load(&server, &release, "polling.dump").await?
+            } else {
+                restore(&server, &release).await?
+            };
+            if !waiting::is_recorded(&env).await? {
+                break;
+            }
+            if upgrade_first {
+                expect(&env.admin, "init", 0).await?;
+            }
+            waiting::expect_completion(&env).await?;
+            checked += 1;
+        }
+    }
+    ensure!(checked >= 4, "no release was recorded with such events");
     Ok(())
 }
 

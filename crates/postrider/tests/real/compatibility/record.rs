@@ -7,7 +7,8 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use testenv::Scope;
 
-use super::{RECORDED_NAME, scenario};
+use super::interface::Interface;
+use super::{RECORDED_NAME, scenario, waiting};
 use crate::support::TestEnv;
 
 const CHART: &str = "crates/postrider/dist/helm/postrider";
@@ -30,6 +31,11 @@ pub(super) async fn if_requested() -> Result<()> {
 
     let env = empty_database().await?;
     let mut interface = scenario::run(&env).await?;
+    let can_schedule = interface.0.contains("command postrider scheduled");
+    if can_schedule {
+        // The polling scenario observes the same interface.
+        waiting::leave(&env, &mut Interface::default()).await?;
+    }
     env.execute(&released("sql/roles.sql")?).await?;
     write("database.dump", &dump(&env)?)?;
     if let Ok(partitioned) = released("sql/outbox_partitioned.sql") {
@@ -47,7 +53,7 @@ pub(super) async fn if_requested() -> Result<()> {
 
     if released("sql/polling.sql").is_ok() {
         let env = empty_database().await?;
-        let polling = scenario::run_polling(&env).await?;
+        let polling = scenario::run_polling(&env, can_schedule).await?;
         write("polling-interface.txt", &lines(&(&polling.0 - &interface.0)))?;
         env.execute(&released("sql/roles.sql")?).await?;
         write("polling.dump", &dump(&env)?)?;

@@ -5,6 +5,7 @@ use testenv::consumer::{Message, Properties, Queue, QueueKind, publish};
 use testenv::eventually;
 
 use super::interface::Interface;
+use super::waiting;
 use crate::support::{LIMIT, TestEnv};
 
 const INBOX_ROWS: &str = "
@@ -32,8 +33,9 @@ pub(super) async fn run(env: &TestEnv) -> Result<Interface> {
 }
 
 /// Sets up polling in an empty database, and leaves a delivered event, an event in an open gap and two pending
-/// events, each with that word as its type. Returns the interface that it observed.
-pub(super) async fn run_polling(env: &TestEnv) -> Result<Interface> {
+/// events, each with that word as its type. With `can_schedule`, it also leaves the events of [`waiting::leave`].
+/// Returns the interface that it observed.
+pub(super) async fn run_polling(env: &TestEnv, can_schedule: bool) -> Result<Interface> {
     let insert = async |event_type: &str, n: u32| {
         env.text(&format!(
             "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -49,6 +51,9 @@ pub(super) async fn run_polling(env: &TestEnv) -> Result<Interface> {
     interface.add_json("/status", &relay.get("/status").await?.body)?;
     interface.add_metrics(&relay.get("/metrics").await?.body);
     relay.terminate(LIMIT).await?;
+    if can_schedule {
+        waiting::leave(env, &mut interface).await?;
+    }
 
     let trigger = env
         .text("select quote_ident(tgname) from pg_trigger where tgrelid = 'postrider.outbox'::regclass and tgfoid = 'postrider.capture'::regproc")
@@ -153,10 +158,11 @@ async fn use_inbox(env: &TestEnv, interface: &mut Interface) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the quarantine rows, in WAL order, have these states.
+/// Waits until the quarantine rows of orders, in WAL order, have these states.
 pub(super) async fn wait_states(env: &TestEnv, expected: &str) -> Result<()> {
     let query =
-        "select coalesce(string_agg(state, ' ' order by commit_lsn, index), '') from postrider.quarantine";
+        "select coalesce(string_agg(state, ' ' order by commit_lsn, index), '') from postrider.quarantine
+        where aggregate_type = 'order'";
     eventually(format!("the states {expected}"), LIMIT, async || {
         Ok((env.text(query).await? == expected).then_some(()))
     })
