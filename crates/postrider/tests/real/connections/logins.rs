@@ -1,7 +1,7 @@
 //! Failed logins and an unsuitable `wal_level` stop the relay, and the printed fix resolves the problem.
 
 use anyhow::{Context as _, Result};
-use testenv::{Postgres, PostgresOptions};
+use testenv::{Postgres, PostgresOptions, Scope};
 
 use crate::support::{FatalError, LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
@@ -29,6 +29,18 @@ async fn missing_replication_attribute_is_fatal() -> Result<()> {
     let error = env.expect_error_and_fix(&["SQLSTATE 42501", "the attribute is not inherited"]).await?;
     assert_eq!(error.fixes, [format!("alter role {role} replication")]);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_warning_on_the_replication_connection_is_logged() -> Result<()> {
+    let env = TestEnv::uninitialized(Scope::shared("server warning").await?).await?;
+    expect(&env.admin, "init --source wal", 0).await?;
+    // Each new session warns that this setting is invalid.
+    env.execute(&format!("alter database {} set default_text_search_config = 'missing'", env.name())).await?;
+    let mut relay = env.admin.run()?;
+    relay.wait_log("PostgreSQL warns on the replication connection: invalid value", LIMIT).await?;
+    relay.wait_ready(LIMIT).await?;
+    relay.terminate(LIMIT).await.map(drop)
 }
 
 #[tokio::test]
