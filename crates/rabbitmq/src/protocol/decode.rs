@@ -1,17 +1,28 @@
 //! Decodes the server frames that a publisher needs (AMQP 0-9-1 with RabbitMQ's extensions). Malformed input
 //! produces an error, never a panic.
+//!
+//! amq-protocol parses the methods. Content headers are read here, because only one of their fields is needed, and
+//! because the library refuses text that is not UTF-8.
 
-use super::encode::{BODY, END, HEADER, HEARTBEAT, METHOD, OVERHEAD, POSITION};
-use super::method;
+use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD};
+use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, parse_class};
+use amq_protocol::types::AMQPValue;
+
+use super::encode::{OVERHEAD, POSITION};
+
+/// The class and method ids of the methods whose text may not be valid UTF-8.
+const CONNECTION_CLOSE: (u16, u16) = (10, 50);
+const CONNECTION_BLOCKED: (u16, u16) = (10, 60);
+const CHANNEL_CLOSE: (u16, u16) = (20, 40);
 
 /// A decoded frame from the broker.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ServerFrame<'a> {
     Heartbeat,
     Start {
-        mechanisms: &'a str,
+        mechanisms: String,
         /// The `version` server property, if present.
-        version: Option<&'a str>,
+        version: Option<String>,
     },
     Tune {
         channel_max: u16,
@@ -69,53 +80,81 @@ pub(crate) fn read(
     let Some((head, _)) = bytes.split_first_chunk::<7>() else { return Ok(None) };
     let [kind, channel @ .., a, b, c, d] = *head;
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
-    if length > frame_max || !matches!(kind, METHOD | HEADER | BODY | HEARTBEAT) {
+    if length > frame_max || !matches!(kind, FRAME_METHOD | FRAME_HEADER | FRAME_BODY | FRAME_HEARTBEAT) {
         return Err(Malformed);
     }
     let Some(frame) = bytes.get(..length + OVERHEAD) else { return Ok(None) };
-    if frame.last() != Some(&END) {
+    if frame.last() != Some(&FRAME_END) {
         return Err(Malformed);
     }
     let mut payload = Cursor(&frame[7..7 + length]);
     let decoded = match kind {
-        METHOD => payload.method(),
-        HEADER => payload.header(),
-        BODY => Some(ServerFrame::Other),
+        FRAME_METHOD => match parse_class(payload.0) {
+            Ok((_, method)) => Some(method.into()),
+            Err(_) => payload.method_with_invalid_text(),
+        },
+        FRAME_HEADER => payload.header(),
+        FRAME_BODY => Some(ServerFrame::Other),
         _ => Some(ServerFrame::Heartbeat),
     };
     Ok(Some((u16::from_be_bytes(channel), decoded.ok_or(Malformed)?, frame.len())))
 }
 
+impl From<AMQPClass> for ServerFrame<'_> {
+    fn from(method: AMQPClass) -> Self {
+        match method {
+            AMQPClass::Connection(connection::AMQPMethod::Start(start)) => Self::Start {
+                mechanisms: start.mechanisms.to_string(),
+                version: match start.server_properties.inner().get("version") {
+                    Some(AMQPValue::LongString(version)) => Some(version.to_string()),
+                    _ => None,
+                },
+            },
+            AMQPClass::Connection(connection::AMQPMethod::Tune(tune)) => Self::Tune {
+                channel_max: tune.channel_max,
+                frame_max: tune.frame_max,
+                heartbeat_s: tune.heartbeat,
+            },
+            AMQPClass::Connection(connection::AMQPMethod::OpenOk(_)) => Self::Opened,
+            AMQPClass::Connection(connection::AMQPMethod::Close(close)) => {
+                Self::Closed { code: close.reply_code, text: close.reply_text.into() }
+            }
+            AMQPClass::Connection(connection::AMQPMethod::CloseOk(_)) => Self::CloseOk,
+            AMQPClass::Connection(connection::AMQPMethod::Blocked(blocked)) => {
+                Self::Blocked { reason: blocked.reason.into() }
+            }
+            AMQPClass::Connection(connection::AMQPMethod::Unblocked(_)) => Self::Unblocked,
+            AMQPClass::Channel(channel::AMQPMethod::Close(close)) => {
+                Self::ChannelClosed { code: close.reply_code, text: close.reply_text.into() }
+            }
+            AMQPClass::Channel(channel::AMQPMethod::CloseOk(_)) => Self::ChannelCloseOk,
+            AMQPClass::Exchange(exchange::AMQPMethod::DeclareOk(_)) => Self::Declared,
+            AMQPClass::Confirm(confirm::AMQPMethod::SelectOk(_)) => Self::ConfirmSelectOk,
+            AMQPClass::Basic(basic::AMQPMethod::Ack(ack)) => {
+                Self::Ack { tag: ack.delivery_tag, multiple: ack.multiple }
+            }
+            AMQPClass::Basic(basic::AMQPMethod::Nack(nack)) => {
+                Self::Nack { tag: nack.delivery_tag, multiple: nack.multiple }
+            }
+            AMQPClass::Basic(basic::AMQPMethod::Return(returned)) => {
+                Self::Returned { code: returned.reply_code }
+            }
+            _ => Self::Other,
+        }
+    }
+}
+
 struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
-    fn method(&mut self) -> Option<ServerFrame<'a>> {
+    /// Decodes a method that amq-protocol has refused because its text is not UTF-8. A reply text quotes names from
+    /// outbox rows, and the broker can truncate it in the middle of a character.
+    fn method_with_invalid_text(&mut self) -> Option<ServerFrame<'a>> {
         Some(match (self.u16()?, self.u16()?) {
-            method::CONNECTION_START => {
-                self.take(2)?; // protocol version
-                let version = Cursor(self.long()?).text(b"version");
-                ServerFrame::Start { mechanisms: std::str::from_utf8(self.long()?).ok()?, version }
-            }
-            method::CONNECTION_TUNE => ServerFrame::Tune {
-                channel_max: self.u16()?,
-                frame_max: self.u32()?,
-                heartbeat_s: self.u16()?,
-            },
-            method::CONNECTION_OPEN_OK => ServerFrame::Opened,
-            method::CONNECTION_CLOSE => ServerFrame::Closed { code: self.u16()?, text: self.lossy_string()? },
-            method::CONNECTION_CLOSE_OK => ServerFrame::CloseOk,
-            method::CONNECTION_BLOCKED => ServerFrame::Blocked { reason: self.lossy_string()? },
-            method::CONNECTION_UNBLOCKED => ServerFrame::Unblocked,
-            method::CHANNEL_CLOSE => {
-                ServerFrame::ChannelClosed { code: self.u16()?, text: self.lossy_string()? }
-            }
-            method::CHANNEL_CLOSE_OK => ServerFrame::ChannelCloseOk,
-            method::EXCHANGE_DECLARE_OK => ServerFrame::Declared,
-            method::CONFIRM_SELECT_OK => ServerFrame::ConfirmSelectOk,
-            method::BASIC_ACK => ServerFrame::Ack { tag: self.u64()?, multiple: self.u8()? & 1 == 1 },
-            method::BASIC_NACK => ServerFrame::Nack { tag: self.u64()?, multiple: self.u8()? & 1 == 1 },
-            method::BASIC_RETURN => ServerFrame::Returned { code: self.u16()? },
-            _ => ServerFrame::Other,
+            CONNECTION_CLOSE => ServerFrame::Closed { code: self.u16()?, text: self.lossy_string()? },
+            CONNECTION_BLOCKED => ServerFrame::Blocked { reason: self.lossy_string()? },
+            CHANNEL_CLOSE => ServerFrame::ChannelClosed { code: self.u16()?, text: self.lossy_string()? },
+            _ => return None,
         })
     }
 
@@ -141,17 +180,6 @@ impl<'a> Cursor<'a> {
             }
         }
         Some(ServerFrame::Properties { position })
-    }
-
-    /// Finds a string field in a table. Returns `None` if it is absent or an earlier field is unreadable.
-    fn text(&mut self, name: &[u8]) -> Option<&'a str> {
-        loop {
-            let found = self.short()? == name;
-            let (kind, value) = self.value()?;
-            if found {
-                return std::str::from_utf8(value).ok().filter(|_| kind == b'S');
-            }
-        }
     }
 
     /// Reads a table value and its type tag, as defined in RabbitMQ's AMQP 0-9-1 errata.
@@ -190,10 +218,6 @@ impl<'a> Cursor<'a> {
 
     fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_be_bytes)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_be_bytes)
     }
 
     fn short(&mut self) -> Option<&'a [u8]> {
@@ -265,11 +289,8 @@ mod tests {
     #[test]
     fn a_frame_is_read_once_it_is_whole() {
         let mut frames = Frames::default();
-        frames.method(2, method::BASIC_ACK, |out| {
-            out.u32(0);
-            out.u32(5);
-            out.u8(1);
-        });
+        let ack = basic::Ack { delivery_tag: 5, multiple: true };
+        frames.method(2, AMQPClass::Basic(basic::AMQPMethod::Ack(ack)));
         let bytes = frames.bytes;
         for end in 0..bytes.len() {
             assert_eq!(read(&bytes[..end], FRAME_MAX), Ok(None));
@@ -286,40 +307,44 @@ mod tests {
 
     #[test]
     fn the_server_version_is_optional() {
-        let start = |properties: &dyn Fn(&mut Frames)| {
+        for version in [Some("3.13.7"), None] {
+            let mut start = connection::Start { mechanisms: "PLAIN AMQPLAIN".into(), ..Default::default() };
+            if let Some(version) = version {
+                start.server_properties.insert("version".into(), AMQPValue::LongString(version.into()));
+            }
             let mut frames = Frames::default();
-            frames.method(0, method::CONNECTION_START, |out| {
-                out.u8(0);
-                out.u8(9);
-                out.length_prefixed(properties);
-                out.long(b"PLAIN AMQPLAIN");
-                out.long(b"en_US");
-            });
-            frames.bytes
-        };
-        let check = |bytes: &[u8], expected| {
-            let frame = read(bytes, FRAME_MAX).unwrap().map(|(_, frame, _)| frame);
-            assert_eq!(frame, Some(ServerFrame::Start { mechanisms: "PLAIN AMQPLAIN", version: expected }));
-        };
-        let usual = |out: &mut Frames| {
-            out.short("capabilities");
-            out.u8(b'F');
-            out.length_prefixed(|out| {
-                out.short("basic.nack");
-                out.u8(b't');
-                out.u8(1);
-            });
-            out.text_field("version", "3.13.7");
-        };
-        check(&start(&usual), Some("3.13.7"));
-        check(&start(&|_| {}), None);
-        // An unknown field type must not prevent the login.
-        let odd = |out: &mut Frames| {
-            out.short("odd");
-            out.u8(b'?');
-            out.text_field("version", "1");
-        };
-        check(&start(&odd), None);
+            frames.connection_method(connection::AMQPMethod::Start(start));
+            let expected = ServerFrame::Start {
+                mechanisms: "PLAIN AMQPLAIN".into(),
+                version: version.map(str::to_owned),
+            };
+            assert_eq!(read(&frames.bytes, FRAME_MAX), Ok(Some((0, expected, frames.bytes.len()))));
+        }
+    }
+
+    #[test]
+    fn a_close_is_understood_even_if_its_text_is_not_utf8() {
+        let (reply_code, reply_text) = (404, "no #");
+        let close = connection::Close { reply_code, reply_text: reply_text.into(), ..Default::default() };
+        let close_channel =
+            channel::Close { reply_code, reply_text: reply_text.into(), ..Default::default() };
+        for (last_byte, text) in [(b'x', "no x"), (0xC3, "no \u{FFFD}")] {
+            for (method, expected) in [
+                (
+                    AMQPClass::Connection(connection::AMQPMethod::Close(close.clone())),
+                    ServerFrame::Closed { code: reply_code, text: text.into() },
+                ),
+                (
+                    AMQPClass::Channel(channel::AMQPMethod::Close(close_channel.clone())),
+                    ServerFrame::ChannelClosed { code: reply_code, text: text.into() },
+                ),
+            ] {
+                let mut frames = Frames::default();
+                frames.method(0, method);
+                *frames.bytes.iter_mut().find(|byte| **byte == b'#').unwrap() = last_byte;
+                assert_eq!(read(&frames.bytes, FRAME_MAX), Ok(Some((0, expected, frames.bytes.len()))));
+            }
+        }
     }
 
     proptest! {

@@ -1,23 +1,19 @@
-//! Encodes client frames (AMQP 0-9-1, section 2.3.5) directly into the write buffer.
+//! Encodes client frames (AMQP 0-9-1, section 2.3.5) directly into the write buffer. Published messages have their own
+//! encoder, because amq-protocol would need a copy of each property, header and body.
 
+use amq_protocol::frame::{AMQPFrame, ProtocolVersion, gen_frame};
+use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_METHOD, REPLY_SUCCESS};
+use amq_protocol::protocol::{AMQPClass, channel, confirm, connection};
 use postrider_relay::{APP_ID, Message};
-
-use super::method;
 
 /// The header that identifies an event. Returned messages are matched by it.
 pub(crate) const POSITION: &str = "postrider_position";
 
-/// The bytes that start a connection.
-pub(crate) const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\0\0\x09\x01";
-
-pub(crate) const METHOD: u8 = 1;
-pub(crate) const HEADER: u8 = 2;
-pub(crate) const BODY: u8 = 3;
-pub(crate) const HEARTBEAT: u8 = 8;
-pub(crate) const END: u8 = 0xCE;
 /// The size of a frame without its payload: type, channel, length and end marker.
 pub(crate) const OVERHEAD: usize = 8;
 
+const BASIC_CLASS: u16 = 60;
+const PUBLISH_METHOD: u16 = 40;
 const PERSISTENT: u8 = 2;
 
 /// A buffer of encoded frames.
@@ -27,60 +23,88 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    /// Appends a frame whose payload is written by `fill`.
-    fn frame(&mut self, kind: u8, channel: u16, fill: impl FnOnce(&mut Self)) {
-        self.u8(kind);
-        self.u16(channel);
-        self.length_prefixed(fill);
-        self.u8(END);
-    }
-
-    /// Appends a method frame.
-    pub(crate) fn method(
-        &mut self,
-        channel: u16,
-        (class, method): (u16, u16),
-        arguments: impl FnOnce(&mut Self),
-    ) {
-        self.frame(METHOD, channel, |out| {
-            out.u16(class);
-            out.u16(method);
-            arguments(out);
-        });
+    /// Appends the bytes that start a connection.
+    pub(crate) fn protocol_header(&mut self) {
+        self.push(&AMQPFrame::ProtocolHeader(ProtocolVersion::amqp_0_9_1()));
     }
 
     pub(crate) fn heartbeat(&mut self) {
-        self.frame(HEARTBEAT, 0, |_| {});
+        self.push(&AMQPFrame::Heartbeat);
     }
 
-    /// Appends a normal `channel.close`, or `connection.close` if `channel` is 0.
-    pub(crate) fn close(&mut self, channel: u16) {
-        let id = if channel == 0 { method::CONNECTION_CLOSE } else { method::CHANNEL_CLOSE };
-        self.method(channel, id, |out| {
-            out.u16(200); // reply code: success
-            out.short(""); // reply text
-            out.u32(0); // class and method that failed
-        });
+    /// Appends a method frame.
+    pub(crate) fn method(&mut self, channel: u16, method: AMQPClass) {
+        self.push(&AMQPFrame::Method(channel, method));
+    }
+
+    /// Appends a method of the class `connection`, which always uses channel 0.
+    pub(crate) fn connection_method(&mut self, method: connection::AMQPMethod) {
+        self.method(0, AMQPClass::Connection(method));
+    }
+
+    pub(crate) fn open_channel(&mut self, number: u16) {
+        self.method(number, AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})));
+    }
+
+    /// Appends `confirm.select`, which turns publisher confirms on.
+    pub(crate) fn select_confirms(&mut self, number: u16) {
+        let select = confirm::Select { nowait: false };
+        self.method(number, AMQPClass::Confirm(confirm::AMQPMethod::Select(select)));
+    }
+
+    /// Appends a normal `channel.close`, or `connection.close` if `number` is 0.
+    pub(crate) fn close(&mut self, number: u16) {
+        if number == 0 {
+            let close = connection::Close { reply_code: REPLY_SUCCESS, ..connection::Close::default() };
+            self.connection_method(connection::AMQPMethod::Close(close));
+        } else {
+            let close = channel::Close { reply_code: REPLY_SUCCESS, ..channel::Close::default() };
+            self.method(number, AMQPClass::Channel(channel::AMQPMethod::Close(close)));
+        }
+    }
+
+    /// Appends `channel.close-ok`, or `connection.close-ok` if `number` is 0.
+    pub(crate) fn close_ok(&mut self, number: u16) {
+        if number == 0 {
+            self.connection_method(connection::AMQPMethod::CloseOk(connection::CloseOk {}));
+        } else {
+            self.method(number, AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})));
+        }
+    }
+
+    fn push(&mut self, frame: &AMQPFrame) {
+        let encoded = gen_frame(frame)(Vec::new().into()).expect("writing to a vector does not fail");
+        self.bytes.extend(encoded.write);
     }
 
     /// Appends a mandatory `basic.publish`, the content header, and the body in frames of at most `frame_max`
     /// bytes.
     pub(crate) fn publish(&mut self, channel: u16, message: &Message, frame_max: usize) {
-        self.method(channel, method::BASIC_PUBLISH, |out| {
+        self.frame(FRAME_METHOD, channel, |out| {
+            out.u16(BASIC_CLASS);
+            out.u16(PUBLISH_METHOD);
             out.u16(0); // reserved
             out.short(&message.exchange);
             out.short(message.routing_key());
             out.u8(1); // mandatory
         });
-        self.frame(HEADER, channel, |out| {
-            out.u16(60); // class: basic
+        self.frame(FRAME_HEADER, channel, |out| {
+            out.u16(BASIC_CLASS);
             out.u16(0); // weight
             out.u64(message.body().len() as u64);
             out.properties(message);
         });
         for part in message.body().chunks(frame_max - OVERHEAD) {
-            self.frame(BODY, channel, |out| out.bytes.extend_from_slice(part));
+            self.frame(FRAME_BODY, channel, |out| out.bytes.extend_from_slice(part));
         }
+    }
+
+    /// Appends a frame whose payload is written by `fill`.
+    fn frame(&mut self, kind: u8, channel: u16, fill: impl FnOnce(&mut Self)) {
+        self.u8(kind);
+        self.u16(channel);
+        self.length_prefixed(fill);
+        self.u8(FRAME_END);
     }
 
     /// Appends the property flags and values in the order of section 4.2.6.1.
@@ -138,22 +162,15 @@ impl Frames {
         self.short(APP_ID);
     }
 
-    /// Appends a table entry whose value is a string. RabbitMQ accepts only long strings in tables.
-    pub(crate) fn text_field(&mut self, name: &str, text: &str) {
-        self.short(name);
-        self.u8(b'S');
-        self.long(text.as_bytes());
-    }
-
-    pub(crate) fn u8(&mut self, value: u8) {
+    fn u8(&mut self, value: u8) {
         self.bytes.push(value);
     }
 
-    pub(crate) fn u16(&mut self, value: u16) {
+    fn u16(&mut self, value: u16) {
         self.bytes.extend_from_slice(&value.to_be_bytes());
     }
 
-    pub(crate) fn u32(&mut self, value: u32) {
+    fn u32(&mut self, value: u32) {
         self.bytes.extend_from_slice(&value.to_be_bytes());
     }
 
@@ -163,7 +180,7 @@ impl Frames {
 
     /// Appends a short string. Callers have already rejected strings over 255 bytes, which would be
     /// truncated.
-    pub(crate) fn short(&mut self, text: &str) {
+    fn short(&mut self, text: &str) {
         let length = u8::try_from(text.len()).unwrap_or(u8::MAX);
         self.u8(length);
         self.bytes.extend_from_slice(&text.as_bytes()[..length.into()]);
@@ -175,12 +192,8 @@ impl Frames {
         }
     }
 
-    pub(crate) fn long(&mut self, bytes: &[u8]) {
-        self.length_prefixed(|out| out.bytes.extend_from_slice(bytes));
-    }
-
     /// Appends what `fill` writes, prefixed by its 32-bit length.
-    pub(crate) fn length_prefixed(&mut self, fill: impl FnOnce(&mut Self)) {
+    fn length_prefixed(&mut self, fill: impl FnOnce(&mut Self)) {
         let at = self.bytes.len();
         self.u32(0);
         fill(self);

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use amq_protocol::auth::Credentials;
+use amq_protocol::protocol::{AMQPClass, connection, exchange};
+use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
+use amq_protocol::uri::SASLMechanism;
 use futures_util::TryFutureExt as _;
-use lapin::uri::SASLMechanism;
 
 use super::decode::ServerFrame;
-use super::encode::{Frames, PROTOCOL_HEADER};
-use super::method;
 use super::socket::AmqpSocket;
 use super::transport::{connect, read_password};
 use crate::endpoint::Endpoint;
@@ -41,11 +42,22 @@ impl OpenConnection {
         } else {
             format!("find exchange {:?}", settings.exchange)
         };
-        if settings.exchange.len() > 255 {
-            let reason = "declare the exchange: its name is longer than 255 bytes".to_owned();
-            return Err(Outage::new(OutageKind::Exchange, reason));
-        }
-        let ensuring = ensure_exchange(&mut connection.socket, settings)
+        let short = |what: &str, text: &str| {
+            ShortString::try_new(text).map_err(|_| {
+                Outage::new(
+                    OutageKind::Exchange,
+                    format!("declare the exchange: its {what} is longer than 255 bytes"),
+                )
+            })
+        };
+        let declare = exchange::Declare {
+            exchange: short("name", &settings.exchange)?,
+            kind: short("type", &settings.exchange_type)?,
+            passive: !settings.declare,
+            durable: true,
+            ..exchange::Declare::default()
+        };
+        let ensuring = ensure_exchange(&mut connection.socket, declare)
             .map_err(|error| error.outage(&step, |_| OutageKind::Exchange));
         with_timeout(endpoint.connect_timeout, "declare or check the exchange", ensuring).await?;
         Ok(connection)
@@ -97,11 +109,14 @@ async fn log_in(
     password: &str,
     settings: &Settings,
 ) -> Result<OpenConnection, HandshakeError> {
-    socket.out.bytes.extend_from_slice(&PROTOCOL_HEADER);
-    let (mechanism, response) = credentials(endpoint, password);
+    socket.out.protocol_header();
+    let mechanism = match endpoint.mechanism {
+        mechanism @ (SASLMechanism::External | SASLMechanism::AMQPlain) => mechanism,
+        _ => SASLMechanism::Plain,
+    };
     let start = wait_for(&mut socket, |frame| match frame {
         ServerFrame::Start { mechanisms, version } => {
-            Some((mechanisms.split(' ').any(|offered| offered == mechanism), version.map(str::to_owned)))
+            Some((mechanisms.split(' ').any(|offered| offered == mechanism.name()), version.clone()))
         }
         _ => None,
     });
@@ -109,12 +124,12 @@ async fn log_in(
     if !offered {
         return Err(HandshakeError::Lost(format!("the broker does not offer the mechanism {mechanism}")));
     }
-    socket.out.method(0, method::CONNECTION_START_OK, |out| {
-        out.length_prefixed(|out| client_properties(out, settings));
-        out.short(mechanism);
-        out.long(&response);
-        out.short("en_US");
-    });
+    socket.out.connection_method(connection::AMQPMethod::StartOk(connection::StartOk {
+        client_properties: client_properties(settings),
+        mechanism: mechanism.name().into(),
+        response: Credentials::new(endpoint.login().into(), password.into()).sasl_auth_string(mechanism),
+        locale: "en_US".into(),
+    }));
     let tune = wait_for(&mut socket, |frame| match frame {
         ServerFrame::Tune { channel_max, frame_max, heartbeat_s } => {
             Some((*channel_max, *frame_max, *heartbeat_s))
@@ -126,16 +141,11 @@ async fn log_in(
     let frame_max = lower_limit(endpoint.frame_max, frame_max);
     let requested = endpoint.requested_heartbeat_s(settings.heartbeat);
     let heartbeat_s = if requested == 0 { 0 } else { lower_limit(requested, heartbeat_s) };
-    socket.out.method(0, method::CONNECTION_TUNE_OK, |out| {
-        out.u16(channel_max);
-        out.u32(frame_max);
-        out.u16(heartbeat_s);
-    });
-    socket.out.method(0, method::CONNECTION_OPEN, |out| {
-        out.short(&endpoint.vhost);
-        out.short("");
-        out.u8(0);
-    });
+    let limits = connection::TuneOk { channel_max, frame_max, heartbeat: heartbeat_s };
+    socket.out.connection_method(connection::AMQPMethod::TuneOk(limits));
+    // `Endpoint` has checked that the name fits into a short string.
+    let open = connection::Open { virtual_host: endpoint.vhost.as_str().into() };
+    socket.out.connection_method(connection::AMQPMethod::Open(open));
     // Both peers must accept 4,096 bytes whatever was negotiated (section 4.2.3).
     socket.frame_max = usize::try_from(frame_max).unwrap_or(usize::MAX).max(socket.frame_max);
     wait_for_frame(&mut socket, ServerFrame::Opened).await?;
@@ -151,53 +161,31 @@ fn lower_limit<T: Ord + From<u8>>(ours: T, theirs: T) -> T {
     if ours == T::from(0) || theirs == T::from(0) { ours.max(theirs) } else { ours.min(theirs) }
 }
 
-/// Returns the SASL mechanism's name and its response (RFC 4616 for PLAIN).
-fn credentials(endpoint: &Endpoint, password: &str) -> (&'static str, Vec<u8>) {
-    let login = endpoint.login();
-    match endpoint.mechanism {
-        SASLMechanism::External => ("EXTERNAL", Vec::new()),
-        SASLMechanism::AMQPlain => {
-            let mut table = Frames::default();
-            table.text_field("LOGIN", login);
-            table.text_field("PASSWORD", password);
-            ("AMQPLAIN", table.bytes)
-        }
-        _ => ("PLAIN", [b"\0", login.as_bytes(), b"\0", password.as_bytes()].concat()),
+/// The properties shown in the management UI, and the protocol extensions that the publisher supports.
+fn client_properties(settings: &Settings) -> FieldTable {
+    let mut capabilities = FieldTable::default();
+    for name in ["publisher_confirms", "basic.nack", "connection.blocked", "authentication_failure_close"] {
+        capabilities.insert(name.into(), AMQPValue::Boolean(true));
     }
-}
-
-/// Writes the properties shown in the management UI and the protocol extensions that the publisher supports.
-fn client_properties(out: &mut Frames, settings: &Settings) {
-    out.text_field("connection_name", &settings.connection_name);
-    out.text_field("product", "postrider");
-    out.text_field("version", env!("CARGO_PKG_VERSION"));
-    out.short("capabilities");
-    out.u8(b'F');
-    out.length_prefixed(|out| {
-        for name in ["publisher_confirms", "basic.nack", "connection.blocked", "authentication_failure_close"]
-        {
-            out.short(name);
-            out.u8(b't');
-            out.u8(1);
-        }
-    });
+    let mut properties = FieldTable::default();
+    properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
+    for (name, text) in [
+        ("connection_name", settings.connection_name.as_str()),
+        ("product", "postrider"),
+        ("version", env!("CARGO_PKG_VERSION")),
+    ] {
+        properties.insert(name.into(), AMQPValue::LongString(text.into()));
+    }
+    properties
 }
 
 /// Declares the exchange on a temporary channel. The default exchange always exists and cannot be declared.
-async fn ensure_exchange(socket: &mut AmqpSocket, settings: &Settings) -> Result<(), HandshakeError> {
-    if settings.exchange.is_empty() {
+async fn ensure_exchange(socket: &mut AmqpSocket, declare: exchange::Declare) -> Result<(), HandshakeError> {
+    if declare.exchange.as_str().is_empty() {
         return Ok(());
     }
-    socket.out.method(1, method::CHANNEL_OPEN, |out| out.short(""));
-    socket.out.method(1, method::EXCHANGE_DECLARE, |out| {
-        const PASSIVE: u8 = 1;
-        const DURABLE: u8 = 2;
-        out.u16(0);
-        out.short(&settings.exchange);
-        out.short(&settings.exchange_type);
-        out.u8(if settings.declare { DURABLE } else { DURABLE | PASSIVE });
-        out.u32(0);
-    });
+    socket.out.open_channel(1);
+    socket.out.method(1, AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare)));
     wait_for_frame(socket, ServerFrame::Declared).await?;
     socket.out.close(1);
     wait_for_frame(socket, ServerFrame::ChannelCloseOk).await

@@ -15,7 +15,6 @@ use super::pipeline::Pipeline;
 use crate::outage::{Outage, OutageKind};
 use crate::protocol::decode::ServerFrame;
 use crate::protocol::encode::Frames;
-use crate::protocol::method;
 
 /// A window without progress for this long is detached from its lane.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -213,7 +212,7 @@ impl Channels {
                 }
             }
             ServerFrame::ChannelClosed { code, text } => {
-                out.method(number, method::CHANNEL_CLOSE_OK, |_| {});
+                out.close_ok(number);
                 if matches!(channel.state, State::Closing) {
                     // Both sides closed the channel at once. Its number stays in use until our close is
                     // answered.
@@ -316,8 +315,8 @@ impl Channels {
                 .find(|number| !self.by_number.contains_key(number))
         {
             self.without_channel -= 1;
-            out.method(number, method::CHANNEL_OPEN, |out| out.short(""));
-            out.method(number, method::CONFIRM_SELECT, |out| out.u8(0));
+            out.open_channel(number);
+            out.select_confirms(number);
             let channel = Channel { state: State::Opening, next_tag: 1, returning: None };
             self.by_number.insert(number, channel);
         }

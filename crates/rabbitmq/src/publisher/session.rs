@@ -16,7 +16,6 @@ use crate::outage::{Outage, OutageKind};
 use crate::protocol::decode::ServerFrame;
 use crate::protocol::encode::Frames;
 use crate::protocol::handshake::OpenConnection;
-use crate::protocol::method;
 use crate::protocol::socket::{AmqpSocket, IoProgress};
 use crate::settings::Settings;
 
@@ -176,7 +175,7 @@ impl<'a> Session<'a> {
                     }
                     ServerFrame::Closed { code, text } => {
                         self.hit_channel_limit = code == NOT_ALLOWED && !self.channels.are_open();
-                        replies.method(0, method::CONNECTION_CLOSE_OK, |_| {});
+                        replies.close_ok(0);
                         let lost = self.lost(OutageKind::Closed, &format!("{code} {text}"));
                         break Err(Lost { end: connection_end(code, text), ..lost });
                     }

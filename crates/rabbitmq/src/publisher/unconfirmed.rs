@@ -158,11 +158,12 @@ impl UnconfirmedBatch {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use amq_protocol::protocol::constants::FRAME_BODY;
     use postrider_relay::Lsn;
     use postrider_relay::quarantine::StoredMessage;
 
     use super::*;
-    use crate::protocol::encode::{BODY, OVERHEAD};
+    use crate::protocol::encode::OVERHEAD;
 
     /// Builds a window whose messages belong to one transaction.
     pub(crate) fn window(id: u64, commit_lsn: u64, messages: u32) -> Window {
@@ -237,7 +238,7 @@ pub(crate) mod tests {
         let (mut rest, mut bodies) = (&out.bytes[..], Vec::new());
         while let [kind, _, _, a, b, c, d, ..] = *rest {
             let length = u32::from_be_bytes([a, b, c, d]) as usize;
-            bodies.extend((kind == BODY).then_some(length));
+            bodies.extend((kind == FRAME_BODY).then_some(length));
             rest = &rest[OVERHEAD + length..];
         }
         assert_eq!(bodies, [4, 4, 2]);
