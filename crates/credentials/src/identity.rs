@@ -17,7 +17,7 @@ const ENCRYPTED: [&str; 2] = ["-----BEGIN ENCRYPTED PRIVATE KEY-----", "Proc-Typ
 /// Reads the certificate chain and key, and checks that they match.
 pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedKey, Unusable> {
     let identity = CertifiedKey::new(certificates(Purpose::Certificate, certificate)?, signing_key(key)?);
-    let matches = match legacy::version_1(&identity.cert[0]).zip(identity.key.public_key()) {
+    let matches = match legacy::unknown_to_rustls(&identity.cert[0]).zip(identity.key.public_key()) {
         Some((leaf, key)) if leaf.public_key().raw == key.as_ref() => Ok(()),
         Some(_) => Err(InconsistentKeys::KeyMismatch.into()),
         None => identity.keys_match(),

@@ -3,9 +3,10 @@
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error};
 use rustls_pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm};
-use x509_parser::prelude::{GeneralName, X509Certificate, X509Version};
+use x509_parser::prelude::{GeneralName, ParsedExtension, X509Certificate, X509Version};
 
 pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     x509_parser::parse_x509_certificate(der).ok().map(|(_, certificate)| certificate)
@@ -14,6 +15,19 @@ pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'
 /// Parses the certificate if its version is 1.
 pub(crate) fn version_1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     parse(der).filter(|certificate| certificate.version() == X509Version::V1)
+}
+
+/// Parses the certificate if rustls cannot, for example because of its version or a critical extension.
+pub(crate) fn unknown_to_rustls<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    ParsedCertificate::try_from(der).err().and_then(|_| parse(der))
+}
+
+/// The value of the subject key identifier extension.
+pub(crate) fn key_identifier<'a>(certificate: &X509Certificate<'a>) -> Option<&'a [u8]> {
+    certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(key) => Some(key.0),
+        _ => None,
+    })
 }
 
 /// Whether the certificate has no name constraints, which the functions here do not evaluate.

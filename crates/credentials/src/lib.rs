@@ -9,7 +9,9 @@ mod legacy;
 pub mod libpq;
 mod password;
 mod path;
+mod revocation;
 mod tls;
+mod unsupported;
 mod verifier;
 
 use std::path::Path;
@@ -18,6 +20,8 @@ use std::path::Path;
 pub use keepalive::Keepalive;
 pub use password::Password;
 pub use tls::{Roots, Trust, client_config};
+#[doc(hidden)]
+pub use unsupported::advice_for;
 
 /// What a file is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

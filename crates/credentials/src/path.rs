@@ -9,9 +9,10 @@ use std::sync::Arc;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::{CertificateError, OtherError};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
-use x509_parser::prelude::{ParsedExtension, X509Certificate, X509Version, parse_x509_crl};
+use x509_parser::prelude::{ParsedExtension, X509Certificate, X509Version};
 
-use crate::legacy;
+use crate::unsupported::{self, SUPPORTED_ALGORITHMS};
+use crate::{legacy, revocation};
 
 /// The longest path, as in webpki. It also ends a cycle of certificates that have signed each other.
 const LENGTH_MAX: usize = 8;
@@ -33,8 +34,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Returns the checked path, from `leaf` to a trusted certificate. It does not check names, name constraints, or the
-    /// revocation of certificates below the root.
+    /// Returns the checked path, from `leaf` to a trusted certificate. It does not check names, name constraints or
+    /// revocation.
     pub(crate) fn path<'a>(
         &'a self,
         leaf: &'a CertificateDer<'a>,
@@ -61,7 +62,7 @@ impl Store {
                 Some(issuer) => path.push(issuer.clone()),
                 None if is_trusted && !self.needs_root => break,
                 None if is_trusted => return Err(last.refusal(NO_ROOT)),
-                None => return Err(refusal(UNKNOWN_ISSUER.to_owned())),
+                None => return Err(last.unknown_issuer(trusted.iter().chain(&presented), algorithms)),
             }
         }
         for (depth, certificate) in path.iter().enumerate() {
@@ -69,30 +70,46 @@ impl Store {
             let is_last = depth + 1 == path.len();
             let problem = certificate.extension_problem(depth == 0).or_else(|| match depth {
                 0 => None,
-                _ => certificate.authority_problem(&path[1..depth], is_last),
+                _ => certificate.authority_problem(&path[1..depth], is_last).map(str::to_owned),
             });
-            if let Some(problem) = problem.or_else(|| self.revocation_problem(certificate, now)) {
-                return Err(certificate.refusal(problem));
+            if let Some(problem) = problem {
+                return Err(certificate.refusal(&problem));
             }
         }
         Ok(path)
     }
 
-    /// Covers what webpki leaves out: a root's own entry, and lists that are not valid yet.
-    fn revocation_problem(&self, certificate: &Certificate<'_>, now: i64) -> Option<&'static str> {
+    /// Checks every certificate of `path` against its issuer's lists, and returns those lists. Unlike webpki, this also
+    /// checks the root, and ignores lists that are not valid yet.
+    pub(crate) fn check_revocation(
+        &self,
+        path: &[Certificate<'_>],
+        now: UnixTime,
+        algorithms: &WebPkiSupportedAlgorithms,
+    ) -> Result<Vec<CertificateRevocationListDer<'static>>, CertificateError> {
+        let mut used = Vec::new();
         if self.revoked.is_empty() {
-            return None;
+            return Ok(used);
         }
-        let mut lists = self.revoked.iter().filter_map(|der| Some(parse_x509_crl(der).ok()?.1));
-        let Some(list) = lists.find(|list| {
-            list.issuer().as_raw() == certificate.parsed.issuer().as_raw()
-                && list.last_update().timestamp() <= now
-                && list.next_update().is_none_or(|next| now <= next.timestamp())
-        }) else {
-            return Some("has no current revocation list of its issuer in sslcrl");
-        };
-        let mut revoked = list.iter_revoked_certificates();
-        revoked.any(|entry| *entry.serial() == certificate.parsed.serial).then_some("is revoked")
+        for (depth, certificate) in path.iter().enumerate() {
+            let issuer = path.get(depth + 1).unwrap_or(certificate);
+            let lists = revocation::deciding(&self.revoked, &issuer.parsed, now.as_secs().cast_signed());
+            if lists.is_empty() {
+                return Err(issuer.refusal(NO_LIST));
+            }
+            for list in lists {
+                let (signed, signature) =
+                    (list.parsed.tbs_cert_list.as_ref(), &list.parsed.signature_value.data);
+                if !legacy::is_signed_by(&issuer.parsed, algorithms.all, signed, signature) {
+                    return Err(issuer.refusal(&format!("{UNSIGNED_LIST}; {SUPPORTED_ALGORITHMS}")));
+                }
+                if list.revokes(&certificate.parsed) {
+                    return Err(certificate.refusal("is revoked"));
+                }
+                used.push(list.der.clone());
+            }
+        }
+        Ok(used)
     }
 }
 
@@ -103,10 +120,7 @@ impl<'a> Certificate<'a> {
 
     /// Whether the names and key identifiers designate `issuer`.
     fn names_issuer(&self, issuer: &Certificate<'_>) -> bool {
-        let key = issuer.extensions().find_map(|extension| match extension {
-            ParsedExtension::SubjectKeyIdentifier(key) => Some(key.0),
-            _ => None,
-        });
+        let key = legacy::key_identifier(&issuer.parsed);
         self.parsed.issuer().as_raw() == issuer.parsed.subject().as_raw()
             && self.extensions().all(|extension| {
                 let ParsedExtension::AuthorityKeyIdentifier(wanted) = extension else { return true };
@@ -135,6 +149,22 @@ impl<'a> Certificate<'a> {
         issuers.min_by_key(|issuer| issuer.check_dates(now, false).is_err())
     }
 
+    /// Explains why none of `candidates` was accepted as the issuer.
+    fn unknown_issuer<'c>(
+        &self,
+        candidates: impl Iterator<Item = &'c Certificate<'c>>,
+        algorithms: &WebPkiSupportedAlgorithms,
+    ) -> CertificateError {
+        // A self-signed certificate only needs to be trusted, whatever its signature.
+        let mut named = candidates.filter(|issuer| !self.is_self_signed() && self.names_issuer(issuer));
+        match named.find_map(|issuer| unsupported::signature(&self.parsed, &issuer.parsed, algorithms)) {
+            Some(signature) => {
+                self.refusal(&format!("has an unsupported signature, {signature}; {SUPPORTED_ALGORITHMS}"))
+            }
+            None => refusal(UNKNOWN_ISSUER.to_owned()),
+        }
+    }
+
     fn check_dates(&self, now: i64, is_leaf: bool) -> Result<(), CertificateError> {
         let (from, to) = (self.parsed.validity().not_before, self.parsed.validity().not_after);
         if now < from.timestamp() {
@@ -147,7 +177,7 @@ impl<'a> Certificate<'a> {
         Ok(())
     }
 
-    fn extension_problem(&self, is_leaf: bool) -> Option<&'static str> {
+    fn extension_problem(&self, is_leaf: bool) -> Option<String> {
         self.parsed.extensions().iter().find_map(|extension| {
             let allowed = match extension.parsed_extension() {
                 ParsedExtension::ExtendedKeyUsage(usage) => usage.server_auth,
@@ -164,9 +194,13 @@ impl<'a> Certificate<'a> {
                 | ParsedExtension::PolicyMappings(_)
                 | ParsedExtension::InhibitAnyPolicy(_)
                 | ParsedExtension::CRLDistributionPoints(_) => true,
-                _ => return extension.critical.then_some("has an unsupported critical extension"),
+                _ => {
+                    return extension
+                        .critical
+                        .then(|| unsupported_extension(&unsupported::name(&extension.oid)));
+                }
             };
-            (!allowed).then_some("has a key usage that does not allow this purpose")
+            (!allowed).then(|| "has a key usage that does not allow this purpose".to_owned())
         })
     }
 
@@ -189,7 +223,7 @@ impl<'a> Certificate<'a> {
         length_max.is_some_and(|max| length > max as usize).then_some("does not allow a chain of this length")
     }
 
-    fn refusal(&self, problem: &str) -> CertificateError {
+    pub(crate) fn refusal(&self, problem: &str) -> CertificateError {
         refusal(format!("the certificate {:?} {problem}", self.parsed.subject().to_string()))
     }
 }
@@ -197,8 +231,17 @@ impl<'a> Certificate<'a> {
 const UNKNOWN_ISSUER: &str = "UnknownIssuer: the certificate is not signed by a trusted authority; trust its issuer, \
     or configure the server to send its intermediate certificates";
 const NO_ROOT: &str = "is trusted but is not a root; add the certificate of its issuer to sslrootcert";
+const NO_LIST: &str = "has no revocation list in sslcrl that is valid now; add the current list of each authority \
+    in the chain";
+const UNSIGNED_LIST: &str = "has a revocation list in sslcrl whose signature is wrong or unsupported";
 
-fn refusal(reason: String) -> CertificateError {
+pub(crate) fn unsupported_extension(name: &str) -> String {
+    format!(
+        "has an unsupported critical extension, {name}; reissue it without marking that extension as critical"
+    )
+}
+
+pub(crate) fn refusal(reason: String) -> CertificateError {
     CertificateError::Other(OtherError(Arc::new(Refusal(reason))))
 }
 

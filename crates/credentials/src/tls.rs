@@ -95,7 +95,6 @@ fn verifier(
     let legacy = options.libpq && options.revoked.is_empty() && roots != Roots::System;
     // Reports unusable files now and not during a handshake.
     WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(&provider))
-        .with_crls(options.revoked.clone())
         .build()
         .map_err(|error| Unusable::new(Purpose::Roots, path, &format!("cannot verify with it: {error}")))?;
     let store = Store { trusted, revoked: options.revoked, needs_root: options.libpq };

@@ -4,7 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use postrider_credentials::libpq::{Settings, TlsSettings};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CrlDistributionPoint,
+    CrlIssuingDistributionPoint, CustomExtension, DnType, IsCa, Issuer, KeyIdMethod, KeyPair,
+    RevokedCertParams, date_time_ymd,
+};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -160,4 +164,82 @@ async fn the_client_certificate_is_presented() {
     assert_eq!(handshake(&with, &server, "db.example").await, Ok(()));
     let no_key = with_key(&root);
     assert!(no_key.client_config().is_err());
+}
+
+#[tokio::test]
+async fn the_newest_valid_revocation_list_of_each_distribution_point_decides() {
+    let files = Files::new("revocation");
+    let (params, key, pem) = authority("authority");
+    let (root, issuer) = (files.write("root.crt", &pem), Issuer::new(params, key));
+    let (key, mut params) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+    params.serial_number = Some(7.into());
+    let server = server(&params.signed_by(&key, &issuer).expect("a certificate").pem(), &key, None);
+    let list = |year, number: u64, revokes: bool, point: Option<&str>| {
+        let entry = RevokedCertParams {
+            serial_number: 7.into(),
+            revocation_time: date_time_ymd(year, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = CertificateRevocationListParams {
+            this_update: date_time_ymd(year, 1, 1),
+            next_update: date_time_ymd(2300, 1, 1),
+            crl_number: number.into(),
+            issuing_distribution_point: point.map(|uri| CrlIssuingDistributionPoint {
+                distribution_point: CrlDistributionPoint { uris: vec![uri.to_owned()] },
+                scope: None,
+            }),
+            revoked_certs: revokes.then_some(entry).into_iter().collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        params.signed_by(&issuer).expect("a list").pem().expect("PEM")
+    };
+    for (case, first, second, accepted) in [
+        ("revoked later", list(2020, 1, false, None), list(2021, 2, true, None), false),
+        ("revoked in the same second", list(2020, 1, false, None), list(2020, 2, true, None), false),
+        ("a hold was lifted", list(2020, 1, true, None), list(2021, 2, false, None), true),
+        ("the newer list is not valid yet", list(2020, 1, true, None), list(2200, 2, false, None), false),
+        ("another distribution point", list(2020, 1, true, None), list(2021, 2, false, Some("urn:b")), false),
+    ] {
+        for lists in [format!("{first}{second}"), format!("{second}{first}")] {
+            let settings =
+                settings(&format!("verify-ca sslcrl='{}'", files.write("root.crl", &lists)), Some(&root));
+            match handshake(&settings, &server, "db.example").await {
+                Ok(()) => assert!(accepted, "{case}"),
+                Err(error) => assert!(!accepted && error.contains("is revoked"), "{case}: {error}"),
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_critical_policy_extension_matters_only_if_the_certificate_is_verified() {
+    let files = Files::new("policy");
+    let (params, key, pem) = authority("authority");
+    let (root, issuer) = (files.write("root.crt", &pem), Issuer::new(params, key));
+    // The extension certificatePolicies with the policy 1.2.3.
+    let mut policies =
+        CustomExtension::from_oid_content(&[2, 5, 29, 32], vec![0x30, 6, 0x30, 4, 6, 2, 0x2A, 3]);
+    policies.set_criticality(true);
+    let (key, mut params) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+    params.custom_extensions.push(policies);
+    let pem = params.signed_by(&key, &issuer).expect("a certificate").pem();
+    let (certificate, key) = (files.write("own.crt", &pem), files.write("own.key", &key.serialize_pem()));
+    let with_identity = settings(&format!("require sslcert='{certificate}' sslkey='{key}'"), None);
+    let identity = with_identity.client_config().expect("it is usable as a client certificate");
+
+    // rustls refuses to load such a certificate for a server, so the server borrows the client's.
+    let identity = identity.client_auth_cert_resolver.resolve(&[], &[]).expect("an identity");
+    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("versions")
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(identity)));
+    let server = TlsAcceptor::from(Arc::new(config));
+    for mode in ["require", "require ssl_max_protocol_version=TLSv1.2"] {
+        assert_eq!(handshake(&settings(mode, None), &server, "db.example").await, Ok(()), "{mode}");
+    }
+    let error =
+        handshake(&settings("verify-ca", Some(&root)), &server, "db.example").await.expect_err("refused");
+    assert!(error.contains("unsupported critical extension, certificatePolicies"), "{error}");
 }

@@ -6,11 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, SupportedProtocolVersion};
-use rustls_pki_types::CertificateRevocationListDer;
-use rustls_pki_types::pem::PemObject as _;
 
 use super::error::{UrlError, invalid};
 use super::parameters::Parameters;
+use crate::revocation;
 use crate::tls::{Options, Roots, Trust, build_config};
 
 /// The parameter `sslmode`, from weakest to strictest.
@@ -130,22 +129,21 @@ impl TlsSettings {
                 "a client certificate needs a key, and ~/.postgresql/postgresql.key does not exist",
             ));
         }
-        let options = Options { versions: &self.versions, revoked: self.revocation_lists()?, libpq: true };
+        let revoked = self.file("sslcrl", "root.crl").map(|path| revocation::read(&path)).transpose();
+        let revoked = revoked.map_err(|problem| invalid("sslcrl", problem))?.unwrap_or_default();
+        if trust != Trust::Anybody {
+            revoked
+                .iter()
+                .try_for_each(revocation::check_format)
+                .map_err(|problem| invalid("sslcrl", problem))?;
+        }
+        let options = Options { versions: &self.versions, revoked, libpq: true };
         let mut config = build_config(trust, certificate.as_deref().zip(key.as_deref()), options)?;
         config.enable_sni = !is("sslsni", "0");
         if is("sslnegotiation", "direct") {
             config.alpn_protocols = vec![b"postgresql".to_vec()];
         }
         Ok(Arc::new(config))
-    }
-
-    fn revocation_lists(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, UrlError> {
-        let Some(path) = self.file("sslcrl", "root.crl") else { return Ok(Vec::new()) };
-        let lists = CertificateRevocationListDer::pem_file_iter(&path)
-            .and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let unusable =
-            || invalid("sslcrl", format!("{} is not a readable PEM revocation list", path.display()));
-        lists.ok().filter(|lists| !lists.is_empty()).ok_or_else(unusable)
     }
 
     /// The file that a parameter names, or else the default file if it exists.

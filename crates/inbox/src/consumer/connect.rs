@@ -117,7 +117,10 @@ impl Connect for Urls {
                 Err(error) => last_error = error,
             }
         }
-        Err(last_error)
+        Err(match postrider_credentials::advice_for(&*last_error) {
+            Some(advice) => format!("{}; {advice}", describe(&*last_error)).into(),
+            None => last_error,
+        })
     }
 }
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use postrider_credentials::advice_for;
 use postrider_credentials::libpq::{SslMode as TlsMode, warn_unencrypted};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -18,7 +19,7 @@ use super::idle::IdleTimer;
 use super::server::{Host, Secrets, Server, Writable};
 use super::session_settings;
 use super::socket::{Endpoint, SocketError};
-use super::sqlstate::{self, Operation};
+use super::sqlstate::{self, Operation, chain};
 use super::timeline::Primary;
 use crate::error::{Error, Reason};
 use crate::sql::checkpoint::Checkpoints;
@@ -133,7 +134,10 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         try_other_encryption: !endpoint.encrypted()
             && e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
         no_tls: false,
-        error: sqlstate::sql(&what, Operation::Connect, &e, server),
+        error: match advice_for(&e) {
+            Some(advice) => Error::Outage(format!("{what}: {}; {advice}", chain(&e))),
+            None => sqlstate::sql(&what, Operation::Connect, &e, server),
+        },
     };
     let mut config = client_config(server, &secrets);
     let without_options = config.clone();

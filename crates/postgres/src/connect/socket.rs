@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use pgwire_replication::protocol::framing::write_ssl_request;
-use postrider_credentials::Keepalive;
+use postrider_credentials::{Keepalive, advice_for};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
@@ -132,5 +132,8 @@ pub(crate) async fn encrypt(
         }
     }
     let name = ServerName::try_from(name.to_owned()).map_err(SocketError::tls)?;
-    TlsConnector::from(config.clone()).connect(name, tcp).await.map_err(SocketError::tls)
+    TlsConnector::from(config.clone()).connect(name, tcp).await.map_err(|error| match advice_for(&error) {
+        Some(advice) => SocketError::Tls(format!("{error}; {advice}")),
+        None => SocketError::tls(error),
+    })
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
-use postrider_credentials::Keepalive;
+use postrider_credentials::{Keepalive, advice_for};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -45,8 +45,15 @@ pub(crate) async fn start_tls(
     let step = format!("agree on TLS with {}", endpoint.peer());
     let failed = |error: &dyn Display| Outage::new(OutageKind::Tls, format!("{step}: {error}"));
     let name = ServerName::try_from(endpoint.server_name().to_owned()).map_err(|error| failed(&error))?;
-    let handshake = TlsConnector::from(config).connect(name, stream).map_err(|error| failed(&error));
+    let handshake =
+        TlsConnector::from(config).connect(name, stream).map_err(|error| handshake_failed(&step, &error));
     with_timeout(endpoint.connect_timeout, &step, handshake).await
+}
+
+/// The outage for a failed TLS handshake.
+pub(crate) fn handshake_failed(step: &str, error: &std::io::Error) -> Outage {
+    let advice = advice_for(error).map(|advice| format!("; {advice}")).unwrap_or_default();
+    Outage::new(OutageKind::Tls, format!("{step}: {error}{advice}"))
 }
 
 /// Calls `connect` for each of the endpoint's addresses until one succeeds. Also returns the TLS configuration if

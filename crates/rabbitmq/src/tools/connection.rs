@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::lapin_error::{describe, reply_code};
 use crate::endpoint::Endpoint;
 use crate::outage::{Outage, OutageKind, with_timeout};
-use crate::protocol::transport::{configure, connect_tcp, read_password};
+use crate::protocol::transport::{configure, connect_tcp, handshake_failed, read_password};
 use crate::settings::Settings;
 
 /// An open connection.
@@ -58,7 +58,7 @@ impl LapinConnection {
         if let Some(config) = config {
             let step = format!("agree on TLS with {peer}");
             let connector = RustlsConnector::from(config);
-            let failed = |error| Outage::new(OutageKind::Tls, format!("{step}: {error}"));
+            let failed = |error| handshake_failed(&step, &error);
             let handshake = stream.into_rustls(&connector, endpoint.server_name()).map_err(failed);
             stream = with_timeout(limit, &step, handshake).await?;
         }

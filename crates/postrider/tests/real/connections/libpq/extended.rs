@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use postrider_credentials::libpq::parameter_names;
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, LISTS, UNSUPPORTED};
 use crate::support::TestEnv;
 
 /// A parameter, the values to try, and other parameters that give it an effect.
@@ -244,5 +244,101 @@ async fn certificate_chains_are_accepted_and_rejected_as_in_psql() -> Result<()>
             }
         }
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn revocation_lists_decide_as_in_psql() -> Result<()> {
+    let mut fixture = Fixture::start().await?;
+    fixture.create_chains().await?;
+    fixture.run_script(LISTS).await?;
+    fixture.use_chain("leaf+sub").await?;
+    let url = "sslmode=verify-ca sslrootcert=ca.crt sslcrl=bundle.crl";
+    let (leaf_revoked, no_list) = ("\"CN=leaf\" is revoked", "\"CN=sub\" has no revocation list");
+    for (names, refusal) in [
+        ("ca sub", None),
+        ("ca sub sub-revoked", Some(leaf_revoked)),
+        ("ca ca-revoked sub", Some("\"CN=sub\" is revoked")),
+        ("ca sub-revoked sub-newest", None),
+        ("ca sub-expired sub", None),
+        ("ca sub-revoked-future sub", None),
+        ("ca sub-expired sub-future sub-revoked", Some(leaf_revoked)),
+        ("ca sub-expired", Some(no_list)),
+        ("ca sub-future", Some(no_list)),
+        ("ca", Some(no_list)),
+        ("sub", Some("\"CN=ca\" has no revocation list")),
+        ("ca sub forged", Some("whose signature is wrong")),
+        ("ca sub other-key", None),
+        ("ca sub-revoked other-key", Some(leaf_revoked)),
+    ] {
+        let mut lists =
+            names.split(' ').map(|name| fixture.read(&format!("{name}.crl"))).collect::<Result<Vec<_>>>()?;
+        for _ in ["in this order", "reversed"] {
+            fixture.home.write("bundle.crl", &lists.concat())?;
+            let (psql, postrider) = (fixture.psql(url, "").await?, fixture.postrider(url, "").await?);
+            let is_explained = refusal.is_none_or(|text| postrider.stderr.contains(text));
+            ensure!(psql.session.is_none() == refusal.is_some(), "{names}: {psql:?}");
+            ensure!(postrider.session == psql.session && is_explained, "{names}: {postrider:?}");
+            lists.reverse();
+        }
+    }
+    // OpenSSL 3.0 also refuses a root that has revoked itself, but OpenSSL 3.6 does not.
+    fixture
+        .home
+        .write("bundle.crl", &(fixture.read("ca-revoked-itself.crl")? + &fixture.read("sub.crl")?))?;
+    let revoked_root = fixture.postrider(url, "").await?;
+    ensure!(revoked_root.stderr.contains("\"CN=ca\" is revoked"), "{revoked_root:?}");
+    let old_format = fixture.postrider("sslmode=verify-ca sslrootcert=ca.crt sslcrl=sub-v1.crl", "").await?;
+    ensure!(
+        ["sslcrl", "has version 1"].iter().all(|text| old_format.stderr.contains(text)),
+        "{old_format:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn what_only_psql_supports_is_named() -> Result<()> {
+    let mut fixture = Fixture::start().await?;
+    fixture.create_chains().await?;
+    fixture.run_script(UNSUPPORTED).await?;
+    let critical_policy = "unsupported critical extension, certificatePolicies";
+    for (presented, root, refusal) in [
+        ("server-p521", "ca", Some("an unsupported key such as P-521")),
+        (
+            "leaf-by-p521",
+            "p521",
+            Some("unsupported signature, ecdsa-with-SHA256 (the issuer's key is secp521r1)"),
+        ),
+        ("leaf-by-ed448", "ed448", Some("unsupported signature, ed448")),
+        ("leaf-sha512+sub", "ca", Some("unsupported signature, ecdsa-with-SHA512")),
+        ("leaf-policy+sub", "ca", Some(critical_policy)),
+        ("leaf+sub-policy", "ca", Some(critical_policy)),
+        ("leaf+sub-constraints", "ca", Some("unsupported critical extension, policyConstraints")),
+        ("leaf-ca+sub", "ca", Some("reissue it with CA:FALSE")),
+        ("leaf+sub", "ca-policy", None),
+    ] {
+        fixture.use_chain(presented).await?;
+        // psql cannot bind the channel to a certificate that is signed with Ed448.
+        let url = format!("sslmode=verify-ca sslrootcert={root}.crt channel_binding=disable");
+        let (psql, postrider) = (fixture.psql(&url, "").await?, fixture.postrider(&url, "").await?);
+        ensure!(psql.session.is_some(), "{presented}: {psql:?}");
+        let as_expected = refusal.map_or(postrider.session.is_some(), |text| postrider.stderr.contains(text));
+        ensure!(as_expected, "{presented}: {postrider:?}");
+        // Without verification, only the server's own key matters.
+        let unverified = fixture.postrider("sslmode=require", "").await?;
+        ensure!(unverified.session.is_some() == (presented != "server-p521"), "{presented}: {unverified:?}");
+    }
+
+    let sql = fixture.tls.connect("postgres").await?;
+    let set_password =
+        |iterations| format!("set scram_iterations = {iterations}; alter role app password 'relay-secret'");
+    sql.batch_execute(&set_password(600_000)).await?;
+    let refused = fixture.postrider("sslmode=require", "").await?;
+    ensure!(
+        refused.session.is_none() && refused.stderr.contains("set scram_iterations = 100000"),
+        "{refused:?}"
+    );
+    sql.batch_execute(&set_password(100_000)).await?;
+    ensure!(compare(&fixture, "sslmode=require", "").await?);
     Ok(())
 }

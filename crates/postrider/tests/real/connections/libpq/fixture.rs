@@ -71,6 +71,44 @@ request='-key leaf.key -subj /CN=db.test'; by='-CA sub.crt -CAkey sub.key -out l
 openssl req -x509v1 $request $by -config /dev/null || openssl req -new $request | openssl x509 -req $by
 "#;
 
+/// Creates revocation lists for the chain `ca`, `sub`, `leaf` of [`CHAINS`]. Those with `revoked` in their name revoke
+/// the certificate below their issuer.
+pub(super) const LISTS: &str = r#"
+set -e; umask 077
+openssl ecparam -genkey -name prime256v1 -noout -out twin.key; openssl req -x509 -key twin.key -subj /CN=sub -out twin.crt
+printf '[identified]\nauthorityKeyIdentifier=keyid\n' >> ca.conf
+list() {
+  name=$1 from=$3 until=$4 revoked=$5; ca="openssl ca -config ca.conf -cert $2.crt -keyfile $2.key"; shift 5
+  : > index; [ -z "$revoked" ] || $ca -revoke $revoked.crt
+  $ca -gencrl -crl_lastupdate ${from}0101000000Z -crl_nextupdate ${until}0101000000Z -out $name.crl "$@"
+}
+list ca ca 2020 2300 ''; list ca-revoked ca 2021 2300 sub; list ca-revoked-itself ca 2021 2300 ca
+list sub sub 2020 2300 ''; list sub-revoked sub 2021 2300 leaf; list sub-newest sub 2022 2300 ''
+list sub-expired sub 2023 2024 ''; list sub-future sub 2200 2300 ''; list sub-revoked-future sub 2200 2300 leaf
+list forged twin 2023 2300 ''; list other-key twin 2023 2300 '' -crlexts identified
+sed -i /crlnumber/d ca.conf; list sub-v1 sub 2020 2300 ''
+"#;
+
+/// Creates variants of the certificates of [`CHAINS`] that OpenSSL accepts and rustls does not.
+pub(super) const UNSUPPORTED: &str = r"
+set -e; umask 077
+openssl ecparam -genkey -name secp521r1 -noout -out p521.key; openssl genpkey -algorithm ed448 -out ed448.key
+issue() {
+  name=$1 key=$2 subject=$3 by=$4; shift 4; printf '%s\n' $@ > extensions
+  openssl req -new -key $key.key -subj /CN=$subject | openssl x509 -req $by -extfile extensions -out $name.crt
+}
+ca=basicConstraints=CA:TRUE; host=subjectAltName=DNS:db.test; policy=certificatePolicies=critical,1.2.3
+for key in p521 ed448; do
+  issue $key $key $key -signkey=$key.key $ca; issue leaf-by-$key leaf leaf -CA=$key.crt\ -CAkey=$key.key $host
+done
+issue server-p521 p521 leaf '-CA ca.crt -CAkey ca.key' $host
+issue leaf-sha512 leaf leaf '-CA sub.crt -CAkey sub.key -sha512' $host
+issue leaf-policy leaf leaf '-CA sub.crt -CAkey sub.key' $host $policy
+issue sub-policy sub sub '-CA ca.crt -CAkey ca.key' $ca $policy
+issue sub-constraints sub sub '-CA ca.crt -CAkey ca.key' $ca policyConstraints=critical,inhibitPolicyMapping:0
+issue ca-policy ca ca -signkey=ca.key $ca $policy
+";
+
 pub(super) struct Fixture {
     /// The default server, which offers TLS.
     pub(super) tls: Postgres,
@@ -117,7 +155,7 @@ impl Fixture {
         Ok(fixture)
     }
 
-    fn read(&self, name: &str) -> Result<String> {
+    pub(super) fn read(&self, name: &str) -> Result<String> {
         Ok(std::fs::read_to_string(self.home.folder().join(name))?)
     }
 
@@ -130,7 +168,12 @@ impl Fixture {
 
     /// Creates the files of [`CHAINS`].
     pub(super) async fn create_chains(&self) -> Result<()> {
-        let setup = Command::new("sh").args(["-c", CHAINS]).current_dir(self.home.folder()).output().await?;
+        self.run_script(CHAINS).await
+    }
+
+    /// Runs a shell script in the clients' folder.
+    pub(super) async fn run_script(&self, script: &str) -> Result<()> {
+        let setup = Command::new("sh").args(["-c", script]).current_dir(self.home.folder()).output().await?;
         ensure!(setup.status.success(), "{}", String::from_utf8_lossy(&setup.stderr));
         Ok(())
     }
@@ -142,7 +185,8 @@ impl Fixture {
 
     /// Makes the server present a list of certificates from [`CHAINS`].
     pub(super) async fn use_chain(&mut self, names: &str) -> Result<()> {
-        let identity = Identity { chain: self.bundle(names)?, key: self.read("leaf.key")? };
+        let key = if names == "server-p521" { "p521.key" } else { "leaf.key" };
+        let identity = Identity { chain: self.bundle(names)?, key: self.read(key)? };
         self.tls.certificates().expect("the server has TLS").replace(&identity)?;
         self.tls.restart(Stop::Fast).await
     }
