@@ -252,7 +252,7 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
     used_types (id, checked) as (
         select a.atttypid, r.writes from relations r join pg_attribute a on a.attrelid = r.oid and a.attnum > 0
         union all
-        select m[1]::oid, true from table_expressions, regexp_matches(tree, ':resulttype ([0-9]+)', 'g') m
+        select m[1]::oid, true from table_expressions, regexp_matches(tree, '[:]resulttype ([0-9]+)', 'g') m
         where command <> 'select'),
     nested_types (id, checked) as (
         select * from unnest(array(select id from used_types), array(select checked from used_types))
@@ -264,7 +264,7 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
             union all select rngsubtype, true from pg_range where rngtypid = y.oid
             union all select rngtypid, true from pg_range where rngmultitypid = y.oid
             union all select m[1]::oid, true
-            from pg_constraint, regexp_matches(concat(conbin, y.typdefaultbin), ':resulttype ([0-9]+)', 'g') m
+            from pg_constraint, regexp_matches(concat(conbin, y.typdefaultbin), '[:]resulttype ([0-9]+)', 'g') m
             where contypid = y.oid and t.checked) next),
     types (id, checked) as (
         select * from unnest(array(select id from nested_types), array(select checked from nested_types))),
@@ -275,7 +275,7 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
             select tableoid, oid, conbin::text from pg_constraint where contypid = y.oid
             union all select y.tableoid, y.oid, y.typdefaultbin::text where command = 'insert') e),
     calls (catalog, id, callee, author) as (
-        select catalog, id, m[1]::oid, author from expressions, regexp_matches(tree, ':(?:op)?funcid ([0-9]+)', 'g') m
+        select catalog, id, m[2]::oid, author from expressions, regexp_matches(tree, '[:](op)?funcid ([0-9]+)', 'g') m
         union all select 'pg_trigger'::regclass, oid, tgfoid, null from triggers
         union all select tableoid, oid, castfunc, null from pg_cast
         where castsource in (select id from types) or casttarget in (select id from types)
@@ -291,7 +291,7 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
                 where y.oid = any (p.proargtypes::oid[] || p.prorettype) and (y.typtype = 'p' or y.typname = 'xml')))
         union
         -- The planner may replace an operator with its commutator or negator.
-        select catalog, id, null, o.oprowner from expressions, regexp_matches(tree, ':opno ([0-9]+)', 'g') m, pg_operator o
+        select catalog, id, null, o.oprowner from expressions, regexp_matches(tree, '[:]opno ([0-9]+)', 'g') m, pg_operator o
         where o.oid = m[1]::oid
         union
         select w.tableoid, w.oid, null, r.relowner from relations r join pg_rewrite w on w.ev_class = r.oid

@@ -449,5 +449,32 @@ $$;
 
 revoke execute on function postrider.cancel_stored from public;
 
+-- The events in postrider.outbox, for an application's tests. The last four columns describe the message that a relay with
+-- the default configuration publishes. Two columns are read through JSON, because an older outbox lacks them.
+create or replace function postrider.emitted()
+returns table (number bigint, id uuid, aggregate_type text, aggregate_id text, event_type text, body text,
+    due_us bigint, cancelled boolean, correlation_id text, exchange text, routing_key text, content_type text, headers jsonb)
+language plpgsql stable as $$
+begin
+    return query
+    select row_number() over (order by t.written, o.ctid), o.id, o.aggregate_type, o.aggregate_id, o.event_type,
+        o.payload::text, (extract(epoch from t.due) * 1000000)::bigint,
+        coalesce(t.due > t.written and (
+            select not c.reused from postrider.cancellation c
+            where c.outbox_id = o.id::text and case when c.reused then c.at <= t.written else c.at < t.due end
+            order by c.number desc limit 1), false),
+        o.correlation_id, coalesce(o.exchange, 'postrider'),
+        coalesce(o.routing_key, o.aggregate_type || '.' || o.event_type), coalesce(o.content_type, 'application/json'),
+        jsonb_strip_nulls(coalesce(nullif(o.headers, 'null'), '{}') || jsonb_build_object(
+            'aggregate_type', o.aggregate_type, 'aggregate_id', o.aggregate_id, 'event_version', o.event_version,
+            'aggregate_seq', o.aggregate_seq, 'causation_id', o.causation_id, 'traceparent', o.traceparent,
+            'occurred_at', to_char(o.occurred_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"')))
+    from postrider.outbox o, to_json(o) j, lateral (
+        select (j ->> 'due_at')::timestamptz as due,
+            coalesce(timestamptz 'epoch' + (j ->> 'insert_order' || ' microseconds')::interval, o.occurred_at) as written) t
+    order by 1;
+end
+$$;
+
 -- The version of the objects in this file. Raise it in each release that changes them.
 create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 8 $$;

@@ -56,6 +56,11 @@
         <includes><include>README.md</include><include>LICENSE-*</include></includes>
         <targetPath>META-INF</targetPath>
       </resource>
+      <!-- These files are symbolic links. Without filtering, some versions of Maven copy the links themselves. -->
+      <resource>
+        <directory>src/main/resources</directory>
+        <filtering>true</filtering>
+      </resource>
     </resources>
     <plugins>
       <plugin>

@@ -9,3 +9,4 @@ mod modes;
 mod packages;
 mod project;
 mod rust_driver;
+mod testing;

@@ -13,6 +13,7 @@ use tokio::task::spawn_blocking;
 const CRATE: &str = env!("CARGO_MANIFEST_DIR");
 const BUILD_OUTPUT: [&str; 8] =
     ["__pycache__", "bin", "dist", "jars", "node_modules", "obj", "target", "worker"];
+pub(crate) const SQL_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql");
 pub(crate) const LIBRARIES: &str = "../../docs/inbox-libraries.md";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,6 +185,7 @@ impl Project {
         let script = format!("cd \"$PROJECT\"\n{}", script.replace(" && ", "\n"));
         command.args(["-ec", &script]).stdin(Stdio::null());
         command.env("PROJECT", self.root.join("project")).env("CLIENTS", self.root.join("clients"));
+        command.env("SQL_FILES", SQL_FILES);
         command.env("NUGET_PACKAGES", self.root.join("nuget")).envs([
             // These save time, and keep the tools from phoning home or leaving build servers behind.
             ("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"),

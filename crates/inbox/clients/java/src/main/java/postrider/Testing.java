@@ -1,0 +1,178 @@
+package postrider;
+
+import com.rabbitmq.client.AMQP.BasicProperties;
+import com.rabbitmq.client.Envelope;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.nio.charset.StandardCharsets;
+import java.sql.Connection;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.time.Instant;
+import java.time.temporal.ChronoUnit;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.HexFormat;
+import java.util.List;
+import java.util.Objects;
+import java.util.UUID;
+
+/** Helpers for an application's tests. They need PostgreSQL, but no relay, broker or replication. */
+public final class Testing {
+    private static final String EMITTED = """
+            select e.*, array(select array[h.key, jsonb_typeof(h.value), h.value #>> '{}']
+                from jsonb_each(e.headers) h) as header_list
+            from postrider.emitted() e order by e.number""";
+
+    private Testing() {}
+
+    /**
+     * An event in the outbox.
+     *
+     * @param payload the JSON text, or null
+     * @param dueAt null unless the event is scheduled
+     * @param cancelled whether it was cancelled, or replaced by another event of its timer, before it was due
+     * @param message what a relay with the default configuration publishes for it
+     */
+    public record Event(UUID id, String aggregateType, String aggregateId, String eventType, String payload,
+            Instant dueAt, boolean cancelled, Message message) {}
+
+    /** Creates the outbox and the inbox, or brings them up to date. */
+    public static void install(Connection database) throws SQLException {
+        // The files are encoded, so that the driver finds no placeholders or escapes in them.
+        execute(database, "perform pg_advisory_xact_lock(1886352246, 0); execute convert_from(decode('"
+                + asHex("schema.sql") + asHex("inbox.sql") + "', 'hex'), 'utf8');");
+    }
+
+    /** Deletes all events, timers and cancellations, and the inbox's records of handled messages. */
+    public static void reset(Connection database) throws SQLException {
+        execute(database, """
+                delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
+                delete from postrider.inbox; delete from postrider.inbox_sequence; delete from postrider.inbox_suspect;
+                """);
+    }
+
+    /** Returns the events in the outbox, in the order in which they were written. */
+    public static List<Event> emitted(Connection database) throws SQLException {
+        var events = new ArrayList<Event>();
+        try (var statement = database.createStatement(); var rows = statement.executeQuery(EMITTED)) {
+            while (rows.next()) {
+                var due = rows.getObject("due_us", Long.class);
+                events.add(new Event(rows.getObject("id", UUID.class), rows.getString("aggregate_type"),
+                        rows.getString("aggregate_id"), rows.getString("event_type"), rows.getString("body"),
+                        due == null ? null : Instant.EPOCH.plus(due, ChronoUnit.MICROS), rows.getBoolean("cancelled"),
+                        message(rows)));
+            }
+        }
+        return events;
+    }
+
+    /**
+     * Runs the handler once through the inbox, inside the connection's transaction if it has one open. Any error is
+     * thrown at once, after the handler's work has been rolled back.
+     */
+    public static Verdict deliver(Connection database, Inbox inbox, Event event, Handler handler) throws Exception {
+        return deliver(on(database), inbox, event.message(), handler);
+    }
+
+    /** Like the method above, in the transactions of an adapter such as {@link SpringTransactions}. */
+    public static Verdict deliver(Transactions transactions, Inbox inbox, Event event, Handler handler)
+            throws Exception {
+        return deliver(transactions, inbox, event.message(), handler);
+    }
+
+    /** Like the methods above, for a message that the test has built. */
+    public static Verdict deliver(Connection database, Inbox inbox, Message message, Handler handler) throws Exception {
+        return deliver(on(database), inbox, message, handler);
+    }
+
+    /** Like the methods above, for a message that the test has built. */
+    public static Verdict deliver(Transactions transactions, Inbox inbox, Message message, Handler handler)
+            throws Exception {
+        var job = new Job(message, null);
+        var thrown = new ArrayList<Throwable>();
+        new Processor(inbox, transactions).attempts.run(List.of(job), (delivered, database) -> {
+            try {
+                handler.handle(delivered, database);
+            } catch (Exception | Error error) {
+                thrown.add(error);
+                throw error;
+            }
+        });
+        if (job.outcome != null) {
+            return job.outcome;
+        }
+        if (job.unreachable && thrown.isEmpty() && Query.sqlState(job.error).matches("3F000|42883")) {
+            throw new IllegalStateException("this database has no inbox: call Testing.install first", job.error);
+        }
+        var failure = thrown.isEmpty() ? Objects.requireNonNullElse(job.rejection, job.error) : thrown.get(0);
+        if (failure instanceof Error error) {
+            throw error;
+        }
+        throw (Exception) failure;
+    }
+
+    /** Opens a transaction on the connection, or a savepoint if the test has one open. */
+    private static Transactions on(Connection database) {
+        var test = Thread.currentThread();
+        return work -> {
+            if (Thread.currentThread() != test) {
+                throw new IllegalStateException("heartbeats do not use a test's connection");
+            }
+            boolean autoCommit = database.getAutoCommit();
+            database.setAutoCommit(false);
+            var savepoint = database.setSavepoint();
+            try {
+                work.run(database);
+            } catch (Exception | Error error) {
+                try {
+                    database.rollback(savepoint);
+                } catch (SQLException ended) {
+                    error.addSuppressed(ended);
+                }
+                throw error;
+            } finally {
+                database.setAutoCommit(autoCommit); // Turning it on commits.
+            }
+        };
+    }
+
+    private static Message message(ResultSet row) throws SQLException {
+        var headers = new HashMap<String, Object>();
+        for (var header : (String[][]) row.getArray("header_list").getArray()) {
+            headers.put(header[0], headerValue(header[0], header[1], header[2]));
+        }
+        var id = row.getString("id");
+        var type = row.getString("event_type");
+        var properties = new BasicProperties.Builder().messageId(id).type(type).headers(headers)
+                .correlationId(row.getString("correlation_id")).contentType(row.getString("content_type")).build();
+        var body = Objects.toString(row.getString("body"), "").getBytes(StandardCharsets.UTF_8);
+        return new Message(id, type, headers, body, properties,
+                new Envelope(0, false, row.getString("exchange"), row.getString("routing_key")));
+    }
+
+    /** The relay sends booleans and integers as such, and everything else as strings. */
+    private static Object headerValue(String name, String type, String text) {
+        if (name.equals("event_version")) {
+            return Integer.valueOf(text);
+        }
+        if (type.equals("number") && text.matches("-?\\d{1,18}")) {
+            return Long.valueOf(text);
+        }
+        return type.equals("boolean") ? Boolean.valueOf(text) : text;
+    }
+
+    private static void execute(Connection database, String statements) throws SQLException {
+        try (var statement = database.createStatement()) {
+            statement.execute("do $$ begin " + statements + " end $$");
+        }
+    }
+
+    private static String asHex(String resource) {
+        try (var file = Testing.class.getResourceAsStream(resource)) {
+            return HexFormat.of().formatHex(Objects.requireNonNull(file, resource).readAllBytes());
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
+        }
+    }
+}

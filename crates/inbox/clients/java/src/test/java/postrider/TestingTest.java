@@ -1,0 +1,70 @@
+package postrider;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNotNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.List;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+
+/** Needs DATABASE_URL: a fresh database with the outbox and the inbox. Each test is rolled back. */
+class TestingTest {
+    private final Inbox inbox = new Inbox("worker");
+    private final Handler write = (message, database) -> execute(database, "insert into effect values (1)");
+    private Connection db;
+
+    private static void execute(Connection database, String sql) throws SQLException {
+        try (var statement = database.createStatement()) {
+            statement.execute(sql);
+        }
+    }
+
+    private String effects() throws SQLException {
+        return new Query("select count(*) from effect").fetch(db)[0];
+    }
+
+    @BeforeEach
+    void install() throws SQLException {
+        db = DatabaseUrl.dataSource(System.getenv("DATABASE_URL")).getConnection();
+        db.setAutoCommit(false);
+        execute(db, "drop schema postrider cascade; create table effect (id text)");
+        Testing.install(db);
+    }
+
+    @AfterEach
+    void disconnect() throws SQLException {
+        db.close();
+    }
+
+    @Test
+    void anEventHasOneEffectUntilAReset() throws Exception {
+        execute(db, "select postrider.schedule('cart', '1', 'left', '[]', now() + '1h') from generate_series(1, 2)");
+        var events = Testing.emitted(db);
+        assertEquals(List.of(true, false), events.stream().map(Testing.Event::cancelled).toList());
+        var event = events.get(1);
+        assertNotNull(event.dueAt());
+        assertEquals("cart", event.message().headers().get("aggregate_type"));
+        assertEquals(Verdict.PROCESS, Testing.deliver(db, inbox, event, write));
+        assertEquals(Verdict.DUPLICATE, Testing.deliver(db, inbox, event, write));
+        assertEquals("1", effects());
+        Testing.reset(db);
+        assertEquals(List.of(), Testing.emitted(db));
+        assertEquals(Verdict.PROCESS, Testing.deliver(db, inbox, event, write));
+    }
+
+    @Test
+    void errorsAreThrownAtOnce() throws Exception {
+        var message = new Message("E-1", new byte[] {1});
+        assertThrows(AssertionError.class, () -> Testing.deliver(db, inbox, message, (delivered, database) -> {
+            write.handle(delivered, database);
+            throw new AssertionError("out of stock");
+        }));
+        assertEquals("0", effects());
+        execute(db, "drop schema postrider cascade");
+        assertThrows(IllegalStateException.class, () -> Testing.deliver(db, inbox, message, write));
+    }
+}

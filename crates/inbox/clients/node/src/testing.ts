@@ -1,0 +1,158 @@
+/** Helpers for an application's tests. They need PostgreSQL, but no relay, broker or replication. */
+
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import type { ClientBase, Pool } from 'pg';
+import { Attempts } from './attempts';
+import { type Database, fetch, sqlstate } from './database';
+import { unexpected } from './errors';
+import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
+import { asQueryable, type Transaction } from './orms';
+import type { Handler } from './processor';
+import { Job } from './scheduler';
+
+/** An event in the outbox. */
+export interface EmittedEvent {
+  id: string;
+  aggregateType: string;
+  aggregateId: string;
+  eventType: string;
+  /** The parsed JSON. */
+  payload: unknown;
+  dueAt: Date | null;
+  /** Whether it was cancelled, or replaced by another event of its timer, before it was due. */
+  cancelled: boolean;
+  /** The message that a relay with the default configuration publishes for it. */
+  message: Required<Message> & Properties;
+}
+
+/** A row of `postrider.emitted()`. */
+interface Row {
+  id: string;
+  aggregate_type: string;
+  aggregate_id: string;
+  event_type: string;
+  body: string | null;
+  due_us: number | null;
+  cancelled: boolean;
+  correlation_id: string | null;
+  exchange: string;
+  routing_key: string;
+  content_type: string;
+  headers: Record<string, unknown>;
+}
+
+const RESET = `do $$ begin
+  delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
+  delete from postrider.inbox; delete from postrider.inbox_sequence; delete from postrider.inbox_suspect;
+end $$`;
+
+/** Creates the outbox and the inbox, or brings them up to date. `client` is as for `emit`. */
+export async function install(client: Transaction): Promise<void> {
+  // The files are encoded, so that no driver finds placeholders in them.
+  const files = ['schema.sql', 'inbox.sql'].map((name) => readFileSync(join(__dirname, name), 'hex'));
+  const script = `convert_from(decode('${files.join('')}', 'hex'), 'utf8')`;
+  const statement = `do $$ begin perform pg_advisory_xact_lock(1886352246, 0); execute ${script}; end $$`;
+  await fetch(asQueryable(client), [statement]);
+}
+
+/** Deletes all events, timers and cancellations, and the inbox's records of handled messages. */
+export async function reset(client: Transaction): Promise<void> {
+  await fetch(asQueryable(client), [RESET]);
+}
+
+/** Returns the events in the outbox, in the order in which they were written. */
+export async function emitted(client: Transaction): Promise<EmittedEvent[]> {
+  const query = "select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e";
+  const rows: Row[] = JSON.parse(await fetch(asQueryable(client), [query]));
+  return rows.map((row) => ({
+    id: row.id,
+    aggregateType: row.aggregate_type,
+    aggregateId: row.aggregate_id,
+    eventType: row.event_type,
+    payload: JSON.parse(row.body ?? 'null'),
+    dueAt: row.due_us === null ? null : new Date(row.due_us / 1000),
+    cancelled: row.cancelled,
+    message: {
+      id: row.id,
+      body: Buffer.from(row.body ?? ''),
+      type: row.event_type,
+      headers: row.headers,
+      exchange: row.exchange,
+      routingKey: row.routing_key,
+      correlationId: row.correlation_id ?? undefined,
+      contentType: row.content_type,
+    },
+  }));
+}
+
+/**
+ * Runs `handler` once through the inbox. Any error is thrown at once, after the handler's work has been rolled
+ * back. `database` is a pg pool, a pg client with or without an open transaction, or an adapter such as
+ * `withPrisma(client)`.
+ */
+export async function deliver<T = ClientBase>(
+  database: ClientBase | Pool | Database<T>,
+  inbox: Inbox | string,
+  event: EmittedEvent | (Message & Properties),
+  handler: Handler<T>,
+): Promise<Outcome> {
+  const message = 'message' in event ? event.message : event;
+  const job = new Job({ ...message, type: message.type ?? '', headers: message.headers ?? {} });
+  const transactions = typeof database === 'function' ? database : (onPg(database) as Database<T>);
+  const attempts = new Attempts(asInbox(inbox), transactions, { logger: { warn() {} } }, false);
+  const thrown: unknown[] = [];
+  await attempts.run([job], async (delivered, transaction) => {
+    try {
+      await handler(delivered, transaction);
+    } catch (error) {
+      thrown.push(error);
+      throw error;
+    }
+  });
+  if (job.outcome) return job.outcome;
+  if (thrown.length > 0) throw thrown[0];
+  if (job.unreachable && ['3F000', '42883'].includes(sqlstate(job.error))) {
+    throw new Error('this database has no inbox: call install() first', { cause: job.error });
+  }
+  throw job.rejection ?? job.error;
+}
+
+function onPg(source: ClientBase | Pool): Database<ClientBase> {
+  if (typeof source?.query !== 'function') {
+    throw unexpected('a pg client or pool, withPrisma(client) or withDrizzle(db)', source);
+  }
+  let busy = false;
+  return async (work) => {
+    // The heartbeat of a slow handler must not share the test's connection.
+    if (busy) throw new Error('the connection is in use');
+    busy = true;
+    const pooled = 'idleCount' in source ? await source.connect() : undefined;
+    try {
+      const client = pooled ?? (source as ClientBase);
+      await inTransaction(client, () => work(client, client));
+    } finally {
+      pooled?.release();
+      busy = false;
+    }
+  };
+}
+
+/** Runs `work` in a transaction, or in a savepoint if the test has one open. */
+async function inTransaction(client: ClientBase, work: () => Promise<void>): Promise<void> {
+  let [commit, rollback] = ['release postrider_test', 'rollback to postrider_test; release postrider_test'];
+  try {
+    await client.query('savepoint postrider_test');
+  } catch (error) {
+    if (sqlstate(error) !== '25P01') throw error;
+    [commit, rollback] = ['commit', 'rollback'];
+    await client.query('begin');
+  }
+  try {
+    await work();
+    await client.query(commit);
+  } catch (error) {
+    await client.query(rollback).catch(() => {}); // The first error says more.
+    throw error;
+  }
+}

@@ -1,0 +1,51 @@
+// Needs DATABASE_URL: a fresh database with the outbox and the inbox. Each test is rolled back.
+
+import assert from 'node:assert/strict';
+import { afterEach, beforeEach, test } from 'node:test';
+import pg from 'pg';
+import { emit, MismatchError } from 'postrider';
+import { deliver, emitted, install, reset } from 'postrider/testing';
+
+let db;
+const write = (_, client) => client.query('insert into effect values (1)');
+const effects = async () => (await db.query('select from effect')).rowCount;
+
+beforeEach(async () => {
+  db = new pg.Client(process.env.DATABASE_URL);
+  await db.connect();
+  await db.query('begin; drop schema postrider cascade; create table effect (id text)');
+  await install(db);
+});
+afterEach(() => db.end());
+
+test('emitted shows due times and cancellations', async () => {
+  const due = new Date(Date.now() + 3_600_000);
+  for (const n of [1, 2]) await db.query("select postrider.schedule('cart', '1', 'left', $1, $2)", [n, due]);
+  const events = (await emitted(db)).map((event) => [event.payload, event.dueAt, event.cancelled]);
+  assert.deepEqual(events, [
+    [1, due, true],
+    [2, due, false],
+  ]);
+});
+
+test('an event has one effect until a reset', async () => {
+  await emit(db, { aggregateType: 'order', aggregateId: 1, eventType: 'placed', payload: {} });
+  const [event] = await emitted(db);
+  assert.equal(await deliver(db, 'worker', event, write), 'process');
+  assert.equal(await deliver(db, 'worker', event, write), 'duplicate');
+  assert.equal(await effects(), 1);
+  await reset(db);
+  assert.deepEqual(await emitted(db), []);
+  assert.equal(await deliver(db, 'worker', event, write), 'process');
+});
+
+test('errors are thrown at once', async () => {
+  const message = { id: 'E-1', body: Buffer.from('one') };
+  const fail = (m, client) => write(m, client).then(() => client.query('select 1 / 0'));
+  await assert.rejects(deliver(db, 'worker', message, fail), { code: '22012' });
+  assert.equal(await effects(), 0);
+  assert.equal(await deliver(db, 'worker', message, write), 'process');
+  await assert.rejects(deliver(db, 'worker', { id: 'E-1', body: Buffer.from('two') }, write), MismatchError);
+  await db.query('drop schema postrider cascade');
+  await assert.rejects(deliver(db, 'worker', message, write), /call install/);
+});

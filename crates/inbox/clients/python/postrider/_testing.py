@@ -1,0 +1,92 @@
+"""The statements and types that `postrider.testing` and `postrider.aio.testing` share."""
+
+import json
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+from . import _sql
+from ._model import Message, Outcome
+from ._scheduler import Job
+
+RESET = """do $$ begin
+    delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
+    delete from postrider.inbox; delete from postrider.inbox_sequence; delete from postrider.inbox_suspect;
+end $$"""
+
+EMITTED = "select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e"
+
+
+@dataclass(frozen=True)
+class Event:
+    """An event in the outbox."""
+
+    id: UUID
+    aggregate_type: str
+    aggregate_id: str
+    event_type: str
+    #: The decoded JSON.
+    payload: Any
+    due_at: datetime | None
+    #: Whether it was cancelled, or replaced by another event of its timer, before it was due.
+    cancelled: bool
+    #: The message that a relay with the default configuration publishes for it.
+    message: Message
+
+
+def install_statement() -> str:
+    """One statement that runs both SQL files. They are encoded, so that no driver finds placeholders."""
+    files = [Path(__file__).with_name("sql") / name for name in ("schema.sql", "inbox.sql")]
+    script = b"\n".join(file.read_bytes() for file in files).hex()
+    return (
+        "do $$ begin perform pg_advisory_xact_lock(1886352246, 0);"
+        f" execute convert_from(decode('{script}', 'hex'), 'utf8'); end $$"
+    )
+
+
+def read_events(text: str) -> list[Event]:
+    return [_event(row) for row in json.loads(text)]
+
+
+def _event(row: dict[str, Any]) -> Event:
+    body, due = row["body"], row["due_us"]
+    message = Message(
+        row["id"],
+        (body or "").encode(),
+        row["event_type"],
+        row["headers"],
+        exchange=row["exchange"],
+        routing_key=row["routing_key"],
+        correlation_id=row["correlation_id"],
+        content_type=row["content_type"],
+    )
+    epoch = datetime.fromtimestamp(0, timezone.utc)
+    return Event(
+        UUID(row["id"]),
+        row["aggregate_type"],
+        row["aggregate_id"],
+        row["event_type"],
+        None if body is None else json.loads(body),
+        None if due is None else epoch + timedelta(microseconds=due),
+        row["cancelled"],
+        message,
+    )
+
+
+def new_job(event: Event | Message) -> Job:
+    if not isinstance(event, Event | Message):
+        raise TypeError(f"expected an Event from emitted() or a Message, got {type(event).__qualname__}")
+    return Job(event.message if isinstance(event, Event) else event)
+
+
+def outcome(job: Job, raised: list[Exception]) -> Outcome:
+    """The outcome of the job's only attempt. `raised` has the handler's own error, if there was one."""
+    if job.outcome:
+        return job.outcome
+    if raised:
+        raise raised[0]
+    if job.unreachable and _sql.sqlstate(job.error) in ("3F000", "42883"):
+        raise RuntimeError("this database has no inbox: call install() first") from job.error
+    raise job.rejection or job.error or RuntimeError("the message has used up its attempts")

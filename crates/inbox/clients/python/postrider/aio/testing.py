@@ -1,0 +1,114 @@
+"""The helpers of `postrider.testing` for asyncio.
+
+`database` is a URL, a psycopg `AsyncConnection`, an asynchronous SQLAlchemy engine, session or connection, or
+a `Database`.
+"""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from importlib import import_module
+from typing import Any
+
+from psycopg import AsyncClientCursor, AsyncConnection
+from psycopg.rows import tuple_row
+
+from .. import _sql, _testing
+from .._attempts import Attempts
+from .._database import AsyncTransaction, packages_of
+from .._model import Inbox, Limits, Message, Outcome, as_inbox
+from .._testing import Event
+from ._database import _Borrowed, as_psycopg
+from ._processor import Handler
+
+__all__ = ["Event", "deliver", "emitted", "install", "reset"]
+
+
+async def install(database: Any) -> None:
+    """Creates the outbox and the inbox, or brings them up to date."""
+    await _fetch(database, _testing.install_statement())
+
+
+async def reset(database: Any) -> None:
+    """Deletes all events, timers and cancellations, and the inbox's records of handled messages."""
+    await _fetch(database, _testing.RESET)
+
+
+async def emitted(database: Any) -> list[Event]:
+    """Returns the events in the outbox, in the order in which they were written."""
+    return _testing.read_events(await _fetch(database, _testing.EMITTED))
+
+
+async def deliver(database: Any, inbox: Inbox | str, event: Event | Message, handler: Handler) -> Outcome:
+    """Runs `handler` once through the inbox, and returns "process", "duplicate" or "stale".
+
+    Any error is raised at once, after the handler's work has been rolled back.
+    """
+    job = _testing.new_job(event)
+    raised: list[Exception] = []
+
+    async def observed(message: Message, argument: Any) -> None:
+        try:
+            await handler(message, argument)
+        except Exception as error:
+            raised.append(error)
+            raise
+
+    await Attempts(as_inbox(inbox), _Database(database), Limits(), None).run([job], observed)
+    return _testing.outcome(job, raised)
+
+
+async def _fetch(database: Any, query: str) -> Any:
+    async with _Database(database).transaction() as transaction:
+        return await transaction.fetch(query, ())
+
+
+class _Database:
+    """Opens a transaction, or a savepoint if the test has one open."""
+
+    def __init__(self, source: Any) -> None:
+        self._source = source
+
+    def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]:
+        source = self._source
+        if "sqlalchemy" in packages_of(source):
+            return _in_sqlalchemy(source)
+        if callable(getattr(source, "transaction", None)) and not hasattr(source, "cursor"):
+            adapted: AbstractAsyncContextManager[AsyncTransaction] = source.transaction()
+            return adapted
+        return _in_psycopg(source)
+
+
+class _Psycopg(_Borrowed):
+    async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        cursor = AsyncClientCursor(self._connection, row_factory=tuple_row)
+        for statement in setup:
+            await cursor.execute(statement)
+        await cursor.execute(query, parameters or None)
+        return (await cursor.fetchall())[0][0] if cursor.rownumber is not None else None
+
+
+@asynccontextmanager
+async def _in_psycopg(source: Any) -> AsyncIterator[AsyncTransaction]:
+    if isinstance(source, str):
+        async with await AsyncConnection.connect(_sql.conninfo(source)) as connection:
+            yield _Psycopg(connection)
+    else:
+        expected = "a URL, an asynchronous connection, session or engine, or a Database"
+        async with as_psycopg(source, expected).transaction():
+            yield _Psycopg(source)
+
+
+@asynccontextmanager
+async def _in_sqlalchemy(source: Any) -> AsyncIterator[AsyncTransaction]:
+    adapter = import_module("postrider.aio.sqlalchemy")
+    if not hasattr(source, "begin_nested"):  # An engine or a sessionmaker.
+        async with adapter.Database(source).transaction() as transaction:
+            yield transaction
+        return
+    is_session = hasattr(source, "flush")
+    if is_session:
+        await source.flush()
+    connection = await source.connection() if is_session else source
+    transaction = adapter.Transaction(connection)
+    async with connection.begin_nested():
+        yield transaction

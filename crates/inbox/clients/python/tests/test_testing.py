@@ -1,0 +1,95 @@
+"""Needs DATABASE_URL: a fresh database with the outbox and the inbox."""
+
+import os
+import unittest
+from datetime import datetime, timedelta, timezone
+
+import psycopg
+from test_helpers import result
+
+import postrider
+from postrider import aio, testing
+from postrider.aio import testing as aio_testing
+
+URL = os.environ["DATABASE_URL"]
+DUE = datetime.now(timezone.utc) + timedelta(hours=1)
+
+
+class Blocking(unittest.IsolatedAsyncioTestCase):
+    """Each test runs in a transaction that is rolled back."""
+
+    api, testing, connection = postrider, testing, psycopg.Connection
+
+    async def asyncSetUp(self):
+        self.db = await result(self.connection.connect(URL))
+        await self.execute("drop schema postrider cascade; create table effect (id text)")
+        await result(self.testing.install(self.db))
+
+    async def asyncTearDown(self):
+        await result(self.db.close())
+
+    async def execute(self, statement):
+        return await result(self.db.execute(statement))
+
+    async def effects(self):
+        return (await result((await self.execute("select count(*) from effect")).fetchone()))[0]
+
+    def handler(self, *statements):
+        def handle(message, database):
+            for statement in statements:
+                database.execute(statement)
+
+        return handle
+
+    async def deliver(self, event, *statements):
+        return await result(self.testing.deliver(self.db, "worker", event, self.handler(*statements)))
+
+    async def test_emitted_shows_due_times_and_cancellations(self):
+        await result(self.api.emit(self.db, "order", 1, "placed", {"total": 5}, headers={"tenant": "acme"}))
+        for _ in range(2):
+            await self.execute(f"select postrider.schedule('cart', '1', 'abandoned', '[]', '{DUE}')")
+        events = await result(self.testing.emitted(self.db))
+        self.assertEqual(
+            [(event.event_type, event.payload, event.due_at, event.cancelled) for event in events],
+            [
+                ("placed", {"total": 5}, None, False),
+                ("abandoned", [], DUE, True),
+                ("abandoned", [], DUE, False),
+            ],
+        )
+        message = events[0].message
+        self.assertEqual((message.routing_key, message.headers["tenant"]), ("order.placed", "acme"))
+
+    async def test_an_event_has_one_effect_until_a_reset(self):
+        await result(self.api.emit(self.db, "order", 1, "placed", {}))
+        [event] = await result(self.testing.emitted(self.db))
+        outcomes = [await self.deliver(event, "insert into effect values (1)") for _ in range(2)]
+        self.assertEqual((outcomes, await self.effects()), (["process", "duplicate"], 1))
+        await result(self.testing.reset(self.db))
+        self.assertEqual(await result(self.testing.emitted(self.db)), [])
+        self.assertEqual(await self.deliver(event), "process")
+
+    async def test_errors_are_raised_at_once(self):
+        message = postrider.Message("E-1", b"one")
+        with self.assertRaises(psycopg.errors.DivisionByZero):
+            await self.deliver(message, "insert into effect values (1)", "select 1 / 0")
+        self.assertEqual(await self.effects(), 0)
+        self.assertEqual(await self.deliver(message), "process")
+        with self.assertRaises(postrider.MismatchError):
+            await self.deliver(postrider.Message("E-1", b"two"))
+        await self.execute("drop schema postrider cascade")
+        with self.assertRaisesRegex(RuntimeError, "call install"):
+            await self.deliver(message)
+        with self.assertRaises(psycopg.OperationalError):
+            await result(self.testing.deliver(f"{URL}_absent", "worker", message, self.handler()))
+
+
+class Asyncio(Blocking):
+    api, testing, connection = aio, aio_testing, psycopg.AsyncConnection
+
+    def handler(self, *statements):
+        async def handle(message, database):
+            for statement in statements:
+                await database.execute(statement)
+
+        return handle
