@@ -4,5 +4,6 @@ pub mod browser;
 pub mod debezium;
 pub mod etcd;
 pub(crate) mod exporter;
+pub mod pgpool;
 pub mod pooler;
 pub mod prometheus;

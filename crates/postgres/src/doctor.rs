@@ -6,6 +6,7 @@ mod hosts;
 mod message_ids;
 mod polling;
 mod privileges;
+pub(crate) mod rehearsal;
 mod schema;
 mod server_facts;
 mod settings;
@@ -40,8 +41,16 @@ impl Admin {
             Err(Error::Stop(_)) if !findings.is_empty() => Source::Polling,
             source => source?,
         };
+        let mut is_slot_active = false;
         if source == Source::Wal {
-            self.require_direct_connection()?;
+            // The checks below would advise setting up the WAL source.
+            if let Ok(inspection) = self.inspect(target).await {
+                if let Some(problem) = self.dropped_polling_schema(target, &inspection, false).await? {
+                    return Ok(vec![Finding::fatal(problem)]);
+                }
+                is_slot_active = inspection.slot_holder().is_some();
+            }
+            self.require_direct_connection().await?;
         } else {
             // The other checks may be unable to read these tables.
             let problems = self.own_table_problems().await?;
@@ -58,8 +67,8 @@ impl Admin {
                 } else {
                     findings.extend(facts.wal(target, &inspection));
                     findings.extend(facts.standbys(self.version(), target, &inspection));
-                    findings.extend(standbys::settings(&inspection));
                 }
+                findings.extend(standbys::settings(&inspection));
                 findings.extend(self.unattended_triggers(target).await?);
                 let mut hosts = self.check_other_hosts(target.slot()).await;
                 hosts.retain(|finding| source == Source::Wal || finding.cause != FindingCode::StandbySlot);
@@ -70,7 +79,7 @@ impl Admin {
             Err(error) => return Err(error),
         }
         if source == Source::Wal {
-            findings.extend(self.replication(&facts).await);
+            findings.extend(self.replication(&facts, is_slot_active).await);
             findings.extend(facts.slot_settings());
             findings.extend(facts.transactions());
         }
@@ -105,8 +114,8 @@ impl Admin {
     }
 
     /// Tries a replication connection. Managed servers grant replication in ways that the catalog does not
-    /// show.
-    async fn replication(&self, facts: &ServerFacts) -> Option<Finding> {
+    /// show. A lack of room is only a warning while a relay is streaming.
+    async fn replication(&self, facts: &ServerFacts, is_slot_active: bool) -> Option<Finding> {
         const WHAT: &str = "connect for replication";
         let connecting = ReplicationConnection::open(self);
         let error = match timeout(self.0.server.connect_timeout, connecting).await {
@@ -116,16 +125,28 @@ impl Admin {
         };
         let finding = match &error {
             WireError::Server { code, message } if code == "53300" => {
-                let why = "the relay cannot connect or reconnect; changing the setting requires a restart";
-                let what = format!("the server has no room for another walsender: {message}");
+                let severity = if is_slot_active { Severity::Warning } else { Severity::Error };
                 // 53300 also covers other connection limits. The setting's name appears untranslated in the
                 // message.
-                let fix = facts.set("max_wal_senders", "20").into_iter().next();
-                let fix = fix.filter(|_| message.contains("max_wal_senders"));
-                Finding::warning(FindingCode::NoWalsender, what, why).fixes(fix)
+                let finding = if message.contains("max_wal_senders") {
+                    let what = format!("the server has no room for another walsender: {message}");
+                    let why =
+                        "the relay cannot connect or reconnect; changing the setting requires a restart";
+                    let fix = facts.set("max_wal_senders", &(facts.max_wal_senders + 10).max(20).to_string());
+                    Finding::warning(FindingCode::NoWalsender, what, why).fixes(fix.into_iter().take(1))
+                } else {
+                    let what = format!("failed to {WHAT}: {message}");
+                    let finding = Finding::warning(
+                        FindingCode::Stop(Reason::Login),
+                        what,
+                        "the relay needs several connections",
+                    );
+                    finding.fixes(rehearsal::connection_limit_fixes(self, 1).await.unwrap_or_default())
+                };
+                Finding { severity, ..finding }
             }
             _ => match sqlstate::replication(WHAT, &error, &self.0.server) {
-                Error::Stop(problem) if problem.reason == Reason::Rights => {
+                Error::Stop(problem) if problem.reason == Reason::Rights && !problem.cure.is_empty() => {
                     let cure = vec![cloud::replicate(facts.provider, &quoted(&self.0.server.user))];
                     Finding { cause: FindingCode::Replication, cure, ..Finding::fatal(*problem) }
                 }

@@ -6,6 +6,9 @@ use std::fmt;
 
 pub(crate) use condition::{Condition, SqlState};
 
+/// Precedes each step of a fix in the text of an error.
+pub(crate) const FIX_PREFIX: &str = "\n  cure: ";
+
 /// Why a Postgres operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -37,6 +40,25 @@ impl Error {
             edit(problem);
         }
         self
+    }
+
+    /// Like [`Self::if_denied`], but only if the server's message names one of these objects. Another privilege may be
+    /// missing instead, such as that for a function in a constraint.
+    pub(crate) fn if_denied_on(self, objects: &[&str], edit: impl FnOnce(&mut FatalProblem)) -> Error {
+        self.if_denied(|problem| {
+            let message = problem.what.split_once(": ").map_or("", |(_, message)| message);
+            if !is_row_security_error(message) && objects.iter().any(|name| mentions(message, name)) {
+                edit(problem);
+            }
+        })
+    }
+
+    /// The description of the error, and the steps of its fix.
+    #[doc(hidden)]
+    pub fn description_and_fix(&self) -> (String, Vec<String>) {
+        let text = self.to_string();
+        let mut parts = text.split(FIX_PREFIX).map(str::to_owned);
+        (parts.next().unwrap_or_default(), parts.collect())
     }
 
     /// An outage that callers can recognize by its `condition`.
@@ -82,10 +104,32 @@ impl Error {
         matches!(self.sqlstate(), Some(SqlState::DEADLOCK_DETECTED | SqlState::SERIALIZATION_FAILURE))
     }
 
+    /// Whether the server or a limit of the role or database has refused another connection.
+    pub(crate) fn is_too_many_connections(&self) -> bool {
+        self.sqlstate() == Some(SqlState::TOO_MANY_CONNECTIONS)
+    }
+
+    /// Whether the statement was ignored because an earlier one has aborted the transaction.
+    pub(crate) fn is_in_failed_transaction(&self) -> bool {
+        self.sqlstate() == Some(SqlState::IN_FAILED_SQL_TRANSACTION)
+    }
+
     /// Whether the server has ended the replication session, although the stream has not noticed yet.
     pub fn is_session_over(&self) -> bool {
         self.condition() == Some(Condition::SessionOver)
     }
+}
+
+/// Whether a 42501 error is caused by row-level security. These words are added to a translated message.
+pub(crate) fn is_row_security_error(message: &str) -> bool {
+    message.contains("row-level security")
+}
+
+/// Whether `text` contains `name`, other than as a part of a longer name. Messages are translated, but names are not.
+pub(crate) fn mentions(text: &str, name: &str) -> bool {
+    let is_name = |character: char| character.is_ascii_alphanumeric() || character == '_';
+    (text.match_indices(name))
+        .any(|(at, _)| !text[..at].ends_with(is_name) && !text[at + name.len()..].starts_with(is_name))
 }
 
 impl From<FatalProblem> for Error {
@@ -135,7 +179,7 @@ impl FatalProblem {
 impl fmt::Display for FatalProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.what, self.why)?;
-        self.cure.iter().try_for_each(|line| write!(f, "\n  cure: {line}"))
+        self.cure.iter().try_for_each(|line| write!(f, "{FIX_PREFIX}{line}"))
     }
 }
 

@@ -37,7 +37,9 @@ pub use connect::certificates::Certificates;
 pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
 #[doc(hidden)]
-pub use doctor::features::{Feature, check_feature};
+pub use doctor::features::{Feature, check_feature, rehearse_feature};
+#[doc(hidden)]
+pub use doctor::rehearsal::{Rehearsal, Workload, rehearse_delivery};
 #[doc(hidden)]
 pub use doctor::takeover::check_takeover;
 pub use doctor::{Finding, FindingCode, Severity};
@@ -75,6 +77,8 @@ pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;
 pub use quarantine::Quarantine;
+#[doc(hidden)]
+pub use setup::other_tools::{PublishedTables, owner_backup_problem, published_tables};
 pub use setup::plan::Planned;
 pub use setup::recover::{Recovery, SlotRepair};
 #[doc(hidden)]

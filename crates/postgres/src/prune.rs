@@ -1,9 +1,9 @@
 //! Deletes old rows from outbox and inbox tables. The quarantine is pruned in [`crate::quarantine`].
 
 mod archive;
-pub(crate) mod check;
 pub(crate) mod delivered;
 pub(crate) mod inbox;
 mod mark_published;
 pub(crate) mod old_rows;
 pub(crate) mod outbox;
+pub(crate) mod rehearsal;

@@ -14,6 +14,7 @@ mod mark_results;
 mod more_messages;
 mod next_batch;
 mod prune;
+pub(crate) mod rehearsal;
 mod request;
 mod rewrite;
 mod store;
@@ -330,7 +331,13 @@ const PIPELINED: usize = 256;
 impl Transaction<'_> {
     /// Runs the task and commits.
     async fn run(self, task: &Task) -> Result<TaskResult, Error> {
-        let output = match task {
+        let output = self.perform(task).await?;
+        self.batch("commit").await?;
+        Ok(TaskResult { output, change: self.change.into_inner().unwrap_or_else(PoisonError::into_inner) })
+    }
+
+    async fn perform(&self, task: &Task) -> Result<TaskOutput, Error> {
+        Ok(match task {
             Task::Open { positions } => self.open(*positions).await?,
             Task::Positions { after, positions } => {
                 TaskOutput::Positions(self.positions(*after, *positions).await?)
@@ -353,9 +360,7 @@ impl Transaction<'_> {
             }
             Task::Recount { expected } => self.recount(*expected).await?,
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey).await?)),
-        };
-        self.batch("commit").await?;
-        Ok(TaskResult { output, change: self.change.into_inner().unwrap_or_else(PoisonError::into_inner) })
+        })
     }
 
     /// Adds to the change of the counts that the task reports.

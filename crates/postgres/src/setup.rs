@@ -2,6 +2,7 @@
 
 mod apply;
 pub(crate) mod init;
+pub(crate) mod other_tools;
 pub(crate) mod plan;
 mod polling;
 pub(crate) mod recover;

@@ -157,6 +157,7 @@ fn sql_file_names() -> clap::builder::PossibleValuesParser {
 }
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
 pub(crate) struct Init {
     /// Print the SQL for missing or outdated objects without running it
     #[arg(long)]
@@ -173,6 +174,9 @@ pub(crate) struct Init {
     /// What to do with rows that are already in the outbox (default: skip them)
     #[arg(long, value_name = "publish|skip")]
     pub(crate) existing: Option<Existing>,
+    /// Create tables and columns although another publication will send them to its subscribers
+    #[arg(long)]
+    pub(crate) subscribers_ready: bool,
     #[command(flatten)]
     pub(crate) creation: SlotCreation,
     #[command(flatten)]

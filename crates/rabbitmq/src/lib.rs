@@ -30,9 +30,11 @@ pub use publisher::event::{Event, State};
 pub use settings::{Backoff, Settings};
 pub use tools::canary::CanaryQueue;
 #[doc(hidden)]
-pub use tools::canary::missing_canary_permissions;
+pub use tools::canary::{missing_canary_permissions, refused_canary_queue};
 pub use tools::certificates::{Certificates, certificates};
 pub use tools::inspect::{ExchangeFound, Inspection, WriteFound, inspect};
+#[doc(hidden)]
+pub use tools::inspect::{first_refused_key, refused_creation};
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 pub use tools::topology::{
     Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,

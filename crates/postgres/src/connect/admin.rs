@@ -14,7 +14,7 @@ use crate::connect::encoding::Encoding;
 use crate::connect::idle::IdleTimer;
 use crate::connect::server::Server;
 use crate::connect::socket::Endpoint;
-use crate::connect::sqlstate::{self, Operation};
+use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
 use crate::error::Error;
 use crate::sql::checkpoint::Checkpoints;
@@ -185,7 +185,7 @@ impl Admin {
     ) -> Result<T, Error> {
         match timeout(limit, answer).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(e)) => Err(sqlstate::sql(what, operation, &e, &self.0.server)),
+            Ok(Err(e)) => Err(self.classify(what, operation, &e).await),
             Err(_) => Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()))),
         }
     }

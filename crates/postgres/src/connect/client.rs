@@ -12,6 +12,8 @@ use tokio::sync::Mutex;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
+use super::primary_client::PrimaryClient;
+
 /// A statement parameter and its type.
 pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 type Parameters<'a> = &'a [Parameter<'a>];
@@ -23,7 +25,7 @@ pub(crate) fn text_parameters(values: &[impl ToSql + Sync]) -> Vec<Parameter<'_>
 
 pub(crate) struct SqlClient {
     /// For callers that manage their own transaction, or that require a direct connection.
-    pub(crate) raw: Client,
+    pub(crate) raw: PrimaryClient,
     pub(crate) pooled: bool,
     /// Begins a transaction on a pooled connection and applies the session settings to it.
     pooled_begin: String,
@@ -37,7 +39,15 @@ pub(crate) struct SqlClient {
 impl SqlClient {
     pub(super) fn new(raw: Client, pooled: bool, pooled_begin: String) -> Self {
         let (in_transaction, local_settings, temporary_functions, turn) = Default::default();
-        Self { raw, pooled, pooled_begin, in_transaction, local_settings, temporary_functions, turn }
+        Self {
+            raw: PrimaryClient(raw),
+            pooled,
+            pooled_begin,
+            in_transaction,
+            local_settings,
+            temporary_functions,
+            turn,
+        }
     }
 
     pub(crate) async fn query_typed(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
@@ -86,7 +96,7 @@ impl SqlClient {
     }
 
     /// Whether a transaction started by [`Self::begin`] is open.
-    pub(super) fn is_in_transaction(&self) -> bool {
+    pub(crate) fn is_in_transaction(&self) -> bool {
         self.in_transaction.load(Ordering::Relaxed)
     }
 

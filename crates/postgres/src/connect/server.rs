@@ -33,6 +33,8 @@ pub struct Server {
     pub(crate) pooler_allowed: bool,
     /// Set once a login has found a pooler. Clones share it.
     pub(super) pooler_found: Arc<OnceLock<()>>,
+    /// Whether the server is reached through Pgpool-II, once that has been asked. Clones share it.
+    pub(crate) is_pgpool: Arc<OnceLock<bool>>,
     /// Overrides any password in `settings`.
     password: Option<Password>,
     settings: Arc<Settings>,
@@ -86,6 +88,7 @@ impl Server {
             last_coverage: Arc::default(),
             pooler_allowed: false,
             pooler_found: Arc::default(),
+            is_pgpool: Arc::default(),
             password: None,
             settings: Arc::new(settings),
         })

@@ -1,10 +1,11 @@
-//! Classifies server errors by SQLSTATE, and suggests a fix for fatal ones (PostgreSQL manual, "PostgreSQL
-//! Error Codes").
+//! Classifies server errors by SQLSTATE (PostgreSQL manual, "PostgreSQL Error Codes").
 
-use crate::connect::privileges;
+mod advice;
+
+use crate::connect::foreign_code::ForeignError;
 use crate::connect::server::Server;
 use crate::connect::wire::WireError;
-use crate::error::{Condition, Error, FatalProblem, Reason, SqlState};
+use crate::error::{Condition, Error, FatalProblem, Reason, SqlState, is_row_security_error, mentions};
 use crate::sql::quote::quoted;
 
 /// What the session was doing. It determines which grants are suggested for SQLSTATE 42501.
@@ -39,7 +40,7 @@ pub(crate) enum Operation {
 enum Meaning {
     /// Retrying does not help.
     Fatal(Reason),
-    /// Fatal if the statement uses Postrider's own tables.
+    /// Fatal if the missing object is one of Postrider's own.
     FatalForOwnTables,
     /// Fatal on the replication stream. Elsewhere it concerns only one value.
     FatalForStream(Reason),
@@ -119,7 +120,12 @@ pub(crate) const POLLING_HINT: &str =
 
 /// The problem for a connection that goes through a pooler.
 pub(crate) fn pooler(what: &str) -> FatalProblem {
-    let what = format!("{what}: the connection goes through a pooler such as pgbouncer");
+    named_pooler(what, "pgbouncer")
+}
+
+/// Like [`pooler`], if the product is known.
+pub(crate) fn named_pooler(what: &str, name: &str) -> FatalProblem {
+    let what = format!("{what}: the connection goes through a pooler such as {name}");
     let why = format!(
         "reading the WAL needs a replication connection; use the host and port of the server itself in \
          postgres.url; {POLLING_HINT}"
@@ -144,22 +150,41 @@ pub(crate) fn options_refused(what: &str, message: &str, server: &Server) -> Fat
 
 pub(super) const NO_PASSWORD: &str = "the server asks for a password and none is configured";
 
+/// The function of the server that raises the error about row-level security, in every language.
+pub(super) const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
+
+/// An error of the server.
+#[derive(Clone, Copy)]
+struct Refusal<'a> {
+    code: &'a str,
+    message: &'a str,
+    /// The function of the server that has raised it, if known. Unlike the message, it is never translated.
+    routine: Option<&'a str>,
+}
+
 /// Classifies a failure of tokio-postgres.
 pub(crate) fn sql(what: &str, operation: Operation, error: &tokio_postgres::Error, server: &Server) -> Error {
-    match error.as_db_error() {
-        // The name of the server's function identifies this error in every language.
-        Some(refusal)
-            if refusal.routine() == Some("check_enable_rls") && !is_row_security_error(refusal.message()) =>
-        {
-            let message = format!("{} (row-level security)", refusal.message());
-            refused(what, operation, refusal.code().code(), &message, server)
-        }
-        Some(refusal) => refused(what, operation, refusal.code().code(), refusal.message(), server),
-        None if chain(error).contains("password missing") => {
-            refused(what, operation, "28P01", NO_PASSWORD, server)
-        }
-        None => Error::Outage(format!("{what}: {}", chain(error))),
+    let Some(error) = error.as_db_error() else {
+        return match chain(error) {
+            text if text.contains("password missing") => {
+                refused(what, operation, "28P01", NO_PASSWORD, server)
+            }
+            text => Error::outage(what, text),
+        };
+    };
+    if let Some(foreign) = ForeignError::of(error) {
+        return foreign.explain(what, &server.user, None);
     }
+    let mut message = error.message().to_owned();
+    if error.routine() == Some(ROW_SECURITY_ROUTINE) && !is_row_security_error(&message) {
+        message += " (row-level security)";
+    }
+    classify(
+        what,
+        operation,
+        Refusal { code: error.code().code(), message: &message, routine: error.routine() },
+        server,
+    )
 }
 
 /// Classifies a failure of a replication connection.
@@ -170,162 +195,32 @@ pub(crate) fn replication(what: &str, error: &WireError, server: &Server) -> Err
     }
 }
 
-/// Classifies a server error by its SQLSTATE. The message may be translated, so it is used only to refine the
-/// fix.
+/// Classifies a server error of which only the SQLSTATE and the message are known.
 pub(crate) fn refused(what: &str, operation: Operation, code: &str, message: &str, server: &Server) -> Error {
+    classify(what, operation, Refusal { code, message, routine: None }, server)
+}
+
+fn classify(what: &str, operation: Operation, refusal: Refusal<'_>, server: &Server) -> Error {
+    let Refusal { code, message, .. } = refusal;
     let description = format!("{what}: {message} (SQLSTATE {code})");
-    let Some(reason) = fatal_reason(operation, code) else {
+    // The message about a missing column does not name its table.
+    let is_other_table = matches!(code, "42P01" | "3F000") && !mentions(message, "postrider");
+    let Some(reason) = fatal_reason(operation, code).filter(|_| !is_other_table) else {
         return match (meaning(code), SqlState::parse(code)) {
-            (Meaning::Standby, _) => Error::Standby { pid: None },
+            // DDL has this SQLSTATE for a table that is in use.
+            (Meaning::Standby, _) if operation != Operation::Create => Error::Standby { pid: None },
             (_, Some(code)) => Error::with_condition(Condition::Server(code), format!("{what}: {message}")),
             (_, None) => Error::Outage(description),
         };
     };
-    explain(reason, description, operation, message, server).into()
+    let (why, fixes) = advice::advise(reason, operation, refusal, server);
+    FatalProblem::new(reason, description, why).fixes(fixes).into()
 }
 
 /// The explanation for a transaction that the server cannot send.
 pub(crate) const UNSENDABLE: &str = "an outbox row has no UTF-8 form or is too large for the server to send; \
     advance the slot past that transaction, then insert the corrected row and the rows that followed it \
     again (the rows before it are done)";
-
-/// Adds the explanation and the fix to the description `what` of a fatal error.
-fn explain(
-    reason: Reason,
-    what: String,
-    operation: Operation,
-    message: &str,
-    server: &Server,
-) -> FatalProblem {
-    let role = quoted(&server.user);
-    let problem = |why: &str| FatalProblem::new(reason, what, why);
-    match reason {
-        Reason::Password if !server.has_password() && !server.has_client_certificate() => problem(
-            "add the password to postgres.url (user:password@host), or use postgres.password_file or ~/.pgpass",
-        ),
-        Reason::Password => problem(if server.has_client_certificate() {
-            "the password in postgres.url or postgres.password_file is wrong, or the name in the \
-             client certificate (sslcert) does not match the role"
-        } else {
-            "the password in postgres.url or postgres.password_file (or else PGPASSWORD or ~/.pgpass) \
-             is wrong or has expired (valid until)"
-        })
-        .fix(format!("alter role {role} password '<the password that is configured>'")),
-        Reason::Login if message.contains("pg_hba.conf") => problem(&format!(
-            "pg_hba.conf does not allow this connection; add a line such as \"host {} {} samenet \
-             scram-sha-256\" and reload",
-            server.database, server.user
-        ))
-        .fix("select pg_reload_conf()"),
-        Reason::Login if message.contains("Peer") => problem(
-            "`peer` authentication in pg_hba.conf requires an operating system user with the role's \
-             name; run this as that user, or put a host and a password in postgres.url",
-        ),
-        // Certificate problems have no fix in SQL.
-        Reason::Login if message.contains("valid client certificate") => problem(
-            "pg_hba.conf requires a client certificate; set sslcert and sslkey in postgres.url to one \
-             whose common name is the role's name",
-        ),
-        Reason::Login if message.contains("ertificate authentication failed") => problem(
-            "the common name of the client certificate (sslcert in postgres.url) is not the role's name",
-        ),
-        // This also covers translated messages: a role that passed password authentication exists.
-        Reason::Login
-            if message.contains("not permitted to log in")
-                || (server.has_password() && !message.contains("does not exist")) =>
-        {
-            problem("the role has no LOGIN").fix(format!("alter role {role} login"))
-        }
-        Reason::Login => problem("the role does not exist, or may not log in").fix(format!(
-            "create role {role} login replication password '<the password that is configured>'"
-        )),
-        Reason::NoDatabase => problem("the database in postgres.url does not exist")
-            .fix(format!("create database {}", quoted(&server.database)))
-            .fix("postrider init"),
-        // The stream replaces the placeholder with the exact position if it knows it.
-        Reason::Unsendable => {
-            problem(UNSENDABLE).fix("postrider slot advance --to <the end of that transaction> --yes")
-        }
-        Reason::NoSchema => {
-            problem("the schema postrider is incomplete; init creates what is missing").fix("postrider init")
-        }
-        Reason::Rights if is_row_security_error(message) => match privileges::own_table_in(message) {
-            Some(table) => problem(&format!(
-                "a policy could hide events from the role {role}, and later events would overtake them; \
-                 alternatively, a superuser can run: alter role {role} bypassrls"
-            ))
-            .fix(privileges::disable_row_security(table)),
-            None => problem(&format!("a policy could silently hide rows from the role {role}"))
-                .fix(format!("alter role {role} bypassrls")),
-        },
-        Reason::Rights
-            if matches!(operation, Operation::Relay | Operation::Poll)
-                && message.contains("for function") =>
-        {
-            problem(
-                "the privilege to execute it was revoked; run the fix as the owner of the schema postrider",
-            )
-            .fix("postrider init")
-        }
-        _ => problem(&describe_missing_privilege(operation, &server.user))
-            .fixes(suggested_grants(operation, server)),
-    }
-}
-
-/// Whether a 42501 error is caused by row-level security. [`sql`] adds these words to a translated message.
-pub(crate) fn is_row_security_error(message: &str) -> bool {
-    message.contains("row-level security")
-}
-
-fn describe_missing_privilege(operation: Operation, role: &str) -> String {
-    match operation {
-        Operation::Connect => format!("role {role} may not connect to the database"),
-        Operation::Replicate => {
-            format!("role {role} may not replicate; the attribute is not inherited; {POLLING_HINT}")
-        }
-        Operation::Poll | Operation::Relay => {
-            format!("role {role} lacks a privilege in the schema postrider")
-        }
-        Operation::Backfill => format!(
-            "role {role} may not copy the outbox's rows; run this command as an administrator of the \
-             database, with the URL used for init (POSTRIDER_POSTGRES_URL overrides the configuration \
-             file)"
-        ),
-        Operation::Operate => format!(
-            "role {role} is not an operator; log in as one (--set postgres.url=… --set \
-             postgres.password_file=…), or grant it postrider_operator, which init --roles sets up in each \
-             database"
-        ),
-        Operation::Create => {
-            format!("role {role} may not create this; run it as the database's owner, or grant the privilege")
-        }
-        Operation::ReadInbox => format!("role {role} may not read the inbox"),
-        Operation::ChangeInbox => format!("role {role} may not change the inbox"),
-        Operation::DeleteInbox => format!("role {role} may not delete from the inbox"),
-        Operation::CallInbox => format!("role {role} may not call the inbox functions"),
-    }
-}
-
-fn suggested_grants(operation: Operation, server: &Server) -> Vec<String> {
-    let role = quoted(&server.user);
-    let inbox = |privileges: &str| format!("grant {privileges} on postrider.inbox to {role}");
-    match operation {
-        Operation::Connect => {
-            vec![format!("grant connect on database {} to {role}", quoted(&server.database))]
-        }
-        Operation::Replicate => vec![format!("alter role {role} replication")],
-        Operation::Relay => privileges::grants(&role),
-        Operation::Poll => [privileges::grants(&role), privileges::polling_grants(&role)].concat(),
-        Operation::Backfill => Vec::new(),
-        Operation::Operate => vec![format!("grant postrider_operator to {role}")],
-        Operation::Create => vec![format!("grant create on database {} to {role}", quoted(&server.database))],
-        Operation::ReadInbox => vec![privileges::usage(&role), inbox("select")],
-        Operation::ChangeInbox => vec![privileges::usage(&role), inbox("select"), inbox("update")],
-        // Locking a row requires the UPDATE privilege.
-        Operation::DeleteInbox => vec![privileges::usage(&role), inbox("select"), inbox("update, delete")],
-        Operation::CallInbox => vec![format!("grant postrider_consumer to {role}")],
-    }
-}
 
 /// Formats an error and its sources on one line.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {

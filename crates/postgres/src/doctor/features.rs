@@ -1,17 +1,18 @@
 //! Checks that the connection's role can run the relay's optional features.
 //!
-//! The privileges are looked up in the catalog, because trying a statement would reveal only the first missing one.
+//! Each feature's statements are run and rolled back. The privileges are looked up beforehand, because a statement
+//! would reveal only the first missing one.
 
 use postrider_relay::{EpochUnit, Role};
 
+use super::rehearsal::copy_and_delete;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::source_kind::Source;
-use crate::prune::check::check_prunable;
 use crate::prune::old_rows::Retention;
+use crate::prune::rehearsal::{self, Untried};
 use crate::source::backfill::outbox_table::Outbox;
-use crate::source::backfill::published_column::PublishedColumn;
 use crate::sql::quote::{literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
@@ -47,7 +48,51 @@ struct Requirements {
     list: Vec<Requirement>,
 }
 
-/// Fails with [`Error::Stop`] if the feature would not work. The fix covers all missing privileges.
+/// Runs the feature's statements and rolls them back. Returns the reason if a part could not be tried.
+pub async fn rehearse_feature(
+    admin: &Admin,
+    target: &RelayTarget,
+    feature: Feature<'_>,
+) -> Result<Untried, Error> {
+    if let Feature::Canary = feature {
+        // A transactional message is not decoded unless it is committed.
+        return admin
+            .rehearse("commit a test event", admin.emit_canary("postrider.doctor", ""))
+            .await
+            .map(|()| None);
+    }
+    let mut untried = None;
+    for outbox in &admin.outboxes(target, target.mapping()).await? {
+        untried = untried.or(match feature {
+            Feature::Pruning(retention) => {
+                Box::pin(rehearsal::prune(admin, target, outbox, retention)).await?
+            }
+            Feature::Marking(setting) => Box::pin(rehearsal::mark(admin, target, outbox, setting)).await?,
+            _ => rehearse_copy(admin, target, outbox).await.map(|()| None)?,
+        });
+    }
+    Ok(untried)
+}
+
+/// Reads one row as a recovery does, and writes to the table that takes its copies.
+async fn rehearse_copy(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Result<(), Error> {
+    const WHAT: &str = "copy the outbox's rows";
+    let (source, time) =
+        (admin.source(target.slot()).await?, outbox.time().unwrap_or_else(|| "null".to_owned()));
+    let read = format!(
+        "select {time}, cardinality({}) from {} o limit 1",
+        outbox.bytes(admin.0.encoding),
+        outbox.from()
+    );
+    let copy = async {
+        admin.create_helper_functions(WHAT, &read).await?;
+        admin.query(WHAT, Operation::Relay, &read, &[]).await?;
+        copy_and_delete(admin, source).await
+    };
+    admin.rehearse(WHAT, copy).await
+}
+
+/// Fails with [`Error::Stop`] if the role lacks a privilege for the feature. The fix covers all missing privileges.
 pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) -> Result<(), Error> {
     let role = admin.query(WHAT, Operation::Relay, "select current_user::text", &[]).await?;
     let role = quoted(role.first().map_or("", |row| row.get(0)));
@@ -58,17 +103,17 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
                 needs.table(&outbox.name, &["select"]);
                 outbox.time().unwrap_or_default() + &outbox.bytes(admin.0.encoding)
             }
-            Feature::Pruning(retention) => {
+            Feature::Pruning(_) => {
                 // Locking a row needs UPDATE.
                 needs.table(&outbox.name, &["select", "update", "delete"]);
-                if check_prunable(admin, target, &outbox, retention).await? {
+                // These exist if the table has daily partitions.
+                if outbox.name == TableName::default_outbox() {
                     needs.function(admin, "postrider.create_outbox_partitions").await?;
                     needs.function(admin, "postrider.drop_outbox_partition").await?;
                 }
                 identifying_expressions(&outbox)
             }
             Feature::Marking(setting) => {
-                PublishedColumn::find(&outbox, setting)?;
                 needs.table(&outbox.name, &["select"]);
                 needs.column_update(&outbox, EpochUnit::split(setting).0);
                 identifying_expressions(&outbox)
@@ -136,8 +181,11 @@ impl Requirements {
     }
 
     fn column_update(&mut self, outbox: &Outbox, column: &str) {
-        let is_met =
-            format!("has_column_privilege({}::oid, {}::text, 'update')", outbox.oid, literal(column));
+        let is_met = format!(
+            "(select has_column_privilege(attrelid, attnum, 'update') from pg_attribute where attrelid = {} and attname = {})",
+            outbox.oid,
+            literal(column)
+        );
         self.privilege(is_met, &format!("update ({})", quoted(column)), &outbox.name.to_string());
     }
 

@@ -3,11 +3,7 @@
 use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode, Severity};
 use crate::connect::privileges::{self, TablePrivilege};
-use crate::error::Reason;
 use crate::sql::quote::{comma_list, quoted};
-
-/// The most connections that a relay opens: stream, quarantine, canary, and the checks and pruning.
-const CONNECTIONS: i64 = 6;
 
 impl ServerFacts {
     pub(super) fn check_privileges(&self) -> Vec<Finding> {
@@ -28,15 +24,6 @@ impl ServerFacts {
                 alternatively, a superuser can run `alter role … bypassrls`";
             let fixes = self.row_security_tables.iter().map(|table| privileges::disable_row_security(table));
             findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(fixes));
-        }
-        if (0..CONNECTIONS).contains(&self.connection_limit) {
-            let plural = if self.connection_limit == 1 { "" } else { "s" };
-            let what =
-                format!("role {role} may have only {} connection{plural} at once", self.connection_limit);
-            let why = "the relay needs several connections besides the stream, and delivers nothing \
-                while it waits for one";
-            let fix = format!("alter role {role} connection limit -1");
-            findings.push(Finding::warning(FindingCode::Stop(Reason::Login), what, why).fix(fix));
         }
         let (needed, optional): (Vec<_>, Vec<_>) =
             self.missing_privileges.iter().partition(|privilege| privilege.is_needed());

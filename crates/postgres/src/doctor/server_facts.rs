@@ -22,11 +22,10 @@ pub(super) struct ServerFacts {
     pub(super) missing_privileges: Vec<TablePrivilege>,
     /// Tables in the schema `postrider` on which row-level security applies to the role.
     pub(super) row_security_tables: Vec<String>,
-    /// The role's connection limit. Negative means unlimited.
-    pub(super) connection_limit: i64,
     /// The role may see other users' transactions (`pg_read_all_stats`).
     pub(super) sees_transactions: bool,
     pub(super) max_slot_wal_keep_mb: i64,
+    pub(super) max_wal_senders: i64,
     pub(super) wal_sender_timeout_ms: i64,
     pub(super) synchronous_standby_names: String,
     pub(super) synchronized_standby_slots: Option<String>,
@@ -147,9 +146,9 @@ select jsonb_build_object(
     select jsonb_agg(c.relname order by c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
     where n.nspname = 'postrider' and c.relname in ('relay', 'command', 'quarantine', 'existing', 'poller', 'captured', 'cancellation')
       and c.relrowsecurity and row_security_active(c.oid)), '[]'),
-  'connection_limit', (select rolconnlimit from pg_roles where rolname = current_user),
   'sees_transactions', pg_has_role('pg_read_all_stats', 'usage'),
   'max_slot_wal_keep_mb', (select setting::bigint from pg_settings where name = 'max_slot_wal_keep_size'),
+  'max_wal_senders', current_setting('max_wal_senders')::bigint,
   'wal_sender_timeout_ms', (select setting::bigint from pg_settings where name = 'wal_sender_timeout'),
   'synchronous_standby_names', current_setting('synchronous_standby_names'),
   'synchronized_standby_slots', current_setting('synchronized_standby_slots', true),

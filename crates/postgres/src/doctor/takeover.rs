@@ -48,5 +48,5 @@ pub async fn check_takeover(admin: &Admin, target: &RelayTarget) -> Result<(), E
         }
     }
     let fix = cloud::replicate(facts.provider, &quoted(&server.user));
-    Err(sqlstate::replication(WHAT, &error, server).if_denied(|problem| problem.cure = vec![fix]))
+    Err(sqlstate::replication(WHAT, &error, server).if_denied(|problem| problem.cure.fill(fix)))
 }

@@ -37,8 +37,10 @@ impl Condition {
 pub(crate) struct SqlState([u8; 5]);
 
 impl SqlState {
+    pub(super) const IN_FAILED_SQL_TRANSACTION: Self = Self(*b"25P02");
     pub(super) const SERIALIZATION_FAILURE: Self = Self(*b"40001");
     pub(super) const DEADLOCK_DETECTED: Self = Self(*b"40P01");
+    pub(super) const TOO_MANY_CONNECTIONS: Self = Self(*b"53300");
     pub(super) const LOCK_NOT_AVAILABLE: Self = Self(*b"55P03");
     pub(super) const ADMIN_SHUTDOWN: Self = Self(*b"57P01");
     pub(super) const CRASH_SHUTDOWN: Self = Self(*b"57P02");

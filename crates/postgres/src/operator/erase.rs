@@ -3,7 +3,7 @@
 use postrider_relay::Columns;
 
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::{Operation, is_row_security_error};
+use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::events::{EventFilter, canonical_uuid};
 use crate::operator::stored_events::IS_ERASED;
@@ -43,15 +43,13 @@ impl Admin {
             };
             self.create_helper_functions(WHAT, &statement).await?;
             let count = self.count(&statement).await.map_err(|error| {
-                error.if_denied(|problem| {
-                    if !is_row_security_error(&problem.what) {
-                        let (name, role) = (&table.name, quoted(&self.0.server.user));
-                        problem.why = format!("role {role} may not delete from {name}");
-                        problem.cure = vec![
-                            format!("grant usage on schema {} to {role}", quoted(&name.schema)),
-                            format!("grant select, delete on {name} to {role}"),
-                        ];
-                    }
+                let (name, role) = (&table.name, quoted(&self.0.server.user));
+                error.if_denied_on(&[&name.schema, &name.table], |problem| {
+                    problem.why = format!("role {role} may not delete from {name}");
+                    problem.cure = vec![
+                        format!("grant usage on schema {} to {role}", quoted(&name.schema)),
+                        format!("grant select, delete on {name} to {role}"),
+                    ];
                 })
             })?;
             counts.push((table.name.to_string(), count));

@@ -17,7 +17,7 @@ use tokio_postgres::types::Type;
 use self::location::{RowLocation, from_locations, query_locations};
 use crate::connect::admin::Admin;
 
-use crate::connect::sqlstate::{self, Operation};
+use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::events::EventFilter;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
@@ -205,13 +205,15 @@ impl Admin {
 
     /// Adds the SELECT grants for the outbox tables to a privilege error.
     pub(crate) fn with_select_grants(&self, error: Error, outboxes: &[Outbox]) -> Error {
-        error.if_denied(|problem| {
-            if !sqlstate::is_row_security_error(&problem.what) {
-                let role = quoted(&self.0.server.user);
-                problem.why = format!("role {role} may not read the outbox");
-                let grant = |outbox: &Outbox| format!("grant select on {} to {role}", outbox.name);
-                problem.cure = outboxes.iter().map(grant).collect();
-            }
+        let names: Vec<&str> = outboxes
+            .iter()
+            .flat_map(|outbox| [outbox.name.schema.as_str(), outbox.name.table.as_str()])
+            .collect();
+        error.if_denied_on(&names, |problem| {
+            let role = quoted(&self.0.server.user);
+            problem.why = format!("role {role} may not read the outbox");
+            let grant = |outbox: &Outbox| format!("grant select on {} to {role}", outbox.name);
+            problem.cure = outboxes.iter().map(grant).collect();
         })
     }
 

@@ -106,13 +106,24 @@ impl Admin {
 
     /// Reads the `limit` most recently written rows into `table`. This scans the table.
     pub async fn read_recent_rows(&self, table: &mut TableSample, limit: u32) -> Result<(), Error> {
+        self.read_rows(table, &format!("order by age(o.xmin), o.ctid desc limit {limit}")).await
+    }
+
+    /// Reads some rows from the last pages of the table, which are usually recent, without scanning it.
+    #[doc(hidden)]
+    pub async fn read_last_rows(&self, table: &mut TableSample) -> Result<(), Error> {
+        let pages =
+            format!("pg_relation_size({}::oid) / current_setting('block_size')::bigint", table.outbox.oid);
+        let is_late = format!("o.ctid >= (select format('(%s,0)', greatest({pages} - 2, 0))::tid)");
+        self.read_rows(table, &format!("where {is_late} limit 50")).await
+    }
+
+    /// Reads the rows `o` that the SQL `clauses` select.
+    async fn read_rows(&self, table: &mut TableSample, clauses: &str) -> Result<(), Error> {
         let (what, outbox) = ("read recent rows", &table.outbox);
         self.require_trusted_code(&outbox.name, Access::Select).await?;
-        let statement = format!(
-            "select {} from (select * from {} o order by age(o.xmin), o.ctid desc limit {limit}) o",
-            outbox.bytes(self.0.encoding),
-            outbox.from()
-        );
+        let (cells, from) = (outbox.bytes(self.0.encoding), outbox.from());
+        let statement = format!("select {cells} from (select * from {from} o {clauses}) o");
         self.create_helper_functions(what, &statement).await?;
         let rows = self.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
         let rows = rows.map_err(|error| self.with_select_grants(error, std::slice::from_ref(outbox)))?;

@@ -25,8 +25,16 @@ const NOT_STREAMED: &str =
 impl Inspection {
     /// Checks that a relay may read its source. Retrying does not resolve an error.
     pub fn check(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        if let SourceFacts::Wal(_) = self.source() {
-            self.check_wal_level()?;
+        if let SourceFacts::Wal(_) = self.source()
+            && let Err(problem) = self.check_wal_level()
+        {
+            if !self.schema || self.record.is_some() || self.slot.is_some() || self.publication.is_some() {
+                return Err(problem);
+            }
+            // Nothing shows that this relay is meant to read the WAL.
+            let what = format!("the relay {} has no row in postrider.relay", target.slot());
+            let why = "init has not run, or the table was emptied; a new relay that is to poll needs --source polling";
+            return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
         }
         for (table, exists) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
             if !exists {

@@ -3,7 +3,8 @@
 use postrider_relay::Lsn;
 use serde::{Deserialize, Serialize};
 
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::socket::Endpoint;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::sql::quote::literal;
@@ -115,17 +116,44 @@ impl Admin {
     pub async fn require_source(&self, slot: &str, expected: Source) -> Result<(), Error> {
         match self.source(slot).await? {
             found if found != expected => Err(found.unexpected(slot)),
-            Source::Wal => self.require_direct_connection(),
+            Source::Wal => self.require_direct_connection().await,
             Source::Polling => Ok(()),
         }
     }
 
-    pub(crate) fn require_direct_connection(&self) -> Result<(), Error> {
+    /// Fails if the connection goes through a pooler, which cannot stream a slot.
+    pub(crate) async fn require_direct_connection(&self) -> Result<(), Error> {
+        let what = format!("connect to {} as {}", self.endpoint(), self.0.server.user);
         if self.0.server.pooler_detected() {
-            let what = format!("connect to {} as {}", self.endpoint(), self.0.server.user);
             return Err(sqlstate::pooler(&what).into());
         }
+        if self.is_behind_pgpool().await? {
+            return Err(sqlstate::named_pooler(&what, "Pgpool-II").into());
+        }
         Ok(())
+    }
+
+    /// Pgpool-II accepts a replication connection, but then passes nothing on and keeps the slot occupied. It shows
+    /// itself only by answering a command that PostgreSQL logs as an error. That command is therefore sent once per
+    /// process, and only if the server has another address than the one that was dialed.
+    async fn is_behind_pgpool(&self) -> Result<bool, Error> {
+        const WHAT: &str = "look for Pgpool-II";
+        let (known, client) = (&self.0.server.is_pgpool, &self.0.client);
+        if known.get().is_some() || client.is_in_transaction() {
+            return Ok(known.get() == Some(&true));
+        }
+        let (address, port) = match &self.0.endpoint {
+            Endpoint::Tcp { address, .. } => (address.ip().to_string(), address.port()),
+            Endpoint::Unix { port, .. } => (String::new(), *port),
+        };
+        let is_direct =
+            "select where coalesce(host(inet_server_addr()), '') = $1 and current_setting('port') = $2";
+        let is_pgpool =
+            !self.exists(WHAT, Operation::Relay, is_direct, &[&address, &port.to_string()]).await? && {
+                let show = client.raw.batch_execute("show pool_version /* Postrider looks for Pgpool-II */");
+                self.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, show).await.is_ok()
+            };
+        Ok(*known.get_or_init(|| is_pgpool))
     }
 
     /// The acknowledged position, or `None` if the slot does not exist.

@@ -9,8 +9,8 @@ use postrider_relay::RowFilter;
 
 use super::outbox::SETTINGS;
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::{Operation, is_row_security_error};
-use crate::error::{Error, Reason};
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
 use crate::preflight::untrusted_code::Access;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::published_column::PublishedColumn;
@@ -36,19 +36,16 @@ impl Admin {
         for outbox in self.outboxes(target, target.mapping()).await? {
             let column = PublishedColumn::find(&outbox, setting)?;
             self.require_trusted_code(&outbox.name, Access::Update).await?;
-            let mut result = self.mark_table(target, &outbox, &column, filter).await;
-            if let Err(Error::Stop(problem)) = &mut result
-                && problem.reason == Reason::Rights
-                && !is_row_security_error(&problem.what)
-            {
-                let (table, role) = (&outbox.name, quoted(&self.0.server.user));
-                problem.why = format!("role {role} must be able to read and update the outbox");
-                problem.cure = vec![
-                    format!("grant usage on schema {} to {role}", quoted(&table.schema)),
-                    format!("grant select, update on {table} to {role}"),
-                ];
-            }
-            marked += result?;
+            let (table, role) = (&outbox.name, quoted(&self.0.server.user));
+            marked += self.mark_table(target, &outbox, &column, filter).await.map_err(|error| {
+                error.if_denied_on(&[&table.schema, &table.table], |problem| {
+                    problem.why = format!("role {role} must be able to read and update the outbox");
+                    problem.cure = vec![
+                        format!("grant usage on schema {} to {role}", quoted(&table.schema)),
+                        format!("grant select, update on {table} to {role}"),
+                    ];
+                })
+            })?;
         }
         Ok(marked)
     }
@@ -87,15 +84,7 @@ impl Admin {
         }
         self.create_helper_functions(WHAT, &declare).await?;
         self.retry_while_locked(WHAT, &declare, &[]).await?;
-        // `passed` is checked again, because a ctid may have been reused by a newer row.
-        let update = format!(
-            "update {} o set {} where o.tableoid = $1::oid and o.ctid = any (array(
-               select o.ctid {unmarked} and {passed} and o.tableoid = $1::oid
-                 and o.ctid = any (string_to_array($2, ' ')::tid[]) for no key update skip locked))
-             returning 1",
-            outbox.from(),
-            column.assignment
-        );
+        let update = update_statement(outbox, column, &passed);
         let mut marked = 0;
         loop {
             let rows = self.retry_while_locked(WHAT, FETCH_BATCH, &[]).await?;
@@ -120,4 +109,16 @@ impl Admin {
             }
         }
     }
+}
+
+/// Marks the rows of the table or partition $1 whose ctids are listed in $2, and returns a row for each. `passed` is
+/// checked again, because a ctid may have been reused by a newer row.
+pub(super) fn update_statement(outbox: &Outbox, column: &PublishedColumn, passed: &str) -> String {
+    let (table, PublishedColumn { is_unmarked, assignment }) = (outbox.from(), column);
+    format!(
+        "update {table} o set {assignment} where o.tableoid = $1::oid and o.ctid = any (array(
+           select o.ctid from {table} o where {is_unmarked} and {passed} and o.tableoid = $1::oid
+             and o.ctid = any (string_to_array($2, ' ')::tid[]) for no key update skip locked))
+         returning 1"
+    )
 }

@@ -14,8 +14,8 @@ use super::delivered::DeliveredXid;
 use super::old_rows::{self, Conditions, Facts, Retention};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
-use crate::connect::sqlstate::{self, Operation};
-use crate::error::{Error, Reason};
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, mentions};
 use crate::preflight::untrusted_code::Access;
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
@@ -72,13 +72,10 @@ impl Admin {
     ) -> Result<Pruned, Error> {
         self.require_prunable_safely(target, table, dry_run).await?;
         let pruned = self.prune_table(target, table, retention, delivered, dry_run, on_progress).await;
-        let role = &self.0.server.user;
-        let insert = target.archive().map(|archive| format!("grant insert on {archive} to {}", quoted(role)));
-        pruned
-            .map_err(|error| with_grants(error, table, role).if_denied(|problem| problem.cure.extend(insert)))
+        pruned.map_err(|error| with_grants(error, table, target.archive(), &self.0.server.user))
     }
 
-    async fn require_prunable_safely(
+    pub(super) async fn require_prunable_safely(
         &self,
         target: &RelayTarget,
         table: &TableName,
@@ -208,32 +205,34 @@ impl Admin {
 }
 
 /// Adds the required grants to a privilege error. `roles.sql` gives the relay no access to outbox tables.
-fn with_grants(error: Error, table: &TableName, role: &str) -> Error {
-    let Error::Stop(mut problem) = error else { return error };
-    if problem.reason == Reason::Rights && !sqlstate::is_row_security_error(&problem.what) {
-        let role = quoted(role);
-        problem.why =
-            format!("role {role} may not prune the outbox; locking rows requires the UPDATE privilege");
+pub(super) fn with_grants(error: Error, table: &TableName, archive: Option<&TableName>, role: &str) -> Error {
+    let role = quoted(role);
+    let functions = ["create_outbox_partitions", "drop_outbox_partition"];
+    let tables = [Some(table), archive].into_iter().flatten().flat_map(|name| [&*name.schema, &*name.table]);
+    let objects: Vec<&str> = tables.chain(functions).chain(["quarantine"]).collect();
+    error.if_denied_on(&objects, |problem| {
+        problem.why = format!("role {role} may not prune the outbox; locking rows requires the UPDATE privilege");
         problem.cure = vec![
             format!("grant usage on schema {}, postrider to {role}", quoted(&table.schema)),
             format!("grant select, update, delete on {table} to {role}"),
             format!("grant select on postrider.quarantine to {role}"),
         ];
-        // Match function names, because the rest of the message may be translated.
-        let functions = ["create_outbox_partitions", "drop_outbox_partition"];
-        if functions.iter().any(|name| problem.what.contains(name)) {
+        if functions.iter().any(|name| mentions(&problem.what, name)) {
             problem.cure.push(format!(
                 "grant execute on function postrider.create_outbox_partitions, postrider.drop_outbox_partition to {role}"
             ));
         }
-    }
-    Error::Stop(problem)
+        if let Some(archive) = archive {
+            problem.cure.push(format!("grant usage on schema {} to {role}", quoted(&archive.schema)));
+            problem.cure.push(format!("grant insert on {archive} to {role}"));
+        }
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::FatalProblem;
+    use crate::error::{FatalProblem, Reason};
     use crate::sql::schema;
 
     #[test]
@@ -251,28 +250,18 @@ mod tests {
     }
 
     #[test]
-    fn a_privilege_error_suggests_grants_for_the_table() {
-        let fatal = |reason, what: &str| {
-            Error::from(FatalProblem {
-                reason,
-                what: what.to_owned(),
-                why: String::new(),
-                cure: vec!["x".to_owned()],
-            })
-        };
+    fn a_privilege_error_suggests_grants_only_for_the_objects_that_pruning_uses() {
         let table = "shop.\"Events\"".parse().expect("a table name");
-        let text = with_grants(fatal(Reason::Rights, "permission denied for table"), &table, "r").to_string();
-        assert!(text.contains("grant select, update, delete on shop.\"Events\" to r\n"), "{text}");
+        let fixes = |message: &str| {
+            let problem = FatalProblem::new(Reason::Rights, format!("prune the outbox: {message}"), "");
+            with_grants(problem.into(), &table, None, "r").description_and_fix().1.join("; ")
+        };
+        let text = fixes("permission denied for table Events");
+        assert!(text.contains("grant select, update, delete on shop.\"Events\" to r;"), "{text}");
         assert!(!text.contains("function"), "{text}");
-        let text = with_grants(
-            fatal(Reason::Rights, "keine Berechtigung für Funktion drop_outbox_partition"),
-            &table,
-            "r",
-        );
-        let text = text.to_string();
+        let text = fixes("keine Berechtigung für Funktion drop_outbox_partition");
         assert!(text.contains("grant execute on function"), "{text}");
-        let text = with_grants(fatal(Reason::NoSchema, ""), &table, "r").to_string();
-        assert!(text.ends_with("cure: x"), "{text}");
+        assert_eq!(fixes("permission denied for function is_valid"), "");
     }
 
     #[test]

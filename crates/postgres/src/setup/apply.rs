@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::{Operation, is_row_security_error};
-use crate::error::{Error, FatalProblem, Reason};
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason, is_row_security_error};
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::TableName;

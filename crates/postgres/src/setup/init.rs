@@ -66,7 +66,7 @@ impl Admin {
         if self.source(target.slot()).await? == Source::Polling {
             return Box::pin(self.init_polling(target, backfill, on_progress)).await;
         }
-        self.require_direct_connection()?;
+        self.require_direct_connection().await?;
         self.create_objects(target, on_progress).await?;
         self.ensure_slot(target, options, backfill, on_progress).await
     }

@@ -26,6 +26,13 @@ pub struct Planned {
     pub(crate) needs: Needs,
 }
 
+impl Planned {
+    /// Whether the step creates a table or adds columns to one.
+    pub(super) fn adds_columns(&self) -> bool {
+        !self.present && ["create table ", "alter table "].iter().any(|start| self.sql.starts_with(start))
+    }
+}
+
 /// The privileges needed to create an object, which determine the advice for SQLSTATE 42501.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Needs {

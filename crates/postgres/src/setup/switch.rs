@@ -104,7 +104,7 @@ impl Admin {
         options: SlotOptions,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        self.require_direct_connection()?;
+        self.require_direct_connection().await?;
         // A concurrent switch would take this one's new slot for a leftover. The lock ends with the connection.
         let observer = self.second_connection().await?;
         observer.lock_recovery(target.slot()).await?;

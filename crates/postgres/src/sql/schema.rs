@@ -42,6 +42,18 @@ pub(crate) fn create_table(table: &str) -> &'static str {
         .expect("schema.sql defines the table")
 }
 
+/// Whether a file defines a `table` or a `function` of this name in the schema `postrider`.
+pub(crate) fn defines(kind: &str, name: &str) -> bool {
+    let definitions =
+        [format!("{kind} postrider.{name}("), format!("{kind} if not exists postrider.{name} (")];
+    SQL_FILES.iter().any(|(_, script)| definitions.iter().any(|definition| script.contains(definition)))
+}
+
+/// Whether `init` adds a column of this name to a table of an earlier release.
+pub(crate) fn adds_column(name: &str) -> bool {
+    SQL_FILES.iter().any(|(_, script)| script.contains(&format!("add column if not exists {name} ")))
+}
+
 /// A one-line statement that creates the standard outbox table under another name. It omits `due_at`, which the
 /// relay would ignore there.
 pub(crate) fn create_outbox(table: &TableName) -> String {

@@ -11,11 +11,13 @@ mod paused;
 mod postgres;
 mod queues;
 mod rabbitmq;
+mod routing;
 mod versions;
 
 use std::process::ExitCode;
 
 use super::exit_code;
+use super::status::local_relay_status;
 use crate::cli::Doctor;
 use crate::config::{Config, build};
 use crate::output::{print, print_json};
@@ -24,10 +26,18 @@ use finding::{Level, report};
 #[cfg(test)]
 pub(crate) use list::findings_reference;
 
-/// Checks PostgreSQL and RabbitMQ concurrently. Exits with 1 if any finding is an error.
+/// Checks PostgreSQL, then RabbitMQ. Exits with 1 if any finding is an error.
 pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<ExitCode> {
-    let (mut findings, broker, paused) =
-        tokio::join!(postgres::check(config), rabbitmq::check(config), Box::pin(paused::check(config)));
+    let mut destinations = routing::Destinations::new();
+    // No relay may answer at `http.listen`, because `doctor` also runs before the first start.
+    let (mut findings, relay) = tokio::join!(
+        Box::pin(postgres::check(config, &mut destinations)),
+        Box::pin(local_relay_status(config))
+    );
+    let usage =
+        rabbitmq::Usage { is_relay_ready: relay.as_ref().is_ok_and(|relay| relay.ready), destinations };
+    let broker = Box::pin(rabbitmq::check(config, &usage)).await;
+    let paused = relay.ok().and_then(paused::check);
     findings.extend(broker.into_iter().chain(paused));
     if args.output.json {
         print_json(&findings)?;

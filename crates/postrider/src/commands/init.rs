@@ -19,10 +19,12 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let server = build::server(config)?;
     if init.inbox {
         let admin = Admin::connect(&server.allow_pooler()).await?;
+        check_subscribers(init, &admin, None).await?;
         if init.dry_run {
             print_plan(&admin.inbox_plan().await?)?;
         } else {
             admin.init_inbox(&mut |progress| print_progress(&progress)).await?;
+            warn_about_backups(&admin).await?;
             print("next: grant postrider_consumer to the role that your consumer logs in as\n")?;
         }
         return Ok(ExitCode::SUCCESS);
@@ -38,6 +40,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         build::check_polling(config).map_err(postrider_postgres::Error::from)?;
     }
     report::add("source", source);
+    check_subscribers(init, &admin, Some((&target, source))).await?;
     let is_new = !admin.inspect(&target).await.is_ok_and(|inspection| inspection.record.is_some());
     let switches = source != recorded && admin.inspect(&target).await?.record.is_some();
     let backfill = publishes.then_some(&rows);
@@ -96,7 +99,32 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if init.roles {
         admin.init_roles(&target, on_progress).await?;
     }
+    warn_about_backups(&admin).await?;
     handle_existing_rows(config, init, &admin, target).await
+}
+
+/// Refuses to create tables that would stop a subscriber. If the database seems to have none, this only warns.
+async fn check_subscribers(
+    init: &Init,
+    admin: &Admin,
+    relay: Option<(&RelayTarget, Source)>,
+) -> anyhow::Result<()> {
+    if init.subscribers_ready {
+        return Ok(());
+    }
+    let Some(published) = postrider_postgres::published_tables(admin, relay).await? else { return Ok(()) };
+    if published.has_subscriber && !init.dry_run {
+        return Err(postrider_postgres::Error::from(published.problem).into());
+    }
+    notice(&published.problem.to_string());
+    Ok(())
+}
+
+async fn warn_about_backups(admin: &Admin) -> anyhow::Result<()> {
+    if let Some(problem) = postrider_postgres::owner_backup_problem(admin).await? {
+        notice(&problem.to_string());
+    }
+    Ok(())
 }
 
 /// The source that `--source` names, or else the one that the relay has used.
@@ -109,7 +137,7 @@ async fn choose_source(
     // Later steps explain a failed inspection better.
     let inspection = admin.inspect(target).await.ok();
     let mut dropped = None;
-    if let Some(inspection) = &inspection {
+    if let Some(inspection) = inspection.as_ref().filter(|inspection| !inspection.schema) {
         dropped = admin.dropped_polling_schema(target, inspection, false).await?;
     }
     let is_new = inspection.is_some_and(|inspection| inspection.record.is_none());

@@ -64,6 +64,13 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
     Ok(exit_code(is_clean))
 }
 
+/// The exchange and the routing key of each message that the rows are mapped to.
+pub(super) fn destinations(config: &Config, name: &TableName, table: &TableSample) -> Vec<(String, String)> {
+    let destination =
+        |mut entry: Entry| entry.properties.remove("exchange").zip(entry.properties.remove("routing_key"));
+    map_rows(config, name, table, false).unwrap_or_default().into_iter().filter_map(destination).collect()
+}
+
 fn map_rows(
     config: &Config,
     name: &TableName,

@@ -99,8 +99,10 @@ fn log_failing_route(exchange: &str, routing_key: &str, reason: Reason, quaranti
 /// Advice to append to the broker's error for outages that do not end by themselves.
 pub(crate) fn outage_hint(outage: OutageKind) -> &'static str {
     match outage {
-        OutageKind::Login => "; the user or the password is wrong; see the runbook",
-        OutageKind::Vhost | OutageKind::Exchange => "; `postrider doctor` prints the commands that fix it",
+        OutageKind::Login => {
+            "; the user or the password is wrong, or the user may not connect from here; see the runbook"
+        }
+        OutageKind::Vhost | OutageKind::Exchange => "; `postrider doctor` looks for the cause",
         OutageKind::Unreachable
         | OutageKind::Tls
         | OutageKind::Silent

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryFutureExt as _};
-use lapin::options::{BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
+use lapin::options::{
+    BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, QueueDeclareOptions, QueueDeleteOptions,
+};
 use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
 use lapin::{BasicProperties, Channel, Confirmation};
 
@@ -105,6 +107,36 @@ pub async fn missing_canary_permissions(
         (matches!(write, Some(WriteFound::Refused(_))), "write on amq.default".to_owned()),
     ];
     Ok(permissions.into_iter().filter_map(|(is_missing, name)| is_missing.then_some(name)).collect())
+}
+
+/// Declares the canary's queue as the relay does, and deletes it again if it is new and unused. Returns the broker's
+/// message if that is refused, for example because of a limit on queues.
+pub async fn refused_canary_queue(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    queue: &str,
+) -> Result<Option<String>, Outage> {
+    let broker = Box::pin(LapinConnection::connect(endpoint, settings)).await?;
+    let declare = async |passive| {
+        let channel = broker.connection.create_channel().await?;
+        let options = QueueDeclareOptions { durable: true, passive, ..QueueDeclareOptions::default() };
+        channel.queue_declare(queue.into(), options, arguments()).await.map(|_| channel)
+    };
+    let declaring = async {
+        let is_new = declare(true).await.is_err();
+        match declare(false).await {
+            Ok(channel) if is_new => {
+                let unused = QueueDeleteOptions { if_unused: true, if_empty: true, nowait: false };
+                // This fails if a relay has just started to use the queue.
+                let _ = channel.queue_delete(queue.into(), unused).await;
+                Ok(None)
+            }
+            declared => Ok(declared.err().as_ref().map(describe)),
+        }
+    };
+    let refused = with_timeout(endpoint.connect_timeout, "declare the canary's queue", declaring).await;
+    broker.close(CLOSE_TIMEOUT).await;
+    refused
 }
 
 async fn subscribe(broker: &LapinConnection, queue: &str) -> lapin::Result<(Channel, lapin::Consumer)> {

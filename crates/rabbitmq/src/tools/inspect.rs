@@ -1,14 +1,15 @@
 //! Checks the exchange and the user's permissions for `doctor`, without changing the broker.
 //!
-//! The exchange is declared only if it already exists, and the test message is published in a transaction
-//! that is rolled back.
+//! A missing exchange is declared in a way that the broker rejects after it has checked the permission, and test
+//! messages are published in a transaction that is rolled back.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use lapin::options::{BasicPublishOptions, ExchangeDeclareOptions};
-use lapin::types::{FieldTable, ShortString};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Connection, ExchangeKind};
 use tokio::select;
 use tokio::time::timeout;
@@ -75,6 +76,59 @@ pub async fn inspect(endpoint: &Endpoint, settings: &Settings) -> Result<Inspect
     found
 }
 
+/// Finds out whether the relay could declare the exchange, which does not exist yet. Returns the broker's reply code and
+/// message if it could not.
+///
+/// # Errors
+///
+/// The connection failed or timed out.
+pub async fn refused_creation(
+    endpoint: &Endpoint,
+    settings: &Settings,
+) -> Result<Option<(u16, String)>, Outage> {
+    // RabbitMQ checks the type, the permission and the name before it finds that this argument is not a string.
+    const ARGUMENT: &str = "alternate-exchange";
+    let broker = LapinConnection::connect(endpoint, settings).await?;
+    let declaring = async {
+        let mut invalid = FieldTable::default();
+        invalid.insert(ARGUMENT.into(), AMQPValue::Boolean(true));
+        let Err(error) = declare_with(&broker.connection, settings, invalid).await else { return Ok(None) };
+        Ok(Some(refusal("declare the exchange", &error)?).filter(|(_, text)| !text.contains(ARGUMENT)))
+    };
+    let refused = with_timeout(endpoint.connect_timeout, "declare the exchange", declaring).await;
+    broker.close(CLOSE_TIMEOUT).await;
+    refused
+}
+
+/// Returns the first of these routing keys with which the user may not publish to the exchange, and the refusal. The
+/// broker checks the permission even if the exchange does not exist.
+///
+/// # Errors
+///
+/// The connection failed or timed out.
+pub async fn first_refused_key<'a>(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    keys: &'a BTreeSet<String>,
+) -> Result<Option<(&'a str, WriteFound)>, Outage> {
+    let broker = LapinConnection::connect(endpoint, settings).await?;
+    let mut events = broker.connection.events_listener().boxed();
+    let publishing = async {
+        for key in keys {
+            match try_write(&broker.connection, &mut events, &settings.exchange, key).await? {
+                WriteFound::Allowed => {}
+                WriteFound::Blocked(_) => break,
+                WriteFound::Refused(reply) if !reply.starts_with("403") => break,
+                refusal => return Ok(Some((key.as_str(), refusal))),
+            }
+        }
+        Ok(None)
+    };
+    let refused = with_timeout(endpoint.connect_timeout, "try the routing keys", publishing).await;
+    broker.close(CLOSE_TIMEOUT).await;
+    refused
+}
+
 async fn check_exchange(connection: &Connection, settings: &Settings) -> Result<Inspection, Outage> {
     let mut events = connection.events_listener().boxed();
     let channel_max = connection.configuration().channel_max();
@@ -84,7 +138,7 @@ async fn check_exchange(connection: &Connection, settings: &Settings) -> Result<
         return Ok(Inspection { exchange, write: None, channel_max });
     }
     // `try_write` reads errors from the event stream, so it must precede anything else that can be refused.
-    let write = try_write(connection, &mut events, &settings.exchange).await?;
+    let write = try_write(connection, &mut events, &settings.exchange, ROUTING_KEY).await?;
     // A blocked connection would not answer the declaration.
     let redeclare = settings.declare && !matches!(write, WriteFound::Blocked(_));
     let exchange = if redeclare { try_declare(connection, settings).await? } else { ExchangeFound::There };
@@ -93,6 +147,14 @@ async fn check_exchange(connection: &Connection, settings: &Settings) -> Result<
 
 /// Declares the exchange, or checks that it exists. The default exchange always exists and cannot be declared.
 async fn declare_exchange(connection: &Connection, settings: &Settings) -> lapin::Result<()> {
+    declare_with(connection, settings, FieldTable::default()).await
+}
+
+async fn declare_with(
+    connection: &Connection,
+    settings: &Settings,
+    arguments: FieldTable,
+) -> lapin::Result<()> {
     if settings.exchange.is_empty() {
         return Ok(());
     }
@@ -101,7 +163,7 @@ async fn declare_exchange(connection: &Connection, settings: &Settings) -> lapin
     let kind = ExchangeKind::Custom(settings.exchange_type.clone());
     // A refusal closes the channel, so each declaration uses a new one.
     let channel = connection.create_channel().await?;
-    channel.exchange_declare(name, kind, options, FieldTable::default()).await?;
+    channel.exchange_declare(name, kind, options, arguments).await?;
     channel.close(200, ShortString::default()).await
 }
 
@@ -120,14 +182,18 @@ async fn try_write(
     connection: &Connection,
     events: &mut BoxStream<'static, lapin::Event>,
     exchange: &str,
+    routing_key: &str,
 ) -> Result<WriteFound, Outage> {
-    let name = ShortString::try_new(exchange)
-        .map_err(|_| Outage::new(OutageKind::Exchange, "name the exchange: over 255 bytes".to_owned()))?;
+    let short = |text| {
+        let reason = "name the exchange and the routing key: over 255 bytes";
+        ShortString::try_new(text).map_err(|_| Outage::new(OutageKind::Exchange, reason.to_owned()))
+    };
+    let (name, routing_key) = (short(exchange)?, short(routing_key)?);
     let publishing = async {
         let channel = connection.create_channel().await?;
         channel.tx_select().await?;
         let options = BasicPublishOptions { mandatory: true, immediate: false };
-        channel.basic_publish(name, ROUTING_KEY.into(), options, &[], BasicProperties::default()).await?;
+        channel.basic_publish(name, routing_key, options, &[], BasicProperties::default()).await?;
         channel.tx_rollback().await?;
         channel.close(200, ShortString::default()).await
     };
@@ -178,6 +244,10 @@ async fn notification(events: &mut BoxStream<'static, lapin::Event>) -> Option<N
 /// Returns the reply code and message of a broker error. Any other error is an outage.
 fn refusal(step: &str, error: &lapin::Error) -> Result<(u16, String), Outage> {
     match reply_code(error) {
+        // A limit on channels closes the connection, and says nothing about the exchange.
+        Some(code @ 530) => {
+            Err(Outage::new(OutageKind::of_login(code), format!("{step}: {}", describe(error))))
+        }
         Some(code) => Ok((code, describe(error))),
         None => Err(Outage::new(OutageKind::Broken, format!("{step}: {}", describe(error)))),
     }

@@ -7,6 +7,7 @@
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::checks::INIT;
 use crate::preflight::coverage::table_array;
 use crate::preflight::inspect::Inspection;
 use crate::sql::target::RelayTarget;
@@ -41,7 +42,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the problem if the schema is missing and the relay polled, as the comment shows or the caller knows.
+    /// Returns the problem if the relay polled but has no record. Either its triggers remain, or the schema is missing
+    /// and the comment shows it or the caller knows.
     #[doc(hidden)]
     pub async fn dropped_polling_schema(
         &self,
@@ -50,7 +52,18 @@ impl Admin {
         has_polled: bool,
     ) -> Result<Option<FatalProblem>, Error> {
         let has_slot = inspection.slot.as_ref().is_some_and(|slot| slot.is_ours(&inspection.database));
-        if inspection.schema || has_slot || self.has_polling_schema().await? {
+        if inspection.record.is_some() || has_slot {
+            return Ok(None);
+        }
+        if inspection.schema {
+            let slot = target.slot();
+            let what = format!("the relay {slot} has polling triggers but no row in postrider.relay");
+            let why = "Postrider's tables were emptied, as by a test suite or a schema-only restore; init records the \
+                relay again";
+            let problem = FatalProblem::new(Reason::NoSchema, what, why).fix(INIT);
+            return Ok(self.has_polling_triggers(slot).await?.then_some(problem));
+        }
+        if self.has_polling_schema().await? {
             return Ok(None);
         }
         let commented = format!("select {} and d.description = $1", commented_tables(target));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::SimpleQueryMessage;
@@ -82,6 +82,33 @@ impl Lease {
         Ok(Self { confirmed: row.confirmed, keeper: Some(Arc::new(keeper)), ..lease })
     }
 
+    /// Takes the lease, reads one event and runs a round, in a transaction that the caller rolls back. If a relay has
+    /// the lease, this acts in its name, and delays its next round until the rollback.
+    pub(crate) async fn rehearse(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+        let as_holder = |holder: &str| {
+            let arguments = format!("{}, {}", literal(target.slot()), literal(holder));
+            Self { admin: admin.clone(), arguments, duration: Duration::ZERO, confirmed: 0, keeper: None }
+        };
+        as_holder("doctor/0")
+            .try_call::<IgnoredAny>("take the lease", "acquire_lease", "'1 min', true")
+            .await?;
+        let lock = "select holder, confirmed, seen from postrider.poller where slot = $1 and holder is not null for update";
+        // There is no row if a relay has released the lease in the meantime.
+        let Some(row) = admin.query("take the lease", Operation::Poll, lock, &[target.slot()]).await?.pop()
+        else {
+            return Ok(());
+        };
+        let (lease, confirmed, seen): (Self, i64, i64) = (as_holder(row.get(0)), row.get(1), row.get(2));
+        let read = format!(
+            "select from postrider.read_captured({}, {confirmed} - 1, {seen}, 1, 1)",
+            lease.arguments
+        );
+        admin.query("read the captured events", Operation::Poll, &read, &[]).await?;
+        // A round that releases the lease always writes.
+        let round = format!("'0', {confirmed}, {confirmed} - 1, '{{}}'");
+        lease.try_call::<IgnoredAny>("poll for events", "poll", &round).await.map(drop)
+    }
+
     /// Extends the lease on another connection, and never takes it back from another relay. Errors are left to the
     /// first round, which fails if the lease was lost.
     async fn keep(self) {
@@ -118,16 +145,26 @@ impl Lease {
         function: &str,
         more: &str,
     ) -> Result<T, Error> {
+        match self.try_call(what, function, more).await {
+            Err(error) => Err(self.admin.blame_own_tables(error).await),
+            result => result,
+        }
+    }
+
+    /// Like [`Self::call`], but does not query the server after an error.
+    async fn try_call<T: DeserializeOwned>(
+        &self,
+        what: &str,
+        function: &str,
+        more: &str,
+    ) -> Result<T, Error> {
         let sql = format!(
             "set transaction isolation level read committed read write; set local statement_timeout = 0;
              select pg_catalog.to_jsonb(postrider.{function}({}, {more}))",
             self.arguments
         );
         let query = self.admin.0.client.raw.simple_query(&sql);
-        let messages = match self.admin.with_timeout(what, Operation::Poll, CALL_TIMEOUT, query).await {
-            Ok(messages) => messages,
-            Err(error) => return Err(self.admin.blame_own_tables(error).await),
-        };
+        let messages = self.admin.with_timeout(what, Operation::Poll, CALL_TIMEOUT, query).await?;
         let json = messages.iter().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0),
             _ => None,

@@ -1,14 +1,20 @@
 //! Checks each enabled feature that needs more of a server than delivery does.
 
-use postrider_postgres::{Admin, Error, Feature, RelayTarget, check_feature};
-use postrider_rabbitmq::{Endpoint, Settings, missing_canary_permissions};
+use postrider_postgres::{Admin, Error, Feature, RelayTarget, check_feature, rehearse_feature};
+use postrider_rabbitmq::{Endpoint, Settings, missing_canary_permissions, refused_canary_queue};
 
 use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::config::{Config, build};
 
-/// Checks the features as the role of `postgres.url`, which is the one that runs them.
-pub(super) async fn check_postgres(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+/// Checks the features as the role of `postgres.url`, which is the one that runs them. Their statements are run only if
+/// the relay `can_deliver`, because they would otherwise fail for the same reason.
+pub(super) async fn check_postgres(
+    admin: &Admin,
+    target: &RelayTarget,
+    config: &Config,
+    can_deliver: bool,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     let recovers = config.recover.auto && config.outbox.only.is_empty();
     if config.recover.auto && !recovers {
@@ -26,24 +32,30 @@ pub(super) async fn check_postgres(admin: &Admin, target: &RelayTarget, config: 
         ("canary.every_s", config.canary.every.map(|_| Feature::Canary)),
     ] {
         let Some(feature) = feature else { continue };
-        findings.push(match check_feature(admin, target, feature).await {
-            Ok(()) => continue,
+        let result = match check_feature(admin, target, feature).await {
+            Ok(()) if can_deliver => Box::pin(rehearse_feature(admin, target, feature)).await,
+            result => result.map(|()| None),
+        };
+        findings.push(match result {
+            Ok(None) => continue,
+            Ok(Some(why)) => {
+                Finding::postgres(Code::Feature, Level::Warning, format!("{key} was not fully tried"), why)
+            }
             Err(Error::Stop(problem)) => {
                 let what = format!("{key} cannot work: {}", problem.what);
                 Finding::postgres(Code::Feature, Level::Error, what, problem.why).fixes(problem.cure)
             }
-            Err(error) => Finding::postgres(
-                Code::Feature,
-                Level::Warning,
-                format!("failed to check {key}"),
-                error.to_string(),
-            ),
+            Err(error) => {
+                let (cause, fixes) = error.description_and_fix();
+                let what = format!("{key} cannot work: failed to {cause}");
+                Finding::postgres(Code::Feature, Level::Error, what, "").fixes(fixes)
+            }
         });
     }
     findings
 }
 
-/// Checks the canary's permissions. `fix` grants them.
+/// Checks the canary's connection, permissions and queue. `fix` grants the permissions.
 pub(super) async fn check_broker(
     endpoint: &Endpoint,
     settings: &Settings,
@@ -51,18 +63,20 @@ pub(super) async fn check_broker(
     fix: String,
 ) -> Option<Finding> {
     config.canary.every?;
-    match Box::pin(missing_canary_permissions(endpoint, settings, &build::canary(config))).await {
-        Ok(missing) if missing.is_empty() => None,
+    let queue = build::canary(config);
+    let cannot_work = |cause, why| {
+        Finding::broker(Code::Feature, Level::Error, format!("canary.every_s cannot work: {cause}"), why)
+    };
+    let refusal = match Box::pin(missing_canary_permissions(endpoint, settings, &queue)).await {
+        Ok(missing) if missing.is_empty() => Box::pin(refused_canary_queue(endpoint, settings, &queue)).await,
         Ok(missing) => {
-            let what = format!("canary.every_s cannot work: the user lacks {}", missing.join(", "));
             let why = "the command below grants all permissions in the virtual host, but narrower patterns also work";
-            Some(Finding::broker(Code::Feature, Level::Error, what, why).fix(fix))
+            return Some(cannot_work(format!("the user lacks {}", missing.join(", ")), why).fix(fix));
         }
-        Err(outage) => Some(Finding::broker(
-            Code::Feature,
-            Level::Warning,
-            "failed to check canary.every_s",
-            outage.to_string(),
-        )),
-    }
+        Err(outage) => Err(outage),
+    };
+    Some(match refusal {
+        Ok(reply) => cannot_work(format!("failed to declare the queue {queue:?}: {}", reply?), ""),
+        Err(outage) => cannot_work(format!("failed to {outage}"), "the canary has a connection of its own"),
+    })
 }

@@ -54,14 +54,14 @@ findings! {
     "PostgreSQL is unreachable, starting up, out of connections, or a standby."
     "Start the server, or correct the host in `postgres.url`."
 3 Pooler "pooler" "error" [FindingCode::Stop(Reason::Pooler)]
-    "The URL points to a pooler, which cannot stream a slot."
+    "The URL points to a pooler such as PgBouncer or Pgpool-II, which cannot stream a slot."
     "Connect directly, or use [polling](polling.md)."
 4 Password "postgres_password" "error" [FindingCode::Stop(Reason::Password)]
     "The server rejected the password."
     "`alter role … password`"
 5 Login "postgres_login" "error" [FindingCode::Stop(Reason::Login)]
-    "The role does not exist, lacks `LOGIN`, or is rejected by `pg_hba.conf`. As a warning: its connection \
-     limit is too low."
+    "The role does not exist, lacks `LOGIN`, or is rejected by `pg_hba.conf`. Or a connection limit is \
+     too low, which is a warning if only spare connections are refused."
     "`create role`, `alter role`, or a line in `pg_hba.conf`"
 6 NoDatabase "database_missing" "error" [FindingCode::Stop(Reason::NoDatabase)]
     "The database does not exist."
@@ -179,8 +179,8 @@ findings! {
 41 SenderTimeout "wal_sender_timeout" "warning" [FindingCode::SenderTimeout]
     "`wal_sender_timeout` is off, or below 2 seconds."
     "`alter system set wal_sender_timeout`"
-42 NoWalsender "walsenders" "warning" [FindingCode::NoWalsender]
-    "Every walsender of the server is in use."
+42 NoWalsender "walsenders" "error" [FindingCode::NoWalsender]
+    "Every walsender of the server is in use. It is only a warning while the relay has one."
     "`alter system set max_wal_senders`, and a restart"
 43 NotDurable "not_durable" "warning" [FindingCode::NotDurable]
     "`fsync` or `full_page_writes` is off. As an error: one of Postrider's tables is unlogged."
@@ -201,10 +201,10 @@ findings! {
     "The slot is not synchronised to the standbys (PostgreSQL 17 and later)."
     "`ALTER_REPLICATION_SLOT … (FAILOVER true)`"
 49 BlockedByStandby "blocked_by_standby" "error" [FindingCode::BlockedByStandby]
-    "A slot in `synchronized_standby_slots` is missing or inactive, so PostgreSQL sends the relay nothing."
-    "Restore the standby, or remove its slot from the setting."
+    "A standby that `synchronized_standby_slots` or `synchronous_standby_names` requires is unavailable, so delivery stops."
+    "Restore the standby, or remove it from that setting."
 50 RelayIsSynchronous "relay_is_synchronous" "warning" [FindingCode::RelayIsSynchronous]
-    "`synchronous_standby_names` matches the relay, so a commit can succeed although no real standby has it."
+    "`synchronous_standby_names` matches the relay, which can delay a commit briefly."
     "List only the real standbys by name."
 51 TwoPrimaries "two_primaries" "warning" [FindingCode::TwoPrimaries]
     "Two hosts in `postgres.url` accept writes."
@@ -214,8 +214,8 @@ findings! {
     "Set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work. \
-     As a warning: `outbox.only` disables `recover.auto`."
-    "Grant the printed privileges."
+     As a warning: `outbox.only` disables `recover.auto`, or a trigger could not be tried."
+    "Grant the printed privileges, or correct what the message names."
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
      quarantined."
@@ -237,7 +237,7 @@ findings! {
     "`rabbitmqctl add_vhost`, `rabbitmqctl set_permissions`"
 64 ExchangeMissing "exchange_missing" "error, or note if `run` declares it"
     "The exchange does not exist."
-    "Declare it with the printed command."
+    "Declare it, or let the user declare it, with the printed command."
 65 ExchangeDifferent "exchange_different" "error"
     "The exchange has another type, or is not durable (406)."
     "`rabbitmq.exchange_type`, or `rabbitmq.declare = false`"
@@ -248,9 +248,9 @@ findings! {
     "The user may not publish to the exchange (403)."
     "`rabbitmqctl set_permissions`"
 68 TopicPermissions "topic_permissions" "warning"
-    "Topic permissions limit the routing keys."
+    "Topic permissions limit the routing keys. As an error: they refuse the key of an event in the outbox."
     "Review them with `rabbitmqctl list_user_topic_permissions`."
-69 Blocked "broker_blocked" "warning"
+69 Blocked "broker_blocked" "error"
     "A memory or disk alarm blocks all publishers."
     "See `rabbitmq-diagnostics alarms`."
 70 FewChannels "channel_max" "warning"
@@ -310,6 +310,9 @@ findings! {
 112 UntrustedFunction "untrusted_code" "warning"
     "Using an outbox table would run another role's code, or another role may create functions in the schema `postrider`."
     "See [Code of other roles](security.md#code-of-other-roles)."
+120 StepFailed "step_failed" "error"
+    "A server refused a step of the relay for a reason that has no finding of its own. The step and the server's message are printed."
+    "Remove the obstacle that the message names. A fix is printed only if the cause is certain."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

@@ -1,17 +1,20 @@
 //! Runs the PostgreSQL checks and converts their results to findings.
 
-use postrider_postgres::{self as postgres, Admin, Error, FatalProblem, FindingCode, Severity};
+use postrider_postgres::{
+    self as postgres, Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity, Workload,
+};
 
 use super::certificates;
 use super::finding::{Finding, Level};
 use super::list::Code;
+use super::routing::{self, Destinations};
 use super::versions;
 use crate::commands::{column_types, connect};
 use crate::config::{Config, build};
 use crate::metrics::Side;
 
-/// Checks the database. A connection failure is returned as a finding.
-pub(super) async fn check(config: &Config) -> Vec<Finding> {
+/// Checks the database and collects the `destinations` of its events. A connection failure is returned as a finding.
+pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> Vec<Finding> {
     let (server, target) = match build::server(config).and_then(|server| Ok((server, build::target(config)?)))
     {
         Ok(settings) => settings,
@@ -19,7 +22,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     };
     let admin = match Admin::connect(&server).await {
         Ok(admin) => admin,
-        Err(error) => return vec![from_error(error)],
+        Err(error) => return vec![from_login_error(error)],
     };
     let connected = format!("PostgreSQL {} answers at {}", admin.version(), admin.endpoint());
     let mut findings = vec![Finding::passed(Side::Postgres, connected)];
@@ -44,7 +47,13 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
         }
         Err(error) => findings.push(from_error(error)),
     }
-    findings.extend(super::features::check_postgres(&admin, &target, config).await);
+    let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
+    if has_no_error(&findings) {
+        findings.extend(Box::pin(rehearse(&admin, &target, config)).await);
+    }
+    let can_deliver = has_no_error(&findings);
+    findings.extend(super::features::check_postgres(&admin, &target, config, can_deliver).await);
+    *destinations = routing::destinations(&admin, &target, config).await;
     // A missing table or privilege has been reported above.
     if let Ok(undelivered) = admin.undelivered(target.slot()).await {
         findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));
@@ -74,6 +83,25 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
         Err(error) => findings.push(from_error(error)),
     }
     findings
+}
+
+/// Runs the relay's own statements and rolls them back.
+async fn rehearse(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    let features = [
+        config.prune.older_than.is_some(),
+        config.outbox.published_at().is_some(),
+        config.canary.every.is_some(),
+    ];
+    let workload = Workload {
+        spills: config.limits.spill_bytes > 0,
+        feature_connections: features.into_iter().filter(|is_enabled| *is_enabled).count(),
+    };
+    match Box::pin(postgres::rehearse_delivery(admin, target, workload)).await {
+        Ok(rehearsal) => {
+            rehearsal.failures.into_iter().map(from_error).chain(rehearsal.connections.map(finding)).collect()
+        }
+        Err(error) => vec![from_error(error)],
+    }
 }
 
 /// Returns the publication that `--fix` may alter. If it cannot be inspected, it is treated as shared.
@@ -115,7 +143,22 @@ fn finding(result: postgres::Finding) -> Finding {
     Finding::postgres(cause.into(), level, what, why).fixes(cure)
 }
 
+/// Converts the failure of a step after the login. It has a specific code only if its cause is known.
 fn from_error(error: Error) -> Finding {
+    match error {
+        Error::Stop(problem) if problem.reason == Reason::Rights => {
+            let code = if problem.cure.is_empty() { Code::StepFailed } else { Code::MissingRight };
+            error_finding(code, problem.what, problem.why).fixes(problem.cure)
+        }
+        Error::Stop(_) => from_login_error(error),
+        Error::Standby { .. } | Error::Outage(_) => {
+            let (cause, fixes) = error.description_and_fix();
+            error_finding(Code::StepFailed, format!("failed to {cause}"), "").fixes(fixes)
+        }
+    }
+}
+
+fn from_login_error(error: Error) -> Finding {
     match error {
         Error::Stop(problem) => {
             let FatalProblem { reason, what, why, cure } = *problem;

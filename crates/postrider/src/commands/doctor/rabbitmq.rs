@@ -3,12 +3,12 @@
 //! The checks create nothing and leave no message behind. AMQP cannot list bindings or queue settings, so
 //! those checks need `rabbitmq.management_url`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use postrider_rabbitmq::{
-    Endpoint, ExchangeFound, Inspection, Outage, OutageKind, Settings, WriteFound, agreed_frame_max, inspect,
-    release_series,
+    Endpoint, Event, ExchangeFound, Inspection, Outage, OutageKind, Publisher, Settings, State, WriteFound,
+    agreed_frame_max, inspect, refused_creation, release_series,
 };
 use postrider_relay::Unrouted;
 use tokio::time::timeout;
@@ -17,16 +17,25 @@ use super::certificates;
 use super::definitions::{self, quoted};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use super::{queues, versions};
+use super::routing::Destinations;
+use super::{queues, routing, versions};
 use crate::config::{Config, RabbitMq, build};
 use crate::http_client::management::{Management, Unauthorized};
 use crate::metrics::Side;
 
 /// Applies once to all AMQP checks together, and once to the management API checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How the relay uses the broker.
+pub(super) struct Usage {
+    /// Whether a relay at `http.listen` is delivering.
+    pub(super) is_relay_ready: bool,
+    pub(super) destinations: Destinations,
+}
 
 /// Checks the broker. A connection failure is returned as a finding.
-pub(super) async fn check(config: &Config) -> Vec<Finding> {
+pub(super) async fn check(config: &Config, usage: &Usage) -> Vec<Finding> {
     let settings = match build::publisher(config) {
         Ok(settings) => settings,
         Err(error) => {
@@ -35,7 +44,10 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
         }
     };
     let mut findings = Vec::new();
-    if timeout(CHECK_TIMEOUT, check_endpoints(&settings, config, &mut findings)).await.is_err() {
+    if timeout(CHECK_TIMEOUT, Box::pin(check_endpoints(&settings, config, usage, &mut findings)))
+        .await
+        .is_err()
+    {
         let what = "the broker does not answer";
         findings.push(Finding::broker(Code::BrokerUnreachable, Level::Error, what, "check rabbitmq.url"));
     }
@@ -47,7 +59,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
 const ROUTES_MAX: usize = 20;
 
 /// Tries the endpoints in order and checks the first one that accepts the connection.
-async fn check_endpoints(settings: &Settings, config: &Config, findings: &mut Vec<Finding>) {
+async fn check_endpoints(settings: &Settings, config: &Config, usage: &Usage, findings: &mut Vec<Finding>) {
     let rabbitmq = &config.rabbitmq;
     for endpoint in &settings.endpoints {
         match Box::pin(inspect(endpoint, settings)).await {
@@ -60,9 +72,14 @@ async fn check_endpoints(settings: &Settings, config: &Config, findings: &mut Ve
                 for rabbitmq in others.into_values().take(ROUTES_MAX) {
                     findings.extend(check_route(endpoint, settings, rabbitmq).await);
                 }
-                findings.extend(
-                    super::features::check_broker(endpoint, settings, config, permissions(endpoint)).await,
-                );
+                let is_missing = matches!(inspection.exchange, ExchangeFound::Missing(_));
+                if is_missing && settings.declare {
+                    findings.extend(check_creation(endpoint, settings).await);
+                }
+                if findings.iter().all(|finding| finding.level != Level::Error) {
+                    findings.extend(routing::check(endpoint, settings, &usage.destinations).await);
+                }
+                findings.extend(Box::pin(check_publisher(endpoint, settings, config, usage)).await);
                 findings.extend(match Box::pin(postrider_rabbitmq::certificates(endpoint)).await {
                     Ok(chains) => certificates::check(Side::Broker, &chains.server, &chains.client),
                     Err(outage) => vec![outage_finding(&outage, endpoint)],
@@ -80,6 +97,56 @@ async fn check_endpoints(settings: &Settings, config: &Config, findings: &mut Ve
             Err(outage) => findings.push(outage_finding(&outage, endpoint)),
         }
     }
+}
+
+/// Checks that the relay could declare the missing exchange, and then publish to it.
+async fn check_creation(endpoint: &Endpoint, settings: &Settings) -> Vec<Finding> {
+    match Box::pin(refused_creation(endpoint, settings)).await {
+        Ok(None) => {
+            let keys = BTreeSet::from([String::new()]);
+            routing::check(endpoint, settings, &BTreeMap::from([(settings.exchange.clone(), keys)])).await
+        }
+        Ok(Some((code, reply))) => {
+            let what = format!("failed to declare exchange {:?}: {reply}", settings.exchange);
+            // A reserved name has this reply code too.
+            vec![if code == 403 && reply.contains("refused for user") {
+                let why = "it does not exist, and the user lacks the configure permission; the command below grants \
+                    all permissions in the virtual host, but narrower patterns also work";
+                Finding::broker(Code::ExchangeMissing, Level::Error, what, why).fix(permissions(endpoint))
+            } else {
+                Finding::broker(Code::StepFailed, Level::Error, what, "")
+            }]
+        }
+        Err(outage) => vec![outage_finding(&outage, endpoint)],
+    }
+}
+
+/// Starts the relay's publisher, which opens all of its channels, and checks the canary while it is connected. This
+/// reveals the limits of the user and the virtual host. A ready relay has shown that it fits, and has used up its share.
+async fn check_publisher(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    config: &Config,
+    usage: &Usage,
+) -> Vec<Finding> {
+    let (mut publisher, mut findings) = (None, Vec::new());
+    if !usage.is_relay_ready {
+        // The exchange has been checked, and must not be created.
+        let settings =
+            Settings { endpoints: vec![endpoint.clone()], exchange: String::new(), ..settings.clone() };
+        if let Event::State(State::Down(outage)) = publisher.insert(Publisher::start(settings)).next().await {
+            let why = format!(
+                "the publisher opens one connection with {} channels (rabbitmq.lanes), and running relays count towards a limit",
+                config.rabbitmq.lanes
+            );
+            return vec![Finding::broker(Code::StepFailed, Level::Error, format!("failed to {outage}"), why)];
+        }
+    }
+    findings.extend(super::features::check_broker(endpoint, settings, config, permissions(endpoint)).await);
+    if let Some(publisher) = publisher {
+        publisher.close(CLOSE_TIMEOUT).await;
+    }
+    findings
 }
 
 /// Checks the exchange of a `[[route]]`. The relay does not declare these.
@@ -178,7 +245,7 @@ fn current_type(reply: &str) -> Option<&str> {
     rest.rsplit_once("current is '")?.1.split('\'').next()
 }
 
-fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> Option<Finding> {
+pub(super) fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> Option<Finding> {
     match found {
         WriteFound::Allowed => None,
         WriteFound::Topics(reply) => {
@@ -189,6 +256,10 @@ fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> O
             );
             let list = format!("rabbitmqctl list_user_topic_permissions {}", quoted(endpoint.login()));
             Some(Finding::broker(Code::TopicPermissions, Level::Warning, what, why).fix(list))
+        }
+        WriteFound::Refused(reply) if !reply.contains("refused") && !reply.contains("internal exchange") => {
+            let what = format!("failed to publish to exchange {exchange:?}: {reply}");
+            Some(Finding::broker(Code::StepFailed, Level::Error, what, ""))
         }
         WriteFound::Refused(reply) if reply.contains("internal exchange") => {
             let what = format!("failed to publish to exchange {exchange:?}: {reply}");
@@ -205,7 +276,7 @@ fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> O
         WriteFound::Blocked(reason) => {
             let what = "the broker is blocked";
             let why = format!("it accepts no messages until its alarm clears ({reason})");
-            Some(Finding::broker(Code::Blocked, Level::Warning, what, why).fix("rabbitmq-diagnostics alarms"))
+            Some(Finding::broker(Code::Blocked, Level::Error, what, why).fix("rabbitmq-diagnostics alarms"))
         }
     }
 }
@@ -220,6 +291,12 @@ fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
     let failed = format!("failed to {outage}");
     let error = |code, why| Finding::broker(code, Level::Error, failed, why);
     match outage.kind {
+        // The same reply code announces a limit on connections.
+        OutageKind::Vhost
+            if !outage.reason.contains("not found") && !outage.reason.contains("refused for user") =>
+        {
+            error(Code::StepFailed, "")
+        }
         OutageKind::Vhost => {
             let finding = error(Code::Vhost, "the virtual host is in the path of the URL");
             // Otherwise the virtual host exists and the user has no permissions in it.
@@ -229,7 +306,10 @@ fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
         }
         OutageKind::Login => {
             let change = format!("rabbitmqctl change_password {} PASSWORD", quoted(endpoint.login()));
-            error(Code::BrokerLogin, "user or password is wrong").fix(change)
+            // By default, guest may connect only from the broker's own host. EXTERNAL uses no password.
+            let is_password = endpoint.login() != "guest" && !outage.reason.contains("EXTERNAL");
+            let why = "user or password is wrong, or the user may not connect from here; the broker's log says which";
+            error(Code::BrokerLogin, why).fixes(is_password.then_some(change))
         }
         OutageKind::Tls => error(Code::BrokerTls, "check cacertfile, certfile and keyfile in the URL"),
         OutageKind::Unreachable => {
@@ -272,12 +352,9 @@ async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
             let why = "the queues were not checked; this needs the rabbitmq_management plugin and a user with \
                  the policymaker tag (set_user_tags replaces existing tags) and at least empty permissions \
                  in the virtual host: rabbitmqctl set_permissions -p VHOST USER '^$' '^$' '^$'";
-            let cure = if error.is::<Unauthorized>() {
-                format!("rabbitmqctl set_user_tags {} policymaker", quoted(management.user()))
-            } else {
-                "rabbitmq-plugins enable rabbitmq_management".to_owned()
-            };
-            vec![Finding::broker(Code::Management, Level::Warning, what, why).fix(cure)]
+            let tag = format!("rabbitmqctl set_user_tags {} policymaker", quoted(management.user()));
+            let fix = error.is::<Unauthorized>().then_some(tag);
+            vec![Finding::broker(Code::Management, Level::Warning, what, why).fixes(fix)]
         }
     }
 }

@@ -7,6 +7,8 @@ mod features;
 mod fixture;
 mod message_ids;
 mod new_brokers;
+mod obstacles;
+mod other_tools;
 mod privileges;
 mod queue_settings;
 mod server;
@@ -29,6 +31,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("features.rs"),
     include_str!("message_ids.rs"),
     include_str!("new_brokers.rs"),
+    include_str!("obstacles.rs"),
     include_str!("privileges.rs"),
     include_str!("server.rs"),
     include_str!("../../faults/quarantine/auto_retry.rs"),

@@ -1,0 +1,176 @@
+//! Explains errors that were raised in a function of the application, such as an audit trigger.
+//!
+//! Such a function runs inside Postrider's statement, with its role and its session settings. The SQLSTATE then says
+//! nothing about Postrider's own objects, so none of the usual advice applies.
+
+use futures_util::future::BoxFuture;
+use tokio_postgres::error::{DbError, SqlState as Code};
+
+use super::admin::{Admin, QUERY_TIMEOUT};
+use super::client::text_parameters;
+use super::sqlstate::{self, Operation};
+use crate::error::{Condition, Error, FIX_PREFIX, SqlState};
+use crate::sql::quote::quoted;
+use crate::sql::schema;
+
+/// The errors for a name that was not found.
+const UNDEFINED: [Code; 3] = [Code::UNDEFINED_TABLE, Code::UNDEFINED_FUNCTION, Code::UNDEFINED_OBJECT];
+
+/// Returns the statement that lets the function $1 find the object $2, if the function has no search path of its own
+/// and exactly one schema has such an object. The path also keeps the function's own schema and the default.
+const SEARCH_PATH_FIX: &str = "
+select format('alter function %s set search_path = %s, pg_temp', min(p.oid::regprocedure::text), (
+    select string_agg(n.oid::regnamespace::text, ', ' order by n.oid <> min(o.schema), n.nspname) from pg_namespace n
+    where n.oid in (min(o.schema), min(p.pronamespace)) or n.nspname = 'public'))
+from pg_proc p, (
+    select relnamespace from pg_class where relname = $2
+    union select pronamespace from pg_proc where proname = $2
+    union select typnamespace from pg_type where typname = $2) o (schema)
+where $1 in (p.oid::regprocedure::text, p.proname, substr(p.oid::regprocedure::text, length(p.pronamespace::regnamespace::text) + 2))
+  and o.schema <> 'pg_catalog'::regnamespace
+  and not exists (select from unnest(p.proconfig) setting where starts_with(setting, 'search_path='))
+having count(*) = 1";
+
+/// An error and the function of the application that has raised it.
+pub(super) struct ForeignError<'a> {
+    error: &'a DbError,
+    function: &'a str,
+}
+
+impl<'a> ForeignError<'a> {
+    pub(super) fn of(error: &'a DbError) -> Option<Self> {
+        Some(Self { error, function: foreign_function(error.where_()?)? })
+    }
+
+    /// The result is an outage, so a relay continues once the function is corrected. `search_path_fix` is the result of
+    /// [`SEARCH_PATH_FIX`].
+    pub(super) fn explain(&self, what: &str, role: &str, search_path_fix: Option<String>) -> Error {
+        let Self { error, function } = self;
+        let (message, code) = (error.message(), error.code().code());
+        let mut text = format!(
+            "{what}: {message}, in the function {function}, which is not part of Postrider and ran as role {}",
+            quoted(role)
+        );
+        let mut fix = search_path_fix;
+        if self.unqualified_name().is_some() {
+            text += "; Postrider's sessions pin search_path to pg_catalog, so the function must name the schema of each \
+                object or have a search_path of its own";
+        } else if error.routine() == Some(sqlstate::ROW_SECURITY_ROUTINE) {
+            text += "; Postrider's sessions turn row_security off";
+            fix = Some(format!("alter function {function} set row_security = on"));
+        }
+        match (fix, SqlState::parse(code)) {
+            (Some(fix), _) => Error::Outage(format!("{text} (SQLSTATE {code}){FIX_PREFIX}{fix}")),
+            (None, Some(code)) => Error::with_condition(Condition::Server(code), text),
+            (None, None) => Error::Outage(text),
+        }
+    }
+
+    /// The name that the function could not resolve, if it has no schema.
+    fn unqualified_name(&self) -> Option<&'a str> {
+        UNDEFINED.contains(self.error.code()).then(|| missing_name(self.error.message()))?
+    }
+}
+
+impl Admin {
+    /// Classifies the failure of a statement. If a function of the application has missed an object, this looks for
+    /// the object on another connection, because the failure may have aborted a transaction.
+    pub(crate) fn classify<'a>(
+        &'a self,
+        what: &'a str,
+        operation: Operation,
+        error: &'a tokio_postgres::Error,
+    ) -> BoxFuture<'a, Error> {
+        Box::pin(async move {
+            let foreign = error.as_db_error().and_then(ForeignError::of);
+            let Some((name, foreign)) = foreign.and_then(|error| Some((error.unqualified_name()?, error)))
+            else {
+                return sqlstate::sql(what, operation, error, &self.0.server);
+            };
+            let lookup = async {
+                let (admin, names) = (self.second_connection().await.ok()?, [foreign.function, name]);
+                let rows =
+                    admin.0.client.query_typed(SEARCH_PATH_FIX, &text_parameters(&names)).await.ok()?;
+                rows.first().map(|row| row.get(0))
+            };
+            let fix = tokio::time::timeout(QUERY_TIMEOUT, lookup).await.ok().flatten();
+            foreign.explain(what, &self.0.server.user, fix)
+        })
+    }
+}
+
+/// The innermost function in an error's context that is not Postrider's.
+fn foreign_function(context: &str) -> Option<&str> {
+    context.lines().filter_map(function_of_frame).find(|function| {
+        let name = function.split('(').next().unwrap_or_default();
+        match name.split_once('.') {
+            Some((schema, name)) => {
+                !(schema.starts_with("pg_") || (schema == "postrider" && schema::defines("function", name)))
+            }
+            None => !schema::defines("function", name),
+        }
+    })
+}
+
+/// The function in one line of a context. PL/pgSQL prints a signature, and other languages print a quoted name.
+fn function_of_frame(line: &str) -> Option<&str> {
+    if line.contains("PL/pgSQL") {
+        let open = line.find('(')?;
+        let mut in_quotes = false;
+        let space = line[..open].rfind(|character| {
+            in_quotes ^= character == '"';
+            character == ' ' && !in_quotes
+        })?;
+        return Some(&line[space + 1..=open + line[open..].find(')')?]).filter(|name| !name.starts_with('('));
+    }
+    (line.starts_with("SQL function ") || line.starts_with("PL/")).then(|| line.split('"').nth(1))?
+}
+
+/// The object of a message such as `relation "log" does not exist` or `function log(text) does not exist`, in any
+/// language, unless its name has a schema.
+fn missing_name(message: &str) -> Option<&str> {
+    let name = match message.split_once('(') {
+        Some((before, _)) => before.rsplit(' ').next(),
+        None => message.split(['"', '«', '»']).nth(1),
+    };
+    name.map(str::trim).filter(|name| !name.contains('.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_innermost_function_of_the_application_is_found() {
+        let own = "SQL statement \"delete from postrider.captured\"\nPL/pgSQL function postrider.poll(text,text) line 9";
+        for (context, expected) in [
+            ("PL/pgSQL function public.audit() line 3 at SQL statement", Some("public.audit()")),
+            ("PL/pgSQL-Funktion audit(text,integer) Zeile 3 bei SQL-Anweisung", Some("audit(text,integer)")),
+            ("fonction PL/pgSQL \"my app\".\"Audit\"(), ligne 3", Some("\"my app\".\"Audit\"()")),
+            ("PL/pgSQL function postrider.audit() line 3 at RAISE", Some("postrider.audit()")),
+            ("SQL function \"audit\" statement 1", Some("audit")),
+            (&format!("PL/Python function \"audit\"\n{own}"), Some("audit")),
+            (own, None),
+            ("SQL function \"erase\" statement 1", None),
+            ("PL/pgSQL function inline_code_block line 3 at IF", None),
+            ("PL/pgSQL function pg_temp_3.postrider_time(text) line 3 at RETURN", None),
+            ("while locking tuple (0,1) in relation \"relay\"", None),
+        ] {
+            assert_eq!(foreign_function(context), expected, "{context}");
+        }
+    }
+
+    #[test]
+    fn only_a_name_without_a_schema_depends_on_the_search_path() {
+        for (message, expected) in [
+            ("relation \"audit log\" does not exist", Some("audit log")),
+            ("la relation « log » n'existe pas", Some("log")),
+            ("function hstore(shop.events) does not exist", Some("hstore")),
+            ("relation \"audit.log\" does not exist", None),
+            ("function audit.log() does not exist", None),
+            ("operator does not exist: text = integer", None),
+        ] {
+            assert_eq!(missing_name(message), expected, "{message}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Prunes or marks one row of an outbox table for `doctor`, in a transaction that is rolled back.
+//!
+//! The row is taken whatever its age and whether or not it is delivered, so that triggers and constraints show their
+//! effect before the relay meets them.
+
+use postrider_relay::EpochUnit;
+use tokio::time::timeout;
+
+use super::mark_published::update_statement;
+use super::old_rows::{Conditions, FACTS, Facts, Retention};
+use super::outbox::with_grants;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::rehearsal::require_effect;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::preflight::untrusted_code::Access;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::published_column::PublishedColumn;
+use crate::sql::quote::quoted;
+use crate::sql::target::RelayTarget;
+
+/// The definitions of the enabled row triggers of the table $1 that have the event bit $2, for its temporary stand-in.
+const TRIGGERS: &str = "
+select replace(pg_get_triggerdef(t.oid), format(' ON %s ', c.oid::regclass), format(' ON pg_temp.%I ', c.relname))
+from pg_trigger t join pg_class c on c.oid = t.tgrelid
+where c.oid = $1::oid and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 1 = 1 and t.tgtype & $2::integer <> 0";
+const ON_DELETE: &str = "8";
+const ON_UPDATE: &str = "16";
+
+/// Why a rehearsal that did not fail is incomplete, if it is.
+pub(crate) type Untried = Option<String>;
+
+/// The place of a row: its table or partition, its ctid and the block number in that.
+struct Sample {
+    relation: u32,
+    ctid: String,
+    block: i64,
+}
+
+/// Deletes one row, and copies it to the archive. Partitions are not dropped, because that would lock out writers.
+pub(crate) async fn prune(
+    admin: &Admin,
+    target: &RelayTarget,
+    outbox: &Outbox,
+    retention: &Retention,
+) -> Result<Untried, Error> {
+    const WHAT: &str = "prune the outbox";
+    let table = &outbox.name;
+    admin.require_prunable_safely(target, table, false).await?;
+    let parameters = [&table.schema, &table.table, EpochUnit::split(&retention.occurred_at).0];
+    let facts = admin.query(WHAT, Operation::Relay, FACTS, &parameters).await?;
+    let Some(facts) = facts.first().map(Facts::of) else { return Ok(None) };
+    let old = facts.old(table, retention)?;
+    let archive = match target.archive() {
+        Some(name) => Some(admin.archive_statement(outbox, name).await?),
+        None => None,
+    };
+    let delivered = admin.delivered_xid(target).await?;
+    let passed = admin.passed_rows(target, outbox, delivered).await?.condition;
+    let delete = async {
+        let quarantined = admin.quarantined_rows(outbox, delivered).await?;
+        let sample = lock_sample(admin, WHAT, outbox, "true").await?;
+        let (is_sample, block) = sample.as_ref().map_or(("false".to_owned(), 0), |sample| {
+            (format!("o.tableoid = {} and o.ctid = '{}'", sample.relation, sample.ctid), sample.block)
+        });
+        let conditions = Conditions {
+            old: format!("{is_sample} and {}", regardless(&old)),
+            passed: regardless(&passed),
+            quarantined: format!("not {}", regardless(&quarantined)),
+            archive,
+        };
+        let statement = facts.statement(table, &conditions, &(block..block + 1), false);
+        let deleted: i64 = admin.query(WHAT, Operation::Relay, &statement, &[]).await?[0].get(0);
+        sample.map(|_| require_effect(WHAT, table, deleted.cast_unsigned())).transpose()
+    };
+    let had_row = admin.rehearse(WHAT, delete).await;
+    if had_row.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))?.is_some() {
+        return Ok(None);
+    }
+    fire_triggers(admin, WHAT, outbox, ON_DELETE, |table| format!("delete from {table}")).await
+}
+
+/// Fills `outbox.published_at` in one row that lacks it.
+pub(crate) async fn mark(
+    admin: &Admin,
+    target: &RelayTarget,
+    outbox: &Outbox,
+    setting: &str,
+) -> Result<Untried, Error> {
+    const WHAT: &str = "fill outbox.published_at";
+    let column = PublishedColumn::find(outbox, setting)?;
+    admin.require_trusted_code(&outbox.name, Access::Update).await?;
+    let delivered = admin.delivered_xid(target).await?;
+    let passed = admin.passed_rows(target, outbox, delivered).await?.condition;
+    let update = async {
+        let sample = lock_sample(admin, WHAT, outbox, &column.is_unmarked).await?;
+        let (relation, ctid) =
+            sample.as_ref().map_or((0, ""), |sample| (sample.relation, sample.ctid.as_str()));
+        let statement = update_statement(outbox, &column, &regardless(&passed));
+        let marked = admin.query(WHAT, Operation::Relay, &statement, &[&relation.to_string(), ctid]).await?;
+        sample.map(|_| require_effect(WHAT, &outbox.name, marked.len() as u64)).transpose()
+    };
+    if admin.rehearse(WHAT, update).await?.is_some() {
+        return Ok(None);
+    }
+    fire_triggers(admin, WHAT, outbox, ON_UPDATE, |table| format!("update {table} set {}", column.assignment))
+        .await
+}
+
+/// An SQL condition that evaluates `condition` and holds whatever the result is.
+fn regardless(condition: &str) -> String {
+    format!("(num_nulls({condition}) >= 0)")
+}
+
+/// Locks a row that matches `condition` and that no other transaction has locked. Only the first rows of the table are
+/// examined, so that a large table is not scanned.
+async fn lock_sample(
+    admin: &Admin,
+    what: &str,
+    outbox: &Outbox,
+    condition: &str,
+) -> Result<Option<Sample>, Error> {
+    let statement = format!(
+        "select o.tableoid, o.ctid::text, (o.ctid::text::point)[0]::bigint from {0} o
+         where o.ctid = any (array(select ctid from {0} limit 1000)) and {condition} limit 1 for no key update skip locked",
+        outbox.from()
+    );
+    let rows = admin.query(what, Operation::Relay, &statement, &[]).await?;
+    Ok(rows.first().map(|row| Sample { relation: row.get(0), ctid: row.get(1), block: row.get(2) }))
+}
+
+/// Without a row, a statement fires no row trigger. This copies the triggers to a temporary table with one row of nulls,
+/// and runs `statement` on that. An error counts only if the nulls and the other table cannot have caused it.
+async fn fire_triggers(
+    admin: &Admin,
+    what: &str,
+    outbox: &Outbox,
+    event: &str,
+    statement: impl Fn(&str) -> String,
+) -> Result<Untried, Error> {
+    let triggers = admin.query(what, Operation::Relay, TRIGGERS, &[&outbox.oid.to_string(), event]).await?;
+    if triggers.is_empty() {
+        return Ok(None);
+    }
+    let triggers: Vec<&str> = triggers.iter().map(|row| row.get(0)).collect();
+    let (table, stand_in) = (&outbox.name, format!("pg_temp.{}", quoted(&outbox.name.table)));
+    let create = format!("create table {stand_in} as select (null::{table}).*; {}", triggers.join("; "));
+    let fire = format!(
+        "set local statement_timeout = '4s'; set constraints all immediate; {}",
+        statement(&stand_in)
+    );
+    let untried = |error: Error| {
+        let (cause, _) = error.description_and_fix();
+        Some(format!(
+            "{table} has no row on which to try its triggers, and on a temporary table this failed: {cause}"
+        ))
+    };
+    let attempt = async {
+        if let Err(error) = admin.batch("copy the triggers", Operation::Create, &create).await {
+            return Ok(untried(error));
+        }
+        let answer = timeout(QUERY_TIMEOUT, admin.0.client.batch_execute(&fire)).await;
+        let Err(cause) = answer.map_err(|_| Error::outage(what, "no answer in time"))? else {
+            return Ok(None);
+        };
+        // Class 42 is about names and privileges, which do not depend on the row.
+        let is_certain = (cause.as_db_error()).is_some_and(|cause| {
+            cause.code().code().starts_with("42") && !cause.message().contains("pg_temp")
+        });
+        let error = admin.classify(what, Operation::Relay, &cause).await;
+        if is_certain { Err(error) } else { Ok(untried(error)) }
+    };
+    admin.rehearse(what, attempt).await
+}

@@ -1,0 +1,67 @@
+//! Tries the exchanges and routing keys that events really have, because permissions can depend on both.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider_postgres::{Admin, RelayTarget};
+use postrider_rabbitmq::{Endpoint, Settings, WriteFound, first_refused_key};
+
+use super::definitions::quoted;
+use super::finding::{Finding, Level};
+use super::list::Code;
+use crate::commands::preview;
+use crate::config::Config;
+
+/// The most exchanges to try. Each needs a connection.
+const EXCHANGES_MAX: usize = 10;
+
+/// The routing keys of each exchange.
+pub(super) type Destinations = BTreeMap<String, BTreeSet<String>>;
+
+/// Collects the destinations of the last rows of each outbox table that the role may read, and the configured one if it
+/// is the same for all events.
+pub(super) async fn destinations(admin: &Admin, target: &RelayTarget, config: &Config) -> Destinations {
+    let mut pairs = Vec::new();
+    if let Some((exchange, key)) =
+        config.rabbitmq.exchange.constant().zip(config.rabbitmq.routing_key.constant())
+    {
+        pairs.push((exchange.to_owned(), key.to_owned()));
+    }
+    for name in target.tables() {
+        if let Ok(mut table) = admin.describe_table(name).await
+            && admin.read_last_rows(&mut table).await.is_ok()
+        {
+            pairs.extend(preview::destinations(config, name, &table));
+        }
+    }
+    let mut destinations = Destinations::new();
+    for (exchange, key) in pairs {
+        destinations.entry(exchange).or_default().insert(key);
+    }
+    destinations
+}
+
+/// Reports the first refusal for each exchange. Other checks report a broker that cannot be used at all.
+pub(super) async fn check(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    destinations: &Destinations,
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (exchange, keys) in destinations.iter().take(EXCHANGES_MAX) {
+        let settings = Settings { exchange: exchange.clone(), ..settings.clone() };
+        let Ok(Some((key, refusal))) = Box::pin(first_refused_key(endpoint, &settings, keys)).await else {
+            continue;
+        };
+        findings.extend(match refusal {
+            WriteFound::Topics(reply) => {
+                let what =
+                    format!("failed to publish to exchange {exchange:?} with routing key {key:?}: {reply}");
+                let why = "events with this key would be quarantined (channel_closed)";
+                let list = format!("rabbitmqctl list_user_topic_permissions {}", quoted(endpoint.login()));
+                Some(Finding::broker(Code::TopicPermissions, Level::Error, what, why).fix(list))
+            }
+            other => super::rabbitmq::publish_finding(&other, endpoint, exchange),
+        });
+    }
+    findings
+}
