@@ -16,6 +16,7 @@ mod hold;
 mod lanes;
 mod next_window;
 mod observe;
+mod pacing;
 mod protocol;
 mod rate;
 mod ready;
@@ -34,6 +35,7 @@ use aggregates::{Aggregates, Next, SendClass};
 use exchanges::Exchanges;
 use hold::Hold;
 use lanes::Lanes;
+use pacing::Pacing;
 use rate::RateLimiter;
 use routes::Routes;
 use windows::Windows;
@@ -41,6 +43,7 @@ use windows::Windows;
 pub(crate) use aggregates::AggregateId;
 pub use close_code::CloseCause;
 pub(crate) use event::{AckTarget, DeliveryFailure, OutstandingEvent, RetriedRow};
+pub(crate) use pacing::Pace;
 pub use protocol::{Broker, BrokerLimits, PublishResult, Verdict, Window, WindowEnd, WindowId};
 
 /// How many windows per lane are read ahead of the broker.
@@ -56,6 +59,7 @@ pub(crate) struct Scheduler {
     /// When a partial window that was held back may take an extra lane.
     paced_until: Option<Duration>,
     routes: Routes,
+    pacing: Pacing,
     exchanges: Exchanges,
     rate: RateLimiter,
     hold: Hold,
@@ -90,6 +94,7 @@ impl Scheduler {
             lanes: Lanes::new(settings.lanes, settings.window_events),
             paced_until: None,
             routes: Routes::default(),
+            pacing: Pacing::default(),
             exchanges: Exchanges::new(settings.mapping.exchange.constant().unwrap_or_default().into()),
             rate: RateLimiter::new(settings.events_per_second),
             hold: Hold::new(settings.scope == QuarantineScope::Halt, settings.burst_events),
@@ -113,6 +118,7 @@ impl Scheduler {
         self.aggregates = Aggregates::default();
         self.windows.discard_session();
         self.routes.discard_session();
+        self.pacing = Pacing::default();
         self.exchanges.clear();
         self.hold.events = 0;
     }
@@ -130,7 +136,7 @@ impl Scheduler {
     pub(crate) fn on_broker_state(&mut self, now: Duration, broker: Broker) {
         if matches!((self.broker, broker), (Broker::Down, Broker::Ready(_))) {
             // Queues and bindings may have changed during the outage.
-            self.routes.probe_now(now);
+            self.probe_routes_now(now);
             self.others_first = std::mem::take(&mut self.broker_is_suspect);
         }
         self.broker = broker;
@@ -151,16 +157,23 @@ impl Scheduler {
         self.aggregates.wake(now);
     }
 
-    /// Makes the next probe of every failing route due.
+    /// Makes the next probe of every failing or paced route due.
     pub(crate) fn probe_routes_now(&mut self, now: Duration) {
         self.routes.probe_now(now);
+        self.pacing.probe_now(now);
     }
 
-    /// Schedules one waiting event of each failing route whose probe is due.
+    /// Lets each paced route send one event at once.
+    pub(crate) fn end_pauses(&mut self, now: Duration) {
+        self.pacing.probe_now(now);
+    }
+
+    /// Schedules one waiting event of each failing or paced route whose probe is due.
     pub(crate) fn start_probes(&mut self, cx: &Context, now: Duration) {
         if !self.is_broker_ready() {
             return;
         }
+        self.aggregates.admit(self.pacing.due(now, &cx.settings.backoff));
         // Probing a route that never confirms occupies a channel until the confirm timeout.
         let has_spare_channel = self.windows.detached() < (cx.settings.lanes / 2).max(1);
         for id in self.routes.due(now, has_spare_channel) {
@@ -173,13 +186,16 @@ impl Scheduler {
 
     /// Whether [`Self::next_undeliverable`] or [`Self::start_probes`] has work to do.
     pub(crate) fn has_undecided_events(&self, now: Duration) -> bool {
-        let probe_is_due = self.is_broker_ready() && self.routes.deadline().is_some_and(|due| due <= now);
+        let probe_is_due = self.is_broker_ready()
+            && [self.routes.deadline(), self.pacing.deadline()].into_iter().flatten().any(|due| due <= now);
         self.aggregates.has_undecided_heads() || probe_is_due
     }
 
     pub(crate) fn deadline(&self, cx: &Context) -> Option<Duration> {
         let has_lane = self.is_broker_ready() && self.windows.load().lanes < cx.settings.lanes;
-        let sends = [self.routes.deadline(), self.rate.deadline()].into_iter().filter(|_| has_lane);
+        let sends = [self.routes.deadline(), self.pacing.deadline(), self.rate.deadline()]
+            .into_iter()
+            .filter(|_| has_lane);
         sends.chain([self.aggregates.deadline(), self.paced_until]).flatten().min()
     }
 

@@ -10,6 +10,7 @@ mod row;
 pub mod task;
 mod task_queue;
 mod task_result;
+mod turns;
 pub(crate) mod waiting;
 
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use std::time::Duration;
 use crate::ack::PendingAck;
 use crate::context::Context;
 use crate::outbox::Command;
-use crate::publish::{AckTarget, OutstandingEvent, RetriedRow, Scheduler};
+use crate::publish::{AckTarget, RetriedRow, Scheduler};
 
 use failed::auto_retry::AutoRetry;
 use failed::index::QuarantineIndex;
@@ -34,6 +35,9 @@ pub use row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowToRetry, Sc
 pub use task::TaskId;
 
 pub use crate::compat::quarantine::*;
+
+/// The interval between searches for aggregates that should leave memory. Each visits every aggregate.
+const INSPECT_EVERY: Duration = Duration::from_millis(20);
 
 /// The quarantine's state for one replication session.
 #[derive(Debug, Default)]
@@ -96,7 +100,7 @@ impl Quarantine {
     }
 
     /// Takes aggregates out of the scheduler: those whose retry an operator cancels, those that are spilled, and
-    /// waiting rows that the broker rejects.
+    /// rows that the broker rejects.
     pub(crate) fn withdraw(
         &mut self,
         cx: &mut Context,
@@ -107,6 +111,7 @@ impl Quarantine {
         self.collect_cancelled(cx, scheduler, now);
         self.cancel_retries(scheduler);
         self.collect_cancelled(cx, scheduler, now);
+        self.retries.relieve(scheduler, now);
         self.waiting.relieve(cx, scheduler, &self.index, now, may_spill);
         self.collect_cancelled(cx, scheduler, now);
     }
@@ -116,10 +121,7 @@ impl Quarantine {
             match (key, &events[0].target) {
                 (Some(key), _) => self.waiting.spill(&key, events),
                 (None, AckTarget::WaitingRow(_)) => self.waiting.evict(cx, now, &events),
-                (None, _) => {
-                    self.retries.unload(events.iter().filter_map(OutstandingEvent::retried_row));
-                    self.retries.mark_more();
-                }
+                (None, _) => self.retries.evict(cx, now, &events),
             }
         }
     }
@@ -160,7 +162,12 @@ impl Quarantine {
 
     /// The next deadline after `polled_at`. An earlier one is waiting for the running task or for the broker.
     pub(crate) fn deadline(&self, polled_at: Duration) -> Option<Duration> {
-        self.waiting.deadlines().filter(|at| *at > polled_at).chain(self.tasks.deadline()).min()
+        self.waiting
+            .deadlines()
+            .chain(self.retries.deadlines())
+            .filter(|at| *at > polled_at)
+            .chain(self.tasks.deadline())
+            .min()
     }
 
     pub(crate) fn waiting(&self) -> WaitingStats {

@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::time::Duration;
 
 use super::event::OutstandingEvent;
+use super::pacing::Pace;
 use super::ready::Ready;
 use crate::message::AggregateKey;
 use crate::pgoutput::Position;
@@ -218,6 +219,21 @@ impl Aggregates {
     pub(super) fn resume_all(&mut self, waiters: impl IntoIterator<Item = AggregateId>) {
         for id in waiters {
             self.resume(id, Next::Ready);
+        }
+    }
+
+    /// Schedules aggregates whose turn on a paced route has come.
+    pub(super) fn admit(&mut self, waiters: impl IntoIterator<Item = AggregateId>) {
+        for id in waiters {
+            self.head_mut(id).pace = Pace::Admitted;
+            self.resume(id, Next::Ready);
+        }
+    }
+
+    /// Subjects the aggregate's next event to pacing.
+    pub(super) fn pace_next(&mut self, id: AggregateId) {
+        if let Some(next) = self.entries[id.0].queue.front_mut() {
+            next.pace = Pace::Paced;
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Scheduler;
 use super::aggregates::AggregateId;
 use super::event::OutstandingEvent;
+use super::pacing::Pace;
 use super::routes::RouteStatus;
 use crate::context::Context;
 use crate::message::{AggregateKey, Message, Reason};
@@ -95,7 +96,9 @@ impl Scheduler {
         let message = event.message()?;
         match (self.routes.status(message, Duration::ZERO), event) {
             (Some(RouteStatus::GivenUp(reason)), _) => Some(reason),
-            (None, OutstandingEvent { failures: 0, .. }) => None,
+            (None, OutstandingEvent { failures: 0, pace, .. }) => {
+                (*pace != Pace::Exempt && self.pacing.is_paced(message)).then_some(Reason::Nacked)
+            }
             (None, OutstandingEvent { connections_closed: 1.., .. }) => Some(Reason::ConnectionClosed),
             (None, OutstandingEvent { attempts: 0, .. }) => Some(Reason::Nacked),
             (_, OutstandingEvent { send_alone: true, .. }) => Some(Reason::ChannelClosed),

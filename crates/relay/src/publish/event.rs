@@ -1,5 +1,6 @@
 //! An event that has been read but not yet delivered or quarantined.
 
+use super::pacing::Pace;
 use crate::ack::PendingAck;
 use crate::context::Context;
 use crate::mapping::{RouteResult, UnmappableRow};
@@ -44,6 +45,7 @@ pub(crate) struct OutstandingEvent {
     pub(crate) is_redirected: bool,
     /// The event is being spilled because the broker rejects it or its route.
     pub(crate) was_rejected: bool,
+    pub(crate) pace: Pace,
 }
 
 /// What to update when an event completes.
@@ -106,6 +108,9 @@ impl OutstandingEvent {
                 (Err(draft), Some(Box::new(DeliveryFailure::of_message(reason, detail))))
             }
         };
+        // The table does not record which rows were rejected before.
+        let is_row = matches!(target, AckTarget::QuarantineRow(_) | AckTarget::WaitingRow(_));
+        let pace = if is_row { Pace::Paced } else { Pace::Exempt };
         Self {
             position,
             header_bytes: content.as_ref().map_or(0, Message::header_frame_bytes),
@@ -125,6 +130,7 @@ impl OutstandingEvent {
             replay: None,
             is_redirected: false,
             was_rejected: false,
+            pace,
         }
     }
 
@@ -154,6 +160,7 @@ impl OutstandingEvent {
             messages_delivered: self.messages_delivered.saturating_add(1),
             replay: self.replay,
             is_redirected: self.is_redirected,
+            pace: if self.pace == Pace::Exempt { Pace::Exempt } else { Pace::Paced },
             ..next
         }
     }

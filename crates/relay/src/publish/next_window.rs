@@ -6,6 +6,7 @@ use super::Scheduler;
 use super::aggregates::{AggregateId, Next, SendClass, Taken};
 use super::event::{AckTarget, OutstandingEvent};
 use super::exchanges::{ExchangeStatus, Exchanges};
+use super::pacing::{Pace, Pacing};
 use super::protocol::{Broker, BrokerLimits, Window, WindowId};
 use super::routes::{RouteStatus, Routes};
 use crate::context::{Context, Unrouted};
@@ -23,6 +24,7 @@ enum Decision {
     Withhold,
     RouteWaiting,
     RouteGivenUp(Reason),
+    RoutePaced,
     ExchangeUnverified,
     ExchangeBeingVerified,
     HeadersTooLarge {
@@ -45,6 +47,7 @@ struct Conditions {
 struct SendRules<'a> {
     cx: &'a Context,
     routes: &'a Routes,
+    pacing: &'a Pacing,
     exchanges: &'a Exchanges,
     class: SendClass,
     conditions: Conditions,
@@ -73,14 +76,20 @@ impl SendRules<'_> {
         match self.routes.status(message, now) {
             // A probe may never be confirmed, so it must not delay other events.
             Some(RouteStatus::Probe) if !self.class.is_alone() => Decision::SendAlone,
+            None if event.pace == Pace::Paced && self.pacing.is_paced(message) => Decision::RoutePaced,
             None | Some(RouteStatus::Probe) => self.check_exchange(message),
+            Some(_) if event.is_redirected && self.routes.has_just_refused(message, now) => {
+                Decision::RouteGivenUp(Reason::ChannelClosed)
+            }
             // A replayed event is only counted if it is returned, so it need not wait for a binding.
             Some(_) if event.replay.is_some() && self.routes.is_unrouted(message) => {
                 self.check_exchange(message)
             }
             Some(RouteStatus::GivenUp(Reason::Unrouted)) if accepts_unrouted => self.check_exchange(message),
-            // A row from the table is parked even during a hold.
-            Some(RouteStatus::GivenUp(reason)) if !is_holding || event.retried_row().is_some() => {
+            // A redirected replay or a row from the table is parked even during a hold.
+            Some(RouteStatus::GivenUp(reason))
+                if !is_holding || event.is_redirected || event.retried_row().is_some() =>
+            {
                 Decision::RouteGivenUp(reason)
             }
             Some(RouteStatus::GivenUp(_) | RouteStatus::Wait) => Decision::RouteWaiting,
@@ -170,7 +179,14 @@ impl Scheduler {
             return None;
         }
         let class = SendClass::New;
-        let rules = SendRules { cx, routes: &self.routes, exchanges: &self.exchanges, class, conditions };
+        let rules = SendRules {
+            cx,
+            routes: &self.routes,
+            pacing: &self.pacing,
+            exchanges: &self.exchanges,
+            class,
+            conditions,
+        };
         let allowance = self.rate.allowance(conditions.now, settings.window_events);
         let (predecessor, items) = self.windows.open_ended().find_map(|(window, id)| {
             if self.aggregates.queue_len(id) < settings.window_events {
@@ -197,7 +213,14 @@ impl Scheduler {
         let mut bytes = 0;
         while items.len() < allowance && bytes < WINDOW_BYTES {
             let per_aggregate = cx.settings.events_per_key.min(allowance - items.len());
-            let rules = SendRules { cx, routes: &self.routes, exchanges: &self.exchanges, class, conditions };
+            let rules = SendRules {
+                cx,
+                routes: &self.routes,
+                pacing: &self.pacing,
+                exchanges: &self.exchanges,
+                class,
+                conditions,
+            };
             let may_send = |event: &OutstandingEvent| rules.decide(event) == Decision::Send;
             let taken = self.aggregates.take(class, per_aggregate, may_send, |id, event| {
                 bytes += event.bytes;
@@ -208,7 +231,7 @@ impl Scheduler {
                 Taken::Nothing => break,
                 Taken::Blocked(id) => {
                     let decision = rules.decide(self.aggregates.head(id));
-                    self.handle_blocked_head(id, decision);
+                    self.handle_blocked_head(cx, conditions.now, id, decision);
                 }
             }
         }
@@ -237,7 +260,7 @@ impl Scheduler {
     }
 
     /// Reschedules an aggregate whose head could not join the window.
-    fn handle_blocked_head(&mut self, id: AggregateId, decision: Decision) {
+    fn handle_blocked_head(&mut self, cx: &Context, now: Duration, id: AggregateId, decision: Decision) {
         let head = self.aggregates.head_mut(id);
         let message = head.message().expect("an unmappable head is never scheduled for sending");
         match decision {
@@ -249,6 +272,13 @@ impl Scheduler {
                 let waiters = self.exchanges.cancel_probe(message);
                 self.aggregates.resume_all(waiters);
                 self.wait_for_route(id);
+            }
+            Decision::RoutePaced => {
+                let waiters = self.exchanges.cancel_probe(message);
+                if !self.pacing.wait(message, id, now, &cx.settings.backoff) {
+                    self.aggregates.admit([id]);
+                }
+                self.aggregates.resume_all(waiters);
             }
             Decision::ExchangeUnverified => {
                 self.exchanges.start_probe(message);

@@ -6,12 +6,15 @@ use super::Scheduler;
 use super::aggregates::{AggregateId, Next};
 use super::close_code::CloseCause;
 use super::event::{OutstandingEvent, RetriedRow};
+use super::pacing::Pace;
 use super::protocol::{PublishResult, Verdict, WindowEnd};
 use crate::context::{Context, Delivered, Notice, Now, OutcomeKind, Record, Unrouted};
 use crate::message::{Message, Reason};
 
-/// Nacks are logged only after this many, because a queue nacks briefly while it elects a leader.
+/// Nacks are logged only after this many for one event, or once events have waited for their route this long, because
+/// a queue nacks briefly while it elects a leader.
 const NACKS_BEFORE_NOTICE: u32 = 3;
+const PACING_BEFORE_NOTICE: Duration = Duration::from_secs(1);
 
 /// How often a message must cause an internal error on its own, after the broker has confirmed others, before
 /// it is quarantined. Each attempt interrupts all publishing, so this is lower than `retry.attempts`.
@@ -95,9 +98,13 @@ struct Handler<'a> {
 impl Handler<'_> {
     fn on_confirm(&mut self, id: AggregateId, event: OutstandingEvent) {
         self.scheduler.confirms += u64::from(!event.is_canary());
-        let Scheduler { aggregates, routes, exchanges, hold, .. } = self.scheduler;
+        let Scheduler { aggregates, routes, pacing, exchanges, hold, .. } = self.scheduler;
         aggregates.resume_all(routes.confirmed(published(&event)));
         aggregates.resume_all(exchanges.verified(published(&event)));
+        aggregates.admit(pacing.on_confirm(published(&event), self.now, &self.cx.settings.backoff));
+        if event.pace != Pace::Exempt && pacing.is_paced(published(&event)) {
+            aggregates.pace_next(id);
+        }
         if !event.is_canary() && hold.record_success() {
             self.cx.telemetry.notify(Notice::Resumed);
             aggregates.resume_paused();
@@ -203,6 +210,7 @@ impl Handler<'_> {
     /// A replay may select events that its exchange does not route. They say nothing about the live events.
     fn on_unrouted_replay(&mut self, id: AggregateId, event: OutstandingEvent) {
         self.scheduler.routes.cancel_probe(published(&event));
+        self.stop_pacing(published(&event));
         self.exchange_exists(published(&event));
         if let Some(replay) = event.replay.filter(|_| event.messages_delivered == 0) {
             self.cx.replays.count_unrouted(replay);
@@ -214,8 +222,10 @@ impl Handler<'_> {
     fn on_nack(&mut self, id: AggregateId, mut event: OutstandingEvent) {
         self.count_retry(id, &event, Reason::Nacked);
         event.failures = event.failures.saturating_add(1);
+        event.pace = Pace::Paced;
         let message = published(&event);
-        if event.failures == NACKS_BEFORE_NOTICE {
+        let paced_for = self.scheduler.pacing.on_nack(message, self.now, &self.cx.settings.backoff);
+        if event.failures == NACKS_BEFORE_NOTICE || paced_for >= PACING_BEFORE_NOTICE {
             self.notify_route(message, Reason::Nacked, false);
         }
         self.scheduler.routes.cancel_probe(message);
@@ -246,6 +256,13 @@ impl Handler<'_> {
         let due = self.now + delay;
         let update = routes.failed(message, reason, due, give_up);
         self.scheduler.aggregates.resume_all(update.woken);
+        self.stop_pacing(message);
+        // An operator waits for a redirected replay, which holds the slot back. It is not retried if its destination
+        // is missing or forbidden. The route is not given up for that, so live events on it keep their attempts.
+        let is_refused = event.is_redirected && reason == Reason::ChannelClosed;
+        if is_refused {
+            self.scheduler.aggregates.resume_all(self.scheduler.routes.take_waiters(message));
+        }
         if reason == Reason::ChannelClosed {
             self.end_probes(message);
         } else {
@@ -259,13 +276,18 @@ impl Handler<'_> {
             event.record(self.cx, self.scheduler.aggregates.key(id), OutcomeKind::Unrouted);
             return self.finish_message(id, event);
         }
-        if give_up {
+        if give_up || is_refused {
             let detail = format!("{cause}: {}", message.describe_route());
             event.fail_with_route(reason, detail);
         }
         self.record_stuck(id, &event, reason, Some(due));
         let next = if update.tracked { Next::WaitForRoute } else { Next::RetryAt(due) };
         self.scheduler.aggregates.requeue(id, event, next);
+    }
+
+    /// Called when a route fails for another reason than a full queue.
+    fn stop_pacing(&mut self, message: &Message) {
+        self.scheduler.aggregates.resume_all(self.scheduler.pacing.remove(message));
     }
 
     fn exchange_exists(&mut self, message: &Message) {

@@ -141,6 +141,16 @@ impl Routes {
         self.route(message).is_some_and(|route| route.reason == Reason::Unrouted)
     }
 
+    /// Whether the broker has closed a channel because of the message's route, and no probe is due yet.
+    pub(super) fn has_just_refused(&self, message: &Message, now: Duration) -> bool {
+        self.route(message).is_some_and(|route| route.reason == Reason::ChannelClosed && now < route.due)
+    }
+
+    /// Removes and returns the aggregates that wait for the message's route.
+    pub(super) fn take_waiters(&mut self, message: &Message) -> VecDeque<AggregateId> {
+        self.route_mut(message).map(|route| std::mem::take(&mut route.waiters)).unwrap_or_default()
+    }
+
     pub(super) fn remove_waiters(&mut self, ids: &BTreeSet<AggregateId>) {
         for route in self.failing.values_mut().flat_map(BTreeMap::values_mut) {
             route.waiters.retain(|id| !ids.contains(id));

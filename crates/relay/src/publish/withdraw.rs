@@ -73,9 +73,10 @@ impl Scheduler {
         }
     }
 
-    /// The aggregates that wait for a retry or for a failing route, with their heads.
+    /// The aggregates that wait for a retry or for a failing or full route, with their heads.
     pub(crate) fn rejected(&self) -> impl Iterator<Item = (AggregateId, &OutstandingEvent)> {
-        self.aggregates.backing_off().chain(self.routes.waiters()).map(|id| (id, self.aggregates.head(id)))
+        let waiters = self.routes.waiters().chain(self.pacing.rejected());
+        self.aggregates.backing_off().chain(waiters).map(|id| (id, self.aggregates.head(id)))
     }
 
     /// Sets [`OutstandingEvent::was_rejected`] for the head of one of [`Self::rejected`].
@@ -87,6 +88,7 @@ impl Scheduler {
     pub(crate) fn retry_now(&mut self, is_wanted: impl Fn(&OutstandingEvent) -> bool) {
         let ids = self.rejected().filter(|(_, head)| is_wanted(head)).map(|(id, _)| id).collect();
         self.routes.remove_waiters(&ids);
+        self.pacing.remove_waiters(&ids);
         self.aggregates.end_backoff(&ids);
         self.aggregates.resume_all(ids);
     }
@@ -138,17 +140,16 @@ impl Scheduler {
         (key, queue)
     }
 
-    /// The released rows that are queued or in flight.
+    /// The rows of the table that are queued or in flight.
     pub(crate) fn retried_rows(&self) -> Vec<(AggregateId, RetriedRow)> {
         let events = self.aggregates.queued().chain(self.windows.events());
-        events
-            .filter_map(|(id, event)| Some((id, event.retried_row().filter(|row| !row.is_waiting)?)))
-            .collect()
+        events.filter_map(|(id, event)| Some((id, event.retried_row()?))).collect()
     }
 
     /// Stops publishing these aggregates. Collect their events with [`Self::next_cancelled`].
     pub(crate) fn cancel(&mut self, ids: &BTreeSet<AggregateId>) {
         self.routes.remove_waiters(ids);
+        self.pacing.remove_waiters(ids);
         self.exchanges.remove_waiters(ids);
         self.aggregates.cancel(ids);
     }

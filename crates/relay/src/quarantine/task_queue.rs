@@ -169,7 +169,7 @@ impl TaskQueue {
         for _ in 0..4 {
             self.round_robin = (self.round_robin + 1) % 4;
             let next = match self.round_robin {
-                0 if can_publish && !front_cancels => retries.next_page().map(read),
+                0 if can_publish && !front_cancels => retries.next_page(now).map(read),
                 0 => None,
                 1 => mark_delivered(retries.take_delivered()),
                 2 => waiting().map(read),

@@ -128,6 +128,9 @@ impl Quarantine {
         rows: u64,
         aggregates: Vec<AggregateHash>,
     ) {
+        if let Task::Request { request, .. } = task {
+            self.retries.on_request(request, &aggregates);
+        }
         match task {
             Task::Request { action: OperatorAction::Retry, .. } | Task::AutoRetry => {
                 let is_automatic = matches!(task, Task::AutoRetry);
@@ -143,6 +146,8 @@ impl Quarantine {
             }
             Task::Request { action: OperatorAction::Discard, request, .. } => {
                 self.on_rows_resolved(rows, &aggregates);
+                // The broker may have rejected only the discarded messages.
+                scheduler.end_pauses(now);
                 // `postrider.erase` changes its rows before it submits the request, so the counts are unknown.
                 if rows < request.positions.len() as u64 {
                     self.waiting.on_task_failed();

@@ -11,12 +11,12 @@ mod read_back;
 mod spill;
 mod store;
 mod survey;
-mod turns;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::task::{DueRow, RowCounts, Task, Unit};
+use super::turns::Turns;
 use crate::context::Context;
 use crate::message::AggregateHash;
 use crate::pgoutput::Position;
@@ -25,7 +25,6 @@ use read_back::{Finished, LoadedUnit};
 use spill::Pressure;
 use store::{EventToStore, Unstored};
 use survey::SurveyTimer;
-use turns::Turns;
 
 /// The waiting rows of one replication session.
 #[derive(Debug, Default)]

@@ -1,5 +1,6 @@
 //! Scripted tests of individual rules.
 
+mod blocked;
 mod bottleneck;
 mod canary;
 mod cancel_retry;

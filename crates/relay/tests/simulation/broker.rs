@@ -43,6 +43,8 @@ pub(crate) struct Broker {
     /// Windows that the relay has given up on. Their messages may still reach a queue.
     abandoned: Vec<Window>,
     unrouted: BTreeSet<u32>,
+    /// The routes that have a full queue.
+    full: BTreeSet<u32>,
     /// The aggregate whose messages close their channel.
     channel_killer: Option<u32>,
     /// Each event has a second message.
@@ -57,6 +59,7 @@ impl Broker {
             flights,
             abandoned,
             unrouted: BTreeSet::new(),
+            full: BTreeSet::new(),
             channel_killer: None,
             copies,
         }
@@ -127,6 +130,10 @@ impl Broker {
                     faults.count("message returned");
                     outcomes.push(self.outcome_for(message, Outcome::Returned));
                     flight.verdicts[at] = Verdict::Returned { code: 312 };
+                }
+                _ if self.full.contains(&route(event)) => {
+                    faults.count("nack from a full queue");
+                    flight.verdicts[at] = Verdict::Nacked;
                 }
                 _ => {
                     outcomes.push(self.outcome_for(message, Outcome::Stored));
@@ -233,14 +240,22 @@ impl Broker {
         }
     }
 
+    pub(crate) fn fill_or_drain(&mut self, faults: &mut Faults) {
+        let route = faults.random.u32(..ROUTES);
+        if !self.full.remove(&route) {
+            self.full.insert(route);
+        }
+    }
+
     pub(crate) fn choose_killer(&mut self, faults: &mut Faults) {
         self.channel_killer = faults.random.bool().then(|| aggregate(&mut faults.random));
     }
 
-    /// Binds every route and stops closing channels.
+    /// Binds every route, drains every queue and stops closing channels.
     pub(crate) fn repair(&mut self) {
         self.channel_killer = None;
         self.unrouted.clear();
+        self.full.clear();
     }
 
     pub(crate) fn recover(&mut self) -> Outcome {

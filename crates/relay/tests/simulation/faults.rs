@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Each of these must occur at least once over all seeds.
-pub(crate) const FAULTS: [&str; 38] = [
+pub(crate) const FAULTS: [&str; 39] = [
     "result from an earlier session",
     "broker blocked",
     "broker down",
@@ -20,6 +20,7 @@ pub(crate) const FAULTS: [&str; 38] = [
     "message returned",
     "message returned and accepted",
     "nack",
+    "nack from a full queue",
     "poison held",
     "poison quarantined",
     "publication altered, events skipped",

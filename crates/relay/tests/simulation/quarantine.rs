@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use postrider_relay::quarantine::task::{Task, TaskId, TaskOutput, TaskResult};
 use postrider_relay::{Lsn, OperatorAction, Position};
 
@@ -9,6 +10,8 @@ use crate::faults::Faults;
 use crate::oracle::Oracle;
 use crate::table::{State, Table};
 use crate::wal::{Command, Wal};
+
+static LARGE_BODY: [u8; 600 << 10] = [0; 600 << 10];
 
 /// The table and the running task.
 #[derive(Default)]
@@ -98,7 +101,13 @@ impl Quarantine {
             rows.map(|(at, _)| *at).collect()
         };
         let before = released(&self.table);
-        let result = self.table.perform_task(&task, slot);
+        let mut result = self.table.perform_task(&task, slot);
+        if let TaskOutput::Page { rows, .. } = &mut result.output {
+            // Large rows fill the memory of retries, so that rejected ones are deferred.
+            for row in rows.iter_mut().filter(|row| row.position.commit_lsn.0 % 3 == 0) {
+                row.draft.body = Some(Bytes::from_static(&LARGE_BODY));
+            }
+        }
         if matches!(task, Task::Request { action: OperatorAction::Park | OperatorAction::Discard, .. }) {
             let after = released(&self.table);
             for at in before.iter().filter(|at| !after.contains(at)) {

@@ -38,6 +38,16 @@ impl Command {
         let argument = format!("{{\"slot\": \"postrider\", \"positions\": [{}]}}", positions.join(", "));
         Self { id, verb, argument }
     }
+
+    /// Asks for the first event of `aggregate` to be sent to one queue again.
+    pub(crate) fn replay_to_queue(aggregate: u32) -> Self {
+        let argument = format!(
+            r#"{{"slot": "postrider", "id": 1, "table": ["postrider", "outbox"], "exchange": "", "queue": "audit",
+                "columns": [["id", 25, "{aggregate}:1"], ["aggregate_type", 25, "order"],
+                  ["aggregate_id", 25, "{aggregate}"], ["event_type", 25, "placed"], ["payload", 114, "1"]]}}"#
+        );
+        Self { id: aggregate + 2, verb: "replay", argument }
+    }
 }
 
 /// The WAL and the slot's position in it.

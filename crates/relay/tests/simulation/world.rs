@@ -92,7 +92,8 @@ impl World {
             850..875 => self.finish_check(),
             875..900 => self.finish_task(),
             900..925 => self.keepalive(),
-            925..935 => self.wal.noise(500),
+            925..931 => self.wal.noise(500),
+            931..935 => self.broker.fill_or_drain(&mut self.faults),
             935..950 => {
                 let outcomes = self.broker.toggle(&mut self.faults);
                 self.on_broker_outcomes(outcomes);

@@ -1,5 +1,6 @@
 //! Undeliverable events and the `postrider quarantine` commands.
 
+mod blocked;
 mod edited_rows;
 mod end_to_end;
 mod list_and_show;

@@ -9,7 +9,7 @@ use testenv::relay::Program;
 use crate::support::{LIMIT, RelayProcess, TestEnv, count_states, expect, states};
 
 /// Binds the queue to `order.#` only, and quarantines unroutable events after one attempt.
-async fn setup(test: &str) -> Result<TestEnv> {
+pub(super) async fn setup(test: &str) -> Result<TestEnv> {
     let mut env = TestEnv::new(test).await?;
     env.program = env.program.clone().set("retry.attempts", "1");
     env.queue.unbind(env.name(), "#").await?;
@@ -18,7 +18,7 @@ async fn setup(test: &str) -> Result<TestEnv> {
 }
 
 /// Writes `events` events for each of `aggregates` aggregates in one transaction.
-async fn write(env: &TestEnv, aggregates: u32, events: u32, routing_key: &str) -> Result<()> {
+pub(super) async fn write(env: &TestEnv, aggregates: u32, events: u32, routing_key: &str) -> Result<()> {
     env.execute(&format!(
         "insert into postrider.outbox
                (aggregate_type, aggregate_id, event_type, payload, aggregate_seq, routing_key)
@@ -66,7 +66,7 @@ async fn second_failure_during_a_retry_parks_the_remaining_events() -> Result<()
 }
 
 /// Binds a full queue to the routing key `nowhere`, so that the broker nacks events on that route.
-async fn full_queue(env: &TestEnv) -> Result<Queue> {
+pub(super) async fn full_queue(env: &TestEnv) -> Result<Queue> {
     let arguments =
         [("x-max-length", Value::Long(1)), ("x-overflow", Value::Text("reject-publish".to_owned()))];
     let name = env.scope.named("full");

@@ -3,6 +3,8 @@
 //! The request runs only when none of its rows is in flight. A row that gets confirmed is therefore marked
 //! `delivered`, and any other is not sent again. All loaded rows of an aggregate are dropped together, and those
 //! that remain released are read again in order.
+//!
+//! Erasing or cancelling a waiting row changes it with SQL and submits a discard, which drops the copy in memory.
 
 use std::collections::HashSet;
 
@@ -21,8 +23,8 @@ impl Quarantine {
             // loaded, so in that case every retry is cancelled.
             let all = action == OperatorAction::Park && !positions.is_subset(&loaded);
             let is_affected = |row: &RetriedRow| {
-                all || positions.contains(&row.position)
-                    || row.order_key.is_some_and(|key| keys.contains(&key))
+                let with_aggregate = all || row.order_key.is_some_and(|key| keys.contains(&key));
+                positions.contains(&row.position) || (with_aggregate && !row.is_waiting)
             };
             scheduler.cancel(&rows.iter().filter(|(_, row)| is_affected(row)).map(|(id, _)| *id).collect());
         }

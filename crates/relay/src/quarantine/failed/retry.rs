@@ -2,15 +2,23 @@
 //!
 //! An aggregate's rows are read only while none of them is loaded, which keeps them in order. Loaded rows have
 //! their own memory limit, so a retry makes progress even when the stream's buffer is full.
+//!
+//! If that memory is needed, the rows that the broker rejects are *deferred*: they leave memory, pages skip them, and
+//! they take turns as the probe of their route. One full queue therefore does not block other retries.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::time::Duration;
 
+use crate::context::Context;
 use crate::mapping::UnmappableRow;
 use crate::message::{AggregateHash, Reason, StoredMessage};
+use crate::outbox::Request;
 use crate::pgoutput::Position;
-use crate::publish::{AckTarget, OutstandingEvent, RetriedRow};
+use crate::publish::{AckTarget, OutstandingEvent, RetriedRow, Scheduler};
+use crate::quarantine::INSPECT_EVERY;
 use crate::quarantine::row::{RowToRetry, Scope};
-use crate::quarantine::task::Task;
+use crate::quarantine::task::{Task, Unit};
+use crate::quarantine::turns::{Failures, Turns, unit_of};
 
 /// A page ends at this many rows, or once its bodies reach this many bytes.
 const PAGE_ROWS: usize = 512;
@@ -24,10 +32,14 @@ const NO_BODY: &str =
 pub(crate) struct RetryBatch {
     /// The table may contain released rows that are not loaded.
     more: bool,
-    /// The number of loaded rows of each aggregate.
-    ordered: BTreeMap<AggregateHash, usize>,
-    /// Loaded rows that are not ordered within an aggregate.
-    independent: BTreeSet<Position>,
+    /// The number of loaded rows of each unit.
+    units: BTreeMap<Unit, usize>,
+    /// The units that wait in `turns`, each with its first row and the number of that row's delivered messages.
+    deferred: BTreeMap<Unit, (Position, u16)>,
+    /// The same for the units whose deferral has ended.
+    returning: BTreeMap<Unit, (Position, u16)>,
+    turns: Turns,
+    next_inspection: Option<Duration>,
     loaded: usize,
     bytes: usize,
     /// Rows that were confirmed and are not yet marked `delivered`.
@@ -41,14 +53,88 @@ impl RetryBatch {
     }
 
     /// The task that reads the next page, if there is room for one.
-    pub(crate) fn next_page(&self) -> Option<Task> {
-        let has_room = self.loaded <= PAGE_ROWS / 2 && self.bytes <= PAGE_BYTES / 2;
-        (self.more && has_room).then(|| Task::Page {
-            busy: self.ordered.keys().copied().collect(),
-            busy_rows: self.independent.iter().copied().collect(),
-            rows: PAGE_ROWS - self.loaded,
-            bytes: PAGE_BYTES,
-        })
+    pub(crate) fn next_page(&mut self, now: Duration) -> Option<Task> {
+        if !self.has_room() {
+            return None;
+        }
+        // Pages are in position order, so deferred units return only after all other rows have been read.
+        if !self.more {
+            self.end_deferrals(now);
+        }
+        if !self.more {
+            return None;
+        }
+        let (mut busy, mut busy_rows) = (Vec::new(), Vec::new());
+        for unit in self.units.keys().chain(self.deferred.keys()) {
+            match *unit {
+                Unit::Aggregate(key) => busy.push(key),
+                Unit::Row(position) => busy_rows.push(position),
+            }
+        }
+        Some(Task::Page { busy, busy_rows, rows: PAGE_ROWS - self.loaded, bytes: PAGE_BYTES })
+    }
+
+    fn has_room(&self) -> bool {
+        self.loaded <= PAGE_ROWS / 2 && self.bytes <= PAGE_BYTES / 2
+    }
+
+    /// Lets pages include the deferred units whose turn has come.
+    fn end_deferrals(&mut self, now: Duration) {
+        // A probe that is not loaded now has no released row left.
+        let gone: Vec<_> = self.turns.probes().filter(|unit| !self.units.contains_key(unit)).collect();
+        gone.into_iter().for_each(|unit| self.turns.settle(unit));
+        self.returning.clear();
+        for unit in self.turns.take(now, PAGE_ROWS / 2) {
+            self.returning.extend(self.deferred.remove_entry(&unit));
+            self.more = true;
+        }
+    }
+
+    /// Cancels the units that the broker rejects, if their memory is needed or other units are deferred. Each comes
+    /// back through [`Self::evict`].
+    pub(crate) fn relieve(&mut self, scheduler: &mut Scheduler, now: Duration) {
+        if self.next_inspection.is_some_and(|at| now < at) {
+            return;
+        }
+        let is_needed = (self.more && !self.has_room()) || (self.loaded > 0 && !self.deferred.is_empty());
+        self.next_inspection = is_needed.then(|| now + INSPECT_EVERY);
+        if is_needed {
+            let is_released = |head: &OutstandingEvent| matches!(head.target, AckTarget::QuarantineRow(_));
+            let ids: BTreeSet<_> =
+                scheduler.rejected().filter(|(_, head)| is_released(head)).map(|(id, _)| id).collect();
+            ids.iter().for_each(|id| scheduler.mark_rejected(*id));
+            scheduler.cancel(&ids);
+        }
+    }
+
+    /// Drops the remaining loaded rows of a cancelled unit, which are still in the table. A rejected unit is deferred.
+    pub(crate) fn evict(&mut self, cx: &mut Context, now: Duration, events: &VecDeque<OutstandingEvent>) {
+        let (head, rows) = (&events[0], events.iter().filter_map(OutstandingEvent::retried_row));
+        let unit = unit_of(&head.retried_row().expect("a released event has a row"));
+        self.unload(rows);
+        if !head.was_rejected {
+            return self.mark_more();
+        }
+        let route = head.message().and_then(|message| self.turns.route_of(message));
+        self.turns.reject(unit, route, Failures::of(head), |failures| now + cx.backoff(failures));
+        self.deferred.insert(unit, (head.position, head.messages_delivered));
+    }
+
+    /// Ends the deferral of the units that a request names, or whose `aggregates` it has changed.
+    pub(crate) fn on_request(&mut self, request: &Request, aggregates: &[AggregateHash]) {
+        let keys: HashSet<_> = request.aggregates.iter().chain(aggregates).collect();
+        let positions: HashSet<_> = request.positions.iter().collect();
+        let before = self.deferred.len();
+        self.deferred.retain(|unit, (head, _)| {
+            !positions.contains(&*head) && !matches!(unit, Unit::Aggregate(key) if keys.contains(key))
+        });
+        self.turns.retain(|unit| self.deferred.contains_key(unit));
+        self.more |= self.deferred.len() < before;
+    }
+
+    /// The times at which a probe or an inspection becomes due.
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = Duration> {
+        self.turns.deadline().into_iter().chain(self.next_inspection)
     }
 
     /// Turns a page into events, grouped into sequences that must each be published in order.
@@ -62,11 +148,15 @@ impl RetryBatch {
         let mut groups: Vec<(_, VecDeque<_>)> = Vec::new();
         for row in rows {
             let key = row.aggregate.filter(|_| row.scope == Scope::Key);
-            let event = to_event(row, AckTarget::QuarantineRow(key), message_bytes_max);
-            match key {
-                Some(key) => *self.ordered.entry(key).or_default() += 1,
-                None => _ = self.independent.insert(event.position),
+            let unit = key.map_or(Unit::Row(row.position), Unit::Aggregate);
+            let mut event = to_event(row, AckTarget::QuarantineRow(key), message_bytes_max);
+            if let Some((_, messages)) =
+                self.returning.remove(&unit).filter(|(row, _)| *row == event.position)
+            {
+                event = event.skip_delivered(messages);
+                self.turns.on_loaded(unit, &mut event);
             }
+            *self.units.entry(unit).or_default() += 1;
             self.loaded += 1;
             self.bytes += event.bytes;
             match groups.iter_mut().find(|(other, _)| key.is_some() && *other == key) {
@@ -79,25 +169,24 @@ impl RetryBatch {
 
     /// Forgets rows that were marked in the table or whose retry was cancelled.
     pub(crate) fn unload(&mut self, rows: impl IntoIterator<Item = RetriedRow>) {
-        for RetriedRow { position, order_key, bytes, .. } in rows {
+        for row in rows {
             self.loaded -= 1;
-            self.bytes -= bytes;
-            self.independent.remove(&position);
-            if let Some(key) = order_key
-                && let Some(count) = self.ordered.get_mut(&key)
-            {
-                *count -= 1;
-                // Ask for another page only now. While any row of the aggregate is loaded, the query would
-                // scan its remaining rows only to skip them.
-                if *count == 0 {
-                    self.ordered.remove(&key);
-                    self.more = true;
-                }
+            self.bytes -= row.bytes;
+            let count = self.units.get_mut(&unit_of(&row)).expect("the unit of a loaded row is loaded");
+            *count -= 1;
+            if *count == 0 {
+                self.units.remove(&unit_of(&row));
+                // Ask for another page only now. While any row of the aggregate is loaded, the query would scan its
+                // remaining rows only to skip them.
+                self.more |= row.order_key.is_some();
             }
         }
     }
 
     pub(crate) fn add_delivered(&mut self, rows: Vec<RetriedRow>) {
+        for row in &rows {
+            self.turns.settle(unit_of(row));
+        }
         self.delivered.extend(rows);
     }
 
@@ -110,7 +199,8 @@ impl RetryBatch {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.bytes
+        // A B-tree is about two thirds full, and each deferred unit also has a place in `turns`.
+        self.bytes + self.deferred.len() * (size_of::<(Unit, Position, u16)>() * 3 / 2 + size_of::<Unit>())
     }
 }
 
@@ -149,11 +239,11 @@ mod tests {
         };
         let mut batch = RetryBatch::default();
         batch.mark_more();
-        assert!(batch.next_page().is_some());
+        assert!(batch.next_page(Duration::ZERO).is_some());
         let events = batch.load(vec![row(1), row(2)], false, usize::MAX).remove(0);
         batch.unload(events[0].retried_row());
-        assert!(batch.next_page().is_none(), "one row is still loaded");
+        assert!(batch.next_page(Duration::ZERO).is_none(), "one row is still loaded");
         batch.unload(events[1].retried_row());
-        assert!(batch.next_page().is_some());
+        assert!(batch.next_page(Duration::ZERO).is_some());
     }
 }

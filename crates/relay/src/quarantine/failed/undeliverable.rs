@@ -56,8 +56,10 @@ impl Quarantine {
             let scope = scope_of(head, failure.reason, &cx.settings);
             match head.target {
                 AckTarget::Slot(_) => {
-                    // The failures of a replay are no sign of a problem with live events.
-                    let is_exempt = head.replay.is_some() && cx.settings.scope != QuarantineScope::Halt;
+                    // The failures of a replay are no sign of a problem with live events. Under `halt`, only a
+                    // redirected one is exempt, because it is not ordered among them.
+                    let is_exempt = head.is_redirected
+                        || (head.replay.is_some() && cx.settings.scope != QuarantineScope::Halt);
                     if is_exempt || !scheduler.try_hold(cx, now, id, &failure) {
                         self.quarantine(cx, scheduler, id, scope, failure);
                     }

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::WaitingRows;
 use super::store::EventToStore;
-use super::turns::{Failures, Route};
 use crate::ack::PendingAck;
 use crate::context::Context;
 use crate::message::AggregateHash;
@@ -17,6 +16,7 @@ use crate::publish::{AckTarget, DeliveryFailure, OutstandingEvent, RetriedRow, S
 use crate::quarantine::failed::retry::to_event;
 use crate::quarantine::row::{FailedRetry, Scope};
 use crate::quarantine::task::{DueRow, RowCause, Task, Unit, WaitingRow};
+use crate::quarantine::turns::{Failures, Route, unit_of};
 
 /// A read returns at most this many rows, or stops once their bodies take this many bytes. Another read starts only
 /// while no more than that is loaded. Loaded rows are older than live events and are therefore sent first, so larger
@@ -52,10 +52,6 @@ impl Finished {
     pub(super) fn is_empty(&self) -> bool {
         self.delivered.is_empty() && self.failed.is_empty()
     }
-}
-
-fn unit_of(row: &RetriedRow) -> Unit {
-    row.order_key.map_or(Unit::Row(row.position), Unit::Aggregate)
 }
 
 impl WaitingRows {
@@ -179,9 +175,7 @@ impl WaitingRows {
                 .turns
                 .reject(unit, route, Failures::default(), |failures| now + cx.backoff(failures));
         }
-        if let Some(seen) = self.turns.probe_failures(unit) {
-            (head.failures, head.attempts) = (seen.failures, seen.attempts);
-        }
+        self.turns.on_loaded(unit, head);
         if let Unit::Aggregate(key) = unit
             && let Some(aggregate) = self.spilled.get_mut(&key)
         {
@@ -245,7 +239,7 @@ impl WaitingRows {
         let route = head.message().and_then(|message| self.turns.route_of(message));
         let loaded = self.loaded.get_mut(&unit_of(&rows[0])).expect("the unit of an evicted row is loaded");
         loaded.unsent -= rows.len();
-        loaded.rejected_by = Some((route, Failures { failures: head.failures, attempts: head.attempts }));
+        loaded.rejected_by = Some((route, Failures::of(head)));
         for row in rows {
             self.unload(cx, now, row);
         }

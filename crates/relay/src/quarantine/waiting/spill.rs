@@ -8,10 +8,9 @@ use super::WaitingRows;
 use crate::context::{Context, QuarantineScope};
 use crate::message::AggregateHash;
 use crate::publish::{AckTarget, AggregateId, OutstandingEvent, Scheduler};
+use crate::quarantine::INSPECT_EVERY;
 use crate::quarantine::failed::index::QuarantineIndex;
 
-/// The interval between inspections, each of which visits every aggregate.
-const INSPECT_EVERY: Duration = Duration::from_millis(20);
 /// An aggregate is busy if it has this many events, and at least one part in [`BUSY_SHARE`] of an in-flight limit.
 const BUSY_EVENTS_MIN: usize = 4;
 const BUSY_SHARE: usize = 64;

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use super::turns::{Failures, Route};
 use super::{SpilledAggregate, WaitingRows};
 use crate::context::Context;
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::publish::OutstandingEvent;
 use crate::quarantine::row::{NewRow, Scope};
 use crate::quarantine::task::{DueRow, RowCause, RowToStore, Task, Unit};
+use crate::quarantine::turns::{Failures, Route};
 
 /// The maximum number of rows and bytes per task. Each task waits for the disk once.
 const STORE_ROWS: usize = 1000;
@@ -169,7 +169,7 @@ impl WaitingRows {
             event.message().filter(|_| event.was_rejected).map(|message| self.turns.route_of(message));
         match rejected_by {
             Some(route) => {
-                let seen = Failures { failures: event.failures, attempts: event.attempts };
+                let seen = Failures::of(event);
                 self.turns.reject(Unit::Aggregate(key), route, seen, |failures| now + cx.backoff(failures));
             }
             None => self.turns.push(Unit::Aggregate(key)),

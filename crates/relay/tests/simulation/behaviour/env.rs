@@ -68,6 +68,15 @@ impl TestEnv {
         env
     }
 
+    /// Replaces the relay with a new one that continues at the end of the WAL.
+    pub(super) fn restart(&mut self, change: impl FnOnce(&mut Settings)) {
+        self.relay = Self::new(change).relay;
+        self.relay.on_session_start(self.now());
+        self.wal.reported = Lsn(self.wal.end);
+        self.walsender = Walsender::start(&self.wal);
+        self.windows();
+    }
+
     pub(super) fn now(&self) -> Now {
         Now { mono: self.now, unix_us: 0 }
     }

@@ -10,14 +10,14 @@ use crate::table::State;
 use crate::waiting::ROW_BYTES;
 use crate::wal::{Event, SCHEDULED, due_us, route};
 
-const STEP: Duration = Duration::from_millis(50);
+pub(super) const STEP: Duration = Duration::from_millis(50);
 
 fn small_buffer(spill_rows: u64) -> TestEnv {
     TestEnv::with_spilling(spill_rows * ROW_BYTES, |settings| settings.in_flight_events = 40)
 }
 
 /// Runs `rounds` round trips to the broker, reading only while the relay accepts frames. Returns the confirmed events.
-fn run(env: &mut TestEnv, rounds: usize, verdict: impl Fn(Event) -> Verdict) -> Vec<(u32, u32)> {
+pub(super) fn run(env: &mut TestEnv, rounds: usize, verdict: impl Fn(Event) -> Verdict) -> Vec<(u32, u32)> {
     let mut confirmed = Vec::new();
     for _ in 0..rounds {
         env.advance(STEP);
@@ -37,7 +37,7 @@ fn run(env: &mut TestEnv, rounds: usize, verdict: impl Fn(Event) -> Verdict) -> 
     confirmed
 }
 
-fn full_queue(event: Event) -> Verdict {
+pub(super) fn full_queue(event: Event) -> Verdict {
     if route(event) == 1 { Verdict::Nacked } else { Verdict::Confirmed }
 }
 

@@ -1,4 +1,4 @@
-//! Decides which units are read next.
+//! Decides which units of waiting or released rows are read next.
 //!
 //! Units take turns. Those whose first event was rejected wait in one queue per route, from which a single *probe*
 //! is read after each backoff. The whole queue is read again once a probe gets through.
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::message::Message;
+use crate::publish::{OutstandingEvent, Pace, RetriedRow};
 use crate::quarantine::task::Unit;
 
 /// Bounds memory. All further routes share one queue.
@@ -22,6 +23,16 @@ pub(super) type Route = Option<(Arc<str>, Box<str>)>;
 pub(super) struct Failures {
     pub(super) failures: u32,
     pub(super) attempts: u32,
+}
+
+impl Failures {
+    pub(super) fn of(head: &OutstandingEvent) -> Self {
+        Self { failures: head.failures, attempts: head.attempts }
+    }
+}
+
+pub(super) fn unit_of(row: &RetriedRow) -> Unit {
+    row.order_key.map_or(Unit::Row(row.position), Unit::Aggregate)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,8 +126,28 @@ impl Turns {
         }
     }
 
+    /// Prepares the first event of a unit that was read. A probe has already waited for its route.
+    pub(super) fn on_loaded(&self, unit: Unit, head: &mut OutstandingEvent) {
+        if let Some(seen) = self.probe_failures(unit) {
+            (head.failures, head.attempts, head.pace) = (seen.failures, seen.attempts, Pace::Admitted);
+        }
+    }
+
+    /// The probes that have been taken and are neither settled nor rejected.
+    pub(super) fn probes(&self) -> impl Iterator<Item = Unit> {
+        self.probes.keys().copied()
+    }
+
+    /// Removes the units that wait for a route and that `keep` does not accept.
+    pub(super) fn retain(&mut self, keep: impl Fn(&Unit) -> bool) {
+        self.routes.retain(|_, queue| {
+            queue.units.retain(&keep);
+            !queue.units.is_empty() || !matches!(queue.gate, Gate::Paused(_))
+        });
+    }
+
     /// If `unit` is a probe, the failures of its route.
-    pub(super) fn probe_failures(&self, unit: Unit) -> Option<Failures> {
+    fn probe_failures(&self, unit: Unit) -> Option<Failures> {
         Some(self.routes.get(self.probes.get(&unit)?)?.failures)
     }
 
