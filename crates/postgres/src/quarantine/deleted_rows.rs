@@ -41,7 +41,7 @@ impl Transaction<'_> {
         }
         tracing::warn!(
             events = expected - undelivered,
-            "quarantined events were deleted outside the relay; aggregates with none left are no longer parked"
+            "quarantined events were deleted outside the relay; aggregates with none left are no longer blocked"
         );
         Ok(TaskOutput::Recounted { undelivered, parked: Some(self.keys(&PARKED, &[]).await?) })
     }
@@ -73,7 +73,7 @@ impl Transaction<'_> {
             self.execute(&RELEASE, &[(&keys, Type::BYTEA_ARRAY)]).await?;
             tracing::warn!(
                 aggregates = orphans.len(),
-                "the quarantined events of parked aggregates were deleted or discarded; their new events are sent"
+                "the quarantined events of blocked aggregates were deleted or discarded; their new events are sent"
             );
         }
         Ok(orphans)

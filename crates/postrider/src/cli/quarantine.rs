@@ -12,7 +12,7 @@ use crate::config::age::age;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quarantine {
-    /// List events that are parked (waiting) or released (being retried)
+    /// List events that are quarantined (state `parked`) or retrying (state `released`)
     List(ListArgs),
     /// Show all stored details of quarantined events
     Show {
@@ -22,7 +22,7 @@ pub(crate) enum Quarantine {
         #[command(flatten)]
         args: ListArgs,
     },
-    /// Publish parked events again, followed by the later events of their aggregates
+    /// Publish quarantined events again, followed by the later events of their aggregates
     Retry {
         /// First rebuild the messages with the current configuration, for example to correct their routing key
         #[arg(long)]
@@ -30,9 +30,9 @@ pub(crate) enum Quarantine {
         #[command(flatten)]
         args: RequestArgs,
     },
-    /// Cancel a retry and park the released events of those aggregates again
+    /// Stop a retry, and return the retrying events of those aggregates to the quarantine
     Park(RequestArgs),
-    /// Discard parked or released events so that they are never published
+    /// Discard quarantined or retrying events so that they are never published
     Discard {
         /// Confirm that consumers will not receive these events
         #[arg(long)]
@@ -123,7 +123,7 @@ pub(crate) struct Filter {
     /// Select by quarantine reason, such as unrouted (repeatable)
     #[arg(long, value_name = "REASON", value_parser = reason)]
     reason: Vec<Reason>,
-    /// Select events parked for longer than this, such as 7d, 12h, 30m or 45s
+    /// Select events that have been stored for longer than this, such as 7d, 12h, 30m or 45s
     #[arg(long, value_name = "AGE", value_parser = age)]
     older_than: Option<Duration>,
     /// Select by position, such as 0/16B3748/3 (repeatable)

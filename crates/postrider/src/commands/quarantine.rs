@@ -105,7 +105,7 @@ impl<'a> Pages<'a> {
             notice_truncated(found);
         } else if found == 0 && !self.args.all_states {
             notice(
-                "no such event is parked or released; add --all-states to include delivered and \
+                "no such event is quarantined or retrying; add --all-states to include delivered and \
                  discarded events",
             );
         }

@@ -81,13 +81,8 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         notice(APPROXIMATE_ORDER);
     }
     let json = replay.output.json;
-    if filtered > 0 && !json {
-        print(&format!(
-            "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
-        ))?;
-    }
-    if withdrawn > 0 && !json {
-        print(&format!("rows skipped because their events are cancelled: {withdrawn}\n"))?;
+    if !json {
+        print_skipped(filtered, withdrawn)?;
     }
     let mut output = ResultJson {
         events: found.len(),
@@ -166,6 +161,18 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         notice(problem);
     }
     Ok(exit_code(problems.is_empty()))
+}
+
+fn print_skipped(filtered: usize, cancelled: usize) -> anyhow::Result<()> {
+    if filtered > 0 {
+        print(&format!(
+            "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
+        ))?;
+    }
+    if cancelled > 0 {
+        print(&format!("rows skipped because their events are cancelled: {cancelled}\n"))?;
+    }
+    Ok(())
 }
 
 /// Says how to send the copies that were quarantined. `parked` has their number for each reason.

@@ -118,7 +118,7 @@ declare_metrics! {
     GAPS =
         gauge("postrider_gaps", &[], "Open gaps, in which events may not have been delivered.");
     QUARANTINE_EVENTS =
-        gauge("postrider_quarantine_events", &[], "Events in quarantine that are parked or being sent.");
+        gauge("postrider_quarantine_events", &[], "Events that are quarantined or retrying.");
     SPILLED_EVENTS = gauge(
         "postrider_spilled_events",
         &[],

@@ -52,7 +52,7 @@ macro_rules! columns {
 }
 
 columns! {
-    id Id "Column with the event id. If set to an empty string, ids are generated as `<system id>/<timeline>/<position>`.",
+    id Id "Column with the event id. If set to an empty string, ids are generated as `<system id>/<timeline>/<position>`, or with polling as `<commit time>/0/<position>`.",
     aggregate_type AggregateType "Column with the aggregate's type, such as `order`.",
     aggregate_id AggregateId "Column with the aggregate's id. Events with the same aggregate type and id are delivered in order.",
     event_type EventType "Column with the event type.",

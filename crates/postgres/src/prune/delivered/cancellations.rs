@@ -1,5 +1,7 @@
 //! Deletes the cancellations and the timer records that can no longer affect an event.
 
+use std::fmt::Write as _;
+
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -87,10 +89,10 @@ impl Admin {
             let rows = format!("select from {} o where {}", outbox.from(), outbox.has_id("c.outbox_id"));
             if outbox.name == TableName::default_outbox() {
                 // A partitioned outbox can hold earlier versions beside the current one.
-                conditions[0] += &format!(" and not exists ({rows} offset 1)");
-                conditions[1] += &format!(" and not exists ({rows} offset 0)");
+                _ = write!(conditions[0], " and not exists ({rows} offset 1)");
+                _ = write!(conditions[1], " and not exists ({rows} offset 0)");
             } else {
-                conditions[1] += &format!(" and not exists ({rows})");
+                _ = write!(conditions[1], " and not exists ({rows})");
             }
         }
         self.create_helper_functions(WHAT, &conditions[1]).await?;

@@ -54,7 +54,7 @@ pub(super) async fn remap(admin: &Admin, config: &Config, filter: &Filter) -> an
                     } else {
                         (
                             "did not rebuild",
-                            "the row is no longer parked, or the database's encoding lacks a character"
+                            "the event is no longer quarantined, or the database's encoding lacks a character"
                                 .to_owned(),
                         )
                     }

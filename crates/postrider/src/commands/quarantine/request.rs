@@ -308,7 +308,7 @@ fn failures(verb: OperatorAction, counts: &Counts, wait: Duration) -> Vec<String
                 format!("after {wait_s} s {events} still being sent; see postrider quarantine list")
             }
             EventStatus::ParkedAgain => {
-                format!("{events} could not be delivered and parked again: fix the cause, then retry")
+                format!("{events} failed and went back to the quarantine: fix the cause, then retry")
             }
             EventStatus::Left => {
                 format!("the relay has read the request and left {events} parked; see its log")

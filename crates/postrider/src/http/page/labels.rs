@@ -62,7 +62,7 @@ pub(super) fn state(ready: Result<(), NotReady>) -> (Severity, &'static str, &'s
         NotReady::Saturated => (
             Severity::Bad,
             "Saturated",
-            "Waiting events fill the buffer, so no new events are read until there is room.",
+            "Outstanding events fill the buffer, so no new events are read until there is room.",
         ),
     }
 }

@@ -105,7 +105,7 @@ async fn failed_retry_is_reported_with_its_reason() -> Result<()> {
         )
         .await?;
     assert_eq!(output.code, Some(1), "{output}");
-    assert!(output.stderr.contains("2 events could not be delivered and parked again"), "{output}");
+    assert!(output.stderr.contains("2 events could not be delivered and quarantined again"), "{output}");
     let document: Value = serde_json::from_str(&output.stdout)?;
     assert_eq!(document["became"]["parked_again"], 2, "{document}");
     assert_eq!(document["became"]["delivered"], 1, "{document}");
@@ -231,7 +231,7 @@ async fn discard_needs_confirmation_and_requests_only_matching_rows() -> Result<
     let (document, _) = env.operator_json("quarantine discard --reason follower", 2).await?;
     assert_eq!((&document["asked"], &document["events"]), (&json!(false), &json!(2)));
     let (printed, _) = expect(&env.operator(), "quarantine discard --id m-6", 0).await?;
-    assert_eq!(printed, "nothing to discard: no such event is parked or released\n");
+    assert_eq!(printed, "nothing to discard: no such event is quarantined or retrying\n");
     assert!(env.requests().await?.is_empty());
 
     let discard = "update postrider.quarantine set state = 'discarded', command_id = $id, changed_at = now()
