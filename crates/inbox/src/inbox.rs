@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use sha2::{Digest as _, Sha256};
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Row, Transaction};
+use tokio_postgres::{Client, Transaction};
 
 use crate::error::Error;
 
@@ -152,17 +152,6 @@ impl Inbox {
     /// Claims a message in one round trip. This must be the transaction's first statement. A concurrent claim
     /// of the same message waits until this transaction ends.
     pub async fn claim(&self, transaction: &Transaction<'_>, message: Message<'_>) -> Result<Verdict, Error> {
-        let row = self.call_claim(transaction, CLAIM, message).await?;
-        Verdict::parse(row.try_get(0)?)
-    }
-
-    /// Runs a query that has the parameters of [`CLAIM`].
-    pub(crate) async fn call_claim(
-        &self,
-        transaction: &Transaction<'_>,
-        query: &str,
-        message: Message<'_>,
-    ) -> Result<Row, tokio_postgres::Error> {
         let (aggregate, seq) = message.sequence.unzip();
         let parameters: &Parameters<'_> = &[
             (&self.consumer, Type::TEXT),
@@ -173,7 +162,34 @@ impl Inbox {
             (&self.start_at_one, Type::BOOL),
             (&message.hash(), Type::BYTEA),
         ];
-        transaction.query_typed_one(query, parameters).await
+        let verdict = transaction.query_typed_one(CLAIM, parameters).await?;
+        Verdict::parse(verdict.try_get(0)?)
+    }
+
+    /// Prepares claims. Each is made only when it is fetched from the cursor `postrider_claims`.
+    #[cfg(feature = "consumer")]
+    pub(crate) async fn declare_claims(
+        &self,
+        transaction: &Transaction<'_>,
+        messages: &[Message<'_>],
+    ) -> Result<(), Error> {
+        let call = "declare postrider_claims no scroll cursor for
+            select postrider.inbox_claim($1, id, source, null, aggregate, seq, $2, hash)
+            from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)";
+        let (ids, sources): (Vec<_>, Vec<_>) = messages.iter().map(|it| (it.id, it.source)).unzip();
+        let (aggregates, seqs): (Vec<_>, Vec<_>) = messages.iter().map(|it| it.sequence.unzip()).unzip();
+        let hashes: Vec<_> = messages.iter().map(Message::hash).collect();
+        let parameters: &Parameters<'_> = &[
+            (&self.consumer, Type::TEXT),
+            (&self.start_at_one, Type::BOOL),
+            (&ids, Type::TEXT_ARRAY),
+            (&sources, Type::TEXT_ARRAY),
+            (&aggregates, Type::TEXT_ARRAY),
+            (&seqs, Type::INT8_ARRAY),
+            (&hashes, Type::BYTEA_ARRAY),
+        ];
+        transaction.query_typed(call, parameters).await?;
+        Ok(())
     }
 
     /// Records a failed attempt after its transaction was rolled back. Returns `None` if the message is in

@@ -4,8 +4,8 @@
 //! `handle_limit`, or before a message that cannot be handled now. After a failure it is rolled back, and the
 //! messages that it has reached are handled singly.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -16,6 +16,7 @@ use super::outcome::Outcome;
 use super::scheduler::Delivery;
 use super::transaction::{State, claim_next, commit, is_conflict, roll_back, sqlstate};
 use super::worker::{AttemptResult, Worker};
+use crate::error::Error;
 use crate::inbox::Verdict;
 
 /// For how long batches take turns after one of them had a conflict. Concurrent batches that update the same rows
@@ -45,7 +46,9 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         tracing::warn!("a batch failed, so its messages are handled singly: {}", describe(&*error));
         if is_conflict(&*error) {
             self.take_turns();
-        } else if outcomes.is_empty() {
+        } else if outcomes.is_empty()
+            && !matches!(error.downcast_ref(), Some(Error::Argument(_) | Error::TwoPhase(_)))
+        {
             return BatchEnd::Outage;
         }
         BatchEnd::Committed(0)
@@ -97,10 +100,20 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         let (shared, limit) = (&self.shared, self.shared.settings.handle_limit);
         let started = Instant::now();
         let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let aggregate = shared.sequenced_aggregate(&batch[0].event);
-        let message = batch[0].event.message(aggregate.as_deref().zip(batch[0].event.aggregate_seq));
+        let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.event)).collect();
+        let aggregates: Vec<_> = events.iter().map(|event| shared.sequenced_aggregate(event)).collect();
+        let messages: Vec<_> = std::iter::zip(&events, &aggregates)
+            .map(|(event, name)| event.message(name.as_deref().zip(event.aggregate_seq)))
+            .collect();
         let (transaction, mut verdict) =
-            timeout(limit, database.begin_claim(&shared.inbox, message, take_turn)).await??;
+            timeout(limit, database.begin_claim(&shared.inbox, messages[0], take_turn)).await??;
+        if let Err(error) = timeout(limit, shared.inbox.declare_claims(&transaction, &messages[1..])).await? {
+            // Any of the messages may have an id that the database cannot store.
+            for delivery in batch {
+                delivery.batchable = false;
+            }
+            return Err(error.into());
+        }
         for (index, delivery) in batch.iter_mut().enumerate() {
             let event = &delivery.event;
             if self.draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
@@ -111,20 +124,14 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             }
             if index > 0 {
                 delivery.batchable = false;
-                let aggregate = shared.sequenced_aggregate(event);
-                let message = event.message(aggregate.as_deref().zip(event.aggregate_seq));
-                let broken = match timeout(limit, claim_next(&transaction, &shared.inbox, message)).await? {
-                    Ok(Some(next)) => {
-                        verdict = next;
-                        None
+                verdict = match timeout(limit, claim_next(&transaction)).await? {
+                    Ok(next) => next,
+                    Err(error) if is_guard_error(&error) => {
+                        let state = timeout(limit, roll_back(transaction)).await?;
+                        return Ok(Some((HandleError::transient(error), state)));
                     }
-                    Ok(None) => Some(HandleError::transient("the inbox's transaction has ended")),
-                    Err(error) if sqlstate(&error) == "25P02" => Some(HandleError::transient(error)),
                     Err(error) => return Err(error.into()),
                 };
-                if let Some(error) = broken {
-                    return Ok(Some((error, timeout(limit, roll_back(transaction)).await?)));
-                }
             }
             outcomes.push(match verdict {
                 Verdict::Process => Outcome::Process,
@@ -140,11 +147,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         }
         match timeout(limit, commit(transaction)).await? {
             Ok(()) => Ok(None),
-            // The last handler has broken or ended the transaction.
-            Err((error, state))
-                if matches!(sqlstate(&error), "25P02" | "34000")
-                    && outcomes.last() == Some(&Outcome::Process) =>
-            {
+            Err((error, state)) if is_guard_error(&error) && outcomes.last() == Some(&Outcome::Process) => {
                 Ok(Some((error.into(), state)))
             }
             Err((error, _)) => Err(error.into()),
@@ -154,4 +157,9 @@ impl<C: Connect, H: Handle> Worker<C, H> {
     fn take_turns(&self) {
         *self.shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + TURNS;
     }
+}
+
+/// Whether a statement failed because the preceding handler has broken or ended the transaction.
+fn is_guard_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(sqlstate(error), "25P02" | "34000")
 }

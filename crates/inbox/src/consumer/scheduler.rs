@@ -52,6 +52,8 @@ pub(super) struct Delivery {
     pub(super) lost: bool,
     /// Whether the message may join a batch. That ends when a transaction reaches it.
     pub(super) batchable: bool,
+    /// Whether it was left over from a batch, so that it does not wait for another to fill.
+    pub(super) left_over: bool,
     /// How long the last attempt took.
     pub(super) duration: Duration,
 }
@@ -70,6 +72,7 @@ impl Delivery {
             lost: false,
             // A redelivered message may have caused a crash, which must be attributed to it alone.
             batchable: parking.is_none() && !event.redelivered && !event.has_invalid_sequence(),
+            left_over: false,
             duration: Duration::ZERO,
             parking,
             event,
@@ -146,6 +149,7 @@ impl Scheduler {
             let Some(delivery) = next.filter(|delivery| delivery.tag == *tag) else { continue };
             if delivery.batchable && aggregate.held.is_empty() && tags.len() < limits.size {
                 *position += 1;
+                may_grow &= !delivery.left_over;
                 tags.push(*tag);
             } else {
                 may_grow = false;
@@ -164,7 +168,7 @@ impl Scheduler {
             let (key, _) = self.waiting.remove(tag)?;
             let aggregate = self.aggregate(&key);
             aggregate.busy = true;
-            aggregate.queue.pop_front()
+            Some(Delivery { left_over: true, ..aggregate.queue.pop_front()? })
         });
         Batch::Ready(batch.collect())
     }

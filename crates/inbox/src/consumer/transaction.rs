@@ -6,7 +6,7 @@
 
 use futures_util::future::join;
 use tokio_postgres::error::{DbError, SqlState};
-use tokio_postgres::{Client, IsolationLevel, Transaction};
+use tokio_postgres::{Client, IsolationLevel, SimpleQueryMessage, Transaction};
 
 use super::connect::Database;
 use crate::error::Error;
@@ -24,10 +24,6 @@ const DISABLE_TIMEOUTS: &str = "
 const NEEDS_NEWER_INBOX: &str = "
     select current_setting('default_transaction_isolation') not in ('read committed', 'read uncommitted')
         and not exists (select from pg_catalog.pg_proc where proname = 'inbox_guard')";
-
-/// Like the plain claim, but null if a handler has ended the transaction, so that it cannot commit by itself.
-const CLAIM_IF_GUARDED: &str = "select (select postrider.inbox_claim($1, $2, $3, null, $4, $5, $6, $7)
-    from pg_cursors where name = 'postrider_guard')";
 
 /// An abandoned statement holds its claim until it ends, so the server should notice a disconnect.
 const DETECT_DISCONNECT: &str = "set local client_connection_check_interval = '1s'";
@@ -106,14 +102,15 @@ fn hex_digits(byte: u8) -> impl Iterator<Item = char> {
     [byte >> 4, byte & 15].into_iter().filter_map(|digit| char::from_digit(digit.into(), 16))
 }
 
-/// Claims a further message in a transaction that `begin_claim` began. Returns `None` if a handler has ended that.
-pub(super) async fn claim_next(
-    transaction: &Transaction<'_>,
-    inbox: &Inbox,
-    message: Message<'_>,
-) -> Result<Option<Verdict>, Error> {
-    let row = inbox.call_claim(transaction, CLAIM_IF_GUARDED, message).await?;
-    row.try_get::<_, Option<&str>>(0)?.map(Verdict::parse).transpose()
+/// Makes the next claim that `Inbox::declare_claims` prepared. Like the guard, its cursor exists only in the
+/// consumer's transaction, so the claim fails if a handler has ended that.
+pub(super) async fn claim_next(transaction: &Transaction<'_>) -> Result<Verdict, Error> {
+    let messages = transaction.simple_query("fetch postrider_claims").await?;
+    let verdict = messages.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get(0),
+        _ => None,
+    });
+    Verdict::parse(verdict.unwrap_or_default())
 }
 
 /// The SQLSTATE of a database error, which the handler may have wrapped. Empty if there is none.

@@ -88,6 +88,7 @@ impl Subject {
             early_wait: Duration::from_millis(200),
             workers,
             batch_size,
+            batch_wait: Duration::from_millis(10),
             variable: None,
         };
         adjust(&mut settings);
@@ -117,7 +118,8 @@ impl Loop {
             .env("PREFETCH", settings.prefetch.to_string())
             .env("EARLY_WAIT_MS", settings.early_wait.as_millis().to_string())
             .env("WORKERS", settings.workers.to_string())
-            .env("BATCH_SIZE", settings.batch_size.to_string());
+            .env("BATCH_SIZE", settings.batch_size.to_string())
+            .env("BATCH_WAIT_MS", settings.batch_wait.as_millis().to_string());
         Ok(Driver::Process(Program(Worker::start(command)?)))
     }
 }

@@ -1,4 +1,4 @@
-//! Measures each consumer loop with workers and with batches, and prints a Markdown table.
+//! Measures each consumer loop with its defaults, with workers and with batches, and prints a Markdown table.
 //!
 //! `cargo run --release -p postrider-inbox --example client_rates [LOOP]...`
 
@@ -9,6 +9,8 @@ mod loops;
 mod modes;
 mod project;
 mod rust_driver;
+
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use env::{TestEnv, aggregate, typed};
@@ -22,18 +24,27 @@ async fn main() -> Result<()> {
     let chosen = std::env::args().skip(1).map(|name| parse_loop(&name)).collect::<Result<Vec<_>>>()?;
     let postgres = PostgresOptions { fsync: true, ..PostgresOptions::default() };
     let servers = Pair::start(postgres, RabbitMqOptions::current()?).await?;
-    println!("| Loop | 20 ms handler | 8 workers | Fast handler | Batches of 100 | Batches, 4 workers |");
-    println!("| --- | ---: | ---: | ---: | ---: | ---: |");
+    println!(
+        "| Loop | Defaults | 20 ms handler | 8 workers | Fast handler | Batches of 16, no wait | Batches of 100 \
+         | Batches, 4 workers |"
+    );
+    println!("| --- |{}", " ---: |".repeat(7));
+    let mode = |workers, batch_size, prefetch| Mode { workers, batch_size, prefetch, pooled: false };
     for subject in Loop::ALL.into_iter().filter(|subject| chosen.is_empty() || chosen.contains(subject)) {
         print!("| {subject:?} |");
-        for (kind, messages, workers, batch_size) in [
-            ("sleep", 100, 1, 1),
-            ("sleep", 800, 8, 1),
-            ("placed", 3000, 1, 1),
-            ("placed", 10_000, 1, 100),
-            ("placed", 15_000, 4, 100),
+        let defaults = if subject == Loop::Rust { mode(8, 1, 64) } else { Mode::SINGLE };
+        for (kind, messages, mode, batch_wait_ms) in [
+            ("placed", 1500, defaults, 10),
+            ("sleep", 100, mode(1, 1, 200), 10),
+            ("sleep", 800, mode(8, 1, 200), 10),
+            ("placed", 3000, mode(1, 1, 200), 10),
+            ("placed", 6000, mode(1, 16, 32), 0),
+            ("placed", 10_000, mode(1, 100, 200), 10),
+            ("placed", 15_000, mode(4, 100, 800), 10),
         ] {
-            print!(" {} |", measure(&servers, subject, kind, messages, workers, batch_size).await?);
+            let (subject, batch_wait) =
+                (Subject { kind: subject, mode }, Duration::from_millis(batch_wait_ms));
+            print!(" {} |", measure(&servers, subject, kind, messages, batch_wait).await?);
         }
         println!();
     }
@@ -48,11 +59,10 @@ fn parse_loop(name: &str) -> Result<Loop> {
 /// Returns the messages per second with which a backlog is handled. Its first fifth is a warm-up.
 async fn measure(
     servers: &Pair,
-    subject: Loop,
+    subject: Subject,
     kind: &str,
     messages: usize,
-    workers: usize,
-    batch_size: usize,
+    batch_wait: Duration,
 ) -> Result<String> {
     let env = TestEnv::on_servers(servers, &[]).await?;
     env.send((0..messages).map(|id| Message {
@@ -61,16 +71,11 @@ async fn measure(
         ..typed(&id.to_string(), kind)
     }))
     .await?;
-    let mode = Mode {
-        workers,
-        batch_size,
-        prefetch: u16::try_from(200.max(2 * workers * batch_size))?,
-        pooled: false,
-    };
-    let _consumer = Subject { kind: subject, mode }
+    let _consumer = subject
         .start_with(&env, |settings| {
             // The direct URLs bypass the links that inject faults.
             (settings.database_url, settings.amqp_url) = (env.database_url(), env.scope.amqp_url());
+            settings.batch_wait = batch_wait;
         })
         .await?;
     env.wait_until(&format!("select last_value >= {messages} from handled_position_seq")).await?;

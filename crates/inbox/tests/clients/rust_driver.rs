@@ -23,6 +23,7 @@ pub(crate) struct DriverSettings {
     pub(crate) early_wait: Duration,
     pub(crate) workers: usize,
     pub(crate) batch_size: usize,
+    pub(crate) batch_wait: Duration,
     /// An environment variable for the drivers that are processes.
     pub(crate) variable: Option<(&'static str, String)>,
 }
@@ -69,7 +70,7 @@ impl RustDriver {
         let output = Output::default();
         let outcomes = output.clone();
         let consumer = Consumer::new(settings, Inbox::new("report-worker"), urls, Handler(output.clone()))
-            .batches(driver.batch_size, Duration::from_millis(10))
+            .batches(driver.batch_size, driver.batch_wait)
             .on_outcome(move |event, outcome, _| {
                 if event.event_type != "placed" {
                     outcomes.print(format!("outcome {} {outcome}", event.message_id));

@@ -46,7 +46,7 @@ type statement struct {
 
 // session runs the library's SQL in an open transaction.
 type session interface {
-	exec(ctx context.Context, text string) error
+	exec(ctx context.Context, text string, arguments ...any) error
 	// fetch runs the setup statements and then the query.
 	fetch(ctx context.Context, setup []string, query statement) (string, error)
 	// finish runs the transaction's last statement, and may send the commit with it.
@@ -62,8 +62,8 @@ func (d Database[T]) transact(ctx context.Context, work func(T, session) error) 
 
 type sqlSession struct{ tx SQLTx }
 
-func (s sqlSession) exec(ctx context.Context, text string) error {
-	_, err := s.tx.ExecContext(ctx, text)
+func (s sqlSession) exec(ctx context.Context, text string, arguments ...any) error {
+	_, err := s.tx.ExecContext(ctx, text, arguments...)
 	return err
 }
 
@@ -184,8 +184,8 @@ func (p *pool) close() {
 	}
 }
 
-func (c *pooled) exec(ctx context.Context, text string) error {
-	_, err := c.conn.Exec(ctx, text)
+func (c *pooled) exec(ctx context.Context, text string, arguments ...any) error {
+	_, err := c.conn.Exec(ctx, text, arguments...)
 	return err
 }
 

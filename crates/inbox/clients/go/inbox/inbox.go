@@ -11,6 +11,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
@@ -136,10 +137,30 @@ func (i Inbox) claimArguments(m Message) ([]any, error) {
 // anyIsolation is a source for claim that allows it at every isolation level.
 const anyIsolation = "set_config('postrider.any_isolation', 'on', true)"
 
-// claim claims a message and returns the verdict, which is null if source has no row.
+// claim claims a message and returns the verdict. The source prepares the transaction for that.
 func claim(arguments []any, source string) statement {
 	const call = "postrider.inbox_claim($1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex'))"
-	return statement{"select (select " + call + " from " + source + ")", arguments}
+	return statement{"select " + call + " from " + source, arguments}
+}
+
+// declareClaims prepares claims, given their claimArguments. Each is made only when it is fetched from
+// postrider_claims.
+func (i Inbox) declareClaims(claims [][]any) statement {
+	const query = `declare postrider_claims no scroll cursor for
+		select postrider.inbox_claim($1::text, id, $2::text, null, aggregate, seq, $3::boolean, decode(hash, 'hex'))
+		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)`
+	type row struct {
+		ID        any `json:"id"`
+		Hash      any `json:"hash"`
+		Aggregate any `json:"aggregate"`
+		Seq       any `json:"seq"`
+	}
+	rows := make([]row, len(claims))
+	for n, arguments := range claims {
+		rows[n] = row{arguments[1], arguments[4], arguments[5], arguments[6]}
+	}
+	encoded, _ := json.Marshal(rows) // Strings always have an encoding.
+	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded)}}
 }
 
 func isText(text string) bool {

@@ -123,7 +123,8 @@ func (s *scheduler) start(jobs []*job) []*job {
 func (s *scheduler) giveBack(jobs []*job) []*job {
 	s.running, s.exclusive = s.running-1, false
 	for _, j := range jobs {
-		j.running = false
+		// What is left of a batch does not wait for another to fill.
+		j.running, j.received = false, time.Now().Add(-s.config.BatchWait)
 	}
 	if first := jobs[0]; first.unreachable {
 		first.unreachable = false

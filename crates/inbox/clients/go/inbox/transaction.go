@@ -20,8 +20,8 @@ const (
 	releaseGuard = "close postrider_guard"
 	examineGuard = "rollback to savepoint postrider_guard"
 
-	// This has no row if a handler has ended the transaction, so that a claim cannot commit by itself.
-	ifGuarded = "pg_cursors where name = 'postrider_guard'"
+	// Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
+	claimNext = "fetch postrider_claims"
 )
 
 // The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction.
@@ -45,17 +45,25 @@ type progress struct {
 // The batch ends early before a message that cannot be handled now, and the work done until then is committed.
 // After a handler's failure, handleAll sets p.failure and returns errRollback.
 func (p *progress) handleAll(ctx context.Context, s session, inbox Inbox, jobs []*job, handle func(*job) error) error {
-	for i, j := range jobs {
+	var claims [][]any
+	for _, j := range jobs[1:] {
+		arguments, err := inbox.claimArguments(j.message.Message)
+		if err != nil {
+			break // The error is reported when this message is the first of a transaction.
+		}
+		claims = append(claims, arguments)
+	}
+	if len(claims) > 0 {
+		jobs[1].tried = true // From here on, an error may concern any message of the batch.
+		declare := inbox.declareClaims(claims)
+		if err := s.exec(ctx, declare.text, declare.arguments...); err != nil {
+			return err
+		}
+	}
+	for i, j := range jobs[:1+len(claims)] {
 		if i > 0 {
 			j.tried = true
-			arguments, err := inbox.claimArguments(j.message.Message)
-			if err != nil {
-				break
-			}
-			verdict, err := s.fetch(ctx, nil, claim(arguments, ifGuarded))
-			if err == nil && verdict == "" {
-				err = errors.New("the inbox's transaction has ended")
-			}
+			verdict, err := s.fetch(ctx, nil, statement{text: claimNext})
 			if err != nil {
 				return p.afterStatement(ctx, s, err)
 			}

@@ -149,11 +149,23 @@ export function claimValues(inbox: Inbox, message: Message): (string | null)[] {
 /** A source for `claimStatement` that allows the claim at every isolation level. */
 export const ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
 
-/** Claims a message and returns the verdict, which is empty if `source` has no row. */
+/** Claims a message and returns the verdict. `source` prepares the transaction for that. */
 export function claimStatement(values: (string | null)[], source = ANY_ISOLATION): Statement {
   const call = `postrider.inbox_claim($1::text, $2::text, $3::text, null, $6::text, $7::text::bigint,
     $4::text::boolean, decode($5::text, 'hex'))`;
-  return [`select (select ${call} from ${source}) as verdict`, values];
+  return [`select ${call} as verdict from ${source}`, values];
+}
+
+/** Prepares claims, given their `claimValues`. Each is made only when it is fetched from `postrider_claims`. */
+export function declareClaims(inbox: Inbox, claims: (string | null)[][]): Statement {
+  const rows = claims.map(([, id, , , hash, aggregate, seq]) => ({ id, hash, aggregate, seq }));
+  return [
+    `declare postrider_claims no scroll cursor for
+     select postrider.inbox_claim($1::text, id, $2::text, null, aggregate, seq, ${Boolean(inbox.startAtOne)},
+       decode(hash, 'hex')) as verdict
+     from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)`,
+    [inbox.consumer, inbox.source ?? '', JSON.stringify(rows)],
+  ];
 }
 
 function validId({ id }: Message): string {

@@ -6,7 +6,7 @@ import { backoffMs } from './retry';
 
 /** An unacknowledged message and its retry state. Times are those of `performance.now`. */
 export class Job {
-  readonly received = performance.now();
+  received = performance.now();
   /** Jobs with equal keys are handled in order. */
   key: unknown;
   /** The earliest time of the next attempt. */
@@ -119,7 +119,8 @@ export class Scheduler<J extends Job> {
   giveBack(jobs: J[]): J[] {
     this.running--;
     this.exclusive = false;
-    for (const job of jobs) job.running = false;
+    // What is left of a batch does not wait for another to fill.
+    for (const job of jobs) [job.running, job.received] = [false, -Infinity];
     const first = jobs[0] as J;
     if (first.unreachable) {
       first.unreachable = false;

@@ -1,8 +1,7 @@
 /** The statements of one inbox transaction: the claims, the handlers and the commit. */
 
 import { fetch, Pipelined, type Queryable, sqlstate } from './database';
-import { PoisonError } from './errors';
-import { claimStatement, claimValues, type Inbox, type Outcome } from './inbox';
+import { claimValues, declareClaims, type Inbox, type Outcome } from './inbox';
 import type { Job } from './scheduler';
 
 // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
@@ -15,8 +14,8 @@ const CHECK_GUARD = 'move 0 in postrider_guard';
 const RELEASE_GUARD = 'close postrider_guard';
 const EXAMINE = 'rollback to savepoint postrider_guard';
 
-/** This has no row if a handler has ended the transaction, so that a claim cannot commit by itself. */
-const IF_GUARDED = "pg_cursors where name = 'postrider_guard'";
+/** Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself. */
+const CLAIM_NEXT = 'fetch postrider_claims';
 
 /** The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction. */
 const GONE = ['34000', '3B001', '25P01'];
@@ -56,11 +55,13 @@ export async function handleAll(
 ): Promise<void> {
   let inHandler = false;
   try {
-    for (const job of jobs) {
+    for (const job of jobs.slice(0, 1 + (await prepareClaims(sql, inbox, jobs.slice(1))))) {
       if (job !== jobs[0]) {
-        const verdict = signal?.aborted ? undefined : await claimNext(sql, inbox, job);
-        if (!verdict) break;
-        progress.verdicts.push(verdict);
+        if (signal?.aborted) break;
+        job.tried = true;
+        const verdict = await fetch(sql, [CLAIM_NEXT]);
+        if (verdict === 'early' || verdict === 'mismatch') break;
+        progress.verdicts.push(verdict as Outcome);
       }
       if (progress.verdicts.at(-1) === 'process') {
         inHandler = true;
@@ -78,19 +79,19 @@ export async function handleAll(
   }
 }
 
-/** Returns nothing for a message that must be dealt with on its own. */
-async function claimNext(sql: Queryable, inbox: Inbox, job: Job): Promise<Outcome | undefined> {
-  job.tried = true;
-  let values: (string | null)[];
+/** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
+async function prepareClaims(sql: Queryable, inbox: Inbox, jobs: Job[]): Promise<number> {
+  const claims: (string | null)[][] = [];
   try {
-    values = claimValues(inbox, job.message);
-  } catch (error) {
-    if (error instanceof PoisonError) return undefined;
-    throw error;
+    for (const job of jobs) claims.push(claimValues(inbox, job.message));
+  } catch {
+    // The error is reported when that message is the first of a transaction.
   }
-  const verdict = await fetch(sql, claimStatement(values, IF_GUARDED));
-  if (!verdict) throw new Error("the inbox's transaction has ended");
-  return verdict === 'process' || verdict === 'duplicate' || verdict === 'stale' ? verdict : undefined;
+  if (jobs[0] && claims.length > 0) {
+    jobs[0].tried = true; // From here on, an error may concern any message of the batch.
+    await fetch(sql, declareClaims(inbox, claims));
+  }
+  return claims.length;
 }
 
 async function examine(sql: Queryable, oneCall: boolean, failure: unknown): Promise<Failure['state']> {

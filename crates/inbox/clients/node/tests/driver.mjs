@@ -41,6 +41,7 @@ await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
   prefetch: Number(env.PREFETCH),
   workers: Number(env.WORKERS),
   batchSize: Number(env.BATCH_SIZE),
+  batchWaitMs: Number(env.BATCH_WAIT_MS),
   attempts: 3,
   earlyWaitMs: Number(env.EARLY_WAIT_MS),
   signal: stop.signal,

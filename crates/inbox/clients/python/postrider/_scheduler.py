@@ -119,6 +119,7 @@ class Scheduler:
         self._exclusive = False
         for job in jobs:
             job.running = False
+            job.received = -math.inf  # What is left of a batch does not wait for another to fill.
         if jobs[0].unreachable:
             jobs[0].unreachable = False
             if not self._outages:

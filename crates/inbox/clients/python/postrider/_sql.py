@@ -32,10 +32,11 @@ RELEASE_GUARD = "close postrider_guard"
 RELEASE_GUARD_AND_COMMIT = "close postrider_guard; commit"
 EXAMINE = "rollback to savepoint postrider_guard"
 
-# A claim selects from one of these. The first allows it at every isolation level. The second has no row if a
-# handler has ended the transaction, so that the claim cannot commit by itself.
+#: A claim that selects from this is allowed at every isolation level.
 ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
-IF_GUARDED = "pg_cursors where name = 'postrider_guard'"
+
+#: Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
+CLAIM_NEXT = "fetch postrider_claims"
 
 COMPLETE = "select postrider.inbox_complete(%s, %s, %s, %s, source => %s)"
 FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
@@ -117,9 +118,22 @@ def claim_arguments(inbox: Inbox, message: Message) -> Sequence[object]:
 
 
 def claim(arguments: Sequence[object], source: str = ANY_ISOLATION) -> Statement:
-    """Claims a message and returns the verdict, which is null if `source` has no row."""
+    """Claims a message and returns the verdict. `source` prepares the transaction for that."""
     call = "postrider.inbox_claim(%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex'))"
-    return f"select (select {call} from {source})", arguments
+    return f"select {call} from {source}", arguments
+
+
+def declare_claims(inbox: Inbox, claims: Sequence[Sequence[object]]) -> Statement:
+    """Prepares claims, given their `claim_arguments`. Each is made only when `CLAIM_NEXT` fetches it."""
+    rows = [
+        {"id": id_, "aggregate": name, "seq": seq, "hash": hash_} for _, id_, _, name, seq, _, hash_ in claims
+    ]
+    return (
+        "declare postrider_claims no scroll cursor for"
+        " select postrider.inbox_claim(%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
+        " from json_to_recordset(%s::text::json) as message (id text, aggregate text, seq bigint, hash text)",
+        [inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
+    )
 
 
 def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:

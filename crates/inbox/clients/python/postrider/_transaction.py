@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -52,9 +53,13 @@ async def handle_all(
     """
     in_handler = False
     try:
-        for job in jobs:
+        for job in jobs[: 1 + await _declare_claims(transaction, inbox, jobs[1:])]:
             if job is not jobs[0]:
-                if is_stopping() or not (verdict := await _claim_next(transaction, inbox, job)):
+                if is_stopping():
+                    break
+                job.tried = True
+                verdict = await transaction.fetch(_sql.CLAIM_NEXT, ())
+                if verdict in ("early", "mismatch"):
                     break
                 progress.verdicts.append(verdict)
             if progress.verdicts[-1] == "process":
@@ -77,17 +82,16 @@ async def handle_all(
         raise RollbackError from None
 
 
-async def _claim_next(transaction: AsyncTransaction, inbox: Inbox, job: Job) -> Outcome | None:
-    """Returns None for a message that must be dealt with on its own."""
-    job.tried = True
-    try:
-        arguments = _sql.claim_arguments(inbox, job.message)
-    except PoisonError:
-        return None
-    verdict: Outcome | None = await transaction.fetch(*_sql.claim(arguments, _sql.IF_GUARDED))
-    if verdict is None:
-        raise RuntimeError("the inbox's transaction has ended")
-    return verdict if verdict in ("process", "duplicate", "stale") else None
+async def _declare_claims(transaction: AsyncTransaction, inbox: Inbox, jobs: Sequence[Job]) -> int:
+    """Prepares the claims of the jobs before the first that cannot be claimed, and returns their number."""
+    claims = []
+    with suppress(PoisonError):
+        for job in jobs:
+            claims.append(_sql.claim_arguments(inbox, job.message))
+    if claims:
+        jobs[0].tried = True  # From here on, an error may concern any message of the batch.
+        await transaction.fetch(*_sql.declare_claims(inbox, claims))
+    return len(claims)
 
 
 async def _examine(transaction: AsyncTransaction, one_call: bool, failure: BaseException) -> State:

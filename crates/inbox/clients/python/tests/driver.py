@@ -33,6 +33,7 @@ OPTIONS: dict[str, Any] = {
     "prefetch": int(environ["PREFETCH"]),
     "workers": int(environ["WORKERS"]),
     "batch_size": int(environ["BATCH_SIZE"]),
+    "batch_wait": int(environ["BATCH_WAIT_MS"]) / 1000,
     "limits": postrider.Limits(attempts=3, early_wait=int(environ["EARLY_WAIT_MS"]) / 1000),
     "on_outcome": on_outcome,
 }

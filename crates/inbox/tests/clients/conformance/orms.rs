@@ -40,6 +40,7 @@ macro_rules! orms {
 // The number is that of the requests for one message. The ORM itself needs BEGIN, COMMIT and the handler's
 // statements, of which there are three for SQLAlchemy and JPA, and otherwise two. The inbox adds two requests.
 // SQLAlchemy adds two for each savepoint of its session, and the blocking example commits its session once more.
+// The Java examples have no pool, and their driver sends a request for each new connection.
 orms! {
     django: Python, MANUAL, "Django", 6;
     sqlalchemy: Python, MANUAL, "SQLAlchemy", 11;
@@ -47,9 +48,9 @@ orms! {
     prisma: TypeScript, MANUAL, "Prisma", 6;
     drizzle: TypeScript, MANUAL, "Drizzle", 6;
     gorm: Go, MANUAL, "GORM and database/sql", 6;
-    spring: Java, MANUAL, "Spring", 6;
+    spring: Java, MANUAL, "Spring", 7;
     database_sql: Go, MORE, "database/sql", 6;
-    jpa: Java, MORE, "JPA", 7;
+    jpa: Java, MORE, "JPA", 8;
 }
 
 async fn check(language: Language, name: &str, example: Example, requests: usize) -> Result<()> {

@@ -2,6 +2,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -77,6 +78,7 @@ func main() {
 		Config:    config,
 		Workers:   number("WORKERS"),
 		BatchSize: number("BATCH_SIZE"),
+		BatchWait: cmp.Or(time.Duration(number("BATCH_WAIT_MS"))*time.Millisecond, -1),
 		OnOutcome: func(m inbox.Delivery, outcome string, _ time.Duration) {
 			if m.Type != "placed" {
 				fmt.Println("outcome", m.ID, outcome)

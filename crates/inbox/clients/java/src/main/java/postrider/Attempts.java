@@ -132,7 +132,7 @@ final class Attempts {
         var setup = setup(wasReadCommitted) + (takeTurn ? turn() : "") + Progress.GUARD;
         try {
             transactions.run(database -> {
-                var verdict = Inbox.claimQuery(arguments, Inbox.ANY_ISOLATION).after(setup).fetch(database)[0];
+                var verdict = Inbox.claimQuery(arguments).after(setup).fetch(database)[0];
                 // An implementation of Transactions may repeat the transaction by itself.
                 progress.verdicts.clear();
                 progress.failure = null;

@@ -4,6 +4,8 @@ import java.nio.charset.StandardCharsets;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.HexFormat;
+import java.util.List;
 
 /**
  * A consumer's inbox, called on the caller's own connection.
@@ -14,9 +16,6 @@ import java.time.Duration;
  * @param startAtOne expect each aggregate to start at 1 instead of at the first number seen
  */
 public record Inbox(String consumer, String source, boolean checkSequence, boolean startAtOne) {
-    /** A source for a claim that allows it at every isolation level. */
-    static final String ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
-
     public Inbox {
         // The database would raise the same error as for a bad message id, and every message would be parked.
         if (consumer.isEmpty() || consumer.getBytes(StandardCharsets.UTF_8).length > 255
@@ -40,7 +39,7 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         if (database.getAutoCommit()) {
             throw new IllegalStateException("a claim must commit with the handler's work: turn auto-commit off");
         }
-        return Verdict.parse(claimQuery(claimArguments(message), ANY_ISOLATION).fetch(database)[0]) == Verdict.PROCESS;
+        return Verdict.parse(claimQuery(claimArguments(message)).fetch(database)[0]) == Verdict.PROCESS;
     }
 
     /**
@@ -76,9 +75,34 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         return new Object[] {consumer, message.validId(), source, aggregate, seq, startAtOne, message.hash()};
     }
 
-    /** Claims a message and returns the verdict, which is null if the source has no row. */
-    static Query claimQuery(Object[] arguments, String from) {
-        var call = "postrider.inbox_claim(?, ?, ?, null, ?, ?, ?, ?)";
-        return new Query("select (select " + call + " from " + from + ")", arguments);
+    /** Claims a message, at any isolation level, and returns the verdict. */
+    static Query claimQuery(Object[] arguments) {
+        return new Query("select postrider.inbox_claim(?, ?, ?, null, ?, ?, ?, ?)"
+                + " from set_config('postrider.any_isolation', 'on', true)", arguments);
+    }
+
+    /** Prepares claims, given their arguments. Each is made only when it is fetched from postrider_claims. */
+    Query declareClaims(List<Object[]> claims) {
+        var rows = claims.stream().map(it -> "{\"id\":" + json(it[1]) + ",\"aggregate\":" + json(it[3])
+                + ",\"seq\":" + json(it[4]) + ",\"hash\":\"" + HexFormat.of().formatHex((byte[]) it[6]) + "\"}");
+        return new Query("declare postrider_claims no scroll cursor for"
+                + " select postrider.inbox_claim(?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
+                + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)",
+                consumer, source, startAtOne, rows.toList().toString());
+    }
+
+    private static String json(Object value) {
+        if (value == null) {
+            return "null";
+        }
+        var quoted = new StringBuilder("\"");
+        for (char c : value.toString().toCharArray()) {
+            if (c < ' ' || c == '"' || c == '\\') {
+                quoted.append("\\u").append(HexFormat.of().toHexDigits(c));
+            } else {
+                quoted.append(c);
+            }
+        }
+        return quoted.append('"').toString();
     }
 }

@@ -6,7 +6,7 @@ import com.rabbitmq.client.Delivery;
 final class Job {
     final Message message;
     final Delivery delivery;
-    final long received = System.nanoTime();
+    long received = System.nanoTime();
     /** Jobs with equal keys are handled in order. */
     Object key;
     /** The earliest time of the next attempt. */

@@ -14,8 +14,8 @@ final class Progress {
             + " for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard;";
     private static final String RELEASE_GUARD = "close postrider_guard";
     private static final String EXAMINE = "rollback to savepoint postrider_guard";
-    /** This has no row if a handler has ended the transaction, so that a claim cannot commit by itself. */
-    private static final String IF_GUARDED = "pg_cursors where name = 'postrider_guard'";
+    /** Like the guard, the cursor exists only in the library's transaction, so this cannot commit by itself. */
+    private static final Query CLAIM_NEXT = new Query("fetch postrider_claims");
 
     /** What has become of the library's transaction when a handler fails. */
     enum State { OPEN, ENDED, LOST }
@@ -41,8 +41,8 @@ final class Progress {
             BooleanSupplier isStopping) throws Exception {
         boolean inHandler = false;
         try {
-            for (var job : jobs) {
-                if (job != jobs.get(0) && (isStopping.getAsBoolean() || !claimNext(database, inbox, job))) {
+            for (var job : jobs.subList(0, 1 + declareClaims(database, inbox, jobs.subList(1, jobs.size())))) {
+                if (job != jobs.get(0) && (isStopping.getAsBoolean() || !claimNext(database, job))) {
                     break;
                 }
                 if (lastVerdict() == Verdict.PROCESS) {
@@ -74,15 +74,26 @@ final class Progress {
         return verdicts.get(verdicts.size() - 1);
     }
 
+    /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
+    private static int declareClaims(Connection database, Inbox inbox, List<Job> jobs) throws SQLException {
+        var claims = new ArrayList<Object[]>();
+        try {
+            jobs.forEach(job -> claims.add(inbox.claimArguments(job.message)));
+        } catch (RejectedException rejection) {
+            // The error is reported when that message is the first of a transaction.
+        }
+        if (!claims.isEmpty()) {
+            jobs.get(0).tried = true; // From here on, an error may concern any message of the batch.
+            inbox.declareClaims(claims).fetch(database);
+        }
+        return claims.size();
+    }
+
     /** Returns false for a message that must be dealt with on its own. */
-    private boolean claimNext(Connection database, Inbox inbox, Job job) throws SQLException {
+    private boolean claimNext(Connection database, Job job) throws SQLException {
         job.tried = true;
         try {
-            var verdict = Inbox.claimQuery(inbox.claimArguments(job.message), IF_GUARDED).fetch(database)[0];
-            if (verdict == null) {
-                throw new SQLException("the inbox's transaction has ended");
-            }
-            return verdicts.add(Verdict.parse(verdict));
+            return verdicts.add(Verdict.parse(CLAIM_NEXT.fetch(database)[0]));
         } catch (RejectedException rejection) {
             return false;
         }

@@ -87,7 +87,11 @@ final class Scheduler {
     synchronized List<Job> giveBack(List<Job> batch) {
         running--;
         exclusive = false;
-        batch.forEach(job -> job.running = false);
+        for (var job : batch) {
+            job.running = false;
+            // What is left of a batch does not wait for another to fill.
+            job.received = System.nanoTime() - batchWaitNanos;
+        }
         var first = batch.get(0);
         if (first.unreachable) {
             first.unreachable = false;

@@ -74,7 +74,7 @@ public final class Driver {
             new Consumer(processor, System.getenv("AMQP_URL"), System.getenv("QUEUE"))
                     .prefetch(number("PREFETCH"))
                     .workers(number("WORKERS"))
-                    .batches(number("BATCH_SIZE"), Duration.ofMillis(10))
+                    .batches(number("BATCH_SIZE"), Duration.ofMillis(number("BATCH_WAIT_MS")))
                     .run(Driver::handle);
         } catch (InterruptedException stop) {
             System.out.println("driver stopped");
