@@ -12,6 +12,7 @@ use crate::quarantine::CANCELLED;
 use crate::sql::position;
 use crate::sql::state::RowState::Scheduled;
 use crate::sql::state::States;
+use crate::sql::text::{Sql, sql};
 
 /// Selects quarantine rows. A row must match every criterion that is set, and any one value of a list. The
 /// default filter matches all rows.
@@ -41,10 +42,16 @@ impl Filter {
     }
 }
 
-/// The SQL condition that the row `q` is scheduled and not cancelled. The relay changes the state of a cancelled
-/// row only when it is due.
+/// The SQL condition that the scheduled row `q` will not be sent, because its event or its replay is cancelled. The relay may
+/// not change the row before it is due.
+pub(super) static IS_WITHDRAWN: Sql = sql! {"
+({CANCELLED} or q.replay_id is not null and exists (select from postrider.command c
+  where c.id > q.replay_id and c.verb = 'cancel_replay' and c.argument ->> 'slot' = q.slot
+    and to_jsonb(q.replay_id) between c.argument -> 'from' and c.argument -> 'to'))"};
+
+/// The SQL condition that the row `q` is scheduled and not cancelled.
 pub(super) fn pending() -> String {
-    format!("q.state = {Scheduled} and not {CANCELLED}")
+    format!("q.state = {Scheduled} and not {IS_WITHDRAWN}")
 }
 
 /// The condition of a `where` on `postrider.quarantine q`, and its parameters, numbered from $1.

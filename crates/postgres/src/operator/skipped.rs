@@ -52,14 +52,14 @@ impl Skipped<'_> {
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.
 ///
-/// Release 0.1 recorded no ranges, so the rows from before the schema count unless a backfill has sent them. The catalog
-/// row of `ctid` is written only when its table is created.
+/// Release 0.1 recorded no ranges, so the rows from before the schema count unless a backfill has sent them. Event times
+/// are left to the recorded range if there is one. The catalog row of `ctid` is written only when its table is created.
 pub(super) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     format!(
         r#"exists (select from postrider.relay r, lateral (
              select * from jsonb_to_recordset(r.skipped) s (relation oid, "from" bigint, "to" bigint, at timestamptz, empty boolean)
              union all
-             select null, 0, {schema_xid}, null, r.skipped @> '[{{"from": 0, "empty": true}}]' from pg_attribute a
+             select null, 0, {schema_xid}, null, r.skipped @> '[{{"relation": null, "from": 0}}]' from pg_attribute a
              where r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1) s
            where r.slot = {} and coalesce(s.relation, o.tableoid) = o.tableoid and {xid} >= s.from
              and ({xid} < s.to or s.empty is not true

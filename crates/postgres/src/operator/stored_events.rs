@@ -6,11 +6,11 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::events::{EventFilter, canonical_uuid, unix_us};
-use super::filter::{Condition, Filter};
+use super::filter::{Condition, Filter, IS_WITHDRAWN};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use crate::connect::admin::Admin;
 use crate::error::Error;
-use crate::quarantine::CANCELLED;
+
 use crate::sql::position::position;
 use crate::sql::quote::{literal, text_array};
 use crate::sql::state::RowState::{Cancelled, Scheduled};
@@ -127,7 +127,7 @@ impl Admin {
 
     async fn read_stored(&self, condition: &Condition, limit: u32) -> Result<Vec<StoredEvent>, Error> {
         let statement = format!(
-            "select {}, q.state = {Scheduled} and {CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
+            "select {}, q.state = {Scheduled} and {IS_WITHDRAWN}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
                {IS_REPLAY}, q.further is not null, q.cause, {}, {}, {IS_ERASED}
              from postrider.quarantine q where {} order by q.commit_lsn desc, q.index desc limit {limit}",
             event_json(Some(1024)),

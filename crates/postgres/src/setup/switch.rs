@@ -20,6 +20,7 @@ use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::backfill::delivered_before::DeliveredBefore;
+use crate::source::failover::lost_discards;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
@@ -79,13 +80,18 @@ impl Admin {
             self.lock_relay_row(target).await?;
             let mut selection = None;
             match missed {
-                Some(backfill) => selection = Some(self.select_rows(target, backfill).await?),
+                Some(backfill) => {
+                    lost_discards::execute(self, target.slot()).await?;
+                    selection = Some(self.select_rows(target, backfill).await?);
+                }
                 None => self.inspect(target).await?.check_no_gap(target)?,
             }
             self.unpublish(target).await?;
+            let restore_skipped = self.save_skipped_ranges(target).await?;
             let forget = "delete from postrider.relay where slot = $1";
             self.execute(WHAT, Operation::Relay, forget, target.slot()).await?;
             self.run_step(&start_polling(target, end)).await?;
+            self.batch(WHAT, Operation::Relay, &restore_skipped).await?;
             if let Some(selection) = selection {
                 self.capture_rows(target, &selection).await?;
             }
@@ -149,6 +155,7 @@ impl Admin {
         // If the publication already had the tables, the slot holds events that polling has delivered.
         let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
         observer.execute(WHAT, Operation::Replicate, advance, slot).await?;
+        let restore_skipped = self.save_skipped_ranges(target).await?;
         self.execute(WHAT, Operation::Create, "select postrider.stop_polling($1)", slot).await?;
         let all = target.with_tables(target.tables_with_command());
         for (table, facts) in all.tables().iter().zip(self.inspect_catalog(&all).await?.tables) {
@@ -157,8 +164,20 @@ impl Admin {
             }
         }
         self.record_slot(Operation::Relay, target).await?;
+        self.batch(WHAT, Operation::Relay, &restore_skipped).await?;
         self.coverage(target, Mode::Record).await?;
         Ok(self.inspect(target).await?.check(target)?)
+    }
+
+    /// Returns a statement that copies the skipped ranges to the relay's next record, because `find` relies on them. If a
+    /// backfill has sent the existing rows, an empty range records that none was skipped.
+    async fn save_skipped_ranges(&self, target: &RelayTarget) -> Result<String, Error> {
+        let statement = r#"
+            select format('update postrider.relay set skipped = %L where slot = %L', coalesce(skipped,
+              case when existing_rows is not null then '[{"relation": null, "from": 0, "to": 0, "empty": true}]'::jsonb end), slot)
+            from postrider.relay where slot = $1"#;
+        let rows = self.query(WHAT, Operation::Relay, statement, &[target.slot()]).await?;
+        Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
     }
 
     async fn lock_tables(&self, target: &RelayTarget, mode: &str) -> Result<(), Error> {

@@ -4,6 +4,6 @@ pub(crate) mod adopt;
 mod dropped_schema;
 pub(crate) mod history;
 pub(crate) mod lock;
-mod lost_discards;
+pub(crate) mod lost_discards;
 pub(crate) mod proof;
 mod restore;

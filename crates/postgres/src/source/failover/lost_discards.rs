@@ -11,15 +11,19 @@ use crate::sql::state::RowState::Discarded;
 use crate::sql::state::UNDELIVERED;
 use crate::sql::text::{Sql, sql};
 
+/// A request can name every row of the quarantine.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
 /// A request is out of the slot's reach if its rows were chosen before the slot's position, or in the WAL of another
 /// cluster. One that was executed has no undelivered rows left, and one from well before the checkpoint was executed.
 static DISCARD: Sql = sql! {"
 with requests as materialized (
-  select c.*, b.before from postrider.command c, postrider.relay r, pg_replication_slots s,
+  select c.*, b.before from postrider.command c, postrider.relay r,
     lateral (select case when c.argument ->> 'before' ~ '^[0-9A-F]+/[0-9A-F]+$' then c.argument ->> 'before' end::pg_lsn) b (before)
-  where c.verb = 'discard' and c.argument ->> 'slot' = $1 and r.slot = $1 and s.slot_name = $1
+  where c.verb = 'discard' and c.argument ->> 'slot' = $1 and r.slot = $1 and b.before is not null
     and (c.requested_at < r.confirmed_at - interval '1 hour') is not true
-    and b.before not between s.confirmed_flush_lsn and pg_current_wal_insert_lsn()),
+    and not exists (select from pg_replication_slots s where s.slot_name = $1 and s.wal_status <> 'lost'
+      and b.before between s.confirmed_flush_lsn and pg_current_wal_insert_lsn())),
 named as materialized (
   select q.place, c.id, c.requested_by from requests c, lateral (
     select q.* from jsonb_array_elements_text(c.argument -> 'aggregates') k, lateral (
@@ -37,13 +41,13 @@ update postrider.quarantine q set state = {Discarded}, command_lsn = null, comma
 from named n where q.ctid = n.place"};
 
 /// No relay may be streaming from the slot, and its rows must still have the positions that the requests name.
-pub(super) async fn execute(admin: &Admin, slot: &str, limit: Duration) -> Result<(), Error> {
+pub(crate) async fn execute(admin: &Admin, slot: &str) -> Result<(), Error> {
     if SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING {
         return Ok(());
     }
     let parameters = text_parameters(std::slice::from_ref(&slot));
     match admin
-        .query_within("execute lost discard requests", Operation::Relay, limit, &DISCARD, &parameters)
+        .query_within("execute lost discard requests", Operation::Relay, TIMEOUT, &DISCARD, &parameters)
         .await
     {
         // Anyone who may submit requests can write a malformed one, which must not keep the relay from starting.

@@ -53,7 +53,7 @@ impl Admin {
     /// executed first. No relay may be streaming from the slot.
     pub(crate) async fn renumber_restored_rows(&self, slot: &str) -> Result<(), Error> {
         if self.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await? {
-            lost_discards::execute(self, slot, RENUMBER_TIMEOUT).await?;
+            lost_discards::execute(self, slot).await?;
             if self
                 .exists(WHAT, Operation::Relay, &format!("select {FOREIGN_REQUESTS} limit 1"), &[slot])
                 .await?

@@ -84,7 +84,12 @@ async fn recover_stored(source: Source) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_discard_survives_the_loss_of_its_request_and_an_automatic_recovery() -> Result<()> {
+async fn a_discard_survives_the_loss_of_its_request() -> Result<()> {
+    tokio::try_join!(Box::pin(lose_discard(Source::Wal)), Box::pin(lose_discard(Source::Polling))).map(drop)
+}
+
+/// Loses the slot, and then recovers automatically or switches to polling.
+async fn lose_discard(next_source: Source) -> Result<()> {
     let mut env = unrouted("lost discard", Source::Wal).await?;
     let mut relay = env.start_relay().await?;
     let by_id = emit(&env, "1", "placed", "").await?;
@@ -97,7 +102,13 @@ async fn a_discard_survives_the_loss_of_its_request_and_an_automatic_recovery() 
     env.queue.bind(env.name(), "#").await?;
     lose_source(&env, Source::Wal).await?;
     let missed = emit(&env, "2", "paid", "").await?;
-    env.set("recover.auto", "true");
+    match next_source {
+        Source::Wal => env.set("recover.auto", "true"),
+        Source::Polling => {
+            expect(&env.admin, "init --source polling", 0).await?;
+            env.grant().await?;
+        }
+    }
     let mut relay = env.start_relay().await?;
     assert_eq!(env.next_message().await?.message_id(), missed);
     env.wait_states(&[("1", "discarded"), ("2", "discarded")]).await?;

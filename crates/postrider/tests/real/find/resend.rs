@@ -28,6 +28,27 @@ async fn a_replay_can_select_a_type_and_reach_one_queue() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_replay_that_the_relay_may_not_publish_prints_a_fix_that_works() -> Result<()> {
+    let mut env = TestEnv::new("replay refused").await?;
+    let (scope, own) = (env.scope.clone(), format!("^{}$", env.name()));
+    let user = scope.named("user");
+    scope.ctl().add_user(&user, "br0ker-secret").await?;
+    scope.ctl().set_permissions(scope.vhost(), &user, [&own, &own, "^$"]).await?;
+    env.set("rabbitmq.url", &scope.amqp_url_for(&user, "br0ker-secret"));
+    let mut relay = env.start_relay().await?;
+    let id = emit(&env, "1", "placed", "").await?;
+    env.wait_message(&id).await?;
+
+    let (_, stderr) = expect(&env.admin, &format!("replay --all --queue {}", env.queue.name()), 1).await?;
+    let (cause, retry) = stderr.split_once("then run: postrider ").unwrap_or_default();
+    assert!(cause.contains("write permission on amq.default"), "{stderr}");
+    scope.ctl().set_permissions(scope.vhost(), &user, [&own, ".*", "^$"]).await?;
+    expect(&env.admin, retry, 0).await?;
+    env.wait_message(&id).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
 async fn remapping_rebuilds_whole_aggregates_from_the_outbox_or_the_stored_row() -> Result<()> {
     let mut env = TestEnv::new("remap").await?;
     env.set("retry.attempts", "1");

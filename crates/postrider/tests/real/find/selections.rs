@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use serde_json::{Value, json};
 use testenv::consumer::{Delivery, Queue, QueueKind, Value as Field, drain};
-use testenv::{Scope, Source};
+use testenv::{Scope, Source, eventually};
 
 use super::{emit, find, operator, wait_found};
-use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, expect};
+use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, command, expect};
 
 const TOMORROW: &str = ", due_at => now() + '1 day'";
 
@@ -174,6 +174,25 @@ async fn change_old_row(table: &str, change: &str, new_row: &str) -> Result<()> 
     wait_found(&env.admin, "--all", &["unknown", "delivered"]).await?;
     env.execute(change).await?;
     wait_found(&env.admin, "--all", &["unknown", new_row]).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn switching_the_source_keeps_what_is_known_about_old_rows() -> Result<()> {
+    let table = format!("{TABLE}, occurred_at timestamptz default now()); insert into events default values");
+    let env = TestEnv::with_tables("switched rows", &table, &[("outbox.table", "public.events")]).await?;
+    let mut relay = env.start_relay().await?;
+    env.execute("insert into events default values").await?;
+    for source in ["polling", "wal"] {
+        wait_found(&env.admin, "--all", &["unknown", "delivered"]).await?;
+        // A switch gives up rather than block writers for long, which can happen on a busy machine.
+        eventually("the switch", LIMIT, async || {
+            Ok((command(&env.admin, &format!("init --source {source}")).await?.code == Some(0)).then_some(()))
+        })
+        .await?;
+        env.grant().await?;
+    }
+    wait_found(&env.admin, "--all", &["unknown", "delivered"]).await?;
     relay.expect_drain().await
 }
 

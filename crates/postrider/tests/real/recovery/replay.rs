@@ -169,5 +169,10 @@ async fn a_replayed_event_that_fails_or_is_not_due_blocks_nothing() -> Result<()
     ensure!(printed.contains("when they are due, unless you run replay --cancel: 1"), "{printed}");
     let (printed, _) = expect(&env.admin, "replay --cancel", 0).await?;
     ensure!(printed.contains("drop the unsent events"), "{printed}");
+    // Only the original is still scheduled.
+    for command in ["scheduled list --json", "find --type reminder --json"] {
+        let events: Vec<serde_json::Value> = serde_json::from_str(&expect(&env.admin, command, 0).await?.0)?;
+        assert_eq!(events.len(), 1, "{events:?}");
+    }
     relay.expect_drain().await
 }
