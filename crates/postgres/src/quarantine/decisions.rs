@@ -12,32 +12,37 @@ const LOOK_UP: &str =
     "savepoint outbox; set local statement_timeout = '1s'; set local lock_timeout = '100ms'";
 
 impl Transaction<'_> {
-    /// Returns the physical locations of the decisions that must be kept, among the rows that meet the condition `expired`.
-    /// All of them are kept if the outbox cannot be read.
-    pub(super) async fn needed_decisions(
+    /// Examines the decisions among the rows that meet the condition `expired`, except locked ones. Returns the physical
+    /// locations of those whose outbox row is gone, and removes the messages of the others. All of them are kept if the outbox
+    /// cannot be read.
+    pub(super) async fn obsolete_decisions(
         &self,
         expired: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<String>, Error> {
-        let id =
-            format!("coalesce({}, message_id)", self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id"));
         let decisions = format!(
-            "select ctid::text as place, {id} as id from postrider.quarantine q
-             where {expired} and {IS_DECISION} and {id} is not null"
+            "select ctid::text as place, coalesce({}, message_id) as id from postrider.quarantine q
+             where {expired} and {IS_DECISION}",
+            self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id")
         );
         // The lock keeps the locations valid.
-        let all =
-            self.query(&format!("{decisions} for update"), parameters, |row| Ok(row.try_get(0)?)).await?;
+        let lock = format!("{decisions} for update skip locked");
+        let all: Vec<String> = self.query(&lock, parameters, |row| Ok(row.try_get(0)?)).await?;
         if all.is_empty() {
             return Ok(all);
         }
         self.batch(LOOK_UP).await?;
         let needed = self.with_outbox_rows(&decisions, parameters).await;
         self.batch("rollback to savepoint outbox").await?;
-        Ok(needed.unwrap_or_else(|error| {
-            tracing::debug!("the records of discarded events are kept: failed to {error}");
-            all
-        }))
+        let (kept, obsolete): (Vec<String>, Vec<String>) = match needed {
+            Ok(needed) => all.into_iter().partition(|place| needed.contains(place)),
+            Err(error) => {
+                tracing::debug!("the records of discarded events are kept: failed to {error}");
+                (all, Vec::new())
+            }
+        };
+        self.remove_messages(&kept).await?;
+        Ok(obsolete)
     }
 
     /// Returns the locations of those `decisions` whose id is in an outbox table.
@@ -61,7 +66,7 @@ impl Transaction<'_> {
     }
 
     /// Removes the messages from the rows at these physical locations.
-    pub(super) async fn remove_messages(&self, places: &[String]) -> Result<(), Error> {
+    async fn remove_messages(&self, places: &[String]) -> Result<(), Error> {
         if places.is_empty() {
             return Ok(());
         }

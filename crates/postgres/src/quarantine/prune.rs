@@ -17,8 +17,8 @@ use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::sql::position;
-use crate::sql::state::FINAL;
 use crate::sql::state::RowState::{Scheduled, Waiting};
+use crate::sql::state::{FINAL, IS_DECISION};
 use crate::sql::text::{Sql, sql};
 
 /// The number of rows scanned, and of requests deleted, per transaction.
@@ -42,10 +42,11 @@ static EXPIRED: Sql = sql! {"
 slot = $1 and (commit_lsn, index) > ($2, $3) and (commit_lsn, index) <= ($4, $5)
   and state in {FINAL} and changed_at < now() - $6 * interval '1 second'"};
 
-/// Deletes the expired rows, except those at the physical locations $7. Skips locked rows.
+/// Deletes the expired rows, but of the decisions only those at the physical locations $7. Skips locked rows.
 static DELETE: Sql = sql! {"
 delete from postrider.quarantine where ctid = any (array(
-  select ctid from postrider.quarantine where {EXPIRED} and ctid <> all ($7::tid[]) for update skip locked))"};
+  select ctid from postrider.quarantine q where {EXPIRED} and (not {IS_DECISION} or ctid = any ($7::tid[]))
+  for update skip locked))"};
 
 /// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.
 /// A replay's start and cancellation are kept while it may still have events to send.
@@ -100,9 +101,9 @@ impl Transaction<'_> {
         let range: [Parameter<'_>; 3] =
             [(&to, Type::PG_LSN), (&to_index, Type::INT8), (&keep_s, Type::FLOAT8)];
         let expired = [&from[..], &range].concat();
-        let kept = self.needed_decisions(&EXPIRED, &expired).await?;
-        let rows = self.execute(&DELETE, &[&expired[..], &[(&kept, Type::TEXT_ARRAY)]].concat()).await?;
-        self.remove_messages(&kept).await?;
+        let obsolete = self.obsolete_decisions(&EXPIRED, &expired).await?;
+        let rows = self.execute(&DELETE, &[&expired[..], &[(&obsolete, Type::TEXT_ARRAY)]].concat()).await?;
+
         Ok((rows, (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last)))
     }
 }
