@@ -132,7 +132,7 @@ impl Catalog {
             wanted.extend(roles.filter(|object| !polling_tables.contains(&&*object.name)));
         }
         if !target.tables().contains(&TableName::default_outbox()) {
-            wanted.retain(|object| !matches!(&*object.name, "outbox" | "emit"));
+            wanted.retain(|object| !matches!(&*object.name, "outbox" | "emit" | "schedule"));
         }
         wanted
     }

@@ -26,6 +26,8 @@ use monitor::Monitor;
 /// Runs the tasks while a session is open.
 pub(super) struct Maintenance {
     pub(super) monitor: Monitor,
+    /// Whether the warning about a due time without an offset has been logged.
+    pub(super) warned_of_offset: bool,
     context: Rc<Context>,
     running: Option<LocalBoxFuture<'static, ()>>,
 }
@@ -44,7 +46,12 @@ impl Maintenance {
     pub(super) fn new(config: &Config, target: RelayTarget, health_state: Arc<HealthState>) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
         let context = Context { config: config.clone(), target, health_state, next_prune, quarantine_total };
-        Self { monitor: Monitor::new(config), context: Rc::new(context), running: None }
+        Self {
+            monitor: Monitor::new(config),
+            warned_of_offset: false,
+            context: Rc::new(context),
+            running: None,
+        }
     }
 
     pub(super) fn on_session_start(&mut self, server: Server) {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::task::{DueRow, RowCounts, Task, Unit};
 use super::turns::Turns;
-use crate::context::Context;
+use crate::context::{Context, Now};
 use crate::message::AggregateHash;
 use crate::pgoutput::Position;
 
@@ -58,6 +58,8 @@ pub(super) struct WaitingRows {
     last_due: Option<DueRow>,
     /// When to look for scheduled rows after `last_due`.
     next_due: Option<Duration>,
+    /// When the next stored row falls due. It is cleared when the database has been asked about that moment.
+    first_due: Option<Duration>,
     counts: RowCounts,
     survey: SurveyTimer,
     pressure: Pressure,
@@ -107,10 +109,25 @@ pub struct WaitingStats {
     pub is_at_limit: bool,
     /// The number of scheduled events that are neither delivered nor cancelled.
     pub scheduled_events: u64,
-    /// For how long the oldest of those has been due, by the database's clock.
+    /// For how long the oldest of those had been due at the last survey, by the database's clock.
     pub lateness: Duration,
+    /// The monotonic time at which a stored event falls due. It is in the past while the database does not answer.
+    pub first_due: Option<Duration>,
+    /// The earliest due time of the events that are not stored yet, in microseconds since the Unix epoch.
+    pub unstored_due_us: Option<i64>,
+    /// An event has had a due time without an offset.
+    pub saw_due_without_offset: bool,
     /// `init` must upgrade the schema before any event is spilled or scheduled.
     pub has_old_schema: bool,
+}
+
+impl WaitingStats {
+    /// For how long the oldest undelivered event has been due, whether or not it is stored.
+    pub fn lateness_at(&self, now: Now) -> Duration {
+        let stored = self.first_due.map(|due| now.mono.saturating_sub(due));
+        let unstored = self.unstored_due_us.map(|due_us| now.since(due_us));
+        stored.max(unstored).unwrap_or_default().max(self.lateness)
+    }
 }
 
 impl WaitingRows {
@@ -194,6 +211,14 @@ impl WaitingRows {
             is_at_limit: self.limit > 0 && self.room() == 0,
             scheduled_events: number(scheduled),
             lateness: if scheduled > 0 { self.survey.lateness } else { Duration::ZERO },
+            first_due: self.first_due.filter(|_| scheduled > 0),
+            unstored_due_us: self
+                .unstored_exempt
+                .iter()
+                .chain(&self.storing)
+                .filter_map(|row| row.due_us)
+                .min(),
+            saw_due_without_offset: false,
             has_old_schema: self.survey.has_old_schema,
         }
     }

@@ -119,7 +119,10 @@ impl Relay {
 
     /// The numbers of spilled and scheduled events.
     pub fn waiting(&self) -> WaitingStats {
-        self.quarantine.waiting()
+        WaitingStats {
+            saw_due_without_offset: self.cx.telemetry.saw_due_without_offset,
+            ..self.quarantine.waiting()
+        }
     }
 
     /// Removes and returns the outcomes that [`Options::tracing`](crate::Options::tracing) has collected.

@@ -313,6 +313,9 @@ findings! {
 120 StepFailed "step_failed" "error"
     "A server refused a step of the relay for a reason that has no finding of its own. The step and the server's message are printed."
     "Remove the obstacle that the message names. A fix is printed only if the cause is certain."
+130 EarlyEvents "early_events" "warning"
+    "A due time would be [ignored or misread](scheduling.md#warnings-about-early-events), so events can be sent early."
+    "Change the column's type, or set `outbox.due`."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

@@ -70,6 +70,11 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
             Finding::postgres(Code::ColumnType, level, mismatch.what, why).fix(mismatch.fix)
         }));
     }
+    // The cause of an error has been reported above.
+    for problem in admin.check_due_times(&target, &config.outbox.due, true).await.unwrap_or_default() {
+        let FatalProblem { what, why, cure, .. } = problem;
+        findings.push(Finding::postgres(Code::EarlyEvents, Level::Warning, what, why).fixes(cure));
+    }
     match admin.untrusted_code(&target).await {
         Ok(problems) => {
             findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {

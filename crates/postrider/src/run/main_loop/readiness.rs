@@ -70,9 +70,14 @@ impl<S: EventSource> MainLoop<S> {
         self.health_state.publish(Health { ready, detail: detail.to_owned(), relay, slot });
     }
 
-    fn waiting(&self) -> Waiting {
+    fn waiting(&mut self) -> Waiting {
         let (stats, now_us) = (self.relay.waiting(), self.now().unix_us);
         let age = |us| Duration::from_micros(u64::try_from(now_us.saturating_sub(us)).unwrap_or(0));
+        if stats.saw_due_without_offset && !std::mem::replace(&mut self.maintenance.warned_of_offset, true) {
+            warn!(
+                "a due time has no offset and was read as UTC, so a local time may be sent early; add Z or an offset"
+            );
+        }
         let spilled = Spilled {
             events: stats.spilled_events,
             bytes: stats.spilled_bytes,
@@ -82,7 +87,8 @@ impl<S: EventSource> MainLoop<S> {
             at_limit: stats.is_at_limit,
             needs_init: stats.has_old_schema,
         };
-        let scheduled = Scheduled { events: stats.scheduled_events, late_s: stats.lateness.as_secs_f64() };
+        let scheduled =
+            Scheduled { events: stats.scheduled_events, late_s: stats.lateness_at(self.now()).as_secs_f64() };
         Waiting { spilled, scheduled }
     }
 

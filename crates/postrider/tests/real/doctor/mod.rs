@@ -26,6 +26,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../gaps/untrusted_code.rs"),
     include_str!("../replication/unsendable_rows.rs"),
     include_str!("../messages/preview.rs"),
+    include_str!("../quarantine/timers.rs"),
     include_str!("broker.rs"),
     include_str!("database.rs"),
     include_str!("features.rs"),

@@ -145,6 +145,57 @@ async fn init_grants_each_variant_of_cancel() -> Result<()> {
         .await
 }
 
+#[tokio::test]
+async fn lateness_includes_an_event_that_is_not_stored_yet() -> Result<()> {
+    let env = TestEnv::new("late unstored").await?;
+    let mut relay = env.start_relay().await?;
+    let lock = env.scope.connect().await?;
+    lock.batch_execute("begin; lock table postrider.quarantine in share mode").await?;
+    let id = env
+        .text("select postrider.schedule('cart', '1', 'abandoned', '{}', now() + interval '1 second')::text")
+        .await?;
+    eventually("the lateness to grow", LIMIT, async || {
+        Ok((relay.metric("postrider_scheduled_late_seconds").await? > 0.2).then_some(()))
+    })
+    .await?;
+    lock.batch_execute("rollback").await?;
+    env.wait_message(&id).await?;
+    relay.wait_metric("postrider_scheduled_late_seconds", &[], 0.0).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn run_and_doctor_warn_about_due_times_that_would_be_misread() -> Result<()> {
+    let table = "create table events (id uuid primary key default gen_random_uuid(), aggregate_type text default 'cart',
+        aggregate_id text default '1', event_type text default 'abandoned', payload json, send_at timestamp)";
+    let mut env = TestEnv::with_tables("early", table, &[("outbox.table", "public.events")]).await?;
+    let warnings = async |env: &TestEnv| {
+        let (report, _) = expect(&env.admin, "doctor", 0).await?;
+        anyhow::Ok(report.lines().filter(|line| line.contains("PR-130")).collect::<String>())
+    };
+    let expect_warning = async |env: &TestEnv, text: &str| {
+        let found = warnings(env).await?;
+        ensure!(found.contains(text), "{text}: {found}");
+        Ok(())
+    };
+    expect_warning(&env, "looks like a due time").await?;
+    env.set("outbox.due", "send_at");
+    expect_warning(&env, "has no time zone").await?;
+    let mut relay = env.start_relay().await?;
+    relay.wait_log("has no time zone", LIMIT).await?;
+
+    env.execute("alter table events alter send_at type timestamptz; insert into events (send_at) values (now() + interval '1 day')").await?;
+    env.wait_acknowledged().await?;
+    assert_eq!(warnings(&env).await?, "");
+    env.execute("update events set send_at = send_at + interval '1 day'").await?;
+    expect_warning(&env, "was updated for a pending event").await?;
+
+    env.execute("alter table events alter send_at type text; insert into events (send_at) values ('2020-01-01T09:00')").await?;
+    expect_warning(&env, "without an offset").await?;
+    relay.wait_log("a due time has no offset", LIMIT).await?;
+    relay.expect_drain().await
+}
+
 mod extended {
     use super::*;
 

@@ -82,6 +82,7 @@ impl WaitingRows {
     pub(super) fn wake_for_due_rows(&mut self, now: Duration, wait: Duration) {
         let at = now + wait.min(DUE_WAIT_MAX);
         self.next_due = Some(self.next_due.map_or(at, |due| due.min(at)));
+        self.first_due = self.first_due.into_iter().chain(now.checked_add(wait)).min();
     }
 
     /// Handles the result of a [`Task::Read`] that has read the first `count` of `units`.
@@ -117,7 +118,7 @@ impl WaitingRows {
         (last, wait): (Option<DueRow>, Option<Duration>),
         rows: Vec<WaitingRow>,
     ) {
-        self.last_due = self.last_due.max(last);
+        (self.last_due, self.first_due) = (self.last_due.max(last), None);
         if let Some(wait) = wait {
             self.wake_for_due_rows(now, wait);
         }

@@ -24,7 +24,7 @@ pub(in crate::quarantine) struct EventToStore {
     /// The aggregate within which a spilled event is ordered. `None` for a scheduled event.
     pub(super) key: Option<AggregateHash>,
     cause: RowCause,
-    due_us: Option<i64>,
+    pub(super) due_us: Option<i64>,
 }
 
 /// The events of one aggregate that are on their way to the table.

@@ -107,6 +107,7 @@ impl WaitingRows {
                 self.wake_for_due_rows(now, Duration::ZERO);
             }
         }
+        self.first_due.take_if(|due| *due <= now);
         let timer = &mut self.survey;
         timer.due = Some(now + SURVEY_EVERY);
         (timer.has_old_schema, timer.lateness) = (result.has_old_schema, result.lateness);
