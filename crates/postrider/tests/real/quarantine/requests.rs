@@ -105,7 +105,7 @@ async fn failed_retry_is_reported_with_its_reason() -> Result<()> {
         )
         .await?;
     assert_eq!(output.code, Some(1), "{output}");
-    assert!(output.stderr.contains("2 events could not be delivered and quarantined again"), "{output}");
+    assert!(output.stderr.contains("2 events failed and went back to the quarantine"), "{output}");
     let document: Value = serde_json::from_str(&output.stdout)?;
     assert_eq!(document["became"]["parked_again"], 2, "{document}");
     assert_eq!(document["became"]["delivered"], 1, "{document}");
