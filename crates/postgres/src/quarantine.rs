@@ -1,6 +1,6 @@
 //! Runs the relay's quarantine [`Task`]s against `postrider.quarantine`, one transaction per task.
 //!
-//! Only the relay that holds the slot may write. Each transaction first locks the slot's row in
+//! Only the relay that holds the slot may write. A transaction that can write first locks the slot's row in
 //! `postrider.relay`, which waits for any write of an earlier session. It then rolls back unless the slot's
 //! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
@@ -175,6 +175,8 @@ impl Quarantine {
         };
         let (start, polls, level) =
             (self.admin.0.client.begin_sql(), source == Source::Polling, SchemaLevel::SQL);
+        let (row, needs_lock) =
+            (format!("slot = {slot} and ({POLLS}) = {polls}"), waiting::needs_lock(task, &slot));
         // Server-side timeouts end an abandoned or frozen transaction, whose lock would block the next relay.
         let begin = format!(
             "{start};
@@ -182,7 +184,8 @@ impl Quarantine {
              set local statement_timeout = {limit_ms};
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
-             select slot from postrider.relay r where slot = {slot} and ({POLLS}) = {polls} for update;
+             select 1 from postrider.relay r where {row} and {needs_lock} for update;
+             select slot from postrider.relay r where {row};
              select {holder_and_position};
              select {level} as level, exists (select from pg_class
                where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p');
@@ -305,8 +308,8 @@ fn is_durable(task: &Task) -> bool {
     )
 }
 
-/// An open transaction that holds the lock. Its statements get the slot as $1, so their own parameters start
-/// at $2.
+/// An open transaction that holds the lock if it can write. Its statements get the slot as $1, so their own parameters
+/// start at $2.
 struct Transaction<'a> {
     owner: &'a Quarantine,
     client: &'a SqlClient,

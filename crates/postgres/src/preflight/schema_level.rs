@@ -18,7 +18,7 @@ impl SchemaLevel {
     pub(crate) const OUTBOX_IDS: Self = Self(5);
     /// Release 0.2.0 adds waiting and scheduled rows, cancellations, `cause` and `acknowledged_lsn`.
     pub(crate) const SCHEDULING: Self = Self(7);
-    /// Release 0.3.0 adds timers and `postrider.cancel_stored`.
+    /// Release 0.3.0 adds timers, `postrider.cancel_stored` and the column `resume`.
     pub(crate) const TIMERS: Self = Self(8);
 
     /// An SQL expression for the level. It reads only the catalog, so it needs no privilege.

@@ -9,7 +9,7 @@ mod finish;
 mod read;
 mod survey;
 
-use postrider_relay::quarantine::task::RowCounts;
+use postrider_relay::quarantine::task::{RowCounts, Survey, Task};
 use tokio_postgres::Row;
 
 use crate::sql::position::RowError;
@@ -32,6 +32,24 @@ pub(super) const SIZE: &str = "(coalesce(octet_length(body), 0)::bigint + octet_
 pub(super) static COUNTS: Sql = sql! {"
 count(*) filter (where state in {UNDELIVERED}), count(*) filter (where state = {Waiting}),
 coalesce(sum(size) filter (where state = {Waiting}), 0)::bigint, count(*) filter (where state = {Scheduled})"};
+
+/// An SQL condition that holds if `task` has to lock the relay's row. `slot` is an SQL literal.
+///
+/// A row lock writes WAL, so the tasks that repeat on an idle server take it only if they have something to change.
+pub(super) fn needs_lock(task: &Task, slot: &str) -> String {
+    match task {
+        // No further row becomes due, because `now()` is the start of the transaction.
+        Task::ReadDue { .. } => format!(
+            "(select due_at from postrider.quarantine where slot = {slot} and state = {Scheduled}
+              order by due_at limit 1) <= now()"
+        ),
+        Task::Survey(Survey { cancellations_after: Some(number), .. }) => {
+            format!("(select max(number) from postrider.cancellation) > {number}")
+        }
+        Task::Survey(_) | Task::Recount { .. } => "false".to_owned(),
+        _ => "true".to_owned(),
+    }
+}
 
 /// Decodes a result row of [`COUNTS`].
 pub(super) fn counts(row: &Row) -> Result<RowCounts, RowError> {

@@ -34,6 +34,9 @@ static LATENESS: Sql = sql! {"
 select extract(epoch from now() - due_at)::float8 from postrider.quarantine
 where slot = $1 and state = {Scheduled} and due_at <= now() order by due_at limit 1"};
 
+/// Locking a row assigns a transaction id.
+const HAS_LOCK: &str = "select where pg_current_xact_id_if_assigned() is not null";
+
 /// Earlier releases granted the relay no privilege on that table.
 const MAY_READ_REQUESTS: &str =
     "select where has_table_privilege(to_regclass('postrider.command'), 'select')";
@@ -61,7 +64,10 @@ impl Transaction<'_> {
         if result.has_old_schema {
             return Ok(result);
         }
-        if let Some(number) = survey.cancellations_after {
+        // Without the lock, there was no new cancellation when the transaction began.
+        if let Some(number) = survey.cancellations_after
+            && self.execute(HAS_LOCK, &[]).await? > 0
+        {
             result.last_cancellation = self.cancel_after(number).await?;
         }
         if survey.aggregates {

@@ -29,9 +29,6 @@ const WHAT: &str = "store the slot's position";
 const ORIGIN: &str =
     "concat_ws('/', r.system_identifier, pg_relation_filenode(r.tableoid), extract(epoch from r.created_at))";
 
-/// The level that adds the column `resume`.
-const RESUME: SchemaLevel = SchemaLevel(8);
-
 const NEXT_XID: &str = "pg_snapshot_xmax(pg_current_snapshot())::text::bigint";
 
 /// Selects the process whose transaction has locked the row of slot $1.
@@ -43,7 +40,7 @@ where r.slot = $1 and l.pid is not null";
 fn assignments(level: SchemaLevel, delivered: Lsn, limit: &str) -> String {
     let limit = format!("greatest({limit}, '{delivered}'::pg_lsn)");
     let bound = format!("acknowledged_lsn = {limit}, delivered_lsn = {limit} - 1");
-    if level < RESUME {
+    if level < SchemaLevel::TIMERS {
         return bound;
     }
     format!(
@@ -62,7 +59,8 @@ impl Admin {
             return Ok(Lsn(0));
         }
         let (limit, is_in_place) = (relay_row::limit(), relay_row::is_in_place());
-        let (resume, acknowledged) = (level.or_null(RESUME, "r.resume"), relay_row::ACKNOWLEDGED);
+        let (resume, acknowledged) =
+            (level.or_null(SchemaLevel::TIMERS, "r.resume"), relay_row::ACKNOWLEDGED);
         let read = format!(
             "select s.confirmed_flush_lsn::text, p.lsn::text, p.timeline, 
                coalesce({acknowledged} = greatest({limit}, p.lsn), false)
@@ -79,7 +77,7 @@ impl Admin {
         let stored = lsn(1).filter(|lsn| history.includes(timeline, *lsn));
         let delivered = stored.max(lsn(0)).unwrap_or_default();
         // Usually nothing changes, and then a lock on the row cannot delay the start.
-        if row.get(3) && (stored == Some(delivered) || level < RESUME) {
+        if row.get(3) && (stored == Some(delivered) || level < SchemaLevel::TIMERS) {
             return Ok(delivered);
         }
         let update = format!(

@@ -59,7 +59,7 @@ async fn a_client_that_reads_the_slot_beside_a_standby_relay_is_a_gap() -> Resul
     Ok(())
 }
 
-/// Storing a position writes WAL, which the relay must pass without storing again.
+/// Storing a position writes WAL, which must not cause the next store. Nor may the search for due events write any.
 #[tokio::test]
 async fn an_idle_relay_stops_writing() -> Result<()> {
     let settings = vec![("autovacuum".to_owned(), "off".to_owned())];
@@ -67,12 +67,14 @@ async fn an_idle_relay_stops_writing() -> Result<()> {
         Postgres::start(PostgresOptions { fsync: false, settings, ..PostgresOptions::default() }).await?;
     let env = TestEnv::on_server(&server, "idle wal").await?;
     let mut relay = env.start_relay().await?;
+    env.execute("select postrider.emit('order', '1', 'reminder', '{}', due_at => now() + interval '1 day')")
+        .await?;
     env.wait_message(&env.write_event().await?).await?;
+    env.wait_acknowledged().await?;
     let end = "select pg_current_wal_insert_lsn()::text";
-    eventually("ten checks without new WAL", LIMIT, async || {
-        env.wait_acknowledged().await?;
+    eventually("a survey and many checks without new WAL", LIMIT, async || {
         let before = env.text(end).await?;
-        observe_for(Duration::from_secs(1)).await;
+        observe_for(Duration::from_millis(1500)).await;
         Ok((env.text(end).await? == before).then_some(()))
     })
     .await?;

@@ -148,3 +148,22 @@ async fn recover_uses_timestamps_on_another_server() -> Result<()> {
     assert_eq!(after, [id]);
     Ok(())
 }
+
+mod extended {
+    use super::*;
+
+    /// A small backfill ends while the relay's first tasks on the quarantine still hold the lock on its row.
+    #[tokio::test]
+    async fn recover_does_not_wait_for_its_own_lock() -> Result<()> {
+        let env = TestEnv::new("recover repeatedly").await?;
+        for _ in 0..10 {
+            env.wait_slot_free().await?;
+            env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
+            let id = env.write_event().await?;
+            let (_, stderr) = expect(&env.admin, "recover", 0).await?;
+            ensure!(!stderr.contains("failed to"), "{stderr}");
+            env.wait_message(&id).await?;
+        }
+        Ok(())
+    }
+}
