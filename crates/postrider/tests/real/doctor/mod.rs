@@ -23,6 +23,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../connections/pooler.rs"),
     include_str!("../failover/promotion.rs"),
     include_str!("../failover/standby_settings.rs"),
+    include_str!("../failover/synchronous.rs"),
     include_str!("../gaps/untrusted_code.rs"),
     include_str!("../replication/unsendable_rows.rs"),
     include_str!("../messages/preview.rs"),
