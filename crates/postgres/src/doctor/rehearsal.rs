@@ -88,10 +88,15 @@ async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     require_effect(WHAT, "postrider.relay", rows)
 }
 
-/// Runs the checks that precede the stream. The slot itself is not opened, because a relay would find it taken.
+/// Runs the statements that precede the stream. The slot itself is not opened, because a relay would find it taken.
 async fn prepare_stream(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     admin.check(target, None).await?;
-    admin.timeline_history(target).await.map(drop)
+    let history = admin.timeline_history(target).await?;
+    match admin.start_storing_positions(target.slot(), &history).await {
+        // The slot is in use, and its relay has done this.
+        Err(Error::Standby { .. }) => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 async fn poll(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {

@@ -291,9 +291,9 @@ fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
     let failed = format!("failed to {outage}");
     let error = |code, why| Finding::broker(code, Level::Error, failed, why);
     match outage.kind {
-        // The same reply code announces a limit on connections.
+        // The same reply code announces a limit on connections or channels.
         OutageKind::Vhost
-            if !outage.reason.contains("not found") && !outage.reason.contains("refused for user") =>
+            if outage.reason.contains(" is reached") || outage.reason.contains(" has reached ") =>
         {
             error(Code::StepFailed, "")
         }
