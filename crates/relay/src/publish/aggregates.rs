@@ -129,7 +129,7 @@ impl Aggregates {
         &mut self,
         class: SendClass,
         per_aggregate: usize,
-        may_send: impl Fn(&OutstandingEvent) -> bool,
+        may_send: impl FnMut(&OutstandingEvent) -> bool,
         send: impl FnMut(AggregateId, OutstandingEvent),
     ) -> Taken {
         let next = match class {

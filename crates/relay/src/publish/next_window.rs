@@ -221,7 +221,15 @@ impl Scheduler {
                 class,
                 conditions,
             };
-            let may_send = |event: &OutstandingEvent| rules.decide(event) == Decision::Send;
+            let mut is_head = true;
+            let may_send =
+                |event: &OutstandingEvent| match (std::mem::take(&mut is_head), rules.decide(event)) {
+                    // While a paced route confirms, an aggregate's turn covers all its `events_per_key`.
+                    (false, Decision::RoutePaced) => {
+                        event.message().is_some_and(|message| rules.pacing.is_accepting(message))
+                    }
+                    (_, decision) => decision == Decision::Send,
+                };
             let taken = self.aggregates.take(class, per_aggregate, may_send, |id, event| {
                 bytes += event.bytes;
                 items.push(Some((id, event)));

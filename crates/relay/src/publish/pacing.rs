@@ -79,6 +79,12 @@ impl Pacing {
         self.lines.get(&message.exchange).is_some_and(|lines| lines.contains_key(message.routing_key()))
     }
 
+    /// Whether the message's route is paced and has confirmed a message since its last pause.
+    pub(super) fn is_accepting(&self, message: &Message) -> bool {
+        let line = self.lines.get(&message.exchange).and_then(|lines| lines.get(message.routing_key()));
+        line.is_some_and(|line| line.accepting_since.is_some())
+    }
+
     /// Pauses the message's route. Returns for how long it has been paced, or zero if no aggregate waits for it.
     pub(super) fn on_nack(&mut self, message: &Message, now: Duration, backoff: &Backoff) -> Duration {
         if self.len < ROUTES_MAX && !self.is_paced(message) {
