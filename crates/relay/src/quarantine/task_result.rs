@@ -151,6 +151,7 @@ impl Quarantine {
                 // `postrider.erase` changes its rows before it submits the request, so the counts are unknown.
                 if rows < request.positions.len() as u64 {
                     self.waiting.on_task_failed();
+                    self.waiting.on_erased(&aggregates);
                 }
             }
             Task::Request { action: OperatorAction::Park, .. } => self.index.set_releasing(aggregates, false),

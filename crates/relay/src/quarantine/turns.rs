@@ -146,6 +146,13 @@ impl Turns {
         });
     }
 
+    /// Ends the wait of the units that `is_wanted` accepts.
+    pub(super) fn make_ready(&mut self, is_wanted: impl Fn(&Unit) -> bool) {
+        let waiting = self.routes.values().flat_map(|queue| queue.units.iter().copied());
+        self.ready.extend(waiting.filter(|unit| is_wanted(unit)));
+        self.retain(|unit| !is_wanted(unit));
+    }
+
     /// If `unit` is a probe, the failures of its route.
     fn probe_failures(&self, unit: Unit) -> Option<Failures> {
         Some(self.routes.get(self.probes.get(&unit)?)?.failures)

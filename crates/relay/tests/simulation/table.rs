@@ -84,7 +84,10 @@ impl Table {
             Task::Request { action: OperatorAction::Discard, request, .. } => {
                 let rows = self.selected(request, false, &[State::Parked, State::Released]);
                 self.move_to(&rows, State::Discarded, Some(request.position));
-                TaskOutput::Changed { rows: rows.len() as u64, aggregates: self.free(&rows) }
+                TaskOutput::Changed {
+                    rows: rows.len() as u64,
+                    aggregates: self.free(&[&rows[..], &request.positions].concat()),
+                }
             }
             Task::Request { action: OperatorAction::Park, request, .. } => {
                 let rows = self.selected(request, true, &[State::Released]);

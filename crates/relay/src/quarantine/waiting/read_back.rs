@@ -246,6 +246,12 @@ impl WaitingRows {
         }
     }
 
+    /// Reads these aggregates again, because rows of theirs were erased and the first one may now have another route.
+    pub(in crate::quarantine) fn on_erased(&mut self, aggregates: &[AggregateHash]) {
+        let units: BTreeSet<_> = aggregates.iter().copied().map(Unit::Aggregate).collect();
+        self.turns.make_ready(|unit| units.contains(unit));
+    }
+
     /// With `at_once`, the task does not wait for more rows.
     pub(super) fn next_finish(&mut self, cx: &mut Context, now: Duration, at_once: bool) -> Option<Task> {
         let is_due = self.finish_at.is_some_and(|at| at_once || at <= now);

@@ -186,3 +186,15 @@ fn a_discard_drops_the_loaded_copy_of_an_erased_row() {
     assert_eq!(run(&mut env, 100, |_| Verdict::Confirmed), []);
     assert_eq!(env.relay.waiting().scheduled_events, 0);
 }
+
+#[test]
+fn a_spilled_aggregate_continues_when_its_rejected_event_is_erased() {
+    let mut env = TestEnv::with_spilling(1 << 30, |settings| settings.in_flight_events = 4);
+    (1..=4).for_each(|seq| env.commit_unread(1, seq));
+    let first_is_rejected = |event: Event| if event.seq == 1 { Verdict::Nacked } else { Verdict::Confirmed };
+    assert_eq!(run(&mut env, 1200, first_is_rejected), []);
+    let (&position, row) = env.table.rows.iter_mut().next().unwrap();
+    assert_eq!(std::mem::replace(&mut row.state, State::Discarded), State::Waiting);
+    env.request("discard", &[position]);
+    assert_eq!(run(&mut env, 10, first_is_rejected), [(1, 2), (1, 3), (1, 4)]);
+}
