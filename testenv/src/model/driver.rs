@@ -10,7 +10,7 @@ mod queues;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::sleep;
@@ -43,6 +43,8 @@ struct Deployment {
     awaited: Vec<(Message, Option<OrderKey>)>,
     /// The messages that may arrive again.
     repeats: BTreeSet<Message>,
+    /// The events that have arrived, other than by a replay.
+    arrived: BTreeSet<EventId>,
     /// `None` if the positions may have changed.
     listed: Option<Listed>,
 }
@@ -85,8 +87,17 @@ impl<'a> Driver<'a> {
             let program = configure(Program::new(binary), &setup, name)
                 .set("rabbitmq.url", amqp_url)
                 .set("rabbitmq.exchange", &queues.exchange);
-            let (awaited, repeats, listed) = Default::default();
-            deployments.push(Deployment { name, program, process: None, queues, awaited, repeats, listed });
+            let (awaited, repeats, arrived, listed) = Default::default();
+            deployments.push(Deployment {
+                name,
+                program,
+                process: None,
+                queues,
+                awaited,
+                repeats,
+                arrived,
+                listed,
+            });
         }
         let outbox = Outbox::of(&setup);
         let mut driver =
@@ -175,6 +186,18 @@ impl<'a> Driver<'a> {
         self.program(name, ADMIN).expect(&["init", "--roles", "--source", &source]).await.map(drop)
     }
 
+    /// A switch gives up and changes nothing if the relay needs more than three seconds, so it may have to be repeated.
+    async fn switch(&mut self, name: RelayName) -> Result<()> {
+        self.deployments[name as usize].listed = None;
+        let end = Instant::now() + self.patience;
+        loop {
+            match self.init(name).await {
+                Err(_) if Instant::now() < end => sleep(RETRY_MAX).await,
+                result => return result,
+            }
+        }
+    }
+
     async fn insert_old_row(&mut self) -> Result<()> {
         let id = database::row_id(EventId(0, 0));
         let insert = if self.setup.table == Table::Own {
@@ -256,6 +279,13 @@ impl<'a> Driver<'a> {
                 self.clusters.crash().await?;
                 self.reconnect().await?;
             }
+            DatabaseAction::Switch => {
+                self.setup.source = model.setup.source;
+                self.admin.batch_execute(&format!("alter role {RELAY} replication")).await?;
+                for &name in self.setup.relays() {
+                    self.switch(name).await?;
+                }
+            }
             DatabaseAction::Restore => {
                 for &name in self.setup.relays() {
                     self.kill(name).await?;
@@ -309,6 +339,10 @@ impl<'a> Driver<'a> {
             RelayAction::AutoRecover if !is_wal => self.admin.batch_execute(&enable).await?,
             RelayAction::Start | RelayAction::AutoRecover => {}
             RelayAction::Recover => _ = admin.expect(&["recover"]).await?,
+            RelayAction::Forget => {
+                admin.expect(&["slot", "forget", "--yes"]).await?;
+                admin.expect(&["init", "--source", "wal", "--existing", "publish"]).await?;
+            }
             RelayAction::Dismiss => {
                 admin.expect(&["slot", "create"]).await?;
                 admin.expect(&["recover", "--dismiss", "--yes"]).await?;

@@ -133,6 +133,7 @@ fn weight(model: &Model, step: Step, after: &Model) -> u32 {
         _ if after.touched.is_empty() => 1,
         Step::Request(..) | Step::Queue(QueueAction::Bind | QueueAction::Drain, ..) => 80,
         Step::Relay(RelayAction::Start | RelayAction::Recover | RelayAction::AutoRecover, _) => 100,
+        Step::Relay(RelayAction::Forget | RelayAction::Dismiss, _) => 50,
         Step::Queue(..) | Step::Database(DatabaseAction::FallDue) | Step::Relay(RelayAction::LoseSlot, _) => {
             40
         }

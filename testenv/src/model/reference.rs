@@ -82,6 +82,8 @@ pub(super) struct Model {
     pub(super) setup: Setup,
     pub(super) events: Events,
     relays: Vec<Relay>,
+    /// The database has been restored into another cluster.
+    was_restored: bool,
     pub(super) report: Report,
     /// The events to which the last step was applied.
     pub(super) touched: BTreeSet<Label>,
@@ -94,6 +96,7 @@ impl Model {
             setup,
             events: Events::new(),
             relays,
+            was_restored: false,
             report: Report::default(),
             touched: BTreeSet::new(),
         };
@@ -164,6 +167,7 @@ impl Model {
             State::Delivered | State::Dropped | State::Filtered | State::Skipped if !relay.is_caught_up() => {
                 states.push("pending");
             }
+            State::Skipped if event.is_cancelled => states.push("cancelled"),
             State::Erased if item.was_delivered => states.push("delivered"),
             State::Erased if event.is_timed() => states.push("cancelled"),
             _ => {}
@@ -185,6 +189,8 @@ impl Model {
                     }
             }
             Step::CancelTimer(..) => self.setup.table != Table::Own,
+            // It drops only the partitions of past days, so its result depends on the time of day.
+            Step::Database(DatabaseAction::Prune) => self.setup.table != Table::Partitioned,
             Step::Queue(_, relay, _)
             | Step::Relay(_, relay)
             | Step::Request(_, relay, _)
@@ -299,7 +305,15 @@ impl Model {
                     }
                 }
             }
+            DatabaseAction::Switch => {
+                // After a restore, the manual requires further steps for a switch to the WAL.
+                let is_wal = self.setup.source == Source::Wal;
+                (self.relays.iter().all(Relay::is_caught_up) && (is_wal || !self.was_restored))
+                    .then_some(())?;
+                self.setup.source = if is_wal { Source::Polling } else { Source::Wal };
+            }
             DatabaseAction::Restore => {
+                self.was_restored = true;
                 for &name in self.setup.relays() {
                     self.change_relay(RelayAction::LoseSlot, name)?;
                     self.change_relay(RelayAction::Recover, name)?;
@@ -341,6 +355,20 @@ impl Model {
                 }
             }
             (RelayAction::Recover, Process::Lost) => self.recover(name)?,
+            (RelayAction::Forget, Process::Lost) => {
+                (self.setup.source == Source::Wal && relay.requests.is_empty()).then_some(())?;
+                // The stored events are deleted, so they start anew from their rows. Decisions remain.
+                for item in &mut relay.items {
+                    if item.state.is_undelivered() {
+                        item.state = if item.is_replay { State::Cancelled } else { State::Missed };
+                        item.reset(&self.setup, &self.events[&item.event]);
+                    }
+                    // Without its record, an event that was sent early is scheduled again.
+                    let event = &self.events[&item.event];
+                    (item.state != State::Delivered || !event.is_timed() || event.is_due).then_some(())?;
+                }
+                self.recover(name)?;
+            }
             (RelayAction::AutoRecover, Process::Lost) => {
                 // The manual leaves these cases to an operator.
                 (!self.setup.has(Feature::Filter) && self.events.len() < 100).then_some(())?;
@@ -376,6 +404,8 @@ impl Model {
                     (item.is_malformed, item.is_acknowledged) = (event.is_malformed, !event.has_row);
                 }
                 State::Missed => item.state = State::Unread,
+                // The row may be read, and would then be stored.
+                State::Skipped if event.has_row && (event.is_timed() || event.is_malformed) => return None,
                 // A recovery applies `outbox.only` to the current values.
                 State::Filtered if !event.is_filtered && event.has_row => item.state = State::Skipped,
                 _ => {}

@@ -140,6 +140,8 @@ words! {
         Crash = "crash-postgres",
         /// A dump is restored into another cluster, followed by the steps in the manual.
         Restore = "restore",
+        /// `init --source` with the other source, while the relays run.
+        Switch = "switch-source",
     }
 }
 
@@ -161,10 +163,12 @@ words! {
         Start = "start",
         /// Kills the relay and drops its slot, or disables its polling trigger.
         LoseSlot = "lose-slot",
-        /// `recover`. This and the next three actions also start the relay.
+        /// `recover`. This and the next four actions also start the relay.
         Recover = "recover",
         /// `run` with `recover.auto`.
         AutoRecover = "auto-recover",
+        /// `slot forget` and `init --existing publish`.
+        Forget = "forget",
         /// `slot create` and `recover --dismiss`.
         Dismiss = "dismiss",
         /// `slot advance --to end`.

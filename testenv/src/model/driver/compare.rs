@@ -2,7 +2,7 @@
 //!
 //! A message that must not arrive fails the step at once. Any other difference fails it only if it lasts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
@@ -142,7 +142,7 @@ impl Driver<'_> {
         if model.events.is_empty() {
             return Ok(None);
         }
-        Ok(compare_found(model, relay, events, &json("find --all").await?))
+        Ok(compare_found(model, relay, events, &deployment.arrived, &json("find --all").await?))
     }
 
     /// Compares the stored events that are neither final nor scheduled. No command lists the spilled ones.
@@ -180,6 +180,7 @@ impl Deployment {
                         .with_context(|| format!("the queue {queue} has the unknown event {id}"))?,
                     is_replay: delivery.headers.contains_key("postrider_replay"),
                 };
+                self.arrived.extend((!message.is_replay).then_some(message.event));
                 let Some(at) = self.awaited.iter().position(|(awaited, _)| *awaited == message) else {
                     let items = relay
                         .items
@@ -208,7 +209,13 @@ impl Deployment {
 }
 
 /// Checks the state of each event that `find` prints, and that it omits none with a row or an undelivered copy.
-fn compare_found(model: &Model, relay: &Relay, events: &Events, found: &[Value]) -> Difference {
+fn compare_found(
+    model: &Model,
+    relay: &Relay,
+    events: &Events,
+    arrived: &BTreeSet<EventId>,
+    found: &[Value],
+) -> Difference {
     let originals: BTreeMap<_, _> =
         relay.items.iter().filter(|item| !item.is_replay).map(|item| (item.event, item)).collect();
     let mut missing = originals.clone();
@@ -219,7 +226,11 @@ fn compare_found(model: &Model, relay: &Relay, events: &Events, found: &[Value])
         let Some(item) = event.and_then(|event| originals.get(event)) else {
             return Some(format!("`find` prints an unknown event: {row}"));
         };
-        let states = model.found_as(relay, item);
+        let mut states = model.found_as(relay, item);
+        // A recovery may or may not send a skipped row.
+        if item.state == State::Skipped && arrived.contains(&item.event) {
+            states.push("delivered");
+        }
         if !states.contains(&&*state) {
             let Item { event, state: actual, .. } = item;
             return Some(format!(

@@ -42,6 +42,19 @@ pub(in crate::model) struct Item {
     pub(super) was_delivered: bool,
 }
 
+impl Item {
+    /// Gives the item the order and the reason of one that has not failed.
+    pub(super) fn reset(&mut self, setup: &Setup, event: &Event) {
+        let key = if setup.has(Feature::Unordered) {
+            OrderKey::Event(self.destination, event.id)
+        } else {
+            OrderKey::Aggregate(self.destination, event.aggregate)
+        };
+        self.key = (!event.is_timed()).then_some(key);
+        self.reason = if event.is_timed() { Reason::Scheduled } else { Reason::Follower };
+    }
+}
+
 /// A message in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::model) struct Message {
@@ -120,28 +133,25 @@ impl Relay {
     pub(super) fn push(&mut self, setup: &Setup, event: &Event, destination: Option<Destination>) {
         let (is_replay, destination) =
             (destination.is_some(), destination.unwrap_or(Destination::Configured));
-        let key = if setup.has(Feature::Unordered) {
-            OrderKey::Event(destination, event.id)
-        } else {
-            OrderKey::Aggregate(destination, event.aggregate)
-        };
         let state = match self.process {
             _ if event.is_filtered => State::Filtered,
             Process::Lost => State::Missed,
             Process::Running | Process::Stopped => State::Unread,
         };
-        self.items.push(Item {
+        let mut item = Item {
             event: event.id,
             is_replay,
             state,
-            reason: if event.is_timed() { Reason::Scheduled } else { Reason::Follower },
+            reason: Reason::Follower,
             destination,
-            key: (!event.is_timed()).then_some(key),
+            key: None,
             is_malformed: event.is_malformed,
             is_acknowledged: false,
             is_halting: false,
             was_delivered: false,
-        });
+        };
+        item.reset(setup, event);
+        self.items.push(item);
     }
 
     /// Ends the session with PostgreSQL, so that the relay forgets its outstanding events.
