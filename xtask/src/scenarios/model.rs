@@ -95,12 +95,15 @@ async fn repeat(runner: &mut Runner, arguments: &Arguments) -> Result<usize> {
     for path in &arguments.sequence {
         println!("{}", path.display());
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        if let Some(failure) = runner.run(&text.parse::<Sequence>()?).await? {
-            failures += 1;
-            report(runner, failure, arguments).await?;
-            if !arguments.keep_going {
-                break;
-            }
+        match runner.run(&text.parse::<Sequence>()?).await {
+            Ok(None) => continue,
+            Ok(Some(failure)) => report(runner, failure, arguments).await?,
+            Err(error) if arguments.keep_going => println!("failed to {error:#}"),
+            Err(error) => return Err(error),
+        }
+        failures += 1;
+        if !arguments.keep_going {
+            break;
         }
     }
     Ok(failures)

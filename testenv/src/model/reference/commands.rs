@@ -1,6 +1,6 @@
 //! What the operator's commands select, change and report.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::relay::{Destination, QueuedRequest};
 use super::{Event, EventId, Item, Model, Process, Relay, Wait};
@@ -24,6 +24,9 @@ impl Model {
         if command == Command::Cancel {
             self.report.counts.push(("/cancelled", selected.len()));
             relay.execute(command, &selected);
+            for &at in &selected {
+                relay.items[at].is_withdrawn = true;
+            }
             return relay.requests.is_empty().then_some(());
         }
         (relay.process != Process::Lost).then_some(())?;
@@ -122,29 +125,29 @@ impl Model {
         let rows = self.events.values().filter(|event| event.has_row && is_match(event, selector));
         let (filtered, rows): (Vec<_>, Vec<_>) = rows.partition(|event| event.is_filtered);
         self.touched = rows.iter().map(|event| event.id.0).collect();
+        let originals: BTreeMap<_, _> = relay
+            .items
+            .iter()
+            .filter(|item| !item.is_replay)
+            .map(|item| (item.event, item.clone()))
+            .collect();
+        let (withdrawn, rows): (Vec<_>, Vec<_>) =
+            rows.into_iter().partition(|event| originals[&event.id].is_withdrawn);
+        let discarded = rows.iter().filter(|event| originals[&event.id].state == State::Discarded).count();
         self.report.counts.extend([("/events", rows.len()), ("/filtered", filtered.len())]);
+        // Earlier releases lack these keys.
+        let added = [("/withdrawn", withdrawn.len()), ("/discarded", discarded)];
+        self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
+        self.report.warning = (discarded > 0).then_some("discard");
         let is_paced = matches!(mode, Replay::DuringUpdate | Replay::DuringVacuum);
         if rows.is_empty() {
             return (!is_paced).then_some(());
         }
-        let in_state = |is_wanted: fn(State) -> bool| -> BTreeSet<_> {
-            relay
-                .items
-                .iter()
-                .filter(|item| !item.is_replay && is_wanted(item.state))
-                .map(|item| item.event)
-                .collect()
-        };
-        let (discarded, withheld) =
-            (in_state(|state| state == State::Discarded), in_state(|state| !state.is_replayable()));
         let first = relay.items.len();
-        for event in &rows {
-            if discarded.contains(&event.id) {
-                self.report.warning = Some("discard");
-            }
-            if !event.is_cancelled && !withheld.contains(&event.id) {
-                relay.push(&self.setup, event, Some(destination));
-            }
+        for event in
+            rows.iter().filter(|event| !event.is_cancelled && originals[&event.id].state.is_replayable())
+        {
+            relay.push(&self.setup, event, Some(destination));
         }
         relay.settle(&self.setup, &self.events)?;
         let copies = &relay.items[first..];

@@ -40,6 +40,8 @@ pub(in crate::model) struct Item {
     /// It has failed under the scope `halt`.
     pub(super) is_halting: bool,
     pub(super) was_delivered: bool,
+    /// An operator has cancelled it, for this relay only.
+    pub(super) is_withdrawn: bool,
 }
 
 impl Item {
@@ -149,6 +151,7 @@ impl Relay {
             is_acknowledged: false,
             is_halting: false,
             was_delivered: false,
+            is_withdrawn: false,
         };
         item.reset(setup, event);
         self.items.push(item);
