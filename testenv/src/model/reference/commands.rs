@@ -35,8 +35,10 @@ impl Model {
         }
         if request == Request::Remap {
             for &at in &selected {
-                let event = &self.events[&relay.items[at].event];
-                relay.items[at].is_malformed &= event.is_malformed || !event.has_row;
+                let item = &mut relay.items[at];
+                let event = &self.events[&item.event];
+                // A copy for another destination is not rebuilt.
+                item.is_malformed &= event.is_malformed || item.destination != Destination::Configured;
                 // Without its row, a message loses what only the row knew.
                 event.has_row.then_some(())?;
             }
