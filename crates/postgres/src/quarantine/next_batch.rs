@@ -16,10 +16,11 @@ use super::{Parameter, Transaction, headers, more_messages, store};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position::{self, RowError, position};
+use crate::sql::state::FINAL;
 use crate::sql::state::RowState::Released;
 
 /// Selects the rows at the positions in the arrays $2 and $3, in that order, with `more_columns` after those that
-/// [`released`] decodes.
+/// [`released`] decodes. It omits a row that an operator has erased or cancelled since the row was picked.
 pub(super) fn rows_statement(schema: SchemaLevel, more_columns: &str) -> String {
     let further = schema.or_null(SchemaLevel::ROUTES, "further");
     format!(
@@ -28,9 +29,10 @@ pub(super) fn rows_statement(schema: SchemaLevel, more_columns: &str) -> String 
          cross join lateral (
            select commit_lsn, index, scope, aggregate_key, committed_at, exchange, routing_key, message_id,
              event_type, correlation_id, content_type, timestamp_s, headers::text, body, outbox_row::text,
-             {further}::text as further {more_columns}
+             {further}::text as further {more_columns}, state
            from postrider.quarantine
            where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q
+         where q.state not in {FINAL}
          order by n.at"
     )
 }

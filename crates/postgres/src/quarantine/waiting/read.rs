@@ -73,14 +73,21 @@ impl Transaction<'_> {
             (&indexes, Type::INT8_ARRAY),
             (&limit(rows), Type::INT8),
         ];
-        let mut found = self.query(&statement, &parameters, |row| candidate(row, row.try_get(4)?)).await?;
-        found.sort_by_key(|row| (row.order, row.position));
-        let (taken, left) = found.split_at(fitting(&found, bytes));
-        let read = match taken.last().filter(|_| !left.is_empty()) {
-            Some(last) => usize::try_from(last.order).unwrap_or_default(),
-            None => units.len(),
-        };
-        Ok(TaskOutput::Read { rows: self.fetch(taken).await?, units: read })
+        loop {
+            let mut found =
+                self.query(&statement, &parameters, |row| candidate(row, row.try_get(4)?)).await?;
+            found.sort_by_key(|row| (row.order, row.position));
+            let (taken, left) = found.split_at(fitting(&found, bytes));
+            let read = match taken.last().filter(|_| !left.is_empty()) {
+                Some(last) => usize::try_from(last.order).unwrap_or_default(),
+                None => units.len(),
+            };
+            let fetched = self.fetch(taken).await?;
+            // If a row was erased after it was picked, its aggregate may have further rows and must not look empty.
+            if fetched.len() == taken.iter().filter(|row| !row.is_cancelled).count() {
+                return Ok(TaskOutput::Read { rows: fetched, units: read });
+            }
+        }
     }
 
     /// Reads up to `rows` rows that are due, until their bodies take `bytes`.
