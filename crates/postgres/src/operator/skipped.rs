@@ -52,8 +52,9 @@ impl Skipped<'_> {
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.
 ///
-/// Release 0.1 recorded no ranges, so the rows from before the schema count unless a backfill has sent them. Event times
-/// are left to the recorded range if there is one. The catalog row of `ctid` is written only when its table is created.
+/// Release 0.1 recorded no ranges, so the rows from before the schema count unless a backfill has sent them or a recorded
+/// range covers them. The catalog row of `ctid` is written only when its table is created. A range that was recorded for
+/// empty tables skips nothing, even if a restore has given rows new transaction ids within it.
 pub(super) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     format!(
         r#"exists (select from postrider.relay r, lateral (
@@ -62,8 +63,8 @@ pub(super) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
              select null, 0, {schema_xid}, null, r.skipped @> '[{{"relation": null, "from": 0}}]' from pg_attribute a
              where r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1) s
            where r.slot = {} and coalesce(s.relation, o.tableoid) = o.tableoid and {xid} >= s.from
-             and ({xid} < s.to or s.empty is not true
-               and coalesce({time} <= coalesce(s.at, case when s.from = 0 then r.created_at end), {})))"#,
+             and s.empty is not true and ({xid} < s.to
+               or coalesce({time} <= coalesce(s.at, case when s.from = 0 then r.created_at end), {})))"#,
         literal(slot),
         may_have_changed(slot, outbox),
         schema_xid = full_xid("a.xmin"),

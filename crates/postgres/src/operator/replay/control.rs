@@ -8,7 +8,7 @@ use crate::preflight::relay_row::ACKNOWLEDGED;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_facts::SourceFacts;
 use crate::sql::quote::literal;
-use crate::sql::state::RowState::{Cancelled, Scheduled, Waiting};
+use crate::sql::state::RowState::{Cancelled, Released, Scheduled, Waiting};
 use crate::sql::target::RelayTarget;
 
 const START: &str = "
@@ -104,11 +104,13 @@ impl Admin {
         }))
     }
 
-    /// Whether the relay has stored events of this replay that it has yet to send.
+    /// Whether the relay has stored events of this replay that it has yet to send. They are spilled, or follow a retrying
+    /// event of their aggregate.
     #[doc(hidden)]
     pub async fn has_waiting_replay_rows(&self, slot: &str, id: i64) -> Result<bool, Error> {
         let statement = format!(
-            "select from postrider.quarantine where slot = {} and state = {Waiting} and replay_id = {id} limit 1",
+            "select from postrider.quarantine where slot = {} and replay_id = {id}
+               and (state = {Waiting} or state = {Released}) limit 1",
             literal(slot)
         );
         let rows =
