@@ -15,6 +15,7 @@ mod find;
 mod gaps;
 mod inbox;
 mod messages;
+mod model;
 mod monitoring;
 mod packaging;
 mod polling;
