@@ -281,15 +281,15 @@ fn name_and_limit(task: &Task) -> (&'static str, Duration) {
         }
         Task::Request { action: Discard, .. } => ("discard from the quarantine", SCAN_TIMEOUT),
         Task::Request { action: Park, .. } => ("park again in the quarantine", SCAN_TIMEOUT),
-        Task::Page { .. } => ("read released events from the quarantine", BATCH_TIMEOUT),
+        Task::Page { .. } => ("read retrying events from the quarantine", BATCH_TIMEOUT),
         Task::Delivered(_) => ("mark quarantined events as delivered", BATCH_TIMEOUT),
         Task::PutBack(..) => ("put back into the quarantine", SCAN_TIMEOUT),
         Task::Prune { .. } => ("prune the quarantine", PRUNE_TIMEOUT),
-        Task::Read { .. } => ("read waiting events", BATCH_TIMEOUT),
+        Task::Read { .. } => ("read spilled and scheduled events", BATCH_TIMEOUT),
         Task::ReadDue { .. } => ("read scheduled events", BATCH_TIMEOUT),
-        Task::Finish { .. } => ("record the outcome of waiting events", SCAN_TIMEOUT),
+        Task::Finish { .. } => ("record the outcome of spilled and scheduled events", SCAN_TIMEOUT),
         Task::Recount { .. } => ("count the quarantine", SCAN_TIMEOUT),
-        Task::Survey(_) => ("look for waiting events and requests", SCAN_TIMEOUT),
+        Task::Survey(_) => ("look for stored events and requests", SCAN_TIMEOUT),
     }
 }
 

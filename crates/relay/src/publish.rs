@@ -42,8 +42,7 @@ use windows::Windows;
 
 pub(crate) use aggregates::AggregateId;
 pub use close_code::CloseCause;
-pub(crate) use event::{AckTarget, DeliveryFailure, OutstandingEvent, RetriedRow};
-pub(crate) use pacing::Pace;
+pub(crate) use event::{AckTarget, DeliveryFailure, OutstandingEvent, Pace, RetriedRow};
 pub use protocol::{Broker, BrokerLimits, PublishResult, Verdict, Window, WindowEnd, WindowId};
 
 /// How many windows per lane are read ahead of the broker.

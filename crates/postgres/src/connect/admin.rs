@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -11,10 +12,11 @@ use tokio_postgres::{Row, Statement};
 
 use crate::connect::client::{Parameter, SqlClient, text_parameters};
 use crate::connect::encoding::Encoding;
+use crate::connect::foreign_code::{ForeignError, SEARCH_PATH_FIX};
 use crate::connect::idle::IdleTimer;
 use crate::connect::server::Server;
 use crate::connect::socket::Endpoint;
-use crate::connect::sqlstate::Operation;
+use crate::connect::sqlstate::{self, Operation};
 use crate::connect::timeline::Primary;
 use crate::error::Error;
 use crate::sql::checkpoint::Checkpoints;
@@ -188,5 +190,30 @@ impl Admin {
             Ok(Err(e)) => Err(self.classify(what, operation, &e).await),
             Err(_) => Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()))),
         }
+    }
+
+    /// Classifies the failure of a statement. If a function of the application has missed an object, this looks for
+    /// the object on another connection, because the failure may have aborted a transaction.
+    pub(crate) fn classify<'a>(
+        &'a self,
+        what: &'a str,
+        operation: Operation,
+        error: &'a tokio_postgres::Error,
+    ) -> BoxFuture<'a, Error> {
+        Box::pin(async move {
+            let foreign = error.as_db_error().and_then(ForeignError::of);
+            let Some((name, foreign)) = foreign.and_then(|error| Some((error.unqualified_name()?, error)))
+            else {
+                return sqlstate::sql(what, operation, error, &self.0.server);
+            };
+            let lookup = async {
+                let (admin, names) = (self.second_connection().await.ok()?, [foreign.function, name]);
+                let rows =
+                    admin.0.client.query_typed(SEARCH_PATH_FIX, &text_parameters(&names)).await.ok()?;
+                rows.first().map(|row| row.get(0))
+            };
+            let fix = tokio::time::timeout(QUERY_TIMEOUT, lookup).await.ok().flatten();
+            foreign.explain(what, &self.0.server.user, fix)
+        })
     }
 }

@@ -12,10 +12,9 @@ use tokio::sync::Mutex;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
+pub(crate) use super::primary_client::Parameter;
 use super::primary_client::PrimaryClient;
 
-/// A statement parameter and its type.
-pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 type Parameters<'a> = &'a [Parameter<'a>];
 
 /// Declares each of the values as `text`.

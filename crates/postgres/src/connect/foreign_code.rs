@@ -3,12 +3,8 @@
 //! Such a function runs inside Postrider's statement, with its role and its session settings. The SQLSTATE then says
 //! nothing about Postrider's own objects, so none of the usual advice applies.
 
-use futures_util::future::BoxFuture;
 use tokio_postgres::error::{DbError, SqlState as Code};
 
-use super::admin::{Admin, QUERY_TIMEOUT};
-use super::client::text_parameters;
-use super::sqlstate::{self, Operation};
 use crate::error::{Condition, Error, FIX_PREFIX, SqlState};
 use crate::sql::quote::quoted;
 use crate::sql::schema;
@@ -16,9 +12,12 @@ use crate::sql::schema;
 /// The errors for a name that was not found.
 const UNDEFINED: [Code; 3] = [Code::UNDEFINED_TABLE, Code::UNDEFINED_FUNCTION, Code::UNDEFINED_OBJECT];
 
+/// The function of the server that raises the error about row-level security, in every language.
+pub(super) const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
+
 /// Returns the statement that lets the function $1 find the object $2, if the function has no search path of its own
 /// and exactly one schema has such an object. The path also keeps the function's own schema and the default.
-const SEARCH_PATH_FIX: &str = "
+pub(super) const SEARCH_PATH_FIX: &str = "
 select format('alter function %s set search_path = %s, pg_temp', min(p.oid::regprocedure::text), (
     select string_agg(n.oid::regnamespace::text, ', ' order by n.oid <> min(o.schema), n.nspname) from pg_namespace n
     where n.oid in (min(o.schema), min(p.pronamespace)) or n.nspname = 'public'))
@@ -34,7 +33,7 @@ having count(*) = 1";
 /// An error and the function of the application that has raised it.
 pub(super) struct ForeignError<'a> {
     error: &'a DbError,
-    function: &'a str,
+    pub(super) function: &'a str,
 }
 
 impl<'a> ForeignError<'a> {
@@ -55,7 +54,7 @@ impl<'a> ForeignError<'a> {
         if self.unqualified_name().is_some() {
             text += "; Postrider's sessions pin search_path to pg_catalog, so the function must name the schema of each \
                 object or have a search_path of its own";
-        } else if error.routine() == Some(sqlstate::ROW_SECURITY_ROUTINE) {
+        } else if error.routine() == Some(ROW_SECURITY_ROUTINE) {
             text += "; Postrider's sessions turn row_security off";
             fix = Some(format!("alter function {function} set row_security = on"));
         }
@@ -67,35 +66,8 @@ impl<'a> ForeignError<'a> {
     }
 
     /// The name that the function could not resolve, if it has no schema.
-    fn unqualified_name(&self) -> Option<&'a str> {
+    pub(super) fn unqualified_name(&self) -> Option<&'a str> {
         UNDEFINED.contains(self.error.code()).then(|| missing_name(self.error.message()))?
-    }
-}
-
-impl Admin {
-    /// Classifies the failure of a statement. If a function of the application has missed an object, this looks for
-    /// the object on another connection, because the failure may have aborted a transaction.
-    pub(crate) fn classify<'a>(
-        &'a self,
-        what: &'a str,
-        operation: Operation,
-        error: &'a tokio_postgres::Error,
-    ) -> BoxFuture<'a, Error> {
-        Box::pin(async move {
-            let foreign = error.as_db_error().and_then(ForeignError::of);
-            let Some((name, foreign)) = foreign.and_then(|error| Some((error.unqualified_name()?, error)))
-            else {
-                return sqlstate::sql(what, operation, error, &self.0.server);
-            };
-            let lookup = async {
-                let (admin, names) = (self.second_connection().await.ok()?, [foreign.function, name]);
-                let rows =
-                    admin.0.client.query_typed(SEARCH_PATH_FIX, &text_parameters(&names)).await.ok()?;
-                rows.first().map(|row| row.get(0))
-            };
-            let fix = tokio::time::timeout(QUERY_TIMEOUT, lookup).await.ok().flatten();
-            foreign.explain(what, &self.0.server.user, fix)
-        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 mod advice;
 
-use crate::connect::foreign_code::ForeignError;
+use crate::connect::foreign_code::{ForeignError, ROW_SECURITY_ROUTINE};
 use crate::connect::server::Server;
 use crate::connect::wire::WireError;
 use crate::error::{Condition, Error, FatalProblem, Reason, SqlState, is_row_security_error, mentions};
@@ -149,9 +149,6 @@ pub(crate) fn options_refused(what: &str, message: &str, server: &Server) -> Fat
 }
 
 pub(super) const NO_PASSWORD: &str = "the server asks for a password and none is configured";
-
-/// The function of the server that raises the error about row-level security, in every language.
-pub(super) const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
 
 /// An error of the server.
 #[derive(Clone, Copy)]

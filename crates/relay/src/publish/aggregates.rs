@@ -8,8 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::time::Duration;
 
-use super::event::OutstandingEvent;
-use super::pacing::Pace;
+use super::event::{OutstandingEvent, Pace};
 use super::ready::Ready;
 use crate::message::AggregateKey;
 use crate::pgoutput::Position;

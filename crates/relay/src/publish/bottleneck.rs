@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::Scheduler;
 use super::aggregates::AggregateId;
-use super::event::OutstandingEvent;
-use super::pacing::Pace;
+use super::event::{OutstandingEvent, Pace};
 use super::routes::RouteStatus;
 use crate::context::Context;
 use crate::message::{AggregateKey, Message, Reason};

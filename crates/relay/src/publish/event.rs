@@ -1,11 +1,20 @@
 //! An event that has been read but not yet delivered or quarantined.
 
-use super::pacing::Pace;
 use crate::ack::PendingAck;
 use crate::context::Context;
 use crate::mapping::{RouteResult, UnmappableRow};
 use crate::message::{AggregateHash, Message, Reason, StoredMessage};
 use crate::pgoutput::Position;
+
+/// How pacing applies to an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pace {
+    Exempt,
+    /// If its route is paced, the event must wait in line.
+    Paced,
+    /// The event has had its turn and may be sent once.
+    Admitted,
+}
 
 /// An event with its retry state. With extra routes it has several messages, which are sent one at a time.
 #[derive(Debug)]

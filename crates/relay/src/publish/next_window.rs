@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::Scheduler;
 use super::aggregates::{AggregateId, Next, SendClass, Taken};
-use super::event::{AckTarget, OutstandingEvent};
+use super::event::{AckTarget, OutstandingEvent, Pace};
 use super::exchanges::{ExchangeStatus, Exchanges};
-use super::pacing::{Pace, Pacing};
+use super::pacing::Pacing;
 use super::protocol::{Broker, BrokerLimits, Window, WindowId};
 use super::routes::{RouteStatus, Routes};
 use crate::context::{Context, Unrouted};

@@ -26,16 +26,6 @@ const PAUSE_DIVISOR: u32 = 50;
 /// A route is no longer paced once it has confirmed messages for this long without a nack.
 const RECOVERED_AFTER: Duration = Duration::from_secs(2);
 
-/// How pacing applies to an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pace {
-    Exempt,
-    /// If its route is paced, the event must wait in line.
-    Paced,
-    /// The event has had its turn and may be sent once.
-    Admitted,
-}
-
 #[derive(Debug, Default)]
 struct Line {
     /// The time of the first nack.

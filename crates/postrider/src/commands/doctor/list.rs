@@ -296,7 +296,7 @@ findings! {
     "PostgreSQL [cannot send](limits.md#encodings-and-oversized-rows) the slot's next transaction."
     "`postrider slot advance`, then insert the corrected rows again"
 95 ParkedEvents "parked_events" "warning"
-    "Events are parked in the quarantine."
+    "Events are quarantined."
     "`postrider quarantine list`, and after [fixing the cause](quarantine.md), `postrider quarantine retry`"
 96 ReadingPaused "reading_paused" "warning"
     "The relay at `http.listen` has paused reading, because one aggregate or route fills its buffer."

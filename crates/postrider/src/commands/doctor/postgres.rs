@@ -122,11 +122,11 @@ fn parked_events(undelivered: &postgres::Undelivered, auto_retry: bool) -> Optio
     if undelivered.parked == 0 || counts.is_empty() {
         return None;
     }
-    let what = format!("events are parked in the quarantine: {}", counts.join(", "));
+    let what = format!("events are quarantined: {}", counts.join(", "));
     let why = if auto_retry {
         "those with a failing route are resent once it works; the others wait for an operator"
     } else {
-        "they stay parked after the cause is fixed, and so do later events of their aggregates; with \
+        "they stay quarantined after the cause is fixed, and so do later events of their aggregates; with \
          quarantine.auto_retry = true, the relay resends them once their route works"
     };
     let finding =

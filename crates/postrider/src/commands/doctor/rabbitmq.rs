@@ -17,7 +17,7 @@ use super::certificates;
 use super::definitions::{self, quoted};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use super::routing::Destinations;
+use super::routing::{Destinations, permissions, publish_finding};
 use super::{queues, routing, versions};
 use crate::config::{Config, RabbitMq, build};
 use crate::http_client::management::{Management, Unauthorized};
@@ -243,47 +243,6 @@ fn exchange_finding(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &Rabbi
 fn current_type(reply: &str) -> Option<&str> {
     let (_, rest) = reply.split_once("inequivalent arg 'type'")?;
     rest.rsplit_once("current is '")?.1.split('\'').next()
-}
-
-pub(super) fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> Option<Finding> {
-    match found {
-        WriteFound::Allowed => None,
-        WriteFound::Topics(reply) => {
-            let what = format!("topic permissions limit what may be published to the exchange {exchange:?}");
-            let why = format!(
-                "an event with a forbidden routing key is quarantined (channel_closed); the broker \
-                 answered a test key with {reply}"
-            );
-            let list = format!("rabbitmqctl list_user_topic_permissions {}", quoted(endpoint.login()));
-            Some(Finding::broker(Code::TopicPermissions, Level::Warning, what, why).fix(list))
-        }
-        WriteFound::Refused(reply) if !reply.contains("refused") && !reply.contains("internal exchange") => {
-            let what = format!("failed to publish to exchange {exchange:?}: {reply}");
-            Some(Finding::broker(Code::StepFailed, Level::Error, what, ""))
-        }
-        WriteFound::Refused(reply) if reply.contains("internal exchange") => {
-            let what = format!("failed to publish to exchange {exchange:?}: {reply}");
-            let why = "clients cannot publish to an internal exchange; set rabbitmq.exchange to another exchange \
-                 and bind this one to it";
-            Some(Finding::broker(Code::ExchangeWrite, Level::Error, what, why))
-        }
-        WriteFound::Refused(reply) => {
-            let what = format!("failed to publish to exchange {exchange:?}: {reply}");
-            let why = "every event would be quarantined (channel_closed); the command below grants all \
-                 permissions in the virtual host, but narrower patterns also work";
-            Some(Finding::broker(Code::ExchangeWrite, Level::Error, what, why).fix(permissions(endpoint)))
-        }
-        WriteFound::Blocked(reason) => {
-            let what = "the broker is blocked";
-            let why = format!("it accepts no messages until its alarm clears ({reason})");
-            Some(Finding::broker(Code::Blocked, Level::Error, what, why).fix("rabbitmq-diagnostics alarms"))
-        }
-    }
-}
-
-fn permissions(endpoint: &Endpoint) -> String {
-    let (vhost, user) = (quoted(endpoint.vhost()), quoted(endpoint.login()));
-    format!("rabbitmqctl set_permissions --vhost {vhost} {user} '.*' '.*' '.*'")
 }
 
 /// Converts a connection failure to a finding.

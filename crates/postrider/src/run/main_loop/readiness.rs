@@ -135,7 +135,8 @@ impl<S: EventSource> MainLoop<S> {
                 None | Some(NotReadyReason::Stalled | NotReadyReason::Saturated)
                     if snapshot.saturated || paused.is_some() =>
                 {
-                    let unnamed = || format!("{} waiting events fill the buffer", snapshot.in_flight_events);
+                    let unnamed =
+                        || format!("{} outstanding events fill the buffer", snapshot.in_flight_events);
                     (NotReady::Saturated, paused.map_or_else(unnamed, Paused::describe))
                 }
                 Some(NotReadyReason::Stalled) => {

@@ -30,8 +30,10 @@ async fn expect_delivery(env: &TestEnv, program: &Program, encrypted: bool) -> R
              where usename = 'postrider_relay'",
         )
         .await?;
+    // Periodic maintenance can have a further session at this moment.
     let three = format!("{encrypted} {encrypted} {encrypted}");
-    assert_eq!(sessions, three, "the admin session, the walsender, and the quarantine's");
+    assert!(sessions.contains(&three), "the admin session, the walsender, and the quarantine's: {sessions}");
+    assert!(!sessions.contains(&(!encrypted).to_string()), "{sessions}");
     relay.expect_drain().await
 }
 

@@ -82,7 +82,9 @@ impl RetryBatch {
     fn end_deferrals(&mut self, now: Duration) {
         // A probe that is not loaded now has no released row left.
         let gone: Vec<_> = self.turns.probes().filter(|unit| !self.units.contains_key(unit)).collect();
-        gone.into_iter().for_each(|unit| self.turns.settle(unit));
+        for unit in gone {
+            self.turns.settle(unit);
+        }
         self.returning.clear();
         for unit in self.turns.take(now, PAGE_ROWS / 2) {
             self.returning.extend(self.deferred.remove_entry(&unit));
@@ -102,7 +104,9 @@ impl RetryBatch {
             let is_released = |head: &OutstandingEvent| matches!(head.target, AckTarget::QuarantineRow(_));
             let ids: BTreeSet<_> =
                 scheduler.rejected().filter(|(_, head)| is_released(head)).map(|(id, _)| id).collect();
-            ids.iter().for_each(|id| scheduler.mark_rejected(*id));
+            for id in &ids {
+                scheduler.mark_rejected(*id);
+            }
             scheduler.cancel(&ids);
         }
     }
