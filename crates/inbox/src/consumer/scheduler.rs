@@ -31,6 +31,7 @@ pub(super) enum Key {
 
 /// An unacknowledged message and its retry state.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Delivery {
     pub(super) tag: u64,
     pub(super) event: Arc<Event>,

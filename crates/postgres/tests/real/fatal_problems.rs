@@ -59,7 +59,7 @@ async fn partitioned_outbox_by_its_partitions() -> Result<()> {
          create table postrider.outbox (id uuid default gen_random_uuid(), aggregate_type text, aggregate_id text,
            event_type text, payload json) partition by list (aggregate_type);
          create table postrider.t partition of postrider.outbox default;
-         create table postrider.command (id int, verb text, argument jsonb);
+         create table postrider.command (id int, verb text, argument jsonb, requested_by text, requested_at timestamptz);
          create publication postrider for table postrider.outbox, postrider.command",
     )
     .await?;
