@@ -232,9 +232,9 @@ fn report_no_match(verb: OperatorAction, output: &ResultJson, json: bool) -> any
         return print_json(output);
     }
     let states = match verb {
-        OperatorAction::Retry => "parked",
-        OperatorAction::Park => "released",
-        OperatorAction::Discard => "parked or released",
+        OperatorAction::Retry => "quarantined",
+        OperatorAction::Park => "retrying",
+        OperatorAction::Discard => "quarantined or retrying",
     };
     print(&format!("nothing to {}: no such event is {states}\n", output.verb))?;
     Ok(ExitCode::SUCCESS)

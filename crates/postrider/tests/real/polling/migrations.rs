@@ -44,7 +44,7 @@ async fn init_adopts_the_triggers_of_a_schema_only_copy() -> Result<()> {
     env.execute("truncate postrider.relay, postrider.poller").await?;
     env.execute(&event("a", 1, "null")).await?;
     let (findings, _) = expect(&env.admin, "doctor", 1).await?;
-    assert!(findings.contains("stop_polling"), "{findings}");
+    assert!(findings.contains("cure: postrider init"), "{findings}");
     expect(&env.admin, "init", 0).await?;
     env.execute(&event("a", 2, "null")).await?;
     env.verify_polled(env.start_relay().await?).await

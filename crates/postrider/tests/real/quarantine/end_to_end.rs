@@ -49,7 +49,7 @@ async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> 
     let (printed, stderr) = expect(&env.operator(), "quarantine retry --aggregate order/42", 1).await?;
     assert!(printed.ends_with("\n3 parked again\n"), "{printed}");
     assert!(
-        printed.contains("\tchannel_closed: ") && stderr.contains("3 events could not be"),
+        printed.contains("\tchannel_closed: ") && stderr.contains("3 events failed"),
         "{printed}{stderr}"
     );
     let repair = format!("update postrider.quarantine set exchange = '{name}' where message_id = '{poison}'");

@@ -83,7 +83,7 @@ async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> 
 
     // No matching rows are left.
     let (printed, _) = expect(&env.operator(), "quarantine retry --reason unrouted", 0).await?;
-    assert_eq!(printed, "nothing to retry: no such event is parked\n");
+    assert_eq!(printed, "nothing to retry: no such event is quarantined\n");
     let (nothing, _) = env.operator_json("quarantine retry --reason unrouted", 0).await?;
     assert_eq!((&nothing["asked"], &nothing["requests"]), (&json!(false), &json!([])));
     assert_eq!(env.requests().await?.len(), 1);
@@ -196,7 +196,7 @@ async fn park_cancels_a_retry() -> Result<()> {
     let env = TestEnv::with_operator("quarantine park").await?;
     env.park_some().await?;
     let (printed, _) = expect(&env.operator(), "quarantine park --aggregate order/1", 0).await?;
-    assert_eq!(printed, "nothing to park: no such event is released\n");
+    assert_eq!(printed, "nothing to park: no such event is retrying\n");
     let park = "update postrider.quarantine set state = 'parked', command_id = $id, changed_at = now()
                 where state = 'released'";
     let output = env.with_simulated_relay("quarantine park --all --json --wait 1000", &[park]).await?;

@@ -103,7 +103,7 @@ async fn retry_into_a_full_queue_can_be_cancelled() -> Result<()> {
     assert!(printed.starts_with("request 2: park 3 events, with 1 aggregate\n"), "{printed}");
     assert!(printed.ends_with("\n3 parked\n"), "{printed}");
     let (printed, _) = expect(&env.admin, "quarantine park --all", 0).await?;
-    assert_eq!(printed, "nothing to park: no such event is released\n");
+    assert_eq!(printed, "nothing to park: no such event is retrying\n");
     // The aggregate is parked again, so its next event is quarantined too.
     write(&env, 1, 1, "order.late").await?;
     let rows = env.wait_states(&[("1", "parked"); 4]).await?;
