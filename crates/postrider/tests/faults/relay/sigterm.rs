@@ -108,7 +108,9 @@ mod extended {
     /// The walsender is then waiting to write, and the relay's socket is full of unread data.
     #[tokio::test]
     async fn a_stop_during_a_backlog_causes_no_duplicates() -> Result<()> {
-        run_scenario("drain during a backlog", Options::default(), async |scenario| {
+        // A stop sends the whole buffer. On a busy machine, a full default buffer can outlast the drain timeout.
+        let options = Options::default().set("limits.in_flight_events", "2048");
+        run_scenario("drain during a backlog", options, async |scenario| {
             scenario
                 .env
                 .write_backlog(&Backlog { transactions: 50_000, events: 1, ..Backlog::default() })

@@ -236,6 +236,12 @@ mod extended {
         let mut relay = env.start_relay().await?;
         env.execute(&schedule("pending", 6)).await?;
         assert_eq!(send_pending(&env).await?, ["15", "6"]);
+        // The relay marks the replaced event at its next survey, which the short runs below do not reach.
+        let scheduled = "select count(*)::text from postrider.quarantine where state = 'scheduled'";
+        eventually("the replaced event to be marked", LIMIT, async || {
+            Ok((env.text(scheduled).await? == "0").then_some(()))
+        })
+        .await?;
         relay.expect_drain().await?;
         env.execute("delete from postrider.outbox").await?;
         wait_for_cleanup(&env, counts, "0 0 0").await
