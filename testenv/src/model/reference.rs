@@ -357,7 +357,8 @@ impl Model {
             (RelayAction::Recover, Process::Lost) => self.recover(name)?,
             (RelayAction::Forget, Process::Lost) => {
                 (self.setup.source == Source::Wal && relay.requests.is_empty()).then_some(())?;
-                // The stored events are deleted, so they start anew from their rows. Decisions remain.
+                // The command deletes the undelivered stored events, so only their outbox rows remain.
+                // Discarded and cancelled events keep their state.
                 for item in &mut relay.items {
                     if item.state.is_undelivered() {
                         item.state = if item.is_replay { State::Cancelled } else { State::Missed };

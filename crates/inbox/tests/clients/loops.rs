@@ -13,7 +13,7 @@
 //! - `commit`: commits, ignores the result, and fails.
 //! - `crash`: ends the process. The Rust driver is not a process and hangs instead.
 //! - `sleep`: waits for the milliseconds in the body, and fails if the loop is stopped meanwhile.
-//! - `busy`: waits likewise, but does not look for a stop.
+//! - `busy`: waits for the milliseconds in the body, even if the loop is stopped meanwhile.
 //! - `late`: fails at once. A thread or task of it calls `handle` 50 ms later, and then prints `late ID`.
 //!
 //! It prints `outcome ID OUTCOME` for each attempt at a type other than `placed`.

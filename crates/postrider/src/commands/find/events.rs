@@ -202,7 +202,7 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
         Some(RowState::Cancelled) if row.changed_by.is_some() && !stored.is_erased => {
             (State::Cancelled, format!("it was cancelled{by} at {at}Z"))
         }
-        Some(RowState::Cancelled) => (State::Cancelled, "it was cancelled before it was due".to_owned()),
+        Some(RowState::Cancelled) => (State::Cancelled, "it was cancelled before it was sent".to_owned()),
         Some(RowState::Delivered) if stored.is_erased => {
             (State::Delivered, format!("it was delivered, and erased{by} at {at}Z"))
         }
