@@ -152,10 +152,11 @@ create table if not exists postrider.cancellation (
 -- The relay must be able to read it under any role. Access still requires USAGE on the schema.
 grant select on postrider.cancellation to public;
 
--- The timers of postrider.schedule. The relay deletes a row once its event is no longer pending.
+-- The timers of postrider.schedule. The relay deletes a row once it can no longer cancel anything.
 create table if not exists postrider.timer (
     key         bytea primary key,          -- a hash of the aggregate and the name, which can have any length
     outbox_id   uuid,                       -- the timer's latest event; null after a cancellation
+    due_at      timestamptz,                -- that event's due time, until which a replay can schedule a copy of it
     previous_id uuid                        -- the event that it replaced
 );
 
@@ -337,7 +338,7 @@ $$;
 
 -- Makes `id` the event of a timer, and cancels its previous event. The row lock makes concurrent callers take turns in
 -- the order of their commits. This function is internal; use schedule and cancel.
-create or replace function postrider.replace_timer(aggregate_type text, aggregate_id text, name text, id uuid)
+create or replace function postrider.replace_timer(aggregate_type text, aggregate_id text, name text, id uuid, due timestamptz)
 returns void language plpgsql set enable_seqscan = off as $$
 declare
     timer_key bytea := sha256(convert_to(array[aggregate_type, aggregate_id, name]::text,
@@ -348,12 +349,12 @@ begin
     -- If a transaction changes one timer many times, the index leads to all its versions. The location of the last
     -- row that the transaction wrote leads to the current one.
     if place is not null then
-        update postrider.timer t set outbox_id = id, previous_id = t.outbox_id
+        update postrider.timer t set outbox_id = id, due_at = due, previous_id = t.outbox_id
         where t.ctid = place and (t.key = timer_key) is true returning t.ctid, t.previous_id into place, previous;
     end if;
     if place is null then
-        insert into postrider.timer as t (key, outbox_id) values (timer_key, id)
-        on conflict (key) do update set outbox_id = excluded.outbox_id, previous_id = t.outbox_id
+        insert into postrider.timer as t (key, outbox_id, due_at) values (timer_key, id, due)
+        on conflict (key) do update set outbox_id = id, due_at = due, previous_id = t.outbox_id
         returning t.ctid, t.previous_id into place, previous;
     end if;
     perform set_config('postrider.last_timer', place::text, true);
@@ -367,7 +368,7 @@ $$;
 create or replace function postrider.cancel(aggregate_type text, aggregate_id text, name text) returns void
 language plpgsql as $$
 begin
-    perform postrider.replace_timer(aggregate_type, aggregate_id, name, null);
+    perform postrider.replace_timer(aggregate_type, aggregate_id, name, null, null);
 end
 $$;
 
@@ -398,7 +399,7 @@ begin
         raise null_value_not_allowed using message = 'due_at must not be null',
             hint = 'Use postrider.emit to send an event at once, or postrider.cancel to stop a timer.';
     end if;
-    perform postrider.replace_timer(aggregate_type, aggregate_id, coalesce(name, event_type), id);
+    perform postrider.replace_timer(aggregate_type, aggregate_id, coalesce(name, event_type), id, due_at);
     return postrider.emit(aggregate_type, aggregate_id, event_type, payload, id, event_version, headers, occurred_at,
         aggregate_seq, correlation_id, causation_id, traceparent, routing_key, exchange, content_type, due_at);
 end

@@ -22,10 +22,10 @@ pub struct Retention {
 }
 
 /// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3. The size of a
-/// partitioned table is that of its largest partition.
+/// partitioned table is that of its largest partition, and that of a table that has just been dropped is 0.
 pub(super) const FACTS: &str = "
 select
-  greatest(pg_relation_size(c.oid), (select max(pg_relation_size(p.relid))
+  greatest(0, pg_relation_size(c.oid), (select max(pg_relation_size(p.relid))
     from pg_partition_tree(c.oid) p where p.isleaf)) / current_setting('block_size')::bigint,
   (select count(*) from pg_partition_tree(c.oid) p where p.isleaf),
   (select format_type(coalesce(nullif(t.typbasetype, 0), t.oid), null)

@@ -26,8 +26,8 @@ const ROWS: i64 = 500;
 
 /// Earlier releases did not grant DELETE.
 const PRIVILEGES: &str = "
-select has_table_privilege('postrider.quarantine', 'delete'),
-  coalesce(has_table_privilege(to_regclass('postrider.command'), 'delete'), false)";
+select has_table_privilege('postrider.quarantine', 'delete') is true,
+  has_table_privilege(to_regclass('postrider.command'), 'delete') is true";
 
 /// The next $4 positions after ($2, $3). Paging by primary key bounds the work per transaction. $5 is the
 /// position of a polling relay.

@@ -16,8 +16,10 @@ const WHAT: &str = "delete old cancellations and timers";
 const BATCH_PAGES: usize = 32;
 
 /// The number of pages of the table $1, or 0 if the table is missing or the role may not delete from it.
+/// `pg_relation_size` returns null for a table that was dropped while the function waited for its lock.
 const PAGES: &str = "
-select case when has_table_privilege(t, 'delete') then pg_relation_size(t) / current_setting('block_size')::bigint else 0 end
+select coalesce(case when has_table_privilege(t, 'delete') then pg_relation_size(t) end, 0)
+  / current_setting('block_size')::bigint
 from to_regclass($1) t";
 
 /// The condition that the id of the record `c` was both cancelled and reused later, which makes `c` redundant. The
@@ -40,7 +42,7 @@ fn horizon(target: &RelayTarget) -> String {
              select from jsonb_each(r.coverage -> 'relations') e where e.value ->> 'table' <> all ({}))), false)
              as lists_all_tables,
            exists (select from pg_replication_slots where slot_type = 'physical') as has_standbys,
-           has_table_privilege('postrider.quarantine', 'delete') as may_delete_events
+           has_table_privilege('postrider.quarantine', 'delete') is true as may_delete_events
          from postrider.relay r left join pg_replication_slots s on s.slot_name = r.slot",
         full_xid("s.catalog_xmin"),
         table_array(target)
@@ -48,9 +50,9 @@ fn horizon(target: &RelayTarget) -> String {
 }
 
 impl Admin {
-    /// Deletes the timers whose event is not pending, and the cancellations whose event is neither pending nor in the
-    /// outbox, from which `recover` or `replay` could send it. The stored copy of a cancelled event goes with its
-    /// cancellation.
+    /// Deletes the timers that are due or cancelled and have no pending event, and the cancellations whose event is
+    /// neither pending nor in the outbox, from which `recover` or `replay` could send it. The stored copy of a cancelled
+    /// event goes with its cancellation.
     ///
     /// A table is skipped without the DELETE privilege. Cancellations are also skipped if a relay reads a table that
     /// `target` does not list.
@@ -69,7 +71,8 @@ impl Admin {
             let statement = format!(
                 "delete from postrider.timer where ctid = any (array(
                    select c.ctid from postrider.timer c
-                   where {batch} and {passed} and not exists ({stored} where q.state = {Scheduled})
+                   where {batch} and {passed} and (c.due_at > now()) is not true
+                     and not exists ({stored} where q.state = {Scheduled})
                    for update of c skip locked))"
             );
             self.retry_while_locked(WHAT, &statement, &[]).await?;

@@ -146,6 +146,23 @@ async fn init_grants_each_variant_of_cancel() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_cleanup_skips_a_table_that_is_dropped_while_it_waits() -> Result<()> {
+    let env = TestEnv::new("dropped timers").await?;
+    env.start_relay().await?.expect_drain().await?;
+    env.execute("begin; drop table postrider.timer").await?;
+    let commit = async {
+        let is_waiting = "select exists (select from pg_locks where not granted
+          and pg_backend_pid() = any (pg_blocking_pids(pid)))::text";
+        eventually("the clean-up to wait for the table", LIMIT, async || {
+            Ok((env.text(is_waiting).await? == "true").then_some(()))
+        })
+        .await?;
+        env.execute("commit").await
+    };
+    tokio::try_join!(expect(&env.admin, "prune --older-than 1d --yes", 0), commit).map(drop)
+}
+
+#[tokio::test]
 async fn lateness_includes_an_event_that_is_not_stored_yet() -> Result<()> {
     let env = TestEnv::new("late unstored").await?;
     let mut relay = env.start_relay().await?;
@@ -243,7 +260,11 @@ mod extended {
         })
         .await?;
         relay.expect_drain().await?;
-        env.execute("delete from postrider.outbox").await?;
-        wait_for_cleanup(&env, counts, "0 0 0").await
+        env.execute(
+            "select postrider.schedule('cart', 'due', 'abandoned', '0', now()); delete from postrider.outbox",
+        )
+        .await?;
+        // The timer that was sent early stays until its due time, so that it can cancel a replayed copy.
+        wait_for_cleanup(&env, counts, "1 0 0").await
     }
 }
