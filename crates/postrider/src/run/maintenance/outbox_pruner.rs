@@ -1,6 +1,6 @@
 //! Deletes old outbox rows on a schedule.
 
-use postrider_postgres::{Admin, Error, Pruned, RelayTarget, Retention, Server};
+use postrider_postgres::{Admin, Error, Pruned, Reason, RelayTarget, Retention, Server};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
@@ -15,6 +15,10 @@ pub(super) async fn run(Context { config, target, next_prune, .. }: &Context, se
         sleep_until(next_prune.get()).await;
         match prune(server, target, &retention).await {
             Ok(tables) => tables.iter().for_each(log_result),
+            // This relay is sending those rows, so the advice for an interrupted backfill does not apply.
+            Err(Error::Stop(problem)) if problem.reason == Reason::ExistingRows => {
+                debug!("the outbox is not pruned during a backfill or a recovery");
+            }
             Err(error) => warn!("could not prune the outbox, retrying after prune.every_s: {error}"),
         }
         next_prune.set(Instant::now() + config.prune.every);

@@ -35,8 +35,9 @@ async fn recover_sends_events_missed_by_a_dropped_slot() -> Result<()> {
     let (found, _) = expect(&env.admin, "recover --dry-run", 0).await?;
     println!("{found}");
     ensure!(found.contains("in the outbox: 1300 events, "), "{found}");
-    let (printed, _) = expect(&env.admin, "recover", 0).await?;
+    let (printed, log) = expect(&env.admin, "recover --set prune.older_than=30d", 0).await?;
     ensure!(printed.ends_with(" sent\nnext: postrider run\n"), "{printed}");
+    ensure!(!log.contains("--existing skip"), "a healthy recovery advises giving up its events: {log}");
     consumer.wait_distinct(BEFORE + 1000, LIMIT).await?;
     let mut relay = env.start_relay().await?;
     missing.insert(env.write_event().await?);
