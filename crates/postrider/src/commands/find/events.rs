@@ -202,7 +202,12 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
         Some(RowState::Cancelled) if row.changed_by.is_some() && !stored.is_erased => {
             (State::Cancelled, format!("it was cancelled{by} at {at}Z"))
         }
-        Some(RowState::Cancelled) => (State::Cancelled, "it was cancelled before it was sent".to_owned()),
+        // A restart or a recovery can read an event that was already sent.
+        Some(RowState::Cancelled) => (
+            State::Cancelled,
+            "it was cancelled and will not be sent; if the cancellation came after its due time, it may have been sent before"
+                .to_owned(),
+        ),
         Some(RowState::Delivered) if stored.is_erased => {
             (State::Delivered, format!("it was delivered, and erased{by} at {at}Z"))
         }
