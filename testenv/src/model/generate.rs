@@ -193,6 +193,17 @@ mod tests {
     }
 
     #[test]
+    fn a_late_cancellation_is_left_out_unless_the_event_was_sent() {
+        let last_is_kept = |steps: &str| {
+            let text = format!("setup wal standard scope-key\nschedule 1 order/a paid\n{steps}");
+            let Sequence { setup, steps } = text.parse().unwrap();
+            accepted(setup, steps.iter().copied()).steps == steps
+        };
+        assert!(last_is_kept("fall-due\nstop first\ncancel 1"));
+        assert!(!last_is_kept("stop first\nfall-due\ncancel 1"));
+    }
+
+    #[test]
     fn shrinking_also_removes_the_steps_that_have_become_impossible() {
         let read =
             |steps: &str| format!("setup wal standard scope-key\n{steps}").parse::<Sequence>().unwrap();

@@ -42,6 +42,8 @@ pub(super) struct Event {
     is_due: bool,
     /// The application has cancelled it before it was due.
     is_cancelled: bool,
+    /// The application has cancelled it after it was due, which may or may not stop it.
+    is_cancelled_late: bool,
 }
 
 impl Event {
@@ -172,6 +174,11 @@ impl Model {
             State::Erased if event.is_timed() => states.push("cancelled"),
             _ => {}
         }
+        // A recovery reads the row again, and a late cancellation then stops the duplicate.
+        if event.is_cancelled_late && matches!(item.state, State::Delivered | State::Dropped | State::Skipped)
+        {
+            states.push("cancelled");
+        }
         states
     }
 
@@ -230,6 +237,7 @@ impl Model {
             is_filtered: shape == Shape::Filtered,
             is_due: false,
             is_cancelled: false,
+            is_cancelled_late: false,
         };
         for relay in &mut self.relays {
             relay.push(&self.setup, &event, None);
@@ -265,9 +273,11 @@ impl Model {
 
     /// A cancellation by the application applies to all relays and all copies, if it precedes the due time.
     fn cancel(&mut self, id: EventId) {
-        let Some(event) = self.events.get_mut(&id).filter(|event| event.is_timed() && !event.is_due) else {
+        let Some(event) = self.events.get_mut(&id).filter(|event| event.is_timed()) else { return };
+        if event.is_due {
+            event.is_cancelled_late = true;
             return;
-        };
+        }
         event.is_cancelled = true;
         for item in self.relays.iter_mut().flat_map(|relay| &mut relay.items).filter(|item| item.event == id)
         {
@@ -416,9 +426,8 @@ impl Model {
         let states = |relay: &Relay| relay.items.iter().map(|item| item.state).collect::<Vec<_>>();
         let before = states(relay);
         relay.settle(&self.setup, &self.events)?;
-        if self.setup.source == Source::Polling {
-            relay.repeats.extend(relay.sent.iter().map(|(message, _)| *message));
-        }
+        // The recovery's session may end before it has recorded a delivery.
+        relay.repeats.extend(relay.sent.iter().map(|(message, _)| *message));
         // `recover` does not end until the broker has accepted its events, because it spills nothing.
         let is_rejected = |(before, after)| before == State::Unread && after == State::Spilled;
         (relay.is_caught_up() && !before.into_iter().zip(states(relay)).any(is_rejected)).then_some(())

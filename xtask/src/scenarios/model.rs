@@ -1,10 +1,12 @@
 //! `cargo xtask model`: runs seeded sequences of commands and failures, and compares each step with the reference
 //! model in [`testenv::model`].
 
+use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use testenv::model::{Failure, Generator, Pairs, Runner, Sequence};
 use testenv::{RabbitMq, RabbitMqOptions};
 
@@ -22,6 +24,9 @@ pub(crate) struct Arguments {
     /// How long to start new sequences
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=1440))]
     minutes: u64,
+    /// How many generated sequences run at once, each on its own PostgreSQL servers
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: u8,
     /// Test this `postrider` binary instead of building one
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
@@ -52,12 +57,15 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
         None => crate::workspace::build_relay(root)?,
     };
     let broker = RabbitMq::start(RabbitMqOptions::default()).await?;
-    let mut runner = Runner::start(binary, &broker.guest_url()).await?;
-    runner.patience = Duration::from_secs(arguments.patience);
+    let start = async || {
+        let mut runner = Runner::start(&binary, &broker.guest_url()).await?;
+        runner.patience = Duration::from_secs(arguments.patience);
+        anyhow::Ok(runner)
+    };
     let failures = if arguments.sequence.is_empty() {
-        explore(&mut runner, &arguments).await?
+        explore(try_join_all((0..arguments.jobs).map(|_| start())).await?, &arguments).await?
     } else {
-        repeat(&mut runner, &arguments).await?
+        repeat(&mut start().await?, &arguments).await?
     };
     ensure!(
         failures == 0,
@@ -67,24 +75,30 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
 }
 
 /// Runs generated sequences, and returns how many have failed.
-async fn explore(runner: &mut Runner, arguments: &Arguments) -> Result<usize> {
+async fn explore(runners: Vec<Runner>, arguments: &Arguments) -> Result<usize> {
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("model: seed {seed}, {} minutes", arguments.minutes);
-    let (mut generator, mut pairs) = (Generator::new(seed, &arguments.without), Pairs::default());
+    let generator = RefCell::new(Generator::new(seed, &arguments.without));
+    let (pairs, sequences, failures) = (RefCell::new(Pairs::default()), Cell::new(0), Cell::new(0));
     let (began, limit) = (Instant::now(), Duration::from_secs(60 * arguments.minutes));
-    let (mut sequences, mut failures) = (0, 0);
-    while began.elapsed() < limit && (failures == 0 || arguments.keep_going) {
-        let sequence = generator.sequence()?;
-        sequences += 1;
-        let setup = sequence.to_string().lines().next().unwrap_or_default().to_owned();
-        println!("{:7.1} s  {sequences:>3}  {setup}", began.elapsed().as_secs_f64());
-        let failure = runner.run(&sequence).await?;
-        pairs.add(failure.as_ref().map_or(&sequence, |failure| &failure.sequence));
-        if let Some(failure) = failure {
-            failures += 1;
-            report(runner, failure, arguments).await?;
+    // A sequence spends much of its time waiting for due times, so the runners share one thread.
+    let work = async |mut runner: Runner| {
+        while began.elapsed() < limit && (failures.get() == 0 || arguments.keep_going) {
+            let sequence = generator.borrow_mut().sequence()?;
+            sequences.set(sequences.get() + 1);
+            let setup = sequence.to_string().lines().next().unwrap_or_default().to_owned();
+            println!("{:7.1} s  {:>3}  {setup}", began.elapsed().as_secs_f64(), sequences.get());
+            let failure = runner.run(&sequence).await?;
+            pairs.borrow_mut().add(failure.as_ref().map_or(&sequence, |failure| &failure.sequence));
+            if let Some(failure) = failure {
+                failures.set(failures.get() + 1);
+                report(&mut runner, failure, arguments).await?;
+            }
         }
-    }
+        anyhow::Ok(())
+    };
+    try_join_all(runners.into_iter().map(work)).await?;
+    let (pairs, sequences, failures) = (pairs.into_inner(), sequences.get(), failures.get());
     println!("{pairs}\n{} of {sequences} sequences passed with --seed {seed}", sequences - failures);
     Ok(failures)
 }

@@ -34,8 +34,12 @@ impl Model {
             return Some(());
         }
         if request == Request::Remap {
-            for &at in &selected {
-                let item = &mut relay.items[at];
+            let keys: BTreeSet<_> = selected.iter().filter_map(|&at| relay.items[at].key).collect();
+            let is_retried = |(at, item): &(usize, &mut Item)| {
+                let is_stored = matches!(item.state, State::Quarantined | State::Retrying | State::Spilled);
+                selected.contains(at) || is_stored && item.key.is_some_and(|key| keys.contains(&key))
+            };
+            for (_, item) in relay.items.iter_mut().enumerate().filter(is_retried) {
                 let event = &self.events[&item.event];
                 // A copy for another destination is not rebuilt.
                 item.is_malformed &= event.is_malformed || item.destination != Destination::Configured;

@@ -204,7 +204,7 @@ impl Relay {
 
     /// Does everything that the relay can do without a further step. Returns `None` if the result depends on timing.
     pub(super) fn settle(&mut self, setup: &Setup, events: &Events) -> Option<()> {
-        self.are_requests_determined().then_some(())?;
+        (self.are_requests_determined() && !self.has_late_cancellation(events)).then_some(())?;
         if self.process != Process::Running {
             return Some(());
         }
@@ -235,6 +235,15 @@ impl Relay {
         };
         self.requests.iter().rev().skip(1).all(|request| request.command == Command::Discard)
             && !self.items.iter().any(is_follower)
+    }
+
+    /// Whether the application has cancelled an event after its due time, but before the relay has tried to send it.
+    fn has_late_cancellation(&self, events: &Events) -> bool {
+        let is_unsent = |item: &&Item| matches!(item.state, State::Unread | State::Missed | State::Scheduled);
+        self.items
+            .iter()
+            .filter(is_unsent)
+            .any(|item| !item.is_replay && events[&item.event].is_cancelled_late)
     }
 
     /// Publishes each item that no earlier item of its aggregate blocks.
