@@ -785,11 +785,15 @@ $$;
 -- Finishes a backfill. The caller has locked the slot's rows, and has inserted copies of missed outbox rows with numbers
 -- from "start" on. Events that no relay has read yet get new numbers behind the copies, except for those that were
 -- captured before the gap ended and have no copy, because their rows were deleted or are in another table.
+-- An event that was both captured and copied keeps only the first of its two places, so that it is not stored twice.
 create or replace function postrider.place_copies(slot_name text, start bigint)
 returns void language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $$
 declare
     own xid := pg_current_xact_id()::xid;
     keep bigint := (select seen from postrider.poller where slot = slot_name);
+    confirmed bigint := (select p.confirmed from postrider.poller p where slot = slot_name);
+    -- A table gets another number when its trigger is replaced.
+    tables text[] := (select p.tables from postrider.poller p where slot = slot_name);
     gap_age integer;
     after_gap bigint;
     copies record;
@@ -807,11 +811,26 @@ begin
 
     select least(min(seq), start) into after_gap from postrider.captured
     where slot = slot_name and seq > keep and seq < start and (age(xmin) > gap_age) is not true;
-    if after_gap > keep + 1 then
-        select coalesce(max(uncopied.seq), keep) into keep from (
-            select max(seq) as seq from postrider.captured
-            where slot = slot_name and seq > keep and outbox <> 0 and (seq < after_gap or xmin = own)
-            group by hashtextextended(cells, 0) having max(seq) < after_gap) uncopied;
+    if exists (select from postrider.captured where slot = slot_name and seq >= confirmed and xmin <> own and outbox <> 0) then
+        with pending as (
+            -- A copy has one more column, which marks it.
+            select seq, outbox, seq >= start and xmin = own as is_copy, xmin = own as is_own,
+                case when right(columns, 19) = ',postrider_copy,16)' then left(cells, -3) || ')' else cells end collate "C" as cells
+            from postrider.captured where slot = slot_name and seq >= confirmed and outbox <> 0),
+        events as (
+            select max(outbox) filter (where is_copy) as outbox, count(*) as rows, bool_or(is_own and not is_copy) as stays,
+                max(seq) filter (where not is_copy) as original, max(seq) filter (where is_copy) as copy,
+                max(seq) filter (where seq < after_gap) as before_gap
+            from pending group by tables[outbox], cells),
+        kept as (select greatest(keep, max(before_gap)) as seq from events where copy is null),
+        -- Without a unique key, equal rows can be different events.
+        deleted as (
+            delete from postrider.captured where slot = slot_name and seq in (
+                select case when e.original <= kept.seq or e.stays then e.copy else e.original end from events e, kept
+                where e.rows = 2 and e.original is not null and e.copy is not null and e.outbox in (
+                    select t.number from postrider.capture_triggers(slot_name) t join pg_index x on x.indrelid = t.relation
+                    where not t.inherited and x.indisunique and x.indpred is null)))
+        select kept.seq into keep from kept;
     end if;
 
     perform postrider.displace_autovacuum('{postrider.captured}');
