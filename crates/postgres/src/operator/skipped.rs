@@ -74,16 +74,19 @@ pub(super) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
 }
 
 /// An SQL condition that holds if the row `o` may have been updated or rewritten. It relies on the statistics, which show an
-/// update only after some seconds, and none from before a crash or a promotion.
+/// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restore is
+/// recognised by the fact that it loads the rows before it creates the indexes.
 pub(super) fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
     format!(
         "(pg_stat_get_tuples_updated(o.tableoid) > 0 or not current_setting('track_counts')::boolean
-          or exists (select from postrider.table_history(o.tableoid) h where h.stored > h.created and h.stored >= {})
+          or exists (select from postrider.table_history(o.tableoid) h where h.stored > h.created and h.stored >= {xid})
+          or (select min({}) from pg_index x where x.indrelid = o.tableoid) >= {xid}
           or greatest(pg_last_xact_replay_timestamp(), (select stats_reset from pg_stat_archiver))
             > coalesce({}, (select created_at from postrider.relay where slot = {}))) is true",
-        full_xid("o.xmin"),
+        full_xid("x.xmin"),
         time(outbox),
-        literal(slot)
+        literal(slot),
+        xid = full_xid("o.xmin"),
     )
 }
 
