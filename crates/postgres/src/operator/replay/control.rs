@@ -104,13 +104,13 @@ impl Admin {
         }))
     }
 
-    /// Whether the relay has stored events of this replay that it has yet to send. They are spilled, or follow a retrying
-    /// event of their aggregate.
+    /// Whether the relay has stored events of this replay that it has yet to send. They are spilled, follow a retrying
+    /// event of their aggregate, or are scheduled and already due.
     #[doc(hidden)]
     pub async fn has_waiting_replay_rows(&self, slot: &str, id: i64) -> Result<bool, Error> {
         let statement = format!(
             "select from postrider.quarantine where slot = {} and replay_id = {id}
-               and (state = {Waiting} or state = {Released}) limit 1",
+               and (state = {Waiting} or state = {Released} or state = {Scheduled} and due_at <= now()) limit 1",
             literal(slot)
         );
         let rows =
