@@ -423,11 +423,20 @@ impl Model {
             }
         }
         relay.connect(&self.events)?;
+        let repeated: Vec<_> =
+            (0..relay.items.len()).filter(|&at| relay.items[at].may_be_repeated()).collect();
         let states = |relay: &Relay| relay.items.iter().map(|item| item.state).collect::<Vec<_>>();
         let before = states(relay);
         relay.settle(&self.setup, &self.events)?;
         // The recovery's session may end before it has recorded a delivery.
         relay.repeats.extend(relay.sent.iter().map(|(message, _)| *message));
+        // Captured events can stay ahead of the rows that are read again, and a duplicate would then be stored behind them.
+        let is_blocked = |item: &Item| {
+            item.key.is_some()
+                && relay.items.iter().any(|other| other.key == item.key && other.state.is_undelivered())
+        };
+        (self.setup.source == Source::Wal || !repeated.into_iter().any(|at| is_blocked(&relay.items[at])))
+            .then_some(())?;
         // `recover` does not end until the broker has accepted its events, because it spills nothing.
         let is_rejected = |(before, after)| before == State::Unread && after == State::Spilled;
         (relay.is_caught_up() && !before.into_iter().zip(states(relay)).any(is_rejected)).then_some(())

@@ -45,6 +45,11 @@ pub(in crate::model) struct Item {
 }
 
 impl Item {
+    /// Whether the source may send the item again, and no stored row would stop it.
+    pub(super) fn may_be_repeated(&self) -> bool {
+        !self.is_acknowledged && matches!(self.state, State::Delivered | State::Dropped | State::Skipped)
+    }
+
     /// Gives the item the order and the reason of one that has not failed.
     pub(super) fn reset(&mut self, setup: &Setup, event: &Event) {
         let key = if setup.has(Feature::Unordered) {
@@ -174,15 +179,12 @@ impl Relay {
         let is_blocking = |item: &&Item| item.state.is_undelivered() && item.state != State::Outstanding;
         let blocked: BTreeSet<_> =
             self.items.iter().filter(is_blocking).filter_map(|item| item.key).collect();
-        for item in self.items.iter().filter(|item| !item.is_acknowledged) {
-            if matches!(item.state, State::Delivered | State::Dropped | State::Skipped) {
-                let event = &events[&item.event];
-                let is_free = item.key.is_none_or(|key| !blocked.contains(&key));
-                (is_free && !item.is_malformed && self.answer(item, event) == Answer::Confirm)
-                    .then_some(())?;
-                self.repeats.insert(message(item, event));
-                self.has_hidden_work = true;
-            }
+        for item in self.items.iter().filter(|item| item.may_be_repeated()) {
+            let event = &events[&item.event];
+            let is_free = item.key.is_none_or(|key| !blocked.contains(&key));
+            (is_free && !item.is_malformed && self.answer(item, event) == Answer::Confirm).then_some(())?;
+            self.repeats.insert(message(item, event));
+            self.has_hidden_work = true;
         }
         Some(())
     }
@@ -237,13 +239,10 @@ impl Relay {
             && !self.items.iter().any(is_follower)
     }
 
-    /// Whether the application has cancelled an event after its due time, but before the relay has tried to send it.
+    /// Whether the application has cancelled an event after its due time, and the relay has yet to send it or a copy.
     fn has_late_cancellation(&self, events: &Events) -> bool {
         let is_unsent = |item: &&Item| matches!(item.state, State::Unread | State::Missed | State::Scheduled);
-        self.items
-            .iter()
-            .filter(is_unsent)
-            .any(|item| !item.is_replay && events[&item.event].is_cancelled_late)
+        self.items.iter().filter(is_unsent).any(|item| events[&item.event].is_cancelled_late)
     }
 
     /// Publishes each item that no earlier item of its aggregate blocks.
