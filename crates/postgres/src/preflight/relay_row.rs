@@ -83,13 +83,13 @@ pub(crate) fn drained(slot: &str) -> String {
     )
 }
 
-/// Stores a checkpoint ($1 slot, $2 xid, $3 time), unless a quarantine job has locked the row. `delivered` is the
-/// slot's position, if the table has a column for it.
+/// Stores a checkpoint ($1 slot, $2 xid, $3 time) and returns a row, unless a quarantine job has locked the relay's row.
+/// `delivered` is the slot's position, if the table has a column for it.
 pub(crate) fn checkpoint(delivered: Option<Lsn>) -> String {
     format!(
         "update postrider.relay r set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{}
          where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)
-           and {COMMITS_LOCALLY}",
+           and {COMMITS_LOCALLY} returning 1",
         set_delivered(delivered)
     )
 }

@@ -181,7 +181,11 @@ impl Admin {
         let Some(checkpoint) = due else { return Ok(()) };
         let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
         let statement = relay_row::checkpoint(row.delivered_lsn.and(Some(confirmed)));
-        self.query("record a checkpoint", Operation::Relay, &statement, &parameters).await.map(drop)
+        // A relay that stores events all the time has its row locked during most checks.
+        if self.query("record a checkpoint", Operation::Relay, &statement, &parameters).await?.is_empty() {
+            self.0.checkpoints.retry(checkpoint);
+        }
+        Ok(())
     }
 
     async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {

@@ -68,6 +68,13 @@ impl Checkpoints {
         *written_at = Some(Instant::now());
         passed.take()
     }
+
+    /// Takes back a checkpoint that could not be stored, so that the next check tries again.
+    pub(crate) fn retry(&self, checkpoint: Checkpoint) {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.passed.get_or_insert(checkpoint);
+        state.written_at = None;
+    }
 }
 
 #[cfg(test)]
@@ -102,6 +109,16 @@ mod tests {
         assert_eq!(check(0x300, 0x400, 802, false).as_deref(), Some("801"));
         assert_eq!(check(0x400, 0x500, 803, false), None);
         assert_eq!(check(0x400, 0x500, 803, true).as_deref(), Some("802"));
+    }
+
+    #[test]
+    fn a_checkpoint_that_was_not_stored_is_due_at_the_next_check() {
+        let checkpoints = Checkpoints::default();
+        let check = || checkpoints.due(Lsn(0x200), Some("700"), Some(&checkpoint(800, 0x200)), false);
+        check();
+        checkpoints.retry(check().unwrap());
+        assert_eq!(check(), Some(checkpoint(800, 0x200)));
+        assert_eq!(check(), None);
     }
 
     #[test]
