@@ -831,6 +831,10 @@ begin
                     select t.number from postrider.capture_triggers(slot_name) t join pg_index x on x.indrelid = t.relation
                     where not t.inherited and x.indisunique and x.indpred is null)))
         select kept.seq into keep from kept;
+        -- A recovery waits until the relay has passed this position, so it must follow a row that still exists.
+        update postrider.relay set existing_lsn = '0/0'::pg_lsn + (
+            select max(seq) + 1 from postrider.captured where slot = slot_name and (seq <= keep or xmin = own))
+        where slot = slot_name;
     end if;
 
     perform postrider.displace_autovacuum('{postrider.captured}');
