@@ -210,6 +210,11 @@ impl Relay {
         if self.process != Process::Running {
             return Some(());
         }
+        // A relay that starts resumes its retries before it has read the requests.
+        let is_racing = |item: &Item| {
+            item.state == State::Retrying && self.answer(item, &events[&item.event]) != Answer::Reject
+        };
+        (self.requests.is_empty() || !self.items.iter().any(is_racing)).then_some(())?;
         for request in std::mem::take(&mut self.requests) {
             self.execute(request.command, &request.items);
             self.has_hidden_work = true;
