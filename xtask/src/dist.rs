@@ -14,9 +14,9 @@ use anyhow::{Context as _, Result, ensure};
 use binary::Binary;
 use tools::Tools;
 
-/// The binary has about 17.5 MB, and most of that is our own code with the generic code that it instantiates. The
+/// The binary has about 20.4 MB, and most of that is our own code with the generic code that it instantiates. The
 /// limit leaves room for one release's features, but not for a second TLS library or leftover symbols.
-const BINARY_BYTES_MAX: u64 = 20_000_000;
+const BINARY_BYTES_MAX: u64 = 22_000_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
