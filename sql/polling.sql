@@ -785,7 +785,7 @@ $$;
 -- Finishes a backfill. The caller has locked the slot's rows, and has inserted copies of missed outbox rows with numbers
 -- from "start" on. Events that no relay has read yet get new numbers behind the copies, except for those that were
 -- captured before the gap ended and have no copy, because their rows were deleted or are in another table.
--- An event that was both captured and copied keeps only the first of its two places, so that it is not stored twice.
+-- If an event was both captured and copied, the row that would be sent second is deleted.
 create or replace function postrider.place_copies(slot_name text, start bigint)
 returns void language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $$
 declare

@@ -14,8 +14,8 @@ use anyhow::{Context as _, Result, ensure};
 use binary::Binary;
 use tools::Tools;
 
-/// The binary has about 20.4 MB, and most of that is our own code with the generic code that it instantiates. The
-/// limit leaves room for one release's features, but not for a second TLS library or leftover symbols.
+/// The size limit of the stripped binary, which is currently about 20.4 MB. The limit leaves room for the features of one
+/// release, but not for a second TLS library or leftover symbols.
 const BINARY_BYTES_MAX: u64 = 22_000_000;
 
 #[derive(clap::Args)]

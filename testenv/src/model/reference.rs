@@ -42,7 +42,7 @@ pub(super) struct Event {
     is_due: bool,
     /// The application has cancelled it before it was due.
     is_cancelled: bool,
-    /// The application has cancelled it after it was due, which may or may not stop it.
+    /// The application has cancelled the event after its due time. Such a cancellation is not guaranteed to take effect.
     is_cancelled_late: bool,
 }
 

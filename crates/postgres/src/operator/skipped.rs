@@ -74,8 +74,8 @@ pub(super) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
 }
 
 /// An SQL condition that holds if the row `o` may have been updated or rewritten. It relies on the statistics, which show an
-/// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restore is
-/// recognised by the fact that it loads the rows before it creates the indexes.
+/// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restore loads
+/// the rows before it creates the indexes, so a row that is older than all indexes of its table also counts as changed.
 pub(super) fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
     format!(
         "(pg_stat_get_tuples_updated(o.tableoid) > 0 or not current_setting('track_counts')::boolean

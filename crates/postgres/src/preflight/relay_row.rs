@@ -83,8 +83,8 @@ pub(crate) fn drained(slot: &str) -> String {
     )
 }
 
-/// Stores a checkpoint ($1 slot, $2 xid, $3 time) and returns a row, unless a quarantine job has locked the relay's row.
-/// `delivered` is the slot's position, if the table has a column for it.
+/// Stores the transaction id $2 and the time $3 as the checkpoint of slot $1. The statement does nothing and returns no
+/// row if the relay's row is locked. If `delivered` is given, the statement also stores it as the slot's position.
 pub(crate) fn checkpoint(delivered: Option<Lsn>) -> String {
     format!(
         "update postrider.relay r set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{}

@@ -181,7 +181,7 @@ impl Admin {
         let Some(checkpoint) = due else { return Ok(()) };
         let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
         let statement = relay_row::checkpoint(row.delivered_lsn.and(Some(confirmed)));
-        // A relay that stores events all the time has its row locked during most checks.
+        // Each write to the quarantine locks the relay's row, so under load most attempts store nothing.
         if self.query("record a checkpoint", Operation::Relay, &statement, &parameters).await?.is_empty() {
             self.0.checkpoints.retry(checkpoint);
         }

@@ -22,7 +22,7 @@ pub struct Retention {
 }
 
 /// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3. The size of a
-/// partitioned table is that of its largest partition, and that of a table that has just been dropped is 0.
+/// partitioned table is that of its largest partition. The size is 0 if the table is dropped during the query.
 pub(super) const FACTS: &str = "
 select
   greatest(0, pg_relation_size(c.oid), (select max(pg_relation_size(p.relid))

@@ -69,7 +69,7 @@ impl Checkpoints {
         passed.take()
     }
 
-    /// Takes back a checkpoint that could not be stored, so that the next check tries again.
+    /// Makes the next call of [`Self::due`] return a checkpoint again, because this one could not be stored.
     pub(crate) fn retry(&self, checkpoint: Checkpoint) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.passed.get_or_insert(checkpoint);

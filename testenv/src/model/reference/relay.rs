@@ -210,7 +210,7 @@ impl Relay {
         if self.process != Process::Running {
             return Some(());
         }
-        // A relay that starts resumes its retries before it has read the requests.
+        // At startup, the relay resumes its retries before it reads the pending requests.
         let is_racing = |item: &Item| {
             item.state == State::Retrying && self.answer(item, &events[&item.event]) != Answer::Reject
         };

@@ -50,9 +50,11 @@ fn horizon(target: &RelayTarget) -> String {
 }
 
 impl Admin {
-    /// Deletes the timers that are due or cancelled and have no pending event, and the cancellations whose event is
-    /// neither pending nor in the outbox, from which `recover` or `replay` could send it. The stored copy of a cancelled
-    /// event goes with its cancellation.
+    /// Deletes the timers and cancellations that can no longer affect an event.
+    ///
+    /// A timer is deleted if it is due or cancelled, and its event is not pending. A cancellation is kept while its
+    /// event is pending or in the outbox, because `recover` or `replay` could send that event. Deleting a cancellation
+    /// also deletes the stored copy of its event.
     ///
     /// A table is skipped without the DELETE privilege. Cancellations are also skipped if a relay reads a table that
     /// `target` does not list.

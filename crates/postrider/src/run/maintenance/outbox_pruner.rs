@@ -15,7 +15,7 @@ pub(super) async fn run(Context { config, target, next_prune, .. }: &Context, se
         sleep_until(next_prune.get()).await;
         match prune(server, target, &retention).await {
             Ok(tables) => tables.iter().for_each(log_result),
-            // This relay is sending those rows, so the advice for an interrupted backfill does not apply.
+            // The error describes an interrupted backfill, but this relay is still sending the backfill.
             Err(Error::Stop(problem)) if problem.reason == Reason::ExistingRows => {
                 debug!("the outbox is not pruned during a backfill or a recovery");
             }
