@@ -7,7 +7,6 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Statement};
 
 use crate::connect::client::{Parameter, SqlClient, text_parameters};
@@ -74,7 +73,18 @@ impl Admin {
         statement: &str,
         slot: &str,
     ) -> Result<u64, Error> {
-        let parameters: [Parameter<'_>; 1] = [(&slot, Type::TEXT)];
+        self.execute_with(what, operation, statement, &[slot]).await
+    }
+
+    /// Runs a statement with text parameters, and returns the number of rows that it affected.
+    pub(crate) async fn execute_with(
+        &self,
+        what: &str,
+        operation: Operation,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<u64, Error> {
+        let parameters = text_parameters(parameters);
         let execution = self.0.client.execute_typed(statement, &parameters);
         self.with_timeout(what, operation, QUERY_TIMEOUT, execution).await
     }

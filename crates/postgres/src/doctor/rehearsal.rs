@@ -4,8 +4,7 @@
 //! Postrider's tables, appears here as the step that failed and the server's message.
 
 use super::{Finding, FindingCode};
-use crate::connect::admin::{Admin, QUERY_TIMEOUT};
-use crate::connect::client::text_parameters;
+use crate::connect::admin::Admin;
 use crate::connect::rehearsal::{SCRATCH_SLOT, require_effect};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
@@ -82,9 +81,7 @@ async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
         return Ok(());
     };
     let (statement, parameters) = (relay_row::checkpoint(None), [target.slot(), row.get(0), "now"]);
-    let parameters = text_parameters(&parameters);
-    let update = admin.0.client.execute_typed(&statement, &parameters);
-    let rows = admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, update).await?;
+    let rows = admin.execute_with(WHAT, Operation::Relay, &statement, &parameters).await?;
     require_effect(WHAT, "postrider.relay", rows)
 }
 

@@ -83,13 +83,13 @@ pub(crate) fn drained(slot: &str) -> String {
     )
 }
 
-/// Stores the transaction id $2 and the time $3 as the checkpoint of slot $1. The statement does nothing and returns no
-/// row if the relay's row is locked. If `delivered` is given, the statement also stores it as the slot's position.
+/// Stores the transaction id $2 and the time $3 as the checkpoint of slot $1. The statement changes no row
+/// if the relay's row is locked. If `delivered` is given, the statement also stores it as the slot's position.
 pub(crate) fn checkpoint(delivered: Option<Lsn>) -> String {
     format!(
         "update postrider.relay r set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{}
          where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)
-           and {COMMITS_LOCALLY} returning 1",
+           and {COMMITS_LOCALLY}",
         set_delivered(delivered)
     )
 }

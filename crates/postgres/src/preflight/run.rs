@@ -182,7 +182,7 @@ impl Admin {
         let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
         let statement = relay_row::checkpoint(row.delivered_lsn.and(Some(confirmed)));
         // Each write to the quarantine locks the relay's row, so under load most attempts store nothing.
-        if self.query("record a checkpoint", Operation::Relay, &statement, &parameters).await?.is_empty() {
+        if self.execute_with("record a checkpoint", Operation::Relay, &statement, &parameters).await? == 0 {
             self.0.checkpoints.retry(checkpoint);
         }
         Ok(())
