@@ -104,15 +104,14 @@ pub(crate) fn counted() -> String {
     )
 }
 
-/// Allows slot $1 to be advanced to `to`. It runs first, so that no check takes the advance for another client's. If
-/// the slot is in use, it returns the holder's pid instead.
+/// Allows slot $1 to be advanced to `to`, which must not be beyond the end of the WAL. It runs first, so that no check
+/// takes the advance for another client's. If the slot is in use, it returns the holder's pid instead.
 pub(crate) fn advancing(to: &str) -> String {
     let (limit, is_in_place) = (limit(), is_in_place());
     format!(
         "with s as materialized (select * from pg_replication_slots where slot_name = $1::text),
          allowed as (
-           update postrider.relay r set watermark = greatest({limit}, least({to}, pg_current_wal_flush_lsn()))
-           from s where {limit} < {to} and {is_in_place})
+           update postrider.relay r set watermark = {to} from s where {limit} < {to} and {is_in_place})
          select active_pid from s where active_pid is not null"
     )
 }

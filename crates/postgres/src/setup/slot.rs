@@ -118,9 +118,11 @@ impl Admin {
 
     /// Advances a slot, skipping the events in between. Returns its new position.
     pub async fn slot_advance(&self, slot: &str, to: AdvanceTo) -> Result<Lsn, Error> {
+        // The record and the advance need the same position. Each would find another end of the WAL by itself.
+        let end = self.position("pg_current_wal_insert_lsn()").await?.unwrap_or_default();
         let position = match to {
-            AdvanceTo::Lsn(lsn) => lsn,
-            AdvanceTo::End => self.position("pg_current_wal_lsn()").await?.unwrap_or_default(),
+            AdvanceTo::Lsn(lsn) => lsn.min(end),
+            AdvanceTo::End => end,
         };
         let position = format!("'{position}'::pg_lsn");
         self.record_advance(slot, &relay_row::advancing(&position)).await?;

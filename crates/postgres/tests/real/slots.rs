@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{AdvanceTo, Error, Reason};
+use postrider_relay::Lsn;
 use testenv::Sql;
 
 use crate::support::{TestEnv, expect_fatal, receives, shared, socket_url};
@@ -39,6 +40,18 @@ async fn an_advanced_slot_is_still_the_recorded_one() -> Result<()> {
         other => panic!("{other:?}"),
     }
     Ok(())
+}
+
+/// More WAL is flushed during the advance, at least by the commit that records it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_that_is_advanced_beyond_the_flushed_wal_is_still_the_recorded_one() -> Result<()> {
+    let env = TestEnv::ready("beyond").await?;
+    env.insert("skipped").await?;
+    let future = Lsn(env.inspect().await?.wal_lsn.0 + (1 << 40));
+    env.admin().await?.slot_advance("beyond", AdvanceTo::Lsn(future)).await?;
+    let (_admin, mut stream) = env.run().await?;
+    env.insert("read").await?;
+    receives(&mut stream, "read").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
