@@ -796,22 +796,21 @@ declare
     tables text[] := (select p.tables from postrider.poller p where slot = slot_name);
     gap_age integer;
     after_gap bigint;
-    copies record;
+    copies bigint;
+    -- The numbers of the captured events that are sent in place of their copies.
+    originals int8multirange;
+    positions int8multirange;
 begin
-    select count(*) as rows, coalesce(max(seq) + 1, 0) as next into copies
-    from postrider.captured where slot = slot_name and seq >= start and xmin = own;
+    select count(*) into copies from postrider.captured where slot = slot_name and seq >= start and xmin = own;
     select max(age(t.version)) into gap_age from postrider.capture_triggers(slot_name) t
     where postrider.recorded_gaps(slot_name) @> jsonb_build_array(jsonb_build_object('relation', t.relation::bigint));
-    update postrider.relay set existing_rows = copies.rows, existing_sent = copies.rows,
-        existing_lsn = '0/0'::pg_lsn + copies.next where slot = slot_name;
     perform postrider.store_gaps(slot_name, '[]');
-    if copies.rows = 0 then
-        return;
-    end if;
 
-    select least(min(seq), start) into after_gap from postrider.captured
-    where slot = slot_name and seq > keep and seq < start and (age(xmin) > gap_age) is not true;
-    if exists (select from postrider.captured where slot = slot_name and seq >= confirmed and xmin <> own and outbox <> 0) then
+    if copies > 0 and exists (
+        select from postrider.captured where slot = slot_name and seq >= confirmed and xmin <> own and outbox <> 0)
+    then
+        select least(min(seq), start) into after_gap from postrider.captured
+        where slot = slot_name and seq > keep and seq < start and (age(xmin) > gap_age) is not true;
         with pending as (
             -- A copy has one more column, which marks it.
             select seq, outbox, seq >= start and xmin = own as is_copy, xmin = own as is_own,
@@ -824,17 +823,25 @@ begin
             from pending group by tables[outbox], cells),
         kept as (select greatest(keep, max(before_gap)) as seq from events where copy is null),
         -- Without a unique key, equal rows can be different events.
+        pairs as (
+            select e.original, e.copy, e.original <= kept.seq or e.stays as is_original_first from events e, kept
+            where e.rows = 2 and e.original is not null and e.copy is not null and e.outbox in (
+                select t.number from postrider.capture_triggers(slot_name) t join pg_index x on x.indrelid = t.relation
+                where not t.inherited and x.indisunique and x.indpred is null)),
         deleted as (
-            delete from postrider.captured where slot = slot_name and seq in (
-                select case when e.original <= kept.seq or e.stays then e.copy else e.original end from events e, kept
-                where e.rows = 2 and e.original is not null and e.copy is not null and e.outbox in (
-                    select t.number from postrider.capture_triggers(slot_name) t join pg_index x on x.indrelid = t.relation
-                    where not t.inherited and x.indisunique and x.indpred is null)))
-        select kept.seq into keep from kept;
-        -- A recovery waits until the relay has passed this position, so it must follow a row that still exists.
-        update postrider.relay set existing_lsn = '0/0'::pg_lsn + (
-            select max(seq) + 1 from postrider.captured where slot = slot_name and (seq <= keep or xmin = own))
-        where slot = slot_name;
+            delete from postrider.captured
+            where slot = slot_name and seq in (select case when is_original_first then copy else original end from pairs))
+        select kept.seq, (select range_agg(int8range(original, original + 1)) from pairs where is_original_first)
+        into keep, originals from kept;
+    end if;
+
+    -- A recovery waits until the relay has passed existing_lsn, so that position must follow a row that still exists.
+    select coalesce(originals, '{}') + multirange(int8range(coalesce(min(seq), 0), coalesce(max(seq) + 1, 0)))
+    into positions from postrider.captured where slot = slot_name and seq >= start and xmin = own;
+    update postrider.relay set existing_rows = copies, existing_sent = copies, existing_positions = positions,
+        existing_lsn = '0/0'::pg_lsn + coalesce(upper(positions), 0) where slot = slot_name;
+    if copies = 0 then
+        return;
     end if;
 
     perform postrider.displace_autovacuum('{postrider.captured}');

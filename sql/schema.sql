@@ -64,7 +64,8 @@ create table if not exists postrider.relay (
     acknowledged_lsn  pg_lsn,               -- stored before each acknowledgement; valid while delivered_lsn is one lower
     replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
     skipped           jsonb,                -- ranges of transactions whose rows an operator chose not to send, for find
-    resume            jsonb                 -- the last stored watermark and the history that it belongs to; streaming resumes there
+    resume            jsonb,                -- the last stored watermark and the history that it belongs to; streaming resumes there
+    existing_positions int8multirange       -- with polling, the positions of the events of the last backfill
 );
 
 -- Of a table that an earlier version made.
@@ -83,7 +84,8 @@ alter table postrider.relay
     add column if not exists acknowledged_lsn pg_lsn,
     add column if not exists replays jsonb,
     add column if not exists skipped jsonb,
-    add column if not exists resume jsonb;
+    add column if not exists resume jsonb,
+    add column if not exists existing_positions int8multirange;
 
 -- Events that the slot has passed without delivering them, each with its complete message. The states are:
 --

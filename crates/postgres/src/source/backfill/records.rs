@@ -88,12 +88,16 @@ impl Records {
 /// Counts the rows of the slot's last backfill that are in the quarantine table, for each state.
 #[doc(hidden)]
 pub async fn stored_backfill_rows(admin: &Admin, slot: &str) -> Result<BTreeMap<String, u64>, Error> {
-    // With polling, each row has its own position, and `existing_lsn` follows the last.
+    // With polling, each row has its own position. Older schemas store only the number of rows and their end.
+    let recorded = SchemaLevel::read(admin).await?.or_null(SchemaLevel::TIMERS, "r.existing_positions");
     let statement = format!(
-        "select q.state, count(*) from postrider.relay r, lateral (
-           select state from postrider.quarantine where slot = $1
-             and commit_lsn >= r.existing_lsn - case when {POLLS} then r.existing_rows else 0 end
-             and commit_lsn < r.existing_lsn + case when {POLLS} then 0 else 1 end offset 0) q
+        "select q.state, count(*) from postrider.relay r, int8(r.existing_lsn - '0/0') lsn,
+           lateral (select case
+             when {POLLS} then coalesce({recorded}, multirange(int8range(lsn - r.existing_rows, lsn)))
+             else multirange(int8range(lsn, lsn + 1)) end) p (positions),
+           lateral (select state from postrider.quarantine
+             where slot = $1 and commit_lsn between '0/0'::pg_lsn + lower(p.positions) and r.existing_lsn
+               and p.positions @> int8(commit_lsn - '0/0') offset 0) q
          where r.slot = $1 group by 1"
     );
     let (what, slot) = ("count the stored rows", [slot]);

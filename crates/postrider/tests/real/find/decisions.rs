@@ -171,6 +171,24 @@ async fn an_event_that_is_both_recovered_and_streamed_is_stored_once() -> Result
 }
 
 #[tokio::test]
+async fn a_polling_recovery_counts_an_event_that_keeps_its_captured_position() -> Result<()> {
+    let env = unrouted("captured position", Source::Polling).await?;
+    emit(&env, "1", "reminder", TOMORROW).await?;
+    // This event has no copy, so it stays in place, and so does the one before it.
+    emit(&env, "2", "placed", "").await?;
+    env.execute("delete from postrider.outbox where aggregate_id = '2'").await?;
+    lose_source(&env, Source::Polling).await?;
+    emit(&env, "3", "placed", "").await?;
+    let (printed, _) = expect(&env.admin, "recover", 0).await?;
+    assert!(
+        printed.contains("existing rows: 0 sent, 1 in quarantine") && printed.contains("1 scheduled"),
+        "{printed}"
+    );
+    assert_eq!(env.rows().await?.len(), 3);
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_same_id_in_another_table_is_another_event() -> Result<()> {
     let columns =
         "id serial, aggregate_type text default 'order', aggregate_id text, event_type text default 'placed',
