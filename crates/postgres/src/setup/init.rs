@@ -25,6 +25,9 @@ impl Admin {
         let mut plan = self.plan(Component::Relay(target)).await?;
         plan.push(self.publication(target).await?);
         let inspection = self.inspect(target).await?;
+        if inspection.slot.as_ref().is_some_and(|slot| !slot.is_ours(&inspection.database)) {
+            inspection.check_slot(target)?;
+        }
         plan.push(Planned {
             object: format!("slot {}", target.slot()),
             present: inspection.slot.is_some(),

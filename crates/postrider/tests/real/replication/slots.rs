@@ -134,6 +134,8 @@ async fn expect_new_slot_name(env: &TestEnv, phrase: &str) -> Result<()> {
     let fixes =
         [format!("postrider --set postgres.slot={free} init"), format!("set postgres.slot = {free:?}")];
     assert_eq!(error.fixes, fixes);
+    let (_, stderr) = expect(&env.admin, "init --dry-run", 1).await?;
+    assert!(stderr.contains(phrase) && stderr.contains(&fixes[0]), "{stderr}");
     env.apply_fix(&fixes[0]).await?;
     let mut relay = RelayProcess::start(&env.program.clone().set("postgres.slot", &free))?;
     relay.wait_ready(LIMIT).await?;
