@@ -131,7 +131,9 @@ impl Relay {
         if waited.is_ok() {
             return Ok(());
         }
-        let status = self.get("/status").await.map(|page| page.body);
+        // The debug format of an error has a backtrace, which would push the log out of view.
+        let body = |page: Result<Response>| page.map_or_else(|error| format!("{error:#}"), |page| page.body);
+        let (last, status) = (last.map(body), body(self.get("/status").await));
         waited.with_context(|| {
             format!("the last answer was {last:?}, the status {status:?}; the log:\n{}", self.log_text())
         })

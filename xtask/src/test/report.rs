@@ -6,6 +6,8 @@ use std::time::Instant;
 
 /// The number of slowest tests that the summary lists.
 const SLOWEST: usize = 10;
+/// The summary repeats this many lines of each failure, because a CI system may show only the end of the log.
+const FAILURE_LINES: usize = 20;
 
 /// The results of a run, shared by all worker threads.
 pub(super) struct Report {
@@ -18,6 +20,7 @@ struct Results {
     passed: usize,
     failed: usize,
     seconds_by_test: Vec<(f64, String)>,
+    /// The name and the start of the output of each failed test.
     failures: Vec<String>,
 }
 
@@ -37,7 +40,8 @@ impl Report {
         println!("FAILED       {name}\n    {}\n", output.trim().replace('\n', "\n    "));
         let mut results = self.lock();
         results.failed += 1;
-        results.failures.push(name.to_owned());
+        let start: Vec<&str> = output.trim().lines().take(FAILURE_LINES).collect();
+        results.failures.push(format!("{name}\n        {}", start.join("\n        ")));
     }
 
     /// Adds results that Cargo has already printed.
