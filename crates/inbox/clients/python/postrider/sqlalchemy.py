@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, NoReturn, cast
+from threading import get_ident
+from typing import Any, ClassVar, NoReturn, cast
 
 from sqlalchemy import Connection, Engine, TextClause, text
 from sqlalchemy import Transaction as ConnectionTransaction
@@ -162,15 +163,36 @@ def _current(registry: Any, session: object) -> Iterator[None]:
     if registry is None:
         yield
         return
+    if not isinstance(registry.createfunc, _Rejoining):
+        registry.createfunc = _Rejoining(registry)
     previous = registry() if registry.has() else None
     registry.set(session)
+    _Rejoining.lent[scope := _scope(registry)] = session
     try:
         yield
     finally:
+        _Rejoining.lent.pop(scope, None)
         if previous is None:
             registry.clear()
         else:
             registry.set(previous)
+
+
+class _Rejoining:
+    """Leads back to a handler's session after `remove()`. A new session would commit by itself."""
+
+    lent: ClassVar[dict[object, object]] = {}
+
+    def __init__(self, registry: Any) -> None:
+        self._registry, self._create = registry, registry.createfunc
+
+    def __call__(self) -> object:
+        session = self.lent.get(_scope(self._registry))
+        return self._create() if session is None else session
+
+
+def _scope(registry: Any) -> object:
+    return registry, getattr(registry, "scopefunc", get_ident)()
 
 
 @lru_cache(maxsize=64)

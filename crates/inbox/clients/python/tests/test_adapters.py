@@ -179,6 +179,21 @@ class SqlAlchemy(unittest.TestCase):
                 processor.process(message(), handler)
             self.assertEqual(sql("select count(*) from postrider.outbox where id = %s", *seen), 0)
 
+    def test_a_scoped_session_stays_in_the_transaction_after_remove(self) -> None:
+        processor, sessions = self.processor("READ COMMITTED")
+        seen: list[Any] = []
+
+        def handler(*_: object) -> None:
+            sessions.remove()
+            seen.append(postrider.emit(sessions, "order", 1, "placed", {}))
+            sessions.commit()
+            raise RuntimeError("the handler failed")
+
+        with self.assertRaisesRegex(postrider.RejectedError, "the handler failed"):
+            processor.process(message(), handler)
+        self.assertEqual(sql("select count(*) from postrider.outbox where id = %s", *seen), 0)
+        self.assertEqual(sessions.scalar(text("select 1")), 1)
+
     def test_a_claim_works_in_a_serializable_transaction(self) -> None:
         with self.processor("SERIALIZABLE")[1].begin() as begun:
             self.assertTrue(postrider.claim(begun, "c", message()))
