@@ -96,6 +96,7 @@ class _LentSession:
         self._listeners = events.after_commit.for_modify(events)
         if waiting is not None:
             events.after_commit = _Muted(self._listeners)
+        _keep_on_connection(session)
 
     def finish(self, session: Session) -> None:
         """Flushes the handler's work. Its objects stay loaded for the listeners."""
@@ -135,6 +136,17 @@ class _Muted:
 
     def __call__(self, *_: object) -> None:
         pass
+
+
+def _keep_on_connection(session: Session) -> None:
+    """An overridden `get_bind` can return the engine, whose other connections commit by themselves."""
+    choose, connection = session.get_bind, cast(Connection, session.bind)
+
+    def get_bind(*arguments: Any, **options: Any) -> object:
+        bind = choose(*arguments, **options)
+        return connection if bind is connection.engine else bind
+
+    vars(session)["get_bind"] = get_bind
 
 
 def _refuse(*_: object, **__: object) -> NoReturn:

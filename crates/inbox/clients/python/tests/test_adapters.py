@@ -21,7 +21,7 @@ from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import create_engine, event, make_url, text
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import postrider
 import postrider.aio.sqlalchemy
@@ -203,6 +203,25 @@ class SqlAlchemy(unittest.TestCase):
         for statement in ("commit", "rollback"):
             with self.assertRaisesRegex(postrider.PoisonError, "committed or rolled back"):
                 processor.process(Message(statement, b""), lambda it, session: session.execute(text(it.id)))
+
+    def test_a_session_that_chooses_its_engine_joins_the_transaction(self) -> None:
+        engine = create_engine(ENGINE_URL)
+        self.addCleanup(engine.dispose)
+        seen: list[Any] = []
+
+        class Routing(Session):
+            def get_bind(self, *_: object, **__: object) -> Any:
+                return engine
+
+        def handler(_: Message, session: Any) -> None:
+            seen.append(postrider.emit(session, "order", 1, "placed", {}))
+            session.commit()
+            raise RuntimeError("the handler failed")
+
+        database = postrider.sqlalchemy.Database(sessionmaker(engine, class_=Routing))
+        with self.assertRaisesRegex(postrider.RejectedError, "the handler failed"):
+            Processor("c", limits=ONCE, database=database).process(message(), handler)
+        self.assertEqual(sql("select count(*) from postrider.outbox where id = %s", *seen), 0)
 
     def test_a_wrong_argument_is_named(self) -> None:
         engine: Any = create_engine(ENGINE_URL)
