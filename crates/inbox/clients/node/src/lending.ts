@@ -48,7 +48,7 @@ function guarded(client: object, isReturned: () => boolean): object {
 }
 
 /** A view of a Drizzle transaction. Its query builders and nested transactions all use its session's client. */
-function withClient(transaction: Members, wrap: (client: object) => object): object {
+export function withClient(transaction: Members, wrap: (client: object) => object): object {
   const original = transaction.session as { client: object };
   const session = { value: Object.create(original, { client: { value: wrap(original.client) } }) };
   const relational = () =>

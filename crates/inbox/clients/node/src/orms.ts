@@ -1,8 +1,10 @@
 /** Adapters for Prisma and Drizzle. Neither is a dependency, so the types name only what is used here. */
 
 import { EventEmitter } from 'node:events';
+import type { Pool } from 'pg';
 import type { Database, Queryable } from './database';
 import { unexpected } from './errors';
+import { withClient } from './lending';
 
 interface PrismaTransaction {
   $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -34,14 +36,41 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
 }): Database<T> {
   if (typeof database?.transaction !== 'function') throw unexpected('the result of drizzle()', database);
   // withReplicas() opens its transactions on the primary.
-  const pool = ((database as { $primary?: typeof database }).$primary ?? database).$client;
+  const primary = (database as { $primary?: typeof database }).$primary ?? database;
+  const pool = primary.$client;
   if (pool instanceof EventEmitter) {
     if (!('idleCount' in pool)) throw new TypeError('give Drizzle a Pool or a URL, not a single Client');
     // pg ends the process if a lost connection has no listener. The next query reports the error instead.
     const ignore = () => {};
     pool.on('error', ignore).on('acquire', (client) => client.off('error', ignore).on('error', ignore));
+    if ('session' in primary) {
+      return (work) => withoutLeak(primary, (view) => view.transaction((tx) => work(tx, asQueryable(tx))));
+    }
   }
   return (work) => database.transaction((tx) => work(tx, asQueryable(tx)));
+}
+
+/** Drizzle never gives a connection back if BEGIN fails on it, so outages would use up the pool for good. */
+async function withoutLeak<D extends object>(database: D, run: (view: D) => Promise<unknown>) {
+  let release: ((destroy: boolean) => void) | undefined;
+  const view = withClient(database as Record<string, unknown>, (pool) => {
+    const connect = async () => {
+      const client = await (pool as Pool).connect();
+      release = client.release;
+      return client;
+    };
+    return Object.create(pool, { connect: { value: connect } });
+  });
+  try {
+    return await run(view as D);
+  } catch (error) {
+    try {
+      release?.(true);
+    } catch {
+      // Drizzle has given it back.
+    }
+    throw error;
+  }
 }
 
 export function asQueryable(transaction: Transaction): Queryable {

@@ -73,6 +73,17 @@ test('a handler that ends the transaction is parked at once', async () => {
   }
 });
 
+test('a connection that is lost at BEGIN goes back', { skip: process.env.ORM === 'prisma' }, async () => {
+  const small = new pg.Pool({ connectionString, max: 1 });
+  small.once('acquire', (client) => client.connection.stream.destroy());
+  const db = (await import('drizzle-orm/node-postgres')).drizzle(small);
+  const processor = new Processor('c', { ...options, database: withDrizzle(db) });
+  await assert.rejects(processor.check(), /begin/);
+  assert.equal(small.totalCount, 0);
+  assert.equal(await processor.process(message('begin'), async () => {}), 'process');
+  await small.end();
+});
+
 test('a wrong argument is named', async () => {
   const event = { aggregateType: 'o', aggregateId: 1, eventType: 'placed', payload: {} };
   for (const wrong of [undefined, {}, 'url']) {
