@@ -90,6 +90,7 @@ class _LentSession:
 
     def __init__(self, session: Session, waiting: "list[_LentSession] | None") -> None:
         self._session = session
+        self._options = cast(Connection, session.bind).get_execution_options()
         self._waiting = waiting
         self._finished = False
         events = cast(Any, session.dispatch)
@@ -104,7 +105,13 @@ class _LentSession:
         session.commit()
         self._finished = True
 
+    def _swap_options(self) -> None:
+        """Keeps options such as `schema_translate_map` from the other handlers that share the connection."""
+        connection = cast(Connection, self._session.bind)
+        self._options, connection._execution_options = connection._execution_options, self._options
+
     def take_back(self, session: Session) -> None:
+        self._swap_options()
         # A task that outlives the handler must not write. The session calls this method for every statement.
         vars(session)["get_bind"] = _refuse
         if self._finished and self._waiting is not None and self._listeners:
@@ -116,11 +123,13 @@ class _LentSession:
         session = self._session
         # A listener may read an object that the handler's own commit() has expired.
         del vars(session)["get_bind"]
+        self._swap_options()
         try:
             self._listeners(session)
         except Exception:
             log.exception("an after_commit listener failed after its message was committed")
         finally:
+            self._swap_options()
             vars(session)["get_bind"] = _refuse
             session.close()
 

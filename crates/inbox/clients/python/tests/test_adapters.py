@@ -198,6 +198,19 @@ class SqlAlchemy(unittest.TestCase):
         with self.processor("SERIALIZABLE")[1].begin() as begun:
             self.assertTrue(postrider.claim(begun, "c", message()))
 
+    def test_execution_options_end_with_their_handler(self) -> None:
+        processor, _ = self.processor("READ COMMITTED")
+        jobs = [Job(message()), Job(message())]
+        seen: list[Any] = []
+
+        def handler(_: Message, session: Any) -> None:
+            options = {} if seen else {"schema_translate_map": {None: "acme"}}
+            connection = session.connection(execution_options=options)
+            seen.append("schema_translate_map" in connection.get_execution_options())
+
+        processor._attempt(jobs, handler)
+        self.assertEqual(seen, [True, False])
+
     def test_a_handler_that_ends_the_transaction_is_parked(self) -> None:
         processor, _ = self.processor("READ COMMITTED")
         for statement in ("commit", "rollback"):
