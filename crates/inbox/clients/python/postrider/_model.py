@@ -108,4 +108,8 @@ class PoisonError(RejectedError):
 
 def describe(error: BaseException) -> str:
     """The error's text without NULs and lone surrogates, which PostgreSQL cannot store."""
-    return (str(error) or repr(error)).replace("\0", " ").encode(errors="replace").decode()
+    try:
+        text = str(error) or repr(error)
+    except Exception:  # The failure must be counted even if the error's `__str__` is broken.
+        text = type(error).__qualname__
+    return text.replace("\0", " ").encode(errors="replace").decode()

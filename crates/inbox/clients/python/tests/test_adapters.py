@@ -265,6 +265,19 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
             await asyncio.wait_for(processor.process(message(), handler), 60)
         self.assertEqual(raised.exception.attempts, 2)
 
+    async def test_an_error_that_cannot_be_printed_is_an_ordinary_failure(self) -> None:
+        class ApiError(Exception):
+            def __str__(self) -> Any:
+                return {"status": 404}
+
+        async def handler(*_: object) -> None:
+            raise ApiError
+
+        processor = aio.Processor("c", URL, ONCE)
+        self.addAsyncCleanup(processor.close)
+        with self.assertRaisesRegex(postrider.RejectedError, "ApiError"):
+            await asyncio.wait_for(processor.process(message(), handler), 20)
+
     async def test_a_cancellation_costs_no_attempt(self) -> None:
         started, handled = asyncio.Event(), message()
 
