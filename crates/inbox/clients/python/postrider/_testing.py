@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -73,6 +74,23 @@ def _event(row: dict[str, Any]) -> Event:
         row["cancelled"],
         message,
     )
+
+
+def sessions_like(session: Any) -> Any:
+    """Makes SQLAlchemy sessions with the class, and so the listeners, and the settings of a test's own."""
+    if hasattr(session, "session_factory"):  # A scoped session.
+        return session
+    settings = {"info": session.info, "autoflush": session.autoflush}
+    if hasattr(session, "sync_session"):
+        settings["sync_session_class"] = type(session.sync_session)
+    settings["expire_on_commit"] = getattr(session, "sync_session", session).expire_on_commit
+    kind: Any = type(session)
+    factory = partial(kind, **settings)
+    try:
+        factory()
+    except TypeError:  # The class needs arguments that only its own factory knows.
+        return None
+    return factory
 
 
 def new_job(event: Event | Message) -> Job:

@@ -115,8 +115,10 @@ def _in_sqlalchemy(source: Any) -> Iterator[Transaction]:
     is_session = hasattr(source, "flush")
     if is_session:
         source.flush()
-    transaction = adapter.Transaction(source)
+    transaction = adapter.Transaction(source, _testing.sessions_like(source) if is_session else None)
+    transaction._waiting = []
     with transaction._connection.begin_nested():
         yield transaction
+    adapter._after_commit(transaction._connection, transaction._waiting)
     if is_session:
         source.expire_all()  # The handler has written through a session of its own.

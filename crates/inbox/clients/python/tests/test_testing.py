@@ -5,6 +5,10 @@ import unittest
 from datetime import datetime, timedelta, timezone
 
 import psycopg
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.event import listen
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from test_helpers import result
 
 import postrider
@@ -82,6 +86,45 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             await self.deliver(message)
         with self.assertRaises(psycopg.OperationalError):
             await result(self.testing.deliver(f"{URL}_absent", "worker", message, self.handler()))
+
+
+class SqlAlchemy(unittest.IsolatedAsyncioTestCase):
+    url = make_url(URL).set(drivername="postgresql+psycopg")
+    message = postrider.Message("like the test's session", b"")
+
+    def setUp(self):
+        engine = create_engine(self.url)
+        self.addCleanup(engine.dispose)
+        self.sessions = sessionmaker(engine, info={"tenant": "acme"})
+
+    def test_a_scoped_session_leads_to_the_session_of_the_handler(self):
+        scoped = scoped_session(self.sessions)
+        self.addCleanup(scoped.remove)
+
+        def handler(*_):
+            scoped.execute(text("select 1"))
+            scoped.commit()
+
+        self.assertEqual(testing.deliver(scoped, "worker", self.message, handler), "process")
+
+    def test_the_handler_gets_the_settings_and_listeners_of_the_session(self):
+        seen = []
+        listen(self.sessions, "after_commit", lambda session: seen.append(session.info))
+        with self.sessions() as session:
+            testing.deliver(session, "worker", self.message, lambda _, session: session.commit())
+        self.assertEqual(seen, [{"tenant": "acme"}])
+
+    async def test_the_handler_gets_the_class_of_an_asynchronous_session(self):
+        class Own(Session):
+            pass
+
+        async def handler(_, session):
+            self.assertIsInstance(session.sync_session, Own)
+
+        engine = create_async_engine(self.url)
+        self.addAsyncCleanup(engine.dispose)
+        async with async_sessionmaker(engine, sync_session_class=Own)() as session:
+            await aio_testing.deliver(session, "worker", self.message, handler)
 
 
 class Asyncio(Blocking):

@@ -109,6 +109,8 @@ async def _in_sqlalchemy(source: Any) -> AsyncIterator[AsyncTransaction]:
     if is_session:
         await source.flush()
     connection = await source.connection() if is_session else source
-    transaction = adapter.Transaction(connection)
+    transaction = adapter.Transaction(connection, _testing.sessions_like(source) if is_session else None)
+    transaction._waiting = []
     async with connection.begin_nested():
         yield transaction
+    await connection.run_sync(adapter.blocking._after_commit, transaction._waiting)
