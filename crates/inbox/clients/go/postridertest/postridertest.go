@@ -49,8 +49,13 @@ func Install(ctx context.Context, db any, scripts ...string) error {
 // Reset deletes all events, timers and cancellations, and the inbox's records of handled messages.
 func Reset(ctx context.Context, db any) error {
 	return run(ctx, db, `do $$ begin
-		delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
-		delete from postrider.inbox; delete from postrider.inbox_sequence; delete from postrider.inbox_suspect;
+		if to_regclass('postrider.outbox') is not null then
+			delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
+		end if;
+		if to_regclass('postrider.inbox') is not null then
+			delete from postrider.inbox; delete from postrider.inbox_sequence;
+			delete from postrider.inbox_suspect;
+		end if;
 	end $$`, nil)
 }
 

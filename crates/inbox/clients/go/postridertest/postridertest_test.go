@@ -49,6 +49,7 @@ func TestAnEventFromItsProducerToItsConsumer(t *testing.T) {
 		script, err := os.ReadFile(os.Getenv("SQL_FILES") + "/" + file)
 		check(t, err)
 		check(t, postridertest.Install(ctx, db, string(script)))
+		check(t, postridertest.Reset(ctx, db)) // At first, there is only the outbox.
 	}
 	_, err = db.Exec("select postrider.schedule('cart', '1', 'left', to_json(n), now() + '1h') from generate_series(1, 2) n")
 	check(t, err)

@@ -43,8 +43,13 @@ interface Row {
 }
 
 const RESET = `do $$ begin
-  delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
-  delete from postrider.inbox; delete from postrider.inbox_sequence; delete from postrider.inbox_suspect;
+  if to_regclass('postrider.outbox') is not null then
+    delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
+  end if;
+  if to_regclass('postrider.inbox') is not null then
+    delete from postrider.inbox; delete from postrider.inbox_sequence;
+    delete from postrider.inbox_suspect;
+  end if;
 end $$`;
 
 /** Creates the outbox and the inbox, or brings them up to date. `client` is as for `emit`. */

@@ -39,6 +39,14 @@ test('an event has one effect until a reset', async () => {
   assert.equal(await deliver(db, 'worker', event, write), 'process');
 });
 
+test('reset needs only the outbox or the inbox', async () => {
+  for (const absent of ['inbox', 'outbox']) {
+    await install(db);
+    await db.query(`drop table postrider.${absent} cascade`);
+    await reset(db);
+  }
+});
+
 test('errors are thrown at once', async () => {
   const message = { id: 'E-1', body: Buffer.from('one') };
   const fail = (m, client) => write(m, client).then(() => client.query('select 1 / 0'));

@@ -13,8 +13,13 @@ from ._model import Message, Outcome
 from ._scheduler import Job
 
 RESET = """do $$ begin
-    delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
-    delete from postrider.inbox; delete from postrider.inbox_sequence; delete from postrider.inbox_suspect;
+    if to_regclass('postrider.outbox') is not null then
+        delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
+    end if;
+    if to_regclass('postrider.inbox') is not null then
+        delete from postrider.inbox; delete from postrider.inbox_sequence;
+        delete from postrider.inbox_suspect;
+    end if;
 end $$"""
 
 EMITTED = "select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e"

@@ -73,6 +73,12 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await result(self.testing.emitted(self.db)), [])
         self.assertEqual(await self.deliver(event), "process")
 
+    async def test_reset_needs_only_the_outbox_or_the_inbox(self):
+        for absent in ("inbox", "outbox"):
+            await result(self.testing.install(self.db))
+            await self.execute(f"drop table postrider.{absent} cascade")
+            await result(self.testing.reset(self.db))
+
     async def test_errors_are_raised_at_once(self):
         message = postrider.Message("E-1", b"one")
         with self.assertRaises(psycopg.errors.DivisionByZero):

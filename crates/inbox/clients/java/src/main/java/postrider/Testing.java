@@ -47,8 +47,13 @@ public final class Testing {
     /** Deletes all events, timers and cancellations, and the inbox's records of handled messages. */
     public static void reset(Connection database) throws SQLException {
         execute(database, """
-                delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
-                delete from postrider.inbox; delete from postrider.inbox_sequence; delete from postrider.inbox_suspect;
+                if to_regclass('postrider.outbox') is not null then
+                    delete from postrider.outbox; delete from postrider.timer; delete from postrider.cancellation;
+                end if;
+                if to_regclass('postrider.inbox') is not null then
+                    delete from postrider.inbox; delete from postrider.inbox_sequence;
+                    delete from postrider.inbox_suspect;
+                end if;
                 """);
     }
 

@@ -57,6 +57,12 @@ class TestingTest {
     }
 
     @Test
+    void resetNeedsOnlyTheInbox() throws SQLException {
+        execute(db, "drop table postrider.outbox cascade");
+        Testing.reset(db);
+    }
+
+    @Test
     void errorsAreThrownAtOnce() throws Exception {
         var message = new Message("E-1", new byte[] {1});
         assertThrows(AssertionError.class, () -> Testing.deliver(db, inbox, message, (delivered, database) -> {
