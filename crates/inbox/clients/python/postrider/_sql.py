@@ -90,6 +90,8 @@ def emit(
         raise ValueError("due_at needs a time zone: use datetime.now(timezone.utc), for example")
     if "traceparent" not in named and (current := _tracing.traceparent()):
         named["traceparent"] = current
+    for name in named.keys() & {"correlation_id", "causation_id"}:
+        named[name] = str(named[name])  # These columns are text, but `emit` returns a UUID.
     if "headers" in named:
         named["headers"] = json.dumps(named["headers"])
     arguments = "".join(f", {name} => %s" for name in named)

@@ -47,6 +47,13 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         await self.sql("rollback")
         self.assertEqual(await self.sql(query, event), [])
 
+    async def test_the_id_of_an_event_can_be_the_cause_of_another(self):
+        await self.sql("begin")
+        cause = await result(self.api.emit(self.db, "order", 42, "placed", {}))
+        event = await result(self.api.emit(self.db, "order", 42, "paid", {}, causation_id=cause))
+        rows = await self.sql("select causation_id from postrider.outbox where id = %s", event)
+        self.assertEqual(rows, [{"causation_id": str(cause)}])
+
     async def test_emit_refuses_a_missing_aggregate_id(self):
         await self.sql("begin")
         with self.assertRaises(psycopg.errors.NotNullViolation):
