@@ -43,6 +43,10 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         .context("make the wrapper executable")?;
     let json = |name: &str, side: &str| folder.join(format!("{name}.{side}.json"));
     for (sources, side) in [(&*release, "released"), (root, "current")] {
+        // Cargo knows only the HTML output. While that exists, it would not write the JSON again.
+        for html in released.keys().map(|name| target.join("doc").join(name)).filter(|html| html.exists()) {
+            fs::remove_dir_all(&html).with_context(|| format!("remove {}", html.display()))?;
+        }
         let mut doc = workspace::cargo();
         doc.args(["doc", "--locked", "--workspace", "--all-features", "--no-deps", "--lib", "--target-dir"]);
         doc.arg(&target).env("RUSTDOC", &wrapper).env("RUSTDOCFLAGS", RUSTDOC_FLAGS);

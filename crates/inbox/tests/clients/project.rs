@@ -139,9 +139,7 @@ impl Project {
             None => None,
         };
         let root = project_root(name);
-        if root.exists() {
-            fs::remove_dir_all(&root)?;
-        }
+        remove(&root).await?;
         fs::create_dir_all(root.join("project"))?;
         Ok(Self { root, toolchain, example: Example::default() })
     }
@@ -156,9 +154,7 @@ impl Project {
         // A scenario that starts a second process must not wait for minutes behind the build of another project.
         let _building = if stamp.exists() { None } else { Some(language.lock().await) };
         if !stamp.exists() {
-            if project.root.exists() {
-                fs::remove_dir_all(&project.root)?;
-            }
+            remove(&project.root).await?;
             for (path, content) in sources {
                 project.write(path, content)?;
             }
@@ -232,6 +228,12 @@ pub(crate) async fn run(mut command: Command) -> Result<()> {
         Ok(())
     })
     .await?
+}
+
+/// Deletes an earlier project. That can take many seconds, and other scenarios need this thread for their connections.
+async fn remove(root: &Path) -> Result<()> {
+    let root = root.to_owned();
+    Ok(spawn_blocking(move || if root.exists() { fs::remove_dir_all(root) } else { Ok(()) }).await??)
 }
 
 /// The files below a folder of this crate, sorted, without build output.
