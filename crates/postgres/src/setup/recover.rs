@@ -68,7 +68,12 @@ impl Admin {
         }
         self.require_source(target.slot(), Source::Wal).await?;
         if recovery.slot != SlotRepair::None {
-            self.create_objects(target, on_progress).await?;
+            match self.create_objects(target, on_progress).await {
+                // The relay's role can neither upgrade the schema nor restore a grant, and a slot needs neither.
+                Err(Error::Stop(problem))
+                    if problem.reason == Reason::Rights && self.can_copy(target).await? => {}
+                result => result?,
+            }
         }
         let inspection = self.inspect(target).await?;
         if let Some(pid) = inspection.slot_holder() {
@@ -94,6 +99,11 @@ impl Admin {
         }
         self.wait_for_writers(target, options.wait).await?;
         self.backfill_slot(target, &recovery.backfill, recovery.slot == SlotRepair::Keep).await.map(drop)
+    }
+
+    /// Whether the publication and the table for a backfill's rows exist.
+    async fn can_copy(&self, target: &RelayTarget) -> Result<bool, Error> {
+        Ok(self.inspect(target).await?.publication.is_some() && self.has_own_table("existing").await?)
     }
 
     /// Records everything since the last checkpoint as a gap, because another client has moved the slot.

@@ -88,6 +88,16 @@ async fn a_gap_that_opens_while_streaming_is_repaired() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_grant_that_only_init_can_restore_does_not_prevent_a_recovery() -> Result<()> {
+    let cluster = single("revoked", PostgresOptions::default()).await?;
+    cluster.execute("revoke delete on postrider.outbox from postrider_writer").await?;
+    cluster.write().await?;
+    cluster.execute("select pg_drop_replication_slot(slot) from postrider.relay").await?;
+    cluster.deliver(&cluster.start_relay().await?).await?;
+    cluster.verify_recovered().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_missing_privilege_leaves_the_gap_open_until_it_is_granted() -> Result<()> {
     let cluster = single("no_privilege", PostgresOptions::default()).await?;
     cluster.execute("revoke select on postrider.outbox from postrider_relay").await?;
