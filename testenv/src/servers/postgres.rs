@@ -291,7 +291,8 @@ impl Postgres {
         .await
     }
 
-    fn socket(&self, database: &str) -> String {
+    /// The connection string for the superuser through the Unix socket, which needs no password.
+    pub fn socket(&self, database: &str) -> String {
         let (folder, port) = (self.socket_folder().display(), self.port());
         format!("host='{folder}' port={port} user='{SUPERUSER}' dbname='{database}'")
     }

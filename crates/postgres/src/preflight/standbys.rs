@@ -14,7 +14,8 @@ pub(super) const STANDBYS: &str = "jsonb_build_object(
     'synchronous_names', current_setting('synchronous_standby_names'),
     'streaming', case when current_setting('synchronous_standby_names') <> '' and not pg_is_in_recovery() then array(
       select application_name from pg_stat_replication where application_name <> current_setting('application_name')
-        and (state is null or (state in ('streaming', 'stopping') and flush_lsn is not null))) end,
+        and (state is null and application_name <> 'pg_basebackup'
+          or (state in ('streaming', 'stopping') and flush_lsn is not null))) end,
     'required_slots', (
       select coalesce(jsonb_agg(jsonb_build_object('name', n.name, 'active', s.active, 'received', s.restart_lsn)), '[]')
       from unnest(string_to_array(

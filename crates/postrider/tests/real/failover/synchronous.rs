@@ -59,7 +59,24 @@ async fn commits_flow_if_a_wildcard_matches_the_relay() -> Result<()> {
 }
 
 mod extended {
+    use std::process::Stdio;
+
+    use tokio::process::{Child, Command};
+
     use super::*;
+
+    /// A backup has a walsender, but is no standby. This one does not end, because nobody reads its output.
+    async fn start_endless_backup(cluster: &Cluster) -> Result<Child> {
+        let primary = &cluster.nodes[0];
+        let backup = Command::new(primary.bin().join("pg_basebackup"))
+            .args(["--format=tar", "--pgdata=-", "--wal-method=none", "--checkpoint=fast"])
+            .args(["--dbname", &primary.socket("postgres")])
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        cluster.wait_until(0, "select true from pg_stat_replication where state = 'backup'").await?;
+        Ok(backup)
+    }
 
     async fn standby_goes_down_and_returns(test: &str, source: Source) -> Result<()> {
         let mut cluster = with_stopped_standby(test, source).await?;
@@ -81,11 +98,13 @@ mod extended {
             }
 
             relay.kill().await?;
+            let backup = start_endless_backup(&cluster).await?;
             let status = cluster.program().output(&["status"]).await?;
             ensure!(status.stdout.contains(missing), "{names}: {status}");
             let doctor = cluster.program().output(&["doctor"]).await?;
             ensure!(doctor.code == Some(1), "{names}: {doctor}");
             cluster.expect_finding("PR-049", missing).await?;
+            drop(backup);
             let mut relay = cluster.program().run()?;
             wait_detail(&relay, missing).await?;
 
