@@ -316,7 +316,8 @@ $$;
 create or replace function postrider.cancel(id anycompatible) returns void
 language plpgsql set enable_seqscan = off set enable_sort = off set jit = off as $$
 declare
-    given text := id::text;
+    -- The relay sees the output of the id's type. A cast can differ from that, as it does for char(n).
+    given text := case when id is not null then format('%s', id) end;
     digits text := translate(given, '{-}', '');
     spelling text;
     hash bigint;
@@ -461,7 +462,10 @@ language plpgsql stable as $$
 begin
     return query
     select row_number() over (order by t.written, o.ctid), o.id, o.aggregate_type, o.aggregate_id, o.event_type,
-        o.payload::text, (extract(epoch from t.due) * 1000000)::bigint,
+        o.payload::text,
+        -- An infinite time is limited to the years that every client can represent.
+        case when t.due is not null then
+            (extract(epoch from least(greatest(t.due, '0001-01-02 00:00Z'), '9999-12-31 00:00Z')) * 1000000)::bigint end,
         coalesce(t.due > t.written and (
             select not c.reused from postrider.cancellation c
             where c.outbox_id = o.id::text and case when c.reused then c.at <= t.written else c.at < t.due end

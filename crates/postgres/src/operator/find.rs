@@ -44,6 +44,8 @@ pub struct FoundRow {
     pub cancelled_us: Option<i64>,
     /// Whether the row may differ from the one that the relay read.
     pub may_have_changed: bool,
+    /// The time of the insert in microseconds since the Unix epoch, if the table has `insert_order`.
+    pub inserted_us: Option<i64>,
 }
 
 /// The result of [`Admin::find_events`].
@@ -101,11 +103,12 @@ impl Admin {
             let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
             format!(
                 "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
-                 {} as may_be_skipped, {} as may_have_changed",
+                 {} as may_be_skipped, {} as may_have_changed, ({})::bigint as inserted_us",
                 full_xid("o.xmin"),
                 cancelled_us(outbox),
                 may_be_skipped(slot, outbox),
-                may_have_changed(slot, outbox)
+                may_have_changed(slot, outbox),
+                outbox.inserted_us().unwrap_or_else(|| "null".to_owned())
             )
         };
         let judge = |(row, result): (OutboxRow, tokio_postgres::Row)| {
@@ -125,6 +128,7 @@ impl Admin {
                 proof,
                 cancelled_us: result.get("cancelled_us"),
                 may_have_changed: result.get("may_have_changed"),
+                inserted_us: result.get("inserted_us"),
             }
         };
         let rows: Vec<_> = self

@@ -84,6 +84,11 @@ pub(crate) static IS_DECISION: Sql = sql!(
     "((q.state = {Discarded} or q.state = {Cancelled} and q.changed_by is not null) and not {HAS_REPLAY_HEADER})"
 );
 
+/// The condition that the row `q` proves that its event was not sent. A record in `postrider.cancellation` does not prove
+/// that if it came after the due time.
+pub(crate) static IS_UNSENT: Sql =
+    sql!("(q.state in ({Discarded}, {Cancelled}) and not {HAS_REPLAY_HEADER})");
+
 /// Assignments that remove the message from a row, and keep what identifies its event. The column `further` is left to the
 /// caller, because an old schema lacks it.
 pub(crate) const WITHOUT_MESSAGE: &str =

@@ -18,7 +18,7 @@ use crate::sql::text::{Sql, sql};
 ///
 /// The latest record that concerns the row decides. A record of reuse concerns the events that were written after it, so
 /// it shields them from earlier cancellations. A cancellation concerns a replay of the event only if it came before the
-/// due time, or if it stopped the original.
+/// due time, or if it stopped the original, which is the version since the last reuse.
 ///
 /// The hash is bounded instead of compared, so that only the index `cancellation_latest` provides the order.
 pub(crate) static CANCELLED: Sql = sql! {"coalesce((
@@ -26,8 +26,9 @@ pub(crate) static CANCELLED: Sql = sql! {"coalesce((
   where hashtextextended(c.outbox_id, 0) between hashtextextended(q.outbox_id, 0) and hashtextextended(q.outbox_id, 0)
     and c.outbox_id = q.outbox_id
     and case when c.reused then c.at <= q.committed_at else q.replay_id is null or c.at < q.due_at or exists (
-      select from (select o.slot, o.state from postrider.quarantine o where o.outbox_id = q.outbox_id offset 0) o
-      where o.slot = q.slot and o.state = {Cancelled}) end
+      select from (select o.slot, o.state, o.committed_at from postrider.quarantine o where o.outbox_id = q.outbox_id offset 0) o
+      where o.slot = q.slot and o.state = {Cancelled} and not exists (select from postrider.cancellation r
+        where r.outbox_id = q.outbox_id and r.reused and r.at > o.committed_at and r.at <= q.committed_at)) end
   order by hashtextextended(c.outbox_id, 0) desc, c.number desc limit 1), false)"};
 
 /// The number of cancellations that one survey examines.

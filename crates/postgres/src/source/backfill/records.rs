@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use postrider_relay::Role;
 
 use super::COPY_TIMEOUT;
-use super::evidence::INSERT_ORDER;
+
 use super::outbox_table::{Outbox, UUID};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
@@ -70,16 +70,19 @@ impl Records {
 
     /// An SQL condition that holds if the row `o` was inserted after the event of `q`, and therefore only reuses its id.
     fn is_inserted_later(&self, outbox: &Outbox) -> String {
-        if outbox.order.serial.as_ref().is_some_and(|(column, _)| column == INSERT_ORDER) {
-            return format!("o.{INSERT_ORDER} > extract(epoch from q.committed_at) * 1000000");
+        if let Some(inserted_us) = outbox.inserted_us() {
+            return format!("{inserted_us} > extract(epoch from q.committed_at) * 1000000");
         }
         let Some(time) = outbox.time() else { return "false".to_owned() };
-        // The application's clock may be ahead, but then the stored message has the same time. `emit` can reuse the id of
-        // a scheduled event within one second, and takes its time from the database.
-        let is_scheduled =
-            format!("{} is not null", self.schema.or_null(SchemaLevel::SCHEDULING, "q.due_at"));
+        // The application's clock may be ahead, but then the stored message has the same time. `emit` can reuse a cancelled
+        // id within one second, and leaves a record when it does.
+        let is_reused = self.schema.or_null(
+            SchemaLevel::SCHEDULING,
+            "exists (select from postrider.cancellation c
+               where c.outbox_id = q.outbox_id and c.reused and c.at > q.committed_at)",
+        );
         format!(
-            "{time} > q.committed_at and ({is_scheduled} or q.timestamp_s is distinct from {})",
+            "{time} > q.committed_at and ({is_reused} or q.timestamp_s is distinct from {})",
             unix_s(&time)
         )
     }

@@ -36,8 +36,10 @@ pub(super) async fn collect(
         let (mut event, aggregate) = from_row(row, change, due_us, with_payload);
         // Several tables can use the same id, and a recovery can store an event again.
         let key = aggregate.as_ref().map(AggregateHash::of);
-        let is_own =
-            |other: &mut &StoredEvent| other.aggregate.zip(key).is_none_or(|(other, key)| other == key);
+        let is_own = |other: &mut &StoredEvent| {
+            other.aggregate.zip(key).is_none_or(|(other, key)| other == key)
+                && is_version_of(other, row, &found.rows)
+        };
         let candidates = stored.get_mut(&row.row.id.as_deref()).filter(|_| row.row.id.is_some());
         let own: Vec<_> = candidates.map(|rows| rows.extract_if(.., is_own).collect()).unwrap_or_default();
         if let Some(own) = own.last() {
@@ -76,6 +78,17 @@ pub(super) async fn collect(
         events.insert(at, event);
     }
     Ok(events)
+}
+
+/// Whether `stored` can come from `row`, and not from another row that has used the same id for a scheduled event.
+fn is_version_of(stored: &StoredEvent, row: &FoundRow, rows: &[FoundRow]) -> bool {
+    let Some((inserted_us, stored_us)) = row.inserted_us.zip(stored.due_us.and(stored.committed_us)) else {
+        return true;
+    };
+    let is_next_version = |other: &FoundRow| {
+        other.row.id == row.row.id && other.inserted_us.is_some_and(|us| inserted_us < us && us <= stored_us)
+    };
+    inserted_us <= stored_us && !rows.iter().any(is_next_version)
 }
 
 /// Describes the messages that the row becomes with the current configuration.
@@ -127,6 +140,13 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
     let has_filter = !config.outbox.only.is_empty();
     let is_early = due_us.is_some_and(|due_us| due_us > now_us);
     let (state, detail, next_step) = match &row.proof {
+        // The record has the time of the call, and not that of its commit.
+        RowProof::Passed if is_cancelled && !is_early => (
+            State::Cancelled,
+            "it was cancelled before it was due; if that transaction committed after the due time, it may have been sent"
+                .to_owned(),
+            None,
+        ),
         _ if is_cancelled => (State::Cancelled, "it was cancelled before it was due".to_owned(), None),
         RowProof::Unusable(problem) => {
             let cure = Some(problem.cure.join("; ")).filter(|cure| !cure.is_empty());

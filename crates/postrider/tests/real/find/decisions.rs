@@ -19,7 +19,7 @@ async fn unrouted(name: &str, source: Source) -> Result<TestEnv> {
 }
 
 /// Makes the next recovery read every row of the outbox. No relay may be running.
-async fn lose_source(env: &TestEnv, source: Source) -> Result<()> {
+pub(super) async fn lose_source(env: &TestEnv, source: Source) -> Result<()> {
     env.execute("update postrider.relay set confirmed_xid = '3'").await?;
     if source == Source::Polling {
         return env
@@ -128,7 +128,13 @@ async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
     env.wait_rows("three rows", |rows| rows.len() == 3).await?;
     expect(&env.admin, "quarantine discard --all --yes", 0).await?;
     expect(&env.admin, "scheduled cancel --all --yes", 0).await?;
+    let late = emit(&env, "late", "reminder", ", due_at => now() + '1 hour'").await?;
+    env.execute(&format!("select postrider.cancel('{late}')")).await?;
+    let states = [("kept", "discarded"), ("cancelled", "cancelled"), ("late", "cancelled")];
+    env.wait_rows("the cancellation", |rows| rows.len() == 4 && rows[3]["state"] == "cancelled").await?;
     relay.expect_drain().await?;
+    // A cancellation after the due time proves nothing without the stored row.
+    env.execute("update postrider.cancellation set at = at + '2 hours'").await?;
     env.execute(
         "update postrider.quarantine set changed_at = now() - interval '1 year';
          delete from postrider.outbox where aggregate_id = 'gone'",
@@ -136,7 +142,7 @@ async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
     .await?;
     let mut relay = env.start_relay().await?;
     relay.wait_log("older than quarantine.retention_days", LIMIT).await?;
-    let rows = env.wait_states(&[("kept", "discarded"), ("cancelled", "cancelled")]).await?;
+    let rows = env.wait_states(&states).await?;
     assert!(rows.iter().all(|row| row["body"].is_null()), "{rows:?}");
     relay.expect_drain().await?;
 
@@ -144,7 +150,7 @@ async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
     lose_source(&env, Source::Polling).await?;
     expect(&env.admin, "recover", 0).await?;
     env.expect_empty_queue().await?;
-    wait_found(&env.admin, "--all", &["discarded", "cancelled"]).await.map(drop)
+    wait_found(&env.admin, "--all", &["discarded", "cancelled", "cancelled"]).await.map(drop)
 }
 
 #[tokio::test]
