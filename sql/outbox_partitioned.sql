@@ -41,6 +41,7 @@ set constraint_exclusion = on as $$
 declare
     day date;
     partition text;
+    reader regrole;
 begin
     for ahead in 0 .. days loop
         day := clock::date + ahead;
@@ -55,6 +56,12 @@ begin
             execute format('create table postrider.%I (like postrider.outbox including all)', partition);
             execute format('alter table postrider.outbox attach partition postrider.%I for values from (%L) to (%L)',
                 partition, day::timestamptz, (day + 1)::timestamptz);
+            -- pg_dump reads each partition, so a role that takes backups needs the same privilege on the new one.
+            for reader in select a.grantee from pg_class c, aclexplode(c.relacl) a
+                where c.oid = to_regclass('postrider.outbox_default') and a.privilege_type = 'SELECT' and a.grantee <> 0
+            loop
+                execute format('grant select on postrider.%I to %s', partition, reader);
+            end loop;
             return next partition;
         exception when check_violation then
             raise notice 'the default partition has rows of % already', day;

@@ -73,10 +73,15 @@ pub async fn published_tables(
         "the publication {} would also send the new tables or columns in the schema postrider, and {readers}",
         publications.join(" and the publication ")
     );
+    let partitions = if admin.has_own_table("outbox_default").await? {
+        "; the outbox gets a new partition every day, so such a publication also needs publish_via_partition_root = true"
+    } else {
+        ""
+    };
     let why = format!(
         "a subscriber that lacks them stops replicating all of its tables; first run the output of {files} on each \
          subscriber, or change the publication to list its tables; then, or if no reader is a PostgreSQL subscriber, run \
-         init with --subscribers-ready"
+         init with --subscribers-ready{partitions}"
     );
     let problem = FatalProblem::new(Reason::NoSchema, what, why);
     Ok(Some(PublishedTables { problem, has_subscriber: !slots.is_empty() }))
