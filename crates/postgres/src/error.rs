@@ -109,6 +109,11 @@ impl Error {
         self.sqlstate() == Some(SqlState::TOO_MANY_CONNECTIONS)
     }
 
+    /// Whether a timeout or an administrator has cancelled the statement.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.sqlstate() == Some(SqlState::QUERY_CANCELED)
+    }
+
     /// Whether the statement was ignored because an earlier one has aborted the transaction.
     pub(crate) fn is_in_failed_transaction(&self) -> bool {
         self.sqlstate() == Some(SqlState::IN_FAILED_SQL_TRANSACTION)

@@ -63,6 +63,11 @@ impl Server {
     }
 }
 
+/// Reads `http.token_file` as [`listen`] does.
+pub(crate) fn check_token_file(config: &Config) -> Result<(), ConfigError> {
+    Admission::new(config.http.token_file.as_deref()).map(drop)
+}
+
 /// Serves on `http.listen`, unless that is empty. A port in use is a configuration error.
 pub(crate) async fn listen(
     config: &Config,

@@ -15,12 +15,18 @@ const UNDEFINED: [Code; 3] = [Code::UNDEFINED_TABLE, Code::UNDEFINED_FUNCTION, C
 /// The function of the server that raises the error about row-level security, in every language.
 pub(super) const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
 
+/// The function of the server that raises the error about an operator that it did not find.
+const UNDEFINED_OPERATOR_ROUTINE: &str = "op_error";
+
 /// Returns the statement that lets the function $1 find the object $2, if the function has no search path of its own
-/// and exactly one schema has such an object. The path also keeps the function's own schema and the default.
+/// and exactly one schema has such an object. The path also keeps the function's own schema and the default. The server
+/// ignores a schema in the path that the role may not use, so a grant follows in that case.
 pub(super) const SEARCH_PATH_FIX: &str = "
 select format('alter function %s set search_path = %s, pg_temp', min(p.oid::regprocedure::text), (
     select string_agg(n.oid::regnamespace::text, ', ' order by n.oid <> min(o.schema), n.nspname) from pg_namespace n
     where n.oid in (min(o.schema), min(p.pronamespace)) or n.nspname = 'public'))
+  || case when bool_or(p.prosecdef) or has_schema_privilege(min(o.schema), 'usage') then ''
+    else format('; grant usage on schema %s to %I', min(o.schema)::regnamespace, current_user) end
 from pg_proc p, (
     select relnamespace from pg_class where relname = $2
     union select pronamespace from pg_proc where proname = $2
@@ -51,7 +57,7 @@ impl<'a> ForeignError<'a> {
             quoted(role)
         );
         let mut fix = search_path_fix;
-        if self.unqualified_name().is_some() {
+        if self.unqualified_name().is_some() || error.routine() == Some(UNDEFINED_OPERATOR_ROUTINE) {
             text += "; Postrider's sessions pin search_path to pg_catalog, so the function must name the schema of each \
                 object or have a search_path of its own";
         } else if error.routine() == Some(ROW_SECURITY_ROUTINE) {
@@ -79,7 +85,7 @@ fn foreign_function(context: &str) -> Option<&str> {
             Some((schema, name)) => {
                 !(schema.starts_with("pg_") || (schema == "postrider" && schema::defines("function", name)))
             }
-            None => !schema::defines("function", name),
+            None => name != "inline_code_block" && !schema::defines("function", name),
         }
     })
 }
@@ -87,7 +93,8 @@ fn foreign_function(context: &str) -> Option<&str> {
 /// The function in one line of a context. PL/pgSQL prints a signature, and other languages print a quoted name.
 fn function_of_frame(line: &str) -> Option<&str> {
     if line.contains("PL/pgSQL") {
-        let open = line.find('(')?;
+        // An error in a declaration has only the quoted name.
+        let Some(open) = line.find('(') else { return line.split('"').nth(1) };
         let mut in_quotes = false;
         let space = line[..open].rfind(|character| {
             in_quotes ^= character == '"';
@@ -121,6 +128,8 @@ mod tests {
             ("fonction PL/pgSQL \"my app\".\"Audit\"(), ligne 3", Some("\"my app\".\"Audit\"()")),
             ("PL/pgSQL function postrider.audit() line 3 at RAISE", Some("postrider.audit()")),
             ("SQL function \"audit\" statement 1", Some("audit")),
+            ("compilation of PL/pgSQL function \"audit\" near line 1", Some("audit")),
+            ("compilation of PL/pgSQL function \"inline_code_block\" near line 1", None),
             (&format!("PL/Python function \"audit\"\n{own}"), Some("audit")),
             (own, None),
             ("SQL function \"erase\" statement 1", None),

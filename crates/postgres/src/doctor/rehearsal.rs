@@ -27,6 +27,13 @@ select format('alter database %I connection limit -1', d.datname) from pg_databa
 where d.datname = current_database() and datconnlimit >= 0
   and datconnlimit <= greatest($1::integer, (select count(*) from pg_stat_activity a where a.datid = d.oid))";
 
+/// Waits for the row of slot $1 if another application has locked it. A relay may hold the lock for longer than the timeout.
+const AWAIT_FOREIGN_LOCK: &str = "
+select from postrider.relay r where slot = $1 and exists (
+  select from pg_locks l join pg_stat_activity a using (pid)
+  where l.transactionid = r.xmax and l.granted and a.application_name <> current_setting('application_name'))
+for no key update";
+
 /// What the relay's configuration adds to a rehearsal.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
@@ -75,6 +82,9 @@ pub async fn rehearse_delivery(
 /// Updates the relay's row, unless a running relay has locked it.
 async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     const WHAT: &str = "record a checkpoint";
+    admin
+        .query("lock the row in postrider.relay", Operation::Relay, AWAIT_FOREIGN_LOCK, &[target.slot()])
+        .await?;
     let lock = "select pg_snapshot_xmin(pg_current_snapshot())::text from postrider.relay
         where slot = $1 for update skip locked";
     let Some(row) = admin.query(WHAT, Operation::Relay, lock, &[target.slot()]).await?.pop() else {

@@ -42,6 +42,7 @@ impl SqlState {
     pub(super) const DEADLOCK_DETECTED: Self = Self(*b"40P01");
     pub(super) const TOO_MANY_CONNECTIONS: Self = Self(*b"53300");
     pub(super) const LOCK_NOT_AVAILABLE: Self = Self(*b"55P03");
+    pub(super) const QUERY_CANCELED: Self = Self(*b"57014");
     pub(super) const ADMIN_SHUTDOWN: Self = Self(*b"57P01");
     pub(super) const CRASH_SHUTDOWN: Self = Self(*b"57P02");
     pub(super) const CANNOT_CONNECT_NOW: Self = Self(*b"57P03");

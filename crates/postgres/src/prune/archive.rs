@@ -3,9 +3,10 @@
 use postrider_relay::Columns;
 
 use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::source::backfill::outbox_table::Outbox;
-use crate::sql::quote::{comma_list, double_quoted};
+use crate::sql::quote::{comma_list, double_quoted, quoted};
 use crate::sql::target::TableName;
 
 impl Admin {
@@ -15,7 +16,14 @@ impl Admin {
             let what = format!("the archive table {name} does not exist");
             let create = format!("create table {name} (like {})", outbox.name);
             let why = "prune.archive_table names it";
-            return Err(FatalProblem::new(Reason::NoTable, what, why).fix(create).into());
+            let schema = "select from pg_namespace where nspname = $1";
+            let has_schema =
+                self.exists("find the archive table", Operation::Relay, schema, &[&name.schema]).await?;
+            let create_schema = (!has_schema).then(|| format!("create schema {}", quoted(&name.schema)));
+            return Err(FatalProblem::new(Reason::NoTable, what, why)
+                .fixes(create_schema)
+                .fix(create)
+                .into());
         };
         let columns = outbox.columns.iter().map(|column| &column.name);
         if let Some(missing) = columns.clone().find(|wanted| archive.find_column(wanted).is_none()) {

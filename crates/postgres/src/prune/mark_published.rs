@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use postrider_relay::RowFilter;
+use tokio_postgres::Row;
 
 use super::outbox::SETTINGS;
 use crate::connect::admin::Admin;
@@ -105,20 +106,25 @@ impl Admin {
                 let updated = self
                     .retry_while_locked(WHAT, &update, &[&partition.to_string(), &ctids.join(" ")])
                     .await?;
-                marked += updated.len() as u64;
+                marked += count_marks(&updated);
             }
         }
     }
 }
 
-/// Marks the rows of the table or partition $1 whose ctids are listed in $2, and returns a row for each. `passed` is
-/// checked again, because a ctid may have been reused by a newer row.
+/// Marks the rows of the table or partition $1 whose ctids are listed in $2, and returns the rows for [`count_marks`].
+/// `passed` is checked again, because a ctid may have been reused by a newer row.
 pub(super) fn update_statement(outbox: &Outbox, column: &PublishedColumn, passed: &str) -> String {
     let (table, PublishedColumn { is_unmarked, assignment }) = (outbox.from(), column);
     format!(
         "update {table} o set {assignment} where o.tableoid = $1::oid and o.ctid = any (array(
            select o.ctid from {table} o where {is_unmarked} and {passed} and o.tableoid = $1::oid
              and o.ctid = any (string_to_array($2, ' ')::tid[]) for no key update skip locked))
-         returning 1"
+         returning not ({is_unmarked})"
     )
+}
+
+/// The number of updated rows that now have their mark. A trigger may have restored the old value.
+pub(super) fn count_marks(updated: &[Row]) -> u64 {
+    updated.iter().filter(|row| row.get::<_, Option<bool>>(0) == Some(true)).count() as u64
 }

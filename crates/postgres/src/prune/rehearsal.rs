@@ -6,9 +6,9 @@
 use postrider_relay::EpochUnit;
 use tokio::time::timeout;
 
-use super::mark_published::update_statement;
+use super::mark_published::{count_marks, update_statement};
 use super::old_rows::{Conditions, FACTS, Facts, Retention};
-use super::outbox::with_grants;
+use super::outbox::{CREATE_PARTITIONS, with_grants};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::rehearsal::require_effect;
 use crate::connect::sqlstate::Operation;
@@ -26,6 +26,8 @@ from pg_trigger t join pg_class c on c.oid = t.tgrelid
 where c.oid = $1::oid and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 1 = 1 and t.tgtype & $2::integer <> 0";
 const ON_DELETE: &str = "8";
 const ON_UPDATE: &str = "16";
+/// Without an index, the search for an unmarked row may have to scan a large table.
+const SEARCH_LIMIT: &str = "3 s";
 
 /// Why a rehearsal that did not fail is incomplete, if it is.
 pub(crate) type Untried = Option<String>;
@@ -37,7 +39,8 @@ struct Sample {
     block: i64,
 }
 
-/// Deletes one row, and copies it to the archive. Partitions are not dropped, because that would lock out writers.
+/// Creates the missing partitions, deletes one row, and copies it to the archive. Partitions are not dropped, because
+/// that would lock out writers.
 pub(crate) async fn prune(
     admin: &Admin,
     target: &RelayTarget,
@@ -51,6 +54,15 @@ pub(crate) async fn prune(
     let facts = admin.query(WHAT, Operation::Relay, FACTS, &parameters).await?;
     let Some(facts) = facts.first().map(Facts::of) else { return Ok(None) };
     let old = facts.old(table, retention)?;
+    if facts.daily_partitions {
+        let create =
+            admin.query("create the outbox's next partitions", Operation::Relay, CREATE_PARTITIONS, &[]);
+        match admin.rehearse(WHAT, create).await {
+            // The function does not wait for the application's locks, and a relay would try again.
+            Err(error) if error.is_conflict() => {}
+            result => drop(result?),
+        }
+    }
     let archive = match target.archive() {
         Some(name) => Some(admin.archive_statement(outbox, name).await?),
         None => None,
@@ -93,15 +105,24 @@ pub(crate) async fn mark(
     let delivered = admin.delivered_xid(target).await?;
     let passed = admin.passed_rows(target, outbox, delivered).await?.condition;
     let update = async {
+        admin
+            .batch(WHAT, Operation::Relay, &format!("set local statement_timeout = '{SEARCH_LIMIT}'"))
+            .await?;
         let sample = lock_sample(admin, WHAT, outbox, &column.is_unmarked).await?;
+        admin.batch(WHAT, Operation::Relay, "set local statement_timeout = 0").await?;
         let (relation, ctid) =
             sample.as_ref().map_or((0, ""), |sample| (sample.relation, sample.ctid.as_str()));
         let statement = update_statement(outbox, &column, &regardless(&passed));
         let marked = admin.query(WHAT, Operation::Relay, &statement, &[&relation.to_string(), ctid]).await?;
-        sample.map(|_| require_effect(WHAT, &outbox.name, marked.len() as u64)).transpose()
+        sample.map(|_| require_effect(WHAT, &outbox.name, count_marks(&marked))).transpose()
     };
-    if admin.rehearse(WHAT, update).await?.is_some() {
-        return Ok(None);
+    match admin.rehearse(WHAT, update).await {
+        Ok(Some(())) => return Ok(None),
+        Ok(None) => {}
+        Err(error) if error.is_cancelled() => {
+            return Ok(Some(format!("no unmarked row of {} was found within {SEARCH_LIMIT}", outbox.name)));
+        }
+        Err(error) => return Err(error),
     }
     fire_triggers(admin, WHAT, outbox, ON_UPDATE, |table| format!("update {table} set {}", column.assignment))
         .await
@@ -112,8 +133,7 @@ fn regardless(condition: &str) -> String {
     format!("(num_nulls({condition}) >= 0)")
 }
 
-/// Locks a row that matches `condition` and that no other transaction has locked. Only the first rows of the table are
-/// examined, so that a large table is not scanned.
+/// Locks a row that matches `condition` and that no other transaction has locked.
 async fn lock_sample(
     admin: &Admin,
     what: &str,
@@ -121,8 +141,8 @@ async fn lock_sample(
     condition: &str,
 ) -> Result<Option<Sample>, Error> {
     let statement = format!(
-        "select o.tableoid, o.ctid::text, (o.ctid::text::point)[0]::bigint from {0} o
-         where o.ctid = any (array(select ctid from {0} limit 1000)) and {condition} limit 1 for no key update skip locked",
+        "select o.tableoid, o.ctid::text, (o.ctid::text::point)[0]::bigint from {} o
+         where {condition} limit 1 for no key update skip locked",
         outbox.from()
     );
     let rows = admin.query(what, Operation::Relay, &statement, &[]).await?;

@@ -20,8 +20,10 @@ use super::exit_code;
 use super::status::local_relay_status;
 use crate::cli::Doctor;
 use crate::config::{Config, build};
+use crate::http;
 use crate::output::{print, print_json};
-use finding::{Level, report};
+use finding::{Finding, Level, report};
+use list::Code;
 
 #[cfg(test)]
 pub(crate) use list::findings_reference;
@@ -38,7 +40,10 @@ pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<Exit
         rabbitmq::Usage { is_relay_ready: relay.as_ref().is_ok_and(|relay| relay.ready), destinations };
     let broker = Box::pin(rabbitmq::check(config, &usage)).await;
     let paused = relay.ok().and_then(paused::check);
-    findings.extend(broker.into_iter().chain(paused));
+    let token = http::check_token_file(config)
+        .err()
+        .map(|error| Finding::postgres(Code::Configuration, Level::Error, format!("failed to {error}"), ""));
+    findings.extend(broker.into_iter().chain(paused).chain(token));
     if args.output.json {
         print_json(&findings)?;
     } else if args.fix {

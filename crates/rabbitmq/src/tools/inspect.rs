@@ -101,7 +101,8 @@ pub async fn refused_creation(
 }
 
 /// Returns the first of these routing keys with which the user may not publish to the exchange, and the refusal. The
-/// broker checks the permission even if the exchange does not exist.
+/// broker checks the permission even if the exchange does not exist. A missing exchange counts as a refusal unless
+/// `settings.declare` is set.
 ///
 /// # Errors
 ///
@@ -118,7 +119,7 @@ pub async fn first_refused_key<'a>(
             match try_write(&broker.connection, &mut events, &settings.exchange, key).await? {
                 WriteFound::Allowed => {}
                 WriteFound::Blocked(_) => break,
-                WriteFound::Refused(reply) if !reply.starts_with("403") => break,
+                WriteFound::Refused(reply) if settings.declare && reply.starts_with("404") => break,
                 refusal => return Ok(Some((key.as_str(), refusal))),
             }
         }

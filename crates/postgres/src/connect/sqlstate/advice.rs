@@ -63,10 +63,7 @@ fn password(server: &Server) -> Advice {
              expired (valid until), or the role does not exist; only the server's log says which"
         }
     };
-    advice(
-        why,
-        [&format!("alter role {} password '<the password that is configured>'", quoted(&server.user))],
-    )
+    advice(why, [])
 }
 
 fn login(Refusal { message, routine, .. }: Refusal<'_>, server: &Server) -> Advice {

@@ -48,7 +48,7 @@ impl Code {
 
 findings! {
 1 Configuration "configuration" "error"
-    "`postgres.url` or `rabbitmq.url` is missing or invalid."
+    "`postgres.url` or `rabbitmq.url` is missing or invalid, or `http.token_file` cannot be read."
     "Set it."
 2 PostgresUnreachable "postgres_unreachable" "error"
     "PostgreSQL is unreachable, starting up, out of connections, or a standby."
@@ -58,7 +58,7 @@ findings! {
     "Connect directly, or use [polling](polling.md)."
 4 Password "postgres_password" "error" [FindingCode::Stop(Reason::Password)]
     "The server rejected the password."
-    "`alter role … password`"
+    "Correct the password, or the role. The server's log says what is wrong."
 5 Login "postgres_login" "error" [FindingCode::Stop(Reason::Login)]
     "The role does not exist, lacks `LOGIN`, or is rejected by `pg_hba.conf`. Or a connection limit is \
      too low, which is a warning if only spare connections are refused."
@@ -231,7 +231,7 @@ findings! {
     "Check `cacertfile`, `certfile` and `keyfile` in `rabbitmq.url`."
 62 BrokerLogin "broker_login" "error"
     "The broker rejected the user name or password."
-    "`rabbitmqctl change_password`"
+    "Correct the password, or the user. The broker's log says what is wrong."
 63 Vhost "vhost" "error"
     "The virtual host is missing, or the user may not use it."
     "`rabbitmqctl add_vhost`, `rabbitmqctl set_permissions`"

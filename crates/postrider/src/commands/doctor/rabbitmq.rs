@@ -196,7 +196,10 @@ fn inspection_findings(
         findings.push(Finding::broker(Code::FewChannels, Level::Warning, what, why).fix(cure));
     }
     if findings.is_empty() {
-        let what = format!("RabbitMQ accepts publishes to the exchange {:?}", rabbitmq.exchange.to_string());
+        let what = match rabbitmq.exchange.constant() {
+            Some(exchange) => format!("RabbitMQ accepts publishes to the exchange {exchange:?}"),
+            None => "RabbitMQ accepts the login".to_owned(),
+        };
         findings.push(Finding::passed(Side::Broker, what));
     }
     findings
@@ -264,11 +267,8 @@ fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
             finding.fixes(missing.then_some(add)).fix(permissions(endpoint))
         }
         OutageKind::Login => {
-            let change = format!("rabbitmqctl change_password {} PASSWORD", quoted(endpoint.login()));
-            // By default, guest may connect only from the broker's own host. EXTERNAL uses no password.
-            let is_password = endpoint.login() != "guest" && !outage.reason.contains("EXTERNAL");
             let why = "user or password is wrong, or the user may not connect from here; the broker's log says which";
-            error(Code::BrokerLogin, why).fixes(is_password.then_some(change))
+            error(Code::BrokerLogin, why)
         }
         OutageKind::Tls => error(Code::BrokerTls, "check cacertfile, certfile and keyfile in the URL"),
         OutageKind::Unreachable => {

@@ -48,7 +48,9 @@ pub(super) async fn check(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (exchange, keys) in destinations.iter().take(EXCHANGES_MAX) {
-        let settings = Settings { exchange: exchange.clone(), ..settings.clone() };
+        // The relay declares only the exchange of its own settings.
+        let declare = settings.declare && *exchange == settings.exchange;
+        let settings = Settings { exchange: exchange.clone(), declare, ..settings.clone() };
         let Ok(Some((key, refusal))) = Box::pin(first_refused_key(endpoint, &settings, keys)).await else {
             continue;
         };

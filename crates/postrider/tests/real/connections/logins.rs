@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use testenv::{Postgres, PostgresOptions, Scope};
 
-use crate::support::{FatalError, LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
+use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
 const PASSWORD: &str = "relay-secret";
 
@@ -16,10 +16,11 @@ async fn use_new_role(env: &mut TestEnv, attributes: &str) -> Result<String> {
     Ok(role)
 }
 
-/// Replaces the password placeholder in the printed fixes.
-fn fill_in_password(error: FatalError) -> FatalError {
-    let fixes = error.fixes.iter().map(|fix| fix.replace("<the password that is configured>", PASSWORD));
-    FatalError { fixes: fixes.collect(), ..error }
+/// The server does not say why it has refused a password, so no statement is known to help.
+async fn expect_refusal_without_fix(env: &TestEnv, possible_cause: &str) -> Result<()> {
+    let log = RelayProcess::start(&env.program)?.expect_exit(1).await?;
+    assert!(log.contains("SQLSTATE 28P01") && log.contains(possible_cause) && !log.contains("cure"), "{log}");
+    Ok(())
 }
 
 #[tokio::test]
@@ -47,11 +48,8 @@ async fn a_warning_on_the_replication_connection_is_logged() -> Result<()> {
 async fn wrong_password_is_fatal() -> Result<()> {
     let mut env = TestEnv::new("wrong password").await?;
     let role = use_new_role(&mut env, "login replication password 'wr0ng-secret'").await?;
-    let error = fill_in_password(
-        expect_fatal_error(&env.program, &["SQLSTATE 28P01", "postgres.password_file"]).await?,
-    );
-    assert_eq!(error.fixes, [format!("alter role {role} password '{PASSWORD}'")]);
-    env.apply_fixes(&error).await?;
+    expect_refusal_without_fix(&env, "postgres.password_file").await?;
+    env.execute(&format!("alter role {role} password '{PASSWORD}'")).await?;
     env.expect_delivery().await?;
 
     let without_password = env.scope.postgres_url(&role, "").replace(":@", "@");
@@ -70,9 +68,7 @@ async fn missing_or_nologin_role_is_fatal() -> Result<()> {
 
     env.execute(&format!("drop role {role}")).await?;
     // PostgreSQL reports an unknown role as a wrong password.
-    let error = fill_in_password(expect_fatal_error(&env.program, &["SQLSTATE 28P01"]).await?);
-    assert_eq!(error.fixes, [format!("alter role {role} password '{PASSWORD}'")]);
-    Ok(())
+    expect_refusal_without_fix(&env, "the role does not exist").await
 }
 
 #[tokio::test]

@@ -12,10 +12,10 @@ use crate::support::TestEnv;
 const CASES: [Case; 20] = [
     Case::with_manual_fix("PR-060", &["set rabbitmq.url = amqp://127.0.0.1:1"], &["restore"]),
     Case::with_manual_fix("PR-061", &["set rabbitmq.url = amqps://127.0.0.1:{port}"], &["restore"]),
-    Case::with_printed_fix(
+    Case::with_manual_fix(
         "PR-062",
         &["rabbitmqadmin declare user name=user password=wr0ng-secret tags=", "set rabbitmq.url = {url}"],
-        &[],
+        &["rabbitmqctl change_password user relay-secret"],
     ),
     // The user now exists, but has no permissions.
     Case::with_printed_fix("PR-063", &["set rabbitmq.url = {url}new"], &[]),
@@ -172,7 +172,7 @@ mod extended {
         doctor.define("{guest}", broker.guest_url());
         doctor.define("{url}", broker.url("user", PASSWORD, ""));
         doctor.define("\"QUEUE\"", format!("{:?}", doctor.env.name()));
-        doctor.define(" PASSWORD", format!(" {PASSWORD}"));
+
         // From 4.1 on, a broker with a `frame_max` below 8192 accepts no connection at all.
         let small_frames = broker.ctl().eval(r#"rabbit_misc:version() < "4.1"."#).await?.trim() == "true";
         for case in CASES.iter().filter(|case| small_frames || case.number != "PR-071") {

@@ -14,7 +14,11 @@ const fn case(number: &'static str, setup: &'static [&'static str], after: &'sta
 const CASES: [Case; 34] = [
     Case::with_manual_fix("PR-001", &["configure nothing"], &["restore"]),
     Case::with_manual_fix("PR-002", &["set postgres.url = postgres://u@127.0.0.1:1/d"], &["restore"]),
-    case("PR-004", &["set postgres.url = {url}", "alter role {role} password 'wr0ng-secret'"], &[]),
+    Case::with_manual_fix(
+        "PR-004",
+        &["set postgres.url = {url}", "alter role {role} password 'wr0ng-secret'"],
+        &["alter role {role} password 'relay-secret'"],
+    ),
     case("PR-005", &["alter role {role} nologin"], &[]),
     case("PR-005", &["alter role {role} connection limit 4"], &[]),
     case("PR-011", &["alter role {role} noreplication"], &[]),

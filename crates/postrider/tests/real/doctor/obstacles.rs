@@ -9,6 +9,7 @@ use crate::support::{BINARY, RelayProcess, TestEnv, expect};
 
 const FUNCTIONS: &str = "
     create function refuse() returns trigger language plpgsql as $$ begin raise 'not today'; end $$;
+    create function undo() returns trigger language plpgsql as $$ begin return old; end $$;
     create function skip() returns trigger language plpgsql as $$ begin return null; end $$;
     alter table postrider.outbox add sent_at timestamptz;
     create table archive (like postrider.outbox);
@@ -26,7 +27,7 @@ const STATE: &str = "select concat(
 /// may be printed, because `doctor` cannot know one.
 type Obstacle = [&'static str; 4];
 
-const BOTH_SOURCES: [Obstacle; 8] = [
+const BOTH_SOURCES: [Obstacle; 10] = [
     [
         "alter table postrider.quarantine add constraint no_bodies check (body is null)",
         "PR-120",
@@ -64,6 +65,13 @@ const BOTH_SOURCES: [Obstacle; 8] = [
         "alter table postrider.outbox drop constraint unsent",
     ],
     [
+        "create trigger t before update on postrider.outbox for each row execute function undo()",
+        "PR-057",
+        "no effect; look for a rule or a trigger on postrider.outbox",
+        "drop trigger t on postrider.outbox",
+    ],
+    ["set http.token_file = /nonexistent/token", "PR-001", "http.token_file", "restore"],
+    [
         "create table refers as select id from postrider.outbox; alter table refers add foreign key (id) references postrider.outbox",
         "PR-057",
         "refers_id_fkey",
@@ -100,7 +108,7 @@ const POLLING: [Obstacle; 3] = [
     ],
 ];
 
-const BROKER: [Obstacle; 6] = [
+const BROKER: [Obstacle; 7] = [
     [
         r#"rabbitmqctl set_user_limits {user} {"max-channels":0}"#,
         "PR-120",
@@ -116,6 +124,7 @@ const BROKER: [Obstacle; 6] = [
     ["set canary.every_s = 1", "PR-057", "queue limit", "rabbitmqctl clear_vhost_limits -p {vhost}"],
     ["set rabbitmq.exchange = amq.mine", "PR-120", "reserved prefix", "set rabbitmq.exchange = {n}_new"],
     ["set rabbitmq.exchange_type = x-unknown", "PR-120", "x-unknown", "restore"],
+    ["set rabbitmq.routes = postrider.outbox absent", "PR-120", "no exchange 'absent'", "restore"],
     // The test key is allowed, but the key of the event is not.
     [
         "rabbitmqctl set_topic_permissions -p {vhost} {user} {n} ^postrider .*",
@@ -136,8 +145,34 @@ async fn expect_error(doctor: &mut Doctor, [cause, number, text, remedy]: Obstac
     doctor.step(remedy).await
 }
 
+#[tokio::test]
+async fn an_unmarked_row_is_found_behind_many_marked_ones() -> Result<()> {
+    let mut env = TestEnv::new("marked rows").await?;
+    env.execute(FUNCTIONS).await?;
+    env.execute(
+        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, sent_at)
+         select 'order', n, 'sent', now() from generate_series(1, 2000) n",
+    )
+    .await?;
+    env.write_event().await?;
+    env.set("outbox.published_at", "sent_at");
+    let constraint =
+        "alter table postrider.outbox add constraint status check (sent_at is null or event_type = 'sent')";
+    let obstacle =
+        [constraint, "PR-057", "\\\"status\\\"", "alter table postrider.outbox drop constraint status"];
+    expect_error(&mut Doctor::new(env), obstacle).await
+}
+
 mod extended {
     use super::*;
+
+    #[tokio::test]
+    async fn a_lock_of_another_application_on_the_relays_row_is_an_error() -> Result<()> {
+        let mut doctor = Doctor::new(TestEnv::new("locked row").await?);
+        let lock = "begin; select from postrider.relay for update";
+        expect_error(&mut doctor, [lock, "PR-120", "lock the row in postrider.relay", "rollback"]).await?;
+        expect(&doctor.program, "doctor", 0).await.map(drop)
+    }
 
     #[tokio::test]
     async fn obstacles_in_the_database_are_errors_without_advice() -> Result<()> {

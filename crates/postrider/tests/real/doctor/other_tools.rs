@@ -89,6 +89,59 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_fix_for_an_audit_trigger_includes_the_usage_of_its_schema() -> Result<()> {
+    let mut env = TestEnv::new("audit usage").await?;
+    env.execute(AUDIT).await?;
+    // The server reports the name in a declaration while it compiles the function.
+    env.execute(
+        "revoke usage on schema history from public;
+         set check_function_bodies = off;
+         create or replace function public.audit() returns trigger language plpgsql as $$
+           declare entry audit_log; begin insert into audit_log values (tg_op); return null; end $$;
+         grant update, delete on postrider.outbox to postrider_relay;
+         create trigger audit after delete on postrider.outbox for each row execute function audit()",
+    )
+    .await?;
+    env.write_event().await?;
+    env.set("prune.older_than", "1d");
+    let doctor = Doctor::new(env);
+    let found = doctor.findings().await?;
+    let error = found.iter().find(|finding| finding["level"] == "error").context("find an error")?;
+    doctor.env.execute(&fixes(error).join(";")).await?;
+    expect(&doctor.program, "doctor", 0).await.map(drop)
+}
+
+#[tokio::test]
+async fn new_partitions_are_rehearsed_and_can_be_backed_up() -> Result<()> {
+    let mut env = TestEnv::uninitialized(Scope::shared("daily partitions").await?).await?;
+    env.execute(&expect(&env.admin, "sql outbox_partitioned", 0).await?.0).await?;
+    env.admin.expect(Source::selected().init_arguments()).await?;
+    env.grant().await?;
+    let backup = env.scope.named("backup");
+    env.execute(&format!(
+        "{AUDIT}; create role {backup}; grant select on all tables in schema postrider to {backup};
+         grant update, delete on postrider.outbox to postrider_relay;
+         grant execute on function postrider.create_outbox_partitions, postrider.drop_outbox_partition to postrider_relay;
+         create event trigger audit on ddl_command_end execute function audit_ddl()"
+    ))
+    .await?;
+    env.set("prune.older_than", "7d");
+    let (report, _) = expect(&env.program, "doctor", 1).await?;
+    assert!(report.contains("next partitions") && report.contains("public.audit_ddl()"), "{report}");
+    env.execute("drop event trigger audit").await?;
+
+    expect(&env.program, "doctor", 0).await?;
+    let readable = format!(
+        "select count(*) || ' ' || bool_and(has_table_privilege('{backup}', relid, 'select'))
+         from pg_partition_tree('postrider.outbox') where isleaf"
+    );
+    assert_eq!(env.text(&readable).await?, "1 true", "doctor's partitions were rolled back");
+    expect(&env.program, "prune --older-than 7d --yes", 0).await?;
+    assert_eq!(env.text(&readable).await?, "9 true");
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_owner_can_take_a_backup_after_the_printed_grants() -> Result<()> {
     let env = TestEnv::uninitialized(Scope::shared("owner backup").await?).await?;
     let owner = env.scope.named("owner");
