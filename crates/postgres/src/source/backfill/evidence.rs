@@ -1,6 +1,5 @@
 //! Finds out what a table offers to put its rows in commit order. [`super::order`] ranks that evidence.
 
-use super::outbox_table::Outbox;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -8,7 +7,7 @@ use crate::error::Error;
 /// The column that the standard outbox has for this purpose. It holds the time of the insert in microseconds, because a
 /// sequence would change the writer's `lastval()`. Commit timestamps are not used beside it, because a restore replaces
 /// them.
-const INSERT_ORDER: &str = "insert_order";
+pub(super) const INSERT_ORDER: &str = "insert_order";
 
 /// What a table offers to order its rows, besides the mapped columns.
 #[derive(Clone, Debug, Default)]
@@ -59,14 +58,6 @@ from pg_class c left join lateral (
       where d.refclassid = 'pg_class'::regclass and d.refobjid = c.oid and d.refobjsubid = a.attnum and d.deptype = 'i')
   order by rises desc, attnum limit 1) serial on true
 where c.oid = $1::text::oid";
-
-impl Outbox {
-    /// An SQL expression for the time at which the row `o` was inserted, in microseconds, if the table records that.
-    pub(crate) fn inserted_us(&self) -> Option<String> {
-        let (column, _) = self.order.serial.as_ref()?;
-        (column == INSERT_ORDER).then(|| format!("o.{INSERT_ORDER}"))
-    }
-}
 
 impl Admin {
     pub(super) async fn order_evidence(&self, table: u32) -> Result<Evidence, Error> {

@@ -3,7 +3,7 @@
 
 use postrider_relay::{Columns, EpochUnit, Role};
 
-use super::evidence::Evidence;
+use super::evidence::{Evidence, INSERT_ORDER};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
@@ -169,6 +169,12 @@ impl Admin {
 }
 
 impl Outbox {
+    /// An SQL expression for the time at which the row `o` was inserted, in microseconds, if the table records that.
+    pub(crate) fn inserted_us(&self) -> Option<String> {
+        let (column, _) = self.order.serial.as_ref()?;
+        (column == INSERT_ORDER).then(|| format!("o.{INSERT_ORDER}"))
+    }
+
     #[cfg(test)]
     pub(crate) fn new(name: TableName, oid: u32, columns: Vec<Column>) -> Outbox {
         Outbox {
