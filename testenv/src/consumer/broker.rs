@@ -1,11 +1,12 @@
 //! A broker connection with one channel and a timeout on every operation.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use amqprs::channel::Channel;
 use amqprs::connection::{Connection, OpenConnectionArguments};
 use anyhow::{Context as _, Result};
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -40,6 +41,18 @@ impl Broker {
         let callbacks = ChannelCallbacks { sender, close_reason: Arc::clone(&close_reason) };
         with_timeout("register for channel events", channel.register_callback(callbacks)).await?;
         Ok(Self { channel, connection, replies, close_reason })
+    }
+
+    /// Like [`Self::open`], for a connection that uses `basic.get`.
+    ///
+    /// amqprs does not wait until its channel task expects the answer to that method, and panics if the answer arrives
+    /// first. That cannot happen if the connection's tasks share one thread.
+    pub(crate) async fn open_for_get(url: &str) -> Result<Self> {
+        static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+            Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("start a thread")
+        });
+        let url = url.to_owned();
+        RUNTIME.spawn(async move { Self::open(&url).await }).await?
     }
 
     /// Like [`with_timeout`], but adds the channel's close reason to the error.

@@ -151,7 +151,7 @@ impl Queue {
     async fn counts(&self) -> Result<(u32, u32)> {
         eventually("an answer of the queue", LIMIT, async || {
             let passive = QueueDeclareArguments::durable_client_named(&self.name).passive(true).finish();
-            let broker = Broker::open(&self.url).await?;
+            let broker = Broker::open_for_get(&self.url).await?;
             let answer = broker.request("look at the queue", broker.channel.queue_declare(passive)).await?;
             let (_, depth, consumers) = answer.context("read the queue's depth")?;
             // A quorum queue also reports zeros when its leader does not answer within 250 ms
@@ -169,7 +169,7 @@ impl Queue {
     /// Removes and returns the first message, if there is one.
     pub async fn take(&self) -> Result<Option<Delivery>> {
         let get = BasicGetArguments::new(&self.name).no_ack(true).finish();
-        let broker = Broker::open(&self.url).await?;
+        let broker = Broker::open_for_get(&self.url).await?;
         let answer = broker.request("take a message", broker.channel.basic_get(get)).await?;
         broker.close().await?;
         Ok(answer.map(|(got, properties, body)| {

@@ -31,8 +31,12 @@ pub(super) struct Queues {
 
 impl Queues {
     pub(super) async fn declare(url: &str, exchange: String) -> Result<Self> {
-        let queues =
-            Self { url: url.to_owned(), broker: Broker::open(url).await?, exchange, full: BTreeSet::new() };
+        let queues = Self {
+            url: url.to_owned(),
+            broker: Broker::open_for_get(url).await?,
+            exchange,
+            full: BTreeSet::new(),
+        };
         let Self { broker, exchange, .. } = &queues;
         let audit = queues.name(AUDIT);
         for exchange in [exchange, &audit] {
