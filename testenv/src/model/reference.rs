@@ -175,7 +175,8 @@ impl Model {
             _ => {}
         }
         // A recovery reads the row again, and a late cancellation then stops the duplicate.
-        if event.is_cancelled_late && matches!(item.state, State::Delivered | State::Dropped | State::Skipped)
+        if event.is_cancelled_late
+            && matches!(item.state, State::Delivered | State::Dropped | State::Skipped | State::Erased)
         {
             states.push("cancelled");
         }
