@@ -169,10 +169,12 @@ impl Model {
             State::Delivered | State::Dropped | State::Filtered | State::Skipped if !relay.is_caught_up() => {
                 states.push("pending");
             }
-            State::Skipped if event.is_cancelled => states.push("cancelled"),
             State::Erased if item.was_delivered => states.push("delivered"),
             State::Erased if event.is_timed() => states.push("cancelled"),
             _ => {}
+        }
+        if item.state == State::Skipped && event.is_cancelled {
+            states.push("cancelled");
         }
         // A recovery reads the row again, and a late cancellation then stops the duplicate.
         if event.is_cancelled_late
