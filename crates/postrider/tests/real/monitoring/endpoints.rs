@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
+use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 /// Every metric that the relay exports, sorted.
 const METRICS: [&str; 34] = [
@@ -199,5 +199,7 @@ async fn trace_log_contains_no_payloads_or_secrets() -> Result<()> {
     drop(relay);
     // A failed login must not log the password.
     let url = env.scope.postgres_url("postrider_relay", "wr0ng-secret");
-    expect_fatal_error(&program.set("postgres.url", url), &["28P01"]).await.map(drop)
+    let log = RelayProcess::start(&program.set("postgres.url", url))?.expect_exit(1).await?;
+    assert!(log.contains("28P01") && !log.contains("wr0ng-secret"), "{log}");
+    Ok(())
 }
