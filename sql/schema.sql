@@ -316,13 +316,17 @@ $$;
 create or replace function postrider.cancel(id anycompatible) returns void
 language plpgsql set enable_seqscan = off set enable_sort = off set jit = off as $$
 declare
-    -- The relay sees the output of the id's type. A cast can differ from that, as it does for char(n).
-    given text := case when id is not null then format('%s', id) end;
+    given text := id::text;
+    -- The relay reads the id in the output format of its type. For char(n), that format keeps the padding and the cast
+    -- removes it.
+    printed text := case when given is not null then nullif(format('%s', id), given) end;
     digits text := translate(given, '{-}', '');
     spelling text;
     hash bigint;
 begin
-    foreach spelling in array array[given, case when digits ~ '^[0-9a-fA-F]{32}$' then nullif(digits::uuid::text, given) end] loop
+    foreach spelling in array array[
+        given, printed, case when digits ~ '^[0-9a-fA-F]{32}$' then nullif(digits::uuid::text, given) end]
+    loop
         continue when spelling is null;
         -- An event that is already cancelled needs no second record. At higher isolation levels, the snapshot could
         -- miss that the id has been reused since. The hash is bounded instead of compared, so that only its index

@@ -6,7 +6,7 @@ pub(crate) mod certificates;
 pub(crate) mod channel_binding;
 pub(crate) mod client;
 pub(crate) mod encoding;
-mod foreign_code;
+pub(crate) mod foreign_code;
 pub(crate) mod hosts;
 mod idle;
 mod login;

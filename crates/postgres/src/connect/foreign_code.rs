@@ -37,13 +37,13 @@ where $1 in (p.oid::regprocedure::text, p.proname, substr(p.oid::regprocedure::t
 having count(*) = 1";
 
 /// An error and the function of the application that has raised it.
-pub(super) struct ForeignError<'a> {
+pub(crate) struct ForeignError<'a> {
     error: &'a DbError,
     pub(super) function: &'a str,
 }
 
 impl<'a> ForeignError<'a> {
-    pub(super) fn of(error: &'a DbError) -> Option<Self> {
+    pub(crate) fn of(error: &'a DbError) -> Option<Self> {
         Some(Self { error, function: foreign_function(error.where_()?)? })
     }
 
@@ -57,7 +57,9 @@ impl<'a> ForeignError<'a> {
             quoted(role)
         );
         let mut fix = search_path_fix;
-        if self.unqualified_name().is_some() || error.routine() == Some(UNDEFINED_OPERATOR_ROUTINE) {
+        // The message qualifies a type that is outside the search path. The operators of that type are usually outside it too.
+        let is_hidden_operator = error.routine() == Some(UNDEFINED_OPERATOR_ROUTINE) && message.contains('.');
+        if self.unqualified_name().is_some() || is_hidden_operator {
             text += "; Postrider's sessions pin search_path to pg_catalog, so the function must name the schema of each \
                 object or have a search_path of its own";
         } else if error.routine() == Some(ROW_SECURITY_ROUTINE) {
@@ -72,7 +74,7 @@ impl<'a> ForeignError<'a> {
     }
 
     /// The name that the function could not resolve, if it has no schema.
-    pub(super) fn unqualified_name(&self) -> Option<&'a str> {
+    pub(crate) fn unqualified_name(&self) -> Option<&'a str> {
         UNDEFINED.contains(self.error.code()).then(|| missing_name(self.error.message()))?
     }
 }

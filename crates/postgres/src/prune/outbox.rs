@@ -51,7 +51,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How often a long run looks again for code of other roles, which takes about as long as pruning one range.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 
-pub(super) const CREATE_PARTITIONS: &str = "select count(*) from postrider.create_outbox_partitions()";
+const CREATE_PARTITIONS: &str = "select count(*) from postrider.create_outbox_partitions()";
 const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
 
 impl Admin {

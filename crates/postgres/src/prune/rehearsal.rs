@@ -5,11 +5,13 @@
 
 use postrider_relay::EpochUnit;
 use tokio::time::timeout;
+use tokio_postgres::error::DbError;
 
 use super::mark_published::{count_marks, update_statement};
 use super::old_rows::{Conditions, FACTS, Facts, Retention};
-use super::outbox::{CREATE_PARTITIONS, with_grants};
+use super::outbox::with_grants;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::foreign_code::ForeignError;
 use crate::connect::rehearsal::require_effect;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -39,8 +41,7 @@ struct Sample {
     block: i64,
 }
 
-/// Creates the missing partitions, deletes one row, and copies it to the archive. Partitions are not dropped, because
-/// that would lock out writers.
+/// Deletes one row and copies it to the archive. No partition is created or dropped, because both would block inserts.
 pub(crate) async fn prune(
     admin: &Admin,
     target: &RelayTarget,
@@ -54,15 +55,7 @@ pub(crate) async fn prune(
     let facts = admin.query(WHAT, Operation::Relay, FACTS, &parameters).await?;
     let Some(facts) = facts.first().map(Facts::of) else { return Ok(None) };
     let old = facts.old(table, retention)?;
-    if facts.daily_partitions {
-        let create =
-            admin.query("create the outbox's next partitions", Operation::Relay, CREATE_PARTITIONS, &[]);
-        match admin.rehearse(WHAT, create).await {
-            // The function does not wait for the application's locks, and a relay would try again.
-            Err(error) if error.is_conflict() => {}
-            result => drop(result?),
-        }
-    }
+    let untried = if facts.daily_partitions { fire_event_triggers(admin).await? } else { None };
     let archive = match target.archive() {
         Some(name) => Some(admin.archive_statement(outbox, name).await?),
         None => None,
@@ -87,9 +80,11 @@ pub(crate) async fn prune(
     };
     let had_row = admin.rehearse(WHAT, delete).await;
     if had_row.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))?.is_some() {
-        return Ok(None);
+        return Ok(untried);
     }
-    fire_triggers(admin, WHAT, outbox, ON_DELETE, |table| format!("delete from {table}")).await
+    Ok(fire_triggers(admin, WHAT, outbox, ON_DELETE, |table| format!("delete from {table}"))
+        .await?
+        .or(untried))
 }
 
 /// Fills `outbox.published_at` in one row that lacks it.
@@ -179,16 +174,46 @@ async fn fire_triggers(
         if let Err(error) = admin.batch("copy the triggers", Operation::Create, &create).await {
             return Ok(untried(error));
         }
-        let answer = timeout(QUERY_TIMEOUT, admin.0.client.batch_execute(&fire)).await;
-        let Err(cause) = answer.map_err(|_| Error::outage(what, "no answer in time"))? else {
-            return Ok(None);
-        };
         // Class 42 is about names and privileges, which do not depend on the row.
-        let is_certain = (cause.as_db_error()).is_some_and(|cause| {
-            cause.code().code().starts_with("42") && !cause.message().contains("pg_temp")
-        });
-        let error = admin.classify(what, Operation::Relay, &cause).await;
-        if is_certain { Err(error) } else { Ok(untried(error)) }
+        let is_certain =
+            |cause: &DbError| cause.code().code().starts_with("42") && !cause.message().contains("pg_temp");
+        Ok(try_on_stand_in(admin, what, &fire, is_certain).await?.and_then(untried))
     };
     admin.rehearse(what, attempt).await
+}
+
+/// Fires the database's event triggers by creating a temporary table in place of a daily partition.
+async fn fire_event_triggers(admin: &Admin) -> Result<Untried, Error> {
+    const WHAT: &str = "create the outbox's next partitions";
+    let enabled = "select from pg_event_trigger where evtenabled in ('O', 'A')";
+    if !admin.exists(WHAT, Operation::Relay, enabled, &[]).await? {
+        return Ok(None);
+    }
+    // A real partition is created by the owner of the schema. Only an error in the search path affects every role.
+    let is_certain =
+        |cause: &DbError| ForeignError::of(cause).is_some_and(|error| error.unqualified_name().is_some());
+    let create = try_on_stand_in(admin, WHAT, "create table pg_temp.outbox_partition ()", is_certain);
+    let doubtful = admin.rehearse(WHAT, create).await?;
+    Ok(doubtful.map(|error| {
+        format!(
+            "the event triggers were tried with a temporary table, which failed: {}",
+            error.description_and_fix().0
+        )
+    }))
+}
+
+/// Runs `statement` on a temporary table. Fails if `is_certain` shows that the real table would cause the same error, and
+/// returns any other error as a value.
+async fn try_on_stand_in(
+    admin: &Admin,
+    what: &str,
+    statement: &str,
+    is_certain: impl Fn(&DbError) -> bool,
+) -> Result<Option<Error>, Error> {
+    let answer = timeout(QUERY_TIMEOUT, admin.0.client.batch_execute(statement)).await;
+    let Err(cause) = answer.map_err(|_| Error::outage(what, "no answer in time"))? else {
+        return Ok(None);
+    };
+    let error = admin.classify(what, Operation::Relay, &cause).await;
+    if cause.as_db_error().is_some_and(is_certain) { Err(error) } else { Ok(Some(error)) }
 }

@@ -5,7 +5,7 @@ use tokio_postgres::types::Type;
 use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::sql::state::{IS_UNSENT, WITHOUT_MESSAGE};
+use crate::sql::state::{IS_DECISION, WITHOUT_MESSAGE};
 
 /// Other tasks wait meanwhile, so a locked outbox or an id without an index must not take long.
 const LOOK_UP: &str =
@@ -22,7 +22,7 @@ impl Transaction<'_> {
     ) -> Result<Vec<String>, Error> {
         let decisions = format!(
             "select ctid::text as place, coalesce({}, message_id) as id from postrider.quarantine q
-             where {expired} and {IS_UNSENT}",
+             where {expired} and {IS_DECISION}",
             self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id")
         );
         // The lock keeps the locations valid.

@@ -18,7 +18,7 @@ use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::sql::position;
 use crate::sql::state::RowState::{Scheduled, Waiting};
-use crate::sql::state::{FINAL, IS_UNSENT};
+use crate::sql::state::{FINAL, IS_DECISION};
 use crate::sql::text::{Sql, sql};
 
 /// The number of rows scanned, and of requests deleted, per transaction.
@@ -45,7 +45,7 @@ slot = $1 and (commit_lsn, index) > ($2, $3) and (commit_lsn, index) <= ($4, $5)
 /// Deletes the expired rows, but of the decisions only those at the physical locations $7. Skips locked rows.
 static DELETE: Sql = sql! {"
 delete from postrider.quarantine where ctid = any (array(
-  select ctid from postrider.quarantine q where {EXPIRED} and (not {IS_UNSENT} or ctid = any ($7::tid[]))
+  select ctid from postrider.quarantine q where {EXPIRED} and (not {IS_DECISION} or ctid = any ($7::tid[]))
   for update skip locked))"};
 
 /// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.

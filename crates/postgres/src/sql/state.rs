@@ -78,15 +78,9 @@ pub(crate) const FAILED: States = States(&[Parked, Released, Delivered, Discarde
 /// The condition that a replay has made the row `q`, on any schema.
 pub(crate) const HAS_REPLAY_HEADER: &str = "q.headers::text like '%\"postrider_replay\"%'";
 
-/// The condition that the row `q` is the only record of an operator's decision not to send an event. A cancellation by the
-/// application has its own record in `postrider.cancellation`.
-pub(crate) static IS_DECISION: Sql = sql!(
-    "((q.state = {Discarded} or q.state = {Cancelled} and q.changed_by is not null) and not {HAS_REPLAY_HEADER})"
-);
-
-/// The condition that the row `q` proves that its event was not sent. A record in `postrider.cancellation` does not prove
-/// that if it came after the due time.
-pub(crate) static IS_UNSENT: Sql =
+/// The condition that the row `q` records a decision not to send its event. This includes cancellations by the
+/// application, because `postrider.cancellation` does not show whether a late cancellation has stopped the event.
+pub(crate) static IS_DECISION: Sql =
     sql!("(q.state in ({Discarded}, {Cancelled}) and not {HAS_REPLAY_HEADER})");
 
 /// Assignments that remove the message from a row, and keep what identifies its event. The column `further` is left to the

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use postrider_relay::Role;
 
 use super::COPY_TIMEOUT;
-
 use super::outbox_table::{Outbox, UUID};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;

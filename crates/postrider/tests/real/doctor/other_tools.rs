@@ -112,7 +112,7 @@ async fn the_fix_for_an_audit_trigger_includes_the_usage_of_its_schema() -> Resu
 }
 
 #[tokio::test]
-async fn new_partitions_are_rehearsed_and_can_be_backed_up() -> Result<()> {
+async fn daily_partitions_work_with_event_triggers_and_backups() -> Result<()> {
     let mut env = TestEnv::uninitialized(Scope::shared("daily partitions").await?).await?;
     env.execute(&expect(&env.admin, "sql outbox_partitioned", 0).await?.0).await?;
     env.admin.expect(Source::selected().init_arguments()).await?;
@@ -130,14 +130,59 @@ async fn new_partitions_are_rehearsed_and_can_be_backed_up() -> Result<()> {
     assert!(report.contains("next partitions") && report.contains("public.audit_ddl()"), "{report}");
     env.execute("drop event trigger audit").await?;
 
+    // Attaching a partition blocks inserts into the default partition, so `doctor` must not attempt it.
+    env.execute(
+        "create sequence attached;
+         create function count_attach() returns event_trigger language plpgsql security definer as $$
+           begin perform nextval('public.attached'); end $$;
+         create event trigger count_attach on ddl_command_start when tag in ('ALTER TABLE') execute function count_attach()",
+    )
+    .await?;
     expect(&env.program, "doctor", 0).await?;
+    assert_eq!(env.text("select is_called::text from attached").await?, "false");
     let readable = format!(
         "select count(*) || ' ' || bool_and(has_table_privilege('{backup}', relid, 'select'))
          from pg_partition_tree('postrider.outbox') where isleaf"
     );
-    assert_eq!(env.text(&readable).await?, "1 true", "doctor's partitions were rolled back");
+    assert_eq!(env.text(&readable).await?, "1 true", "doctor has created no partition");
     expect(&env.program, "prune --older-than 7d --yes", 0).await?;
     assert_eq!(env.text(&readable).await?, "9 true");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_missing_operator_is_blamed_on_the_search_path_only_for_a_type_outside_it() -> Result<()> {
+    let mut env = TestEnv::new("operator").await?;
+    env.execute(
+        "create type mood as enum ('good'); grant update, delete on postrider.outbox to postrider_relay",
+    )
+    .await?;
+    env.write_event().await?;
+    env.set("prune.older_than", "1d");
+    for (operand, is_blamed) in [("'good'::public.mood", true), ("'good'::text", false)] {
+        env.execute(&format!(
+            "create or replace function audit() returns trigger language plpgsql as $$
+               begin perform {operand} - 1; return null; end $$;
+             create or replace trigger audit after delete on postrider.outbox for each row execute function audit()"
+        ))
+        .await?;
+        let (report, _) = expect(&env.program, "doctor", 1).await?;
+        assert_eq!(report.contains("search_path"), is_blamed, "{report}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_fix_for_a_missing_archive_also_creates_its_schema() -> Result<()> {
+    let mut env = TestEnv::new("archive schema").await?;
+    env.execute("grant update, delete on postrider.outbox to postrider_relay").await?;
+    env.set("prune.older_than", "1d");
+    env.set("prune.archive_table", "archive.outbox");
+    let doctor = Doctor::new(env);
+    let found = doctor.findings().await?;
+    let error = found.iter().find(|finding| finding["level"] == "error").context("find an error")?;
+    doctor.env.execute(&fixes(error).join(";")).await?;
+    assert_eq!(doctor.env.text("select count(*)::text from archive.outbox").await?, "0");
     Ok(())
 }
 

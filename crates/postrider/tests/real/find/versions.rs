@@ -35,15 +35,31 @@ async fn a_recovery_recognizes_a_scheduled_event_whose_time_is_ahead_of_its_comm
 }
 
 #[tokio::test]
-async fn an_id_with_padding_can_be_cancelled() -> Result<()> {
-    let env = own_table("padded id", "char(12)").await?;
+async fn a_padded_id_cancels_the_event_with_or_without_the_padding() -> Result<()> {
+    for column_type in ["char(12)", "text"] {
+        let env = own_table("padded id", column_type).await?;
+        let mut relay = env.start_relay().await?;
+        env.execute(
+            "insert into events (id, aggregate_id) values ('a', '1'); select postrider.cancel('a'::char(12))",
+        )
+        .await?;
+        env.wait_states(&[("1", "cancelled")]).await?;
+        relay.expect_drain().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn slot_forget_keeps_the_row_of_an_event_that_the_application_has_cancelled() -> Result<()> {
+    let env = TestEnv::new("forget cancelled").await?;
     let mut relay = env.start_relay().await?;
-    env.execute(
-        "insert into events (id, aggregate_id) values ('a', '1'); select postrider.cancel(id) from events",
-    )
-    .await?;
+    let id = emit(&env, "1", "reminder", TOMORROW).await?;
+    env.execute(&format!("select postrider.cancel('{id}')")).await?;
     env.wait_states(&[("1", "cancelled")]).await?;
-    relay.expect_drain().await
+    relay.expect_drain().await?;
+    lose_source(&env, Source::Wal).await?;
+    expect(&env.admin, "slot forget --yes", 0).await?;
+    env.wait_states(&[("1", "cancelled")]).await.map(drop)
 }
 
 #[tokio::test]
