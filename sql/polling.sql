@@ -835,7 +835,8 @@ begin
         into keep, originals from kept;
     end if;
 
-    -- A recovery waits until the relay has passed existing_lsn, so that position must follow a row that still exists.
+    -- A recovery waits until the relay has reached existing_lsn. That position is therefore taken from the remaining
+    -- rows, because the relay would never reach the number of a deleted copy.
     select coalesce(originals, '{}') + multirange(int8range(coalesce(min(seq), 0), coalesce(max(seq) + 1, 0)))
     into positions from postrider.captured where slot = slot_name and seq >= start and xmin = own;
     update postrider.relay set existing_rows = copies, existing_sent = copies, existing_positions = positions,

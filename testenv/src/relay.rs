@@ -131,7 +131,7 @@ impl Relay {
         if waited.is_ok() {
             return Ok(());
         }
-        // The debug format of an error has a backtrace, which would push the log out of view.
+        // Errors are printed without their backtraces, so that the relay's log stays near the start of the message.
         let body = |page: Result<Response>| page.map_or_else(|error| format!("{error:#}"), |page| page.body);
         let (last, status) = (last.map(body), body(self.get("/status").await));
         waited.with_context(|| {

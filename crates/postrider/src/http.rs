@@ -63,7 +63,7 @@ impl Server {
     }
 }
 
-/// Reads `http.token_file` as [`listen`] does.
+/// Checks that `http.token_file` can be read, if it is set.
 pub(crate) fn check_token_file(config: &Config) -> Result<(), ConfigError> {
     Admission::new(config.http.token_file.as_deref()).map(drop)
 }

@@ -45,8 +45,8 @@ impl Broker {
 
     /// Like [`Self::open`], for a connection that uses `basic.get`.
     ///
-    /// amqprs does not wait until its channel task expects the answer to that method, and panics if the answer arrives
-    /// first. That cannot happen if the connection's tasks share one thread.
+    /// On a runtime with several threads, amqprs can process the reply to `basic.get` before it has registered the
+    /// caller, and then panics. This function prevents the race by running all tasks of the connection on one thread.
     pub(crate) async fn open_for_get(url: &str) -> Result<Self> {
         static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
             Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("start a thread")

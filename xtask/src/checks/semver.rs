@@ -43,7 +43,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         .context("make the wrapper executable")?;
     let json = |name: &str, side: &str| folder.join(format!("{name}.{side}.json"));
     for (sources, side) in [(&*release, "released"), (root, "current")] {
-        // Cargo knows only the HTML output. While that exists, it would not write the JSON again.
+        // Cargo skips rustdoc if the HTML output is up to date, even when the JSON output is missing.
         for html in released.keys().map(|name| target.join("doc").join(name)).filter(|html| html.exists()) {
             fs::remove_dir_all(&html).with_context(|| format!("remove {}", html.display()))?;
         }

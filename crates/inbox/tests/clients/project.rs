@@ -230,7 +230,8 @@ pub(crate) async fn run(mut command: Command) -> Result<()> {
     .await?
 }
 
-/// Deletes an earlier project. That can take many seconds, and other scenarios need this thread for their connections.
+/// Deletes the directory of a project, if it exists. The deletion runs on a blocking thread, because it can take long
+/// enough for the connections of concurrent scenarios to time out.
 async fn remove(root: &Path) -> Result<()> {
     let root = root.to_owned();
     Ok(spawn_blocking(move || if root.exists() { fs::remove_dir_all(root) } else { Ok(()) }).await??)

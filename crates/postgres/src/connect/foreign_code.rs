@@ -15,12 +15,13 @@ const UNDEFINED: [Code; 3] = [Code::UNDEFINED_TABLE, Code::UNDEFINED_FUNCTION, C
 /// The function of the server that raises the error about row-level security, in every language.
 pub(super) const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
 
-/// The function of the server that raises the error about an operator that it did not find.
+/// The routine that PostgreSQL reports with the error "operator does not exist".
 const UNDEFINED_OPERATOR_ROUTINE: &str = "op_error";
 
-/// Returns the statement that lets the function $1 find the object $2, if the function has no search path of its own
-/// and exactly one schema has such an object. The path also keeps the function's own schema and the default. The server
-/// ignores a schema in the path that the role may not use, so a grant follows in that case.
+/// Returns the SQL that lets the function $1 find the object $2. There is a result only if the function has no search
+/// path of its own and exactly one schema contains the object. The new path also includes the function's own schema and
+/// `public`. If the role lacks USAGE on the object's schema, the result also grants it, because PostgreSQL ignores such
+/// a schema in a search path.
 pub(super) const SEARCH_PATH_FIX: &str = "
 select format('alter function %s set search_path = %s, pg_temp', min(p.oid::regprocedure::text), (
     select string_agg(n.oid::regnamespace::text, ', ' order by n.oid <> min(o.schema), n.nspname) from pg_namespace n
@@ -57,7 +58,8 @@ impl<'a> ForeignError<'a> {
             quoted(role)
         );
         let mut fix = search_path_fix;
-        // The message qualifies a type that is outside the search path. The operators of that type are usually outside it too.
+        // PostgreSQL prints a type with its schema only if that schema is outside the search path. The operators of a
+        // type are usually in the same schema.
         let is_hidden_operator = error.routine() == Some(UNDEFINED_OPERATOR_ROUTINE) && message.contains('.');
         if self.unqualified_name().is_some() || is_hidden_operator {
             text += "; Postrider's sessions pin search_path to pg_catalog, so the function must name the schema of each \
@@ -95,7 +97,7 @@ fn foreign_function(context: &str) -> Option<&str> {
 /// The function in one line of a context. PL/pgSQL prints a signature, and other languages print a quoted name.
 fn function_of_frame(line: &str) -> Option<&str> {
     if line.contains("PL/pgSQL") {
-        // An error in a declaration has only the quoted name.
+        // For an error during compilation, the context contains the quoted name instead of a signature.
         let Some(open) = line.find('(') else { return line.split('"').nth(1) };
         let mut in_quotes = false;
         let space = line[..open].rfind(|character| {

@@ -27,7 +27,8 @@ select format('alter database %I connection limit -1', d.datname) from pg_databa
 where d.datname = current_database() and datconnlimit >= 0
   and datconnlimit <= greatest($1::integer, (select count(*) from pg_stat_activity a where a.datid = d.oid))";
 
-/// Waits for the row of slot $1 if another application has locked it. A relay may hold the lock for longer than the timeout.
+/// If another application has locked the relay's row for slot $1, this statement waits and fails after `lock_timeout`.
+/// It ignores locks held by Postrider, because a healthy relay can hold that lock for minutes.
 const AWAIT_FOREIGN_LOCK: &str = "
 select from postrider.relay r where slot = $1 and exists (
   select from pg_locks l join pg_stat_activity a using (pid)

@@ -44,7 +44,8 @@ pub struct FoundRow {
     pub cancelled_us: Option<i64>,
     /// Whether the row may differ from the one that the relay read.
     pub may_have_changed: bool,
-    /// The time of the insert in microseconds since the Unix epoch, if the table has `insert_order`.
+    /// The value of the column `insert_order`, which is the time of the insert in microseconds since the Unix epoch. It
+    /// is `None` if the table lacks that column.
     pub inserted_us: Option<i64>,
 }
 

@@ -83,8 +83,9 @@ pub(crate) fn drained(slot: &str) -> String {
     )
 }
 
-/// Stores the transaction id $2 and the time $3 as the checkpoint of slot $1. The statement changes no row
-/// if the relay's row is locked. If `delivered` is given, the statement also stores it as the slot's position.
+/// Returns a statement that stores a checkpoint for slot $1. The checkpoint consists of the transaction id $2 and the
+/// time $3. If `delivered` is given, it is stored as the slot's position. The statement updates nothing while another
+/// transaction has locked the relay's row.
 pub(crate) fn checkpoint(delivered: Option<Lsn>) -> String {
     format!(
         "update postrider.relay r set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{}
@@ -104,8 +105,9 @@ pub(crate) fn counted() -> String {
     )
 }
 
-/// Allows slot $1 to be advanced to `to`, which must not be beyond the end of the WAL. It runs first, so that no check
-/// takes the advance for another client's. If the slot is in use, it returns the holder's pid instead.
+/// Returns a statement that records `to` as the position of slot $1. Run it before the slot is advanced, or a check
+/// would conclude that another client has moved the slot. `to` must not be beyond the end of the WAL. If the slot is in
+/// use, the statement changes nothing and returns the pid of its holder.
 pub(crate) fn advancing(to: &str) -> String {
     let (limit, is_in_place) = (limit(), is_in_place());
     format!(

@@ -112,8 +112,8 @@ impl Admin {
     }
 }
 
-/// Marks the rows of the table or partition $1 whose ctids are listed in $2, and returns the rows for [`count_marks`].
-/// `passed` is checked again, because a ctid may have been reused by a newer row.
+/// Returns a statement that marks rows of the table or partition $1. The parameter $2 lists their ctids. The statement
+/// checks the condition `passed` again, because a newer row may have reused a ctid. Pass its result to [`count_marks`].
 pub(super) fn update_statement(outbox: &Outbox, column: &PublishedColumn, passed: &str) -> String {
     let (table, PublishedColumn { is_unmarked, assignment }) = (outbox.from(), column);
     format!(
@@ -124,7 +124,7 @@ pub(super) fn update_statement(outbox: &Outbox, column: &PublishedColumn, passed
     )
 }
 
-/// The number of updated rows that now have their mark. A trigger may have restored the old value.
+/// Counts the updated rows that are now marked. An updated row can remain unmarked if a trigger restores the old value.
 pub(super) fn count_marks(updated: &[Row]) -> u64 {
     updated.iter().filter(|row| row.get::<_, Option<bool>>(0) == Some(true)).count() as u64
 }

@@ -28,7 +28,7 @@ from pg_trigger t join pg_class c on c.oid = t.tgrelid
 where c.oid = $1::oid and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 1 = 1 and t.tgtype & $2::integer <> 0";
 const ON_DELETE: &str = "8";
 const ON_UPDATE: &str = "16";
-/// Without an index, the search for an unmarked row may have to scan a large table.
+/// The time limit for finding an unmarked row. Without a suitable index, the search scans the whole table.
 const SEARCH_LIMIT: &str = "3 s";
 
 /// Why a rehearsal that did not fail is incomplete, if it is.
@@ -128,7 +128,7 @@ fn regardless(condition: &str) -> String {
     format!("(num_nulls({condition}) >= 0)")
 }
 
-/// Locks a row that matches `condition` and that no other transaction has locked.
+/// Finds one row that matches `condition`, and locks it. Rows that are already locked are skipped.
 async fn lock_sample(
     admin: &Admin,
     what: &str,

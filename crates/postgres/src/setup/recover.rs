@@ -69,7 +69,8 @@ impl Admin {
         self.require_source(target.slot(), Source::Wal).await?;
         if recovery.slot != SlotRepair::None {
             match self.create_objects(target, on_progress).await {
-                // The relay's role can neither upgrade the schema nor restore a grant, and a slot needs neither.
+                // An automatic recovery runs as the relay's role, which may not change the schema. It can continue
+                // without those changes if the objects for the backfill exist.
                 Err(Error::Stop(problem))
                     if problem.reason == Reason::Rights && self.can_copy(target).await? => {}
                 result => result?,

@@ -118,7 +118,8 @@ impl Admin {
 
     /// Advances a slot, skipping the events in between. Returns its new position.
     pub async fn slot_advance(&self, slot: &str, to: AdvanceTo) -> Result<Lsn, Error> {
-        // The record and the advance need the same position. Each would find another end of the WAL by itself.
+        // The target is limited to the end of the WAL here, so that the recorded position and the slot use the same
+        // value.
         let end = self.position("pg_current_wal_insert_lsn()").await?.unwrap_or_default();
         let position = match to {
             AdvanceTo::Lsn(lsn) => lsn.min(end),

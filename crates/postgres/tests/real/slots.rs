@@ -42,7 +42,7 @@ async fn an_advanced_slot_is_still_the_recorded_one() -> Result<()> {
     Ok(())
 }
 
-/// More WAL is flushed during the advance, at least by the commit that records it.
+/// The commit that records the advance flushes more WAL, so the end of the WAL moves during the command.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_is_advanced_beyond_the_flushed_wal_is_still_the_recorded_one() -> Result<()> {
     let env = TestEnv::ready("beyond").await?;

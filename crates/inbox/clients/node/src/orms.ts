@@ -50,7 +50,7 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
   return (work) => database.transaction((tx) => work(tx, asQueryable(tx)));
 }
 
-/** Drizzle never gives a connection back if BEGIN fails on it, so outages would use up the pool for good. */
+/** Runs a transaction, and releases its connection if BEGIN fails. Drizzle does not release it in that case. */
 async function withoutLeak<D extends object>(database: D, run: (view: D) => Promise<unknown>) {
   let release: ((destroy: boolean) => void) | undefined;
   const view = withClient(database as Record<string, unknown>, (pool) => {
@@ -67,7 +67,7 @@ async function withoutLeak<D extends object>(database: D, run: (view: D) => Prom
     try {
       release?.(true);
     } catch {
-      // Drizzle has given it back.
+      // Drizzle has already released the connection.
     }
     throw error;
   }

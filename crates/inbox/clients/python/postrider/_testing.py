@@ -82,7 +82,7 @@ def _event(row: dict[str, Any]) -> Event:
 
 
 def sessions_like(session: Any) -> Any:
-    """Makes SQLAlchemy sessions with the class, and so the listeners, and the settings of a test's own."""
+    """Returns a factory for sessions that have the same class, listeners and settings as `session`."""
     if hasattr(session, "session_factory"):  # A scoped session.
         return session
     settings = {"info": session.info, "autoflush": session.autoflush}

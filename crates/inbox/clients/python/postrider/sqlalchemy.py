@@ -106,7 +106,7 @@ class _LentSession:
         self._finished = True
 
     def _swap_options(self) -> None:
-        """Keeps options such as `schema_translate_map` from the other handlers that share the connection."""
+        """Swaps the execution options, so that the handlers of a batch do not see each other's options."""
         connection = cast(Connection, self._session.bind)
         self._options, connection._execution_options = connection._execution_options, self._options
 
@@ -148,7 +148,7 @@ class _Muted:
 
 
 def _keep_on_connection(session: Session) -> None:
-    """An overridden `get_bind` can return the engine, whose other connections commit by themselves."""
+    """Makes the session use the inbox's connection even if an overridden `get_bind` returns the engine."""
     choose, connection = session.get_bind, cast(Connection, session.bind)
 
     def get_bind(*arguments: Any, **options: Any) -> object:
@@ -200,7 +200,7 @@ def _current(registry: Any, session: object) -> Iterator[None]:
 
 
 class _Rejoining:
-    """Leads back to a handler's session after `remove()`. A new session would commit by itself."""
+    """Returns the handler's session after `remove()`. A new session would use another transaction."""
 
     lent: ClassVar[dict[object, object]] = {}
 

@@ -18,7 +18,7 @@ use crate::sql::text::{Sql, sql};
 ///
 /// The latest record that concerns the row decides. A record of reuse concerns the events that were written after it, so
 /// it shields them from earlier cancellations. A cancellation concerns a replay of the event only if it came before the
-/// due time, or if it stopped the original, which is the version since the last reuse.
+/// due time, or if it stopped the original event. If the id was reused, earlier events with that id are ignored.
 ///
 /// The hash is bounded instead of compared, so that only the index `cancellation_latest` provides the order.
 pub(crate) static CANCELLED: Sql = sql! {"coalesce((

@@ -73,8 +73,9 @@ impl Records {
             return format!("{inserted_us} > extract(epoch from q.committed_at) * 1000000");
         }
         let Some(time) = outbox.time() else { return "false".to_owned() };
-        // The application's clock may be ahead, but then the stored message has the same time. `emit` can reuse a cancelled
-        // id within one second, and leaves a record when it does.
+        // A time after the commit does not prove a later insert, because the application's clock may be ahead. The row
+        // is therefore a new event only if its time differs from that of the stored message, or if `emit` has recorded
+        // a reuse of the id.
         let is_reused = self.schema.or_null(
             SchemaLevel::SCHEDULING,
             "exists (select from postrider.cancellation c
@@ -90,7 +91,8 @@ impl Records {
 /// Counts the rows of the slot's last backfill that are in the quarantine table, for each state.
 #[doc(hidden)]
 pub async fn stored_backfill_rows(admin: &Admin, slot: &str) -> Result<BTreeMap<String, u64>, Error> {
-    // With polling, each row has its own position. Older schemas store only the number of rows and their end.
+    // With the WAL source, all rows of a backfill share one position. With polling, each row has its own. Older schemas
+    // do not store these positions, so they are assumed to be consecutive.
     let recorded = SchemaLevel::read(admin).await?.or_null(SchemaLevel::TIMERS, "r.existing_positions");
     let statement = format!(
         "select q.state, count(*) from postrider.relay r, int8(r.existing_lsn - '0/0') lsn,

@@ -49,7 +49,7 @@ impl Code {
 findings! {
 1 Configuration "configuration" "error"
     "`postgres.url` or `rabbitmq.url` is missing or invalid, or `http.token_file` cannot be read."
-    "Set it."
+    "Correct the setting that the message names."
 2 PostgresUnreachable "postgres_unreachable" "error"
     "PostgreSQL is unreachable, starting up, out of connections, or a standby."
     "Start the server, or correct the host in `postgres.url`."
@@ -58,7 +58,7 @@ findings! {
     "Connect directly, or use [polling](polling.md)."
 4 Password "postgres_password" "error" [FindingCode::Stop(Reason::Password)]
     "The server rejected the password."
-    "Correct the password, or the role. The server's log says what is wrong."
+    "Find the cause in the server's log, and correct the configured password or the role."
 5 Login "postgres_login" "error" [FindingCode::Stop(Reason::Login)]
     "The role does not exist, lacks `LOGIN`, or is rejected by `pg_hba.conf`. Or a connection limit is \
      too low, which is a warning if only spare connections are refused."
@@ -231,7 +231,7 @@ findings! {
     "Check `cacertfile`, `certfile` and `keyfile` in `rabbitmq.url`."
 62 BrokerLogin "broker_login" "error"
     "The broker rejected the user name or password."
-    "Correct the password, or the user. The broker's log says what is wrong."
+    "Find the cause in the broker's log, and correct the configured password or the user."
 63 Vhost "vhost" "error"
     "The virtual host is missing, or the user may not use it."
     "`rabbitmqctl add_vhost`, `rabbitmqctl set_permissions`"

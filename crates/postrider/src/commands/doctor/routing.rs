@@ -48,7 +48,7 @@ pub(super) async fn check(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (exchange, keys) in destinations.iter().take(EXCHANGES_MAX) {
-        // The relay declares only the exchange of its own settings.
+        // The relay declares only `rabbitmq.exchange`. Every other exchange must already exist.
         let declare = settings.declare && *exchange == settings.exchange;
         let settings = Settings { exchange: exchange.clone(), declare, ..settings.clone() };
         let Ok(Some((key, refusal))) = Box::pin(first_refused_key(endpoint, &settings, keys)).await else {

@@ -80,7 +80,8 @@ pub(super) async fn collect(
     Ok(events)
 }
 
-/// Whether `stored` can come from `row`, and not from another row that has used the same id for a scheduled event.
+/// Returns false if `stored` is a scheduled event that was written by another outbox row with the same id. A stored
+/// event belongs to the last row that was inserted at or before its commit time.
 fn is_version_of(stored: &StoredEvent, row: &FoundRow, rows: &[FoundRow]) -> bool {
     let Some((inserted_us, stored_us)) = row.inserted_us.zip(stored.due_us.and(stored.committed_us)) else {
         return true;
@@ -140,7 +141,8 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
     let has_filter = !config.outbox.only.is_empty();
     let is_early = due_us.is_some_and(|due_us| due_us > now_us);
     let (state, detail, next_step) = match &row.proof {
-        // The record has the time of the call, and not that of its commit.
+        // `postrider.cancellation` stores the time at which `cancel` was called. The transaction may have committed
+        // later.
         RowProof::Passed if is_cancelled && !is_early => (
             State::Cancelled,
             "it was cancelled before it was due; if that transaction committed after the due time, it may have been sent"

@@ -16,7 +16,7 @@ async fn use_new_role(env: &mut TestEnv, attributes: &str) -> Result<String> {
     Ok(role)
 }
 
-/// The server does not say why it has refused a password, so no statement is known to help.
+/// Expects a failed login without a printed fix. The server does not report why it has rejected a password.
 async fn expect_refusal_without_fix(env: &TestEnv, possible_cause: &str) -> Result<()> {
     let log = RelayProcess::start(&env.program)?.expect_exit(1).await?;
     assert!(log.contains("SQLSTATE 28P01") && log.contains(possible_cause) && !log.contains("cure"), "{log}");

@@ -92,7 +92,7 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
 async fn the_fix_for_an_audit_trigger_includes_the_usage_of_its_schema() -> Result<()> {
     let mut env = TestEnv::new("audit usage").await?;
     env.execute(AUDIT).await?;
-    // The server reports the name in a declaration while it compiles the function.
+    // The unqualified name is in a declaration, so the error occurs while the function is compiled.
     env.execute(
         "revoke usage on schema history from public;
          set check_function_bodies = off;

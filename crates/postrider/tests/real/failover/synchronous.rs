@@ -65,7 +65,8 @@ mod extended {
 
     use super::*;
 
-    /// A backup has a walsender, but is no standby. This one does not end, because nobody reads its output.
+    /// Starts `pg_basebackup`, which has a walsender but is not a standby. The backup never finishes, because its
+    /// output is not read.
     async fn start_endless_backup(cluster: &Cluster) -> Result<Child> {
         let primary = &cluster.nodes[0];
         let backup = Command::new(primary.bin().join("pg_basebackup"))

@@ -133,7 +133,7 @@ async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
     let states = [("kept", "discarded"), ("cancelled", "cancelled"), ("late", "cancelled")];
     env.wait_rows("the cancellation", |rows| rows.len() == 4 && rows[3]["state"] == "cancelled").await?;
     relay.expect_drain().await?;
-    // A cancellation after the due time proves nothing without the stored row.
+    // Move the cancellation past the due time. Only the stored row then shows that the event was not sent.
     env.execute("update postrider.cancellation set at = at + '2 hours'").await?;
     env.execute(
         "update postrider.quarantine set changed_at = now() - interval '1 year';
@@ -180,7 +180,8 @@ async fn an_event_that_is_both_recovered_and_streamed_is_stored_once() -> Result
 async fn a_polling_recovery_counts_an_event_that_keeps_its_captured_position() -> Result<()> {
     let env = unrouted("captured position", Source::Polling).await?;
     emit(&env, "1", "reminder", TOMORROW).await?;
-    // This event has no copy, so it stays in place, and so does the one before it.
+    // The row of this event is deleted, so the recovery cannot copy it. This event and the previous one therefore keep
+    // their captured positions.
     emit(&env, "2", "placed", "").await?;
     env.execute("delete from postrider.outbox where aggregate_id = '2'").await?;
     lose_source(&env, Source::Polling).await?;

@@ -1,4 +1,4 @@
-//! A scheduled event is matched with its own outbox row, whatever the row's id and time look like.
+//! A stored scheduled event is matched with the outbox row that created it.
 
 use anyhow::Result;
 use testenv::Source;
@@ -77,7 +77,8 @@ async fn each_version_of_a_reused_id_has_its_own_state() -> Result<()> {
     env.wait_message(&id).await?;
     wait_found(&env.admin, &format!("--id {id}"), &["cancelled", "delivered"]).await?;
 
-    // This cancellation is too late for the second version, and the first one must not stand in for it.
+    // This cancellation comes after the second event was delivered. The cancelled first event must not prevent the
+    // replay.
     env.execute(&format!("select postrider.cancel('{id}')")).await?;
     expect(&env.admin, &format!("replay --id {id}"), 0).await?;
     env.wait_message(&id).await?;
