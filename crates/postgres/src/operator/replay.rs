@@ -25,7 +25,7 @@ use crate::source::backfill::order;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::records::Records;
 use crate::sql::quote::{comma_list, literal, quoted};
-use crate::sql::state::RowState::{Cancelled, Parked};
+use crate::sql::state::RowState::{Cancelled, Discarded, Parked};
 use crate::sql::state::{HAS_REPLAY_HEADER, IS_DECISION};
 use crate::sql::target::{RelayTarget, TableName};
 
@@ -172,7 +172,12 @@ impl Admin {
         let (mut cancelled, mut discarded) = (HashSet::new(), 0);
         for outbox in &plan.outboxes {
             let Some(records) = records.of_row(outbox) else { continue };
-            let columns = format!("(select every(q.state = {Cancelled}) {records} and {IS_DECISION})");
+            // The application's cancellations are left to the relay, which checks every copy. They are not all recorded
+            // here yet, so the counts would otherwise depend on the relay's progress.
+            let columns = format!(
+                "(select every(q.state = {Cancelled}) {records} and {IS_DECISION}
+                    and (q.state = {Discarded} or q.changed_by is not null))"
+            );
             let on_row = |number, row: &Row| match row.get(1) {
                 Some(true) => _ = cancelled.insert(number),
                 Some(false) => discarded += 1,

@@ -44,13 +44,17 @@ struct ResultJson {
     asked: u64,
     /// The position after the last request, or null if none was submitted.
     end_lsn: Option<String>,
-    /// Whether the relay has passed `end_lsn`, so that every event is delivered or quarantined. Null with
-    /// `--no-wait`.
+    /// Whether the relay has passed `end_lsn`, so that it has handled every event. Null with `--no-wait`.
     settled: Option<bool>,
     /// The number of events that were quarantined. Null with `--no-wait`.
     parked: Option<u64>,
     /// The number of events that the exchange routed to no queue. Null with `--no-wait`.
     unrouted: Option<u64>,
+    /// The number of submitted events that are not due yet. Null unless the replay has settled.
+    scheduled: Option<u64>,
+    /// The number of submitted events that the relay has dropped because they are cancelled. Null unless the replay has
+    /// settled.
+    dropped: Option<u64>,
     /// Whether a signal or `--cancel` ended the replay. With `--cancel`, whether a request was submitted.
     cancelled: bool,
     /// How `--since` was understood.
@@ -125,6 +129,9 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     if wait.is_some() {
         if interruption.is_none() {
             interruption = submission.settle().await?;
+        }
+        if interruption.is_none() {
+            (output.scheduled, output.dropped) = (Some(submission.scheduled), Some(submission.dropped));
         }
         output.settled = Some(interruption.is_none());
         parked = admin.parked_replay_rows(&target, before, id).await?;
@@ -208,7 +215,7 @@ fn conclude(
     if output.settled.is_none() || replay.output.json {
         return Ok(problem);
     }
-    let Submission { scheduled, withdrawn, .. } = *submission;
+    let Submission { scheduled, dropped, .. } = *submission;
     if unrouted > 0 {
         print(&format!("events that the exchange routed to no queue: {unrouted} of {}\n", output.asked))?;
     }
@@ -217,11 +224,11 @@ fn conclude(
             "events that will be sent when they are due, unless you run replay --cancel: {scheduled}\n"
         ))?;
     }
-    if withdrawn > 0 {
-        print(&format!("cancelled events, which were not sent: {withdrawn}\n"))?;
+    if dropped > 0 {
+        print(&format!("cancelled events, which were not sent: {dropped}\n"))?;
     }
     if is_complete && problem.is_none() {
-        let is_all = unrouted + scheduled + withdrawn == 0 && output.withdrawn == 0;
+        let is_all = unrouted + scheduled + dropped == 0 && output.withdrawn == 0;
         print(if is_all { "all events were delivered\n" } else { "all other events were delivered\n" })?;
     }
     Ok(problem)

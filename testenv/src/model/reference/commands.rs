@@ -169,6 +169,8 @@ impl Model {
         }
         let (parked, unrouted) = (count(&[State::Quarantined]), count(&[State::Dropped]));
         self.report.counts.extend([("/parked", parked), ("/unrouted", unrouted)]);
+        let added = [("/scheduled", count(&[State::Scheduled])), ("/dropped", rows.len() - copies.len())];
+        self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
         self.report.fails = Some(parked + unrouted > 0);
         if is_paced {
             (2..100).contains(&rows.len()).then_some(())?;

@@ -43,7 +43,7 @@ pub(super) struct Submission<'a> {
     /// The number of events that are not due yet. It is known once the replay has settled.
     pub(super) scheduled: u64,
     /// The number of events that `postrider.cancel` has cancelled.
-    pub(super) withdrawn: u64,
+    pub(super) dropped: u64,
     /// A position after the last request.
     pub(super) end: Lsn,
 }
@@ -71,7 +71,7 @@ impl<'a> Submission<'a> {
             asked: 0,
             unrouted: 0,
             scheduled: 0,
-            withdrawn: 0,
+            dropped: 0,
             end: Lsn(0),
         })
     }
@@ -125,7 +125,7 @@ impl<'a> Submission<'a> {
             }
         }
         if let Some(id) = self.id {
-            (self.scheduled, self.withdrawn) = self.admin.unsent_replay_rows(self.target.slot(), id).await?;
+            (self.scheduled, self.dropped) = self.admin.unsent_replay_rows(self.target.slot(), id).await?;
             if self.scheduled == 0 {
                 self.admin.finish_replay(id).await?;
             }
