@@ -144,6 +144,7 @@ impl Quarantine {
         if preconditions.can_publish && has_rows_to_retry && self.auto_retry.start(now) {
             self.tasks.push(Item::AutoRetry);
         }
+        self.retries.resume_due_rows(|row| self.waiting.is_sending(row));
         let waiting = || {
             let task = self.waiting.next_task(cx, now, preconditions.is_reading, preconditions.can_publish);
             task.or_else(|| self.recount.next_task(now, self.index.undelivered).filter(|_| !draining))

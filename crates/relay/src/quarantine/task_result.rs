@@ -130,6 +130,8 @@ impl Quarantine {
     ) {
         if let Task::Request { request, .. } = task {
             self.retries.on_request(request, &aggregates);
+            self.retries
+                .skip_due_rows(request.positions.iter().copied().filter(|row| self.waiting.is_sending(*row)));
         }
         match task {
             Task::Request { action: OperatorAction::Retry, .. } | Task::AutoRetry => {

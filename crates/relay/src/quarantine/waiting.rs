@@ -145,6 +145,11 @@ impl WaitingRows {
         self.survey.has_run()
     }
 
+    /// Whether the scheduled row at this position is being sent, or its outcome has yet to be recorded.
+    pub(super) fn is_sending(&self, row: Position) -> bool {
+        self.loaded.contains_key(&Unit::Row(row))
+    }
+
     /// Returns the next task on waiting rows. The kinds of task take turns, so that storing a large backlog does
     /// not keep it from being delivered.
     pub(super) fn next_task(

@@ -48,6 +48,12 @@ impl Model {
             }
         }
         if relay.process == Process::Stopped {
+            // The relay may send a due copy before it reads the request, and an unroutable copy is then dropped instead of
+            // being quarantined.
+            let is_racing = |item: &Item| {
+                item.is_replay && item.state == State::Scheduled && self.events[&item.event].is_due
+            };
+            (!selected.iter().any(|&at| is_racing(&relay.items[at]))).then_some(())?;
             (self.report.wait, self.report.fails) = (Wait::Briefly, Some(true));
             relay.requests.push(QueuedRequest { command, items: selected });
             return Some(());

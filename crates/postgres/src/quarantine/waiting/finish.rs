@@ -11,8 +11,8 @@ use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::{Parameter, Transaction};
 use crate::sql::position;
-use crate::sql::state::DEFERRED;
-use crate::sql::state::RowState::{Cancelled, Parked, Waiting};
+use crate::sql::state::RowState::{Cancelled, Delivered, Parked, Waiting};
+use crate::sql::state::{DEFERRED, UNDELIVERED};
 
 /// The rows `q` at the positions in $2 and $3, with their number `at` in those arrays.
 const NAMED: &str = "
@@ -42,14 +42,7 @@ impl Transaction<'_> {
         replays: &[ReplayProgress],
     ) -> Result<(), Error> {
         if !delivered.is_empty() {
-            let (lsns, indexes) = position::of_all(delivered);
-            // A row that was cancelled while its event was at the broker must not claim that it was never sent.
-            let delete = format!(
-                "delete from postrider.quarantine
-                 where ctid = any (array(select q.place from {NAMED} where q.state in {DEFERRED} or q.state = {Cancelled}))
-                 returning state, {SIZE} as size"
-            );
-            self.remove(&delete, &[(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)]).await?;
+            self.record_deliveries(delivered).await?;
         }
         if !failed.is_empty() {
             self.park_failed(failed).await?;
@@ -64,6 +57,29 @@ impl Transaction<'_> {
             self.execute(ADD_PROGRESS, &columns.each_ref().map(|column| (column as _, Type::INT8_ARRAY)))
                 .await?;
         }
+        Ok(())
+    }
+
+    async fn record_deliveries(&self, delivered: &[Position]) -> Result<(), Error> {
+        let (lsns, indexes) = position::of_all(delivered);
+        let named: [Parameter<'_>; 2] = [(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
+        // A row that was cancelled while its event was at the broker must not claim that it was never sent.
+        let delete = format!(
+            "delete from postrider.quarantine
+             where ctid = any (array(select q.place from {NAMED} where q.state in {DEFERRED} or q.state = {Cancelled}))
+             returning state, {SIZE} as size"
+        );
+        if usize::try_from(self.remove(&delete, &named).await?) == Ok(delivered.len()) {
+            return Ok(());
+        }
+        // `scheduled send` may have released a row while its event was at the broker. The command reads the result from
+        // that row, so the row is kept.
+        let mark = format!(
+            "update postrider.quarantine set state = {Delivered}, changed_at = now()
+             where ctid = any (array(select q.place from {NAMED} where q.state in {UNDELIVERED}))"
+        );
+        let marked = self.execute(&mark, &named).await?;
+        self.count(RowCounts { quarantined: -marked.cast_signed(), ..RowCounts::default() });
         Ok(())
     }
 

@@ -1,11 +1,15 @@
 //! Scheduled events: `emit` with `due_at`, `cancel`, and `postrider scheduled`.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use testenv::eventually;
+use testenv::link::Link;
+use testenv::link::frame::Protocol;
 use testenv::relay::Program;
 
-use crate::support::{LIMIT, TestEnv, expect};
+use crate::support::{LIMIT, TestEnv, expect, observe_for};
 
 /// An `emit` call for the aggregate `order/AGGREGATE` that is due after `delay`.
 fn emit(aggregate: &str, delay: &str) -> String {
@@ -96,6 +100,37 @@ async fn operators_list_send_and_cancel_pending_events() -> Result<()> {
     assert_eq!(env.next_message().await?.message_id(), ids[2]);
     env.expect_empty_queue().await?;
     relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn sending_an_event_that_is_already_at_the_broker_does_not_repeat_it() -> Result<()> {
+    for is_routed in [true, false] {
+        let mut env = TestEnv::new("send when due").await?;
+        let link = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
+        env.set("rabbitmq.url", &link.through(&env.scope.amqp_url()));
+        env.set("retry.attempts", "1");
+        let mut relay = env.start_relay().await?;
+        env.wait_message(&env.write_event().await?).await?;
+        if !is_routed {
+            env.queue.unbind(env.name(), "#").await?;
+        }
+        link.stall();
+        let id = schedule(&env, "1", "1 second").await?;
+        env.wait_states(&[("1", "scheduled")]).await?;
+        observe_for(Duration::from_millis(1500)).await;
+        expect(&env.admin, "scheduled send --all --no-wait", 0).await?;
+        env.wait_states(&[("1", "released")]).await?;
+        link.resume();
+        if is_routed {
+            env.wait_message(&id).await?;
+        }
+        env.wait_states(&[("1", if is_routed { "delivered" } else { "parked" })]).await?;
+        relay.wait_metric("postrider_quarantine_events", &[], if is_routed { 0.0 } else { 1.0 }).await?;
+        relay.wait_metric("postrider_scheduled_events", &[], 0.0).await?;
+        relay.expect_drain().await?;
+        env.expect_empty_queue().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -34,6 +34,8 @@ pub(crate) struct RetryBatch {
     more: bool,
     /// The number of loaded rows of each unit.
     units: BTreeMap<Unit, usize>,
+    /// The rows that were released while they were already being sent because they are due. Pages skip them.
+    already_due: BTreeSet<Position>,
     /// The units that wait in `turns`, each with its first row and the number of that row's delivered messages.
     deferred: BTreeMap<Unit, (Position, u16)>,
     /// The same for the units whose deferral has ended.
@@ -52,6 +54,18 @@ impl RetryBatch {
         self.more = true;
     }
 
+    /// Keeps these rows out of the pages, because they are already being sent as scheduled rows.
+    pub(crate) fn skip_due_rows(&mut self, rows: impl IntoIterator<Item = Position>) {
+        self.already_due.extend(rows);
+    }
+
+    /// Stops skipping the rows for which `is_sending` has become false. Those that were not delivered are still released.
+    pub(crate) fn resume_due_rows(&mut self, is_sending: impl Fn(Position) -> bool) {
+        let before = self.already_due.len();
+        self.already_due.retain(|row| is_sending(*row));
+        self.more |= self.already_due.len() < before;
+    }
+
     /// The task that reads the next page, if there is room for one.
     pub(crate) fn next_page(&mut self, now: Duration) -> Option<Task> {
         if !self.has_room() {
@@ -64,7 +78,7 @@ impl RetryBatch {
         if !self.more {
             return None;
         }
-        let (mut busy, mut busy_rows) = (Vec::new(), Vec::new());
+        let (mut busy, mut busy_rows) = (Vec::new(), Vec::from_iter(self.already_due.iter().copied()));
         for unit in self.units.keys().chain(self.deferred.keys()) {
             match *unit {
                 Unit::Aggregate(key) => busy.push(key),
