@@ -377,9 +377,10 @@ impl Model {
                         item.state = if item.is_replay { State::Cancelled } else { State::Missed };
                         item.reset(&self.setup, &self.events[&item.event]);
                     }
-                    // Without its record, an event that was sent early is scheduled again.
+                    // Without its record, an event that was sent early is scheduled again or counts as cancelled.
                     let event = &self.events[&item.event];
-                    (item.state != State::Delivered || !event.is_timed() || event.is_due).then_some(())?;
+                    let needs_record = event.is_timed() && (!event.is_due || event.is_cancelled);
+                    (item.state != State::Delivered || !needs_record).then_some(())?;
                 }
                 self.recover(name)?;
             }

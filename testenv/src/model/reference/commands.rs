@@ -23,6 +23,9 @@ impl Model {
         self.report.counts.push(("/events", selected.len()));
         if command == Command::Cancel {
             self.report.counts.push(("/cancelled", selected.len()));
+            // The relay may be sending a due event, and only its acknowledgement shows that it has stopped.
+            let has_due = selected.iter().any(|&at| self.events[&relay.items[at].event].is_due);
+            self.report.fails = Some(has_due && relay.process == Process::Running && !relay.is_caught_up());
             relay.execute(command, &selected);
             for &at in &selected {
                 relay.items[at].is_withdrawn = true;

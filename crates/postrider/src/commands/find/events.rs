@@ -227,7 +227,8 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
         // A restart or a recovery can read an event that was already sent.
         Some(RowState::Cancelled) => (
             State::Cancelled,
-            "it was cancelled and will not be sent; if the cancellation came after its due time, it may have been sent before"
+            "it was cancelled and will not be sent; it may have been sent before, if the cancellation came after its due time \
+             or after scheduled send"
                 .to_owned(),
         ),
         Some(RowState::Delivered) if stored.is_erased => {
