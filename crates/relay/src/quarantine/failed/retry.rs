@@ -78,7 +78,8 @@ impl RetryBatch {
         if !self.more {
             return None;
         }
-        let (mut busy, mut busy_rows) = (Vec::new(), Vec::from_iter(self.already_due.iter().copied()));
+        let mut busy = Vec::new();
+        let mut busy_rows: Vec<_> = self.already_due.iter().copied().collect();
         for unit in self.units.keys().chain(self.deferred.keys()) {
             match *unit {
                 Unit::Aggregate(key) => busy.push(key),
