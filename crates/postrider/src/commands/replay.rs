@@ -144,20 +144,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     }
     // These problems can also accompany an interruption.
     let mut problems = Vec::from_iter(explain_parked(&parked, replay));
-    if output.missing > 0 {
-        problems.push(format!(
-            "{} could not be sent: the outbox row was deleted meanwhile, or was updated and has no unique id",
-            count(output.missing, "event")
-        ));
-    }
-    // A slot that is advanced or replaced also passes the requests.
-    let unreported = output.asked.saturating_sub(submission.done + output.parked.unwrap_or_default());
-    if unreported > 0 && output.settled == Some(true) && id.is_some() {
-        problems.push(format!(
-            "the relay has not reported a result for {}, which happens if its slot was advanced or replaced; repeat the command",
-            count(unreported, "event")
-        ));
-    }
+    problems.extend(explain_unsent(&output, &submission));
     match interruption {
         Some(interruption) => {
             problems.push(explain(&admin, &target, &submission, interruption, found.len()).await);
@@ -195,6 +182,26 @@ fn explain_parked(parked: &[(String, u64)], replay: &Replay) -> Option<String> {
     (events > 0).then(|| {
         format!("{} could not be delivered: see postrider quarantine list{hint}", count(events, "event"))
     })
+}
+
+/// Names the events that were never submitted or that the relay has passed without a result.
+fn explain_unsent(output: &ResultJson, submission: &Submission<'_>) -> Vec<String> {
+    let mut problems = Vec::new();
+    if output.missing > 0 {
+        problems.push(format!(
+            "{} could not be sent: the outbox row was deleted meanwhile, or was updated and has no unique id",
+            count(output.missing, "event")
+        ));
+    }
+    // A slot that is advanced or replaced also passes the requests.
+    let unreported = output.asked.saturating_sub(submission.done + output.parked.unwrap_or_default());
+    if unreported > 0 && output.settled == Some(true) && submission.id.is_some() {
+        problems.push(format!(
+            "the relay has not reported a result for {}, which happens if its slot was advanced or replaced; repeat the command",
+            count(unreported, "event")
+        ));
+    }
+    problems
 }
 
 /// Prints the result of a replay that was not interrupted, and returns the problem if events reached no queue.
