@@ -8,11 +8,10 @@ use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::connect::client::Parameter;
-use crate::quarantine::CANCELLED;
+use crate::quarantine::IS_WITHDRAWN;
 use crate::sql::position;
 use crate::sql::state::RowState::Scheduled;
 use crate::sql::state::States;
-use crate::sql::text::{Sql, sql};
 
 /// Selects quarantine rows. A row must match every criterion that is set, and any one value of a list. The
 /// default filter matches all rows.
@@ -41,13 +40,6 @@ impl Filter {
         *self == Filter { aggregates: self.aggregates.clone(), ..Filter::default() }
     }
 }
-
-/// The SQL condition that the scheduled row `q` will not be sent, because its event or its replay is cancelled. The relay may
-/// not change the row before it is due.
-pub(super) static IS_WITHDRAWN: Sql = sql! {"
-({CANCELLED} or q.replay_id is not null and exists (select from postrider.command c
-  where c.id > q.replay_id and c.verb = 'cancel_replay' and c.argument ->> 'slot' = q.slot
-    and to_jsonb(q.replay_id) between c.argument -> 'from' and c.argument -> 'to'))"};
 
 /// The SQL condition that the row `q` is scheduled and not cancelled.
 pub(super) fn pending() -> String {

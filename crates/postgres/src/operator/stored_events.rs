@@ -6,10 +6,11 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::events::{EventFilter, canonical_uuid, unix_us};
-use super::filter::{Condition, Filter, IS_WITHDRAWN};
+use super::filter::{Condition, Filter};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use crate::connect::admin::Admin;
 use crate::error::Error;
+use crate::quarantine::IS_WITHDRAWN;
 
 use crate::sql::position::position;
 use crate::sql::quote::{literal, text_array};

@@ -11,7 +11,8 @@ use postrider_relay::quarantine::task::{Arrival, RowCounts, TaskOutput};
 use postrider_relay::quarantine::{AggregateHash, Request};
 use tokio_postgres::types::Type;
 
-use super::{CANCELLED, Parameter, Transaction};
+use super::waiting::{CANCELLED, IS_WITHDRAWN};
+use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position;
@@ -86,14 +87,15 @@ struct Change<'a> {
 
 impl Transaction<'_> {
     /// Releases parked rows. Naming a row of scope `key` releases its whole aggregate, and naming a scheduled row sends
-    /// it at once.
+    /// it at once, unless its event or its replay has been cancelled in the meantime.
     pub(super) async fn release(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: States(&[Parked]), to: Released };
         let mut rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
         if self.schema >= SchemaLevel::SCHEDULING {
+            let is_withdrawn = if self.may_read_requests().await? { &IS_WITHDRAWN } else { &CANCELLED };
             // A plain comparison with the state would let the planner choose the index of all scheduled rows.
             let statement = format!(
-                "{} and state <> {Waiting} and not {CANCELLED}",
+                "{} and state <> {Waiting} and not {is_withdrawn}",
                 Change { from: DEFERRED, ..change }.fill(MOVE_ROW)
             );
             let sent = self.change_rows(change, &statement).await?;

@@ -17,7 +17,8 @@ use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::UNDELIVERED;
 use crate::sql::text::{Sql, sql};
 
-pub(crate) use cancel::CANCELLED;
+pub(super) use cancel::CANCELLED;
+pub(crate) use cancel::IS_WITHDRAWN;
 
 /// Makes the planner follow an index in its order, which costs the same however many rows are waiting. The penalty
 /// for an unavoidable sort would otherwise start the JIT compiler.

@@ -21,7 +21,7 @@ use crate::sql::text::{Sql, sql};
 /// due time, or if it stopped the original event. If the id was reused, earlier events with that id are ignored.
 ///
 /// The hash is bounded instead of compared, so that only the index `cancellation_latest` provides the order.
-pub(crate) static CANCELLED: Sql = sql! {"coalesce((
+pub(in crate::quarantine) static CANCELLED: Sql = sql! {"coalesce((
   select not c.reused from postrider.cancellation c
   where hashtextextended(c.outbox_id, 0) between hashtextextended(q.outbox_id, 0) and hashtextextended(q.outbox_id, 0)
     and c.outbox_id = q.outbox_id
@@ -30,6 +30,13 @@ pub(crate) static CANCELLED: Sql = sql! {"coalesce((
       where o.slot = q.slot and o.state = {Cancelled} and not exists (select from postrider.cancellation r
         where r.outbox_id = q.outbox_id and r.reused and r.at > o.committed_at and r.at <= q.committed_at)) end
   order by hashtextextended(c.outbox_id, 0) desc, c.number desc limit 1), false)"};
+
+/// The SQL condition that the scheduled row `q` will not be sent, because its event or its replay is cancelled. The relay may
+/// not change the row before it is due.
+pub(crate) static IS_WITHDRAWN: Sql = sql! {"
+({CANCELLED} or q.replay_id is not null and exists (select from postrider.command c
+  where c.id > q.replay_id and c.verb = 'cancel_replay' and c.argument ->> 'slot' = q.slot
+    and to_jsonb(q.replay_id) between c.argument -> 'from' and c.argument -> 'to'))"};
 
 /// The number of cancellations that one survey examines.
 const BATCH: i64 = 5000;

@@ -103,8 +103,12 @@ impl Transaction<'_> {
         Ok(self.query(&OLDEST, &[(&lsn, Type::PG_LSN), (&index, Type::INT8)], decode).await?.pop())
     }
 
+    pub(in crate::quarantine) async fn may_read_requests(&self) -> Result<bool, Error> {
+        Ok(self.execute(MAY_READ_REQUESTS, &[]).await? > 0)
+    }
+
     async fn requests(&self, except: Option<&[i64]>) -> Result<Vec<RequestRow>, Error> {
-        if self.execute(MAY_READ_REQUESTS, &[]).await? == 0 {
+        if !self.may_read_requests().await? {
             return Ok(Vec::new());
         }
         let parameters: [Parameter<'_>; 2] =
