@@ -48,7 +48,7 @@ use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 use text_encoding::TextEncoding;
 
-pub(crate) use waiting::IS_WITHDRAWN;
+pub(crate) use waiting::EVENT_OR_REPLAY_CANCELLED;
 
 /// A dedicated connection for the quarantine tasks of one replication session.
 ///

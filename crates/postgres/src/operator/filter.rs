@@ -8,7 +8,7 @@ use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::connect::client::Parameter;
-use crate::quarantine::IS_WITHDRAWN;
+use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
 use crate::sql::position;
 use crate::sql::state::RowState::Scheduled;
 use crate::sql::state::States;
@@ -43,7 +43,7 @@ impl Filter {
 
 /// The SQL condition that the row `q` is scheduled and not cancelled.
 pub(super) fn pending() -> String {
-    format!("q.state = {Scheduled} and not {IS_WITHDRAWN}")
+    format!("q.state = {Scheduled} and not {EVENT_OR_REPLAY_CANCELLED}")
 }
 
 /// The condition of a `where` on `postrider.quarantine q`, and its parameters, numbered from $1.

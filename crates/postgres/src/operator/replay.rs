@@ -172,8 +172,9 @@ impl Admin {
         let (mut cancelled, mut discarded) = (HashSet::new(), 0);
         for outbox in &plan.outboxes {
             let Some(records) = records.of_row(outbox) else { continue };
-            // The application's cancellations are left to the relay, which checks every copy. They are not all recorded
-            // here yet, so the counts would otherwise depend on the relay's progress.
+            // Events that the application has cancelled are not excluded here, because the relay checks each copy before
+            // it sends it. The relay may not have marked their rows yet, so excluding them would make the counts depend
+            // on its progress.
             let columns = format!(
                 "(select every(q.state = {Cancelled}) {records} and {IS_DECISION}
                     and (q.state = {Discarded} or q.changed_by is not null))"

@@ -10,7 +10,7 @@ use super::filter::{Condition, Filter};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use crate::connect::admin::Admin;
 use crate::error::Error;
-use crate::quarantine::IS_WITHDRAWN;
+use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
 
 use crate::sql::position::position;
 use crate::sql::quote::{literal, text_array};
@@ -128,7 +128,7 @@ impl Admin {
 
     async fn read_stored(&self, condition: &Condition, limit: u32) -> Result<Vec<StoredEvent>, Error> {
         let statement = format!(
-            "select {}, q.state = {Scheduled} and {IS_WITHDRAWN}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
+            "select {}, q.state = {Scheduled} and {EVENT_OR_REPLAY_CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
                {IS_REPLAY}, q.further is not null, q.cause, {}, {}, {IS_ERASED}
              from postrider.quarantine q where {} order by q.commit_lsn desc, q.index desc limit {limit}",
             event_json(Some(1024)),

@@ -11,7 +11,7 @@ use postrider_relay::quarantine::task::{Arrival, RowCounts, TaskOutput};
 use postrider_relay::quarantine::{AggregateHash, Request};
 use tokio_postgres::types::Type;
 
-use super::waiting::{CANCELLED, IS_WITHDRAWN};
+use super::waiting::{CANCELLED, EVENT_OR_REPLAY_CANCELLED};
 use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
@@ -86,16 +86,20 @@ struct Change<'a> {
 }
 
 impl Transaction<'_> {
-    /// Releases parked rows. Naming a row of scope `key` releases its whole aggregate, and naming a scheduled row sends
-    /// it at once, unless its event or its replay has been cancelled in the meantime.
+    /// Releases parked rows, so that the relay sends them.
+    ///
+    /// If the request names a row of scope `key`, the row's whole aggregate is released. If it names a scheduled row, that
+    /// row is released before its due time. A scheduled row is left unchanged if its event or its replay is cancelled.
     pub(super) async fn release(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: States(&[Parked]), to: Released };
         let mut rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
         if self.schema >= SchemaLevel::SCHEDULING {
-            let is_withdrawn = if self.may_read_requests().await? { &IS_WITHDRAWN } else { &CANCELLED };
+            // Cancelled replays are recorded in `postrider.command`, which the relay's role may be unable to read.
+            let cancelled =
+                if self.may_read_requests().await? { &EVENT_OR_REPLAY_CANCELLED } else { &CANCELLED };
             // A plain comparison with the state would let the planner choose the index of all scheduled rows.
             let statement = format!(
-                "{} and state <> {Waiting} and not {is_withdrawn}",
+                "{} and state <> {Waiting} and not {cancelled}",
                 Change { from: DEFERRED, ..change }.fill(MOVE_ROW)
             );
             let sent = self.change_rows(change, &statement).await?;

@@ -18,7 +18,7 @@ use crate::sql::state::UNDELIVERED;
 use crate::sql::text::{Sql, sql};
 
 pub(super) use cancel::CANCELLED;
-pub(crate) use cancel::IS_WITHDRAWN;
+pub(crate) use cancel::EVENT_OR_REPLAY_CANCELLED;
 
 /// Makes the planner follow an index in its order, which costs the same however many rows are waiting. The penalty
 /// for an unavoidable sort would otherwise start the JIT compiler.

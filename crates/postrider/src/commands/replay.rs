@@ -184,7 +184,8 @@ fn explain_parked(parked: &[(String, u64)], replay: &Replay) -> Option<String> {
     })
 }
 
-/// Names the events that were never submitted or that the relay has passed without a result.
+/// Returns a message for each of two problems: selected events that could not be submitted, and submitted events for which
+/// the relay has reported no result.
 fn explain_unsent(output: &ResultJson, submission: &Submission<'_>) -> Vec<String> {
     let mut problems = Vec::new();
     if output.missing > 0 {
@@ -193,7 +194,8 @@ fn explain_unsent(output: &ResultJson, submission: &Submission<'_>) -> Vec<Strin
             count(output.missing, "event")
         ));
     }
-    // A slot that is advanced or replaced also passes the requests.
+    // If an operator advances or replaces the slot, its position moves past requests that the relay has never read. The
+    // position alone therefore does not prove that the events were sent.
     let unreported = output.asked.saturating_sub(submission.done + output.parked.unwrap_or_default());
     if unreported > 0 && output.settled == Some(true) && submission.id.is_some() {
         problems.push(format!(

@@ -31,9 +31,11 @@ pub(in crate::quarantine) static CANCELLED: Sql = sql! {"coalesce((
         where r.outbox_id = q.outbox_id and r.reused and r.at > o.committed_at and r.at <= q.committed_at)) end
   order by hashtextextended(c.outbox_id, 0) desc, c.number desc limit 1), false)"};
 
-/// The SQL condition that the scheduled row `q` will not be sent, because its event or its replay is cancelled. The relay may
-/// not change the row before it is due.
-pub(crate) static IS_WITHDRAWN: Sql = sql! {"
+/// An SQL condition that is true if the application has cancelled the event in the scheduled row `q`, or if the row belongs
+/// to a cancelled replay. The query must have the SELECT privilege on `postrider.command`.
+///
+/// The row's state is not a sufficient test, because the state can remain `scheduled` until the event is due.
+pub(crate) static EVENT_OR_REPLAY_CANCELLED: Sql = sql! {"
 ({CANCELLED} or q.replay_id is not null and exists (select from postrider.command c
   where c.id > q.replay_id and c.verb = 'cancel_replay' and c.argument ->> 'slot' = q.slot
     and to_jsonb(q.replay_id) between c.argument -> 'from' and c.argument -> 'to'))"};

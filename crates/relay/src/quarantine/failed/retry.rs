@@ -34,7 +34,8 @@ pub(crate) struct RetryBatch {
     more: bool,
     /// The number of loaded rows of each unit.
     units: BTreeMap<Unit, usize>,
-    /// The rows that were released while they were already being sent because they are due. Pages skip them.
+    /// Scheduled rows that the relay was already sending when a request released them. They are excluded from pages, so
+    /// that they are not sent twice.
     already_due: BTreeSet<Position>,
     /// The units that wait in `turns`, each with its first row and the number of that row's delivered messages.
     deferred: BTreeMap<Unit, (Position, u16)>,
@@ -54,12 +55,13 @@ impl RetryBatch {
         self.more = true;
     }
 
-    /// Keeps these rows out of the pages, because they are already being sent as scheduled rows.
+    /// Excludes these rows from later pages, because the relay is already sending them as scheduled events.
     pub(crate) fn skip_due_rows(&mut self, rows: impl IntoIterator<Item = Position>) {
         self.already_due.extend(rows);
     }
 
-    /// Stops skipping the rows for which `is_sending` has become false. Those that were not delivered are still released.
+    /// Stops excluding the rows for which `is_sending` returns false. If such a row was not delivered, it is still in the
+    /// state `released`, and a later page loads it.
     pub(crate) fn resume_due_rows(&mut self, is_sending: impl Fn(Position) -> bool) {
         let before = self.already_due.len();
         self.already_due.retain(|row| is_sending(*row));
