@@ -16,7 +16,7 @@ use testenv::process;
 use crate::{cargo_tool, workspace};
 
 /// The Git revision of the latest release.
-const RELEASE: &str = "e9beaeb";
+const RELEASE: &str = "8fb3d8a4";
 /// Each version of the tool reads the rustdoc output of only a few Rust versions.
 const TOOL_VERSION: &str = "0.51.0";
 
