@@ -9,6 +9,7 @@ mod dist;
 mod generate;
 mod install;
 mod scenarios;
+mod servers;
 mod slot;
 mod test;
 mod workspace;
@@ -54,6 +55,8 @@ enum Task {
     Ci,
     /// Install the system packages that the tests need
     Install(Consent),
+    /// Keep PostgreSQL and RabbitMQ running for later test runs
+    Servers(Consent),
     /// Check the repository layout, dependency boundaries and import cycles
     Tidy,
     /// Check that the library crates still offer the API of the latest release
@@ -121,6 +124,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Task::Test(arguments) => return test::run(root, arguments).await,
         Task::Ci => return test::run(root, test::Arguments::ci()).await,
         Task::Install(Consent { yes }) => _ = install::servers_and_languages(yes)?,
+        Task::Servers(Consent { yes }) => servers::run(yes).await?,
         Task::Tidy => tidy::check(root)?,
         Task::Semver => semver::check(root)?,
         Task::HttpLoad(arguments) => bench::http_load::run(root, arguments).await?,

@@ -1,7 +1,7 @@
 //! A PostgreSQL server and a RabbitMQ node, either shared by many tests or private to a fault test.
 //!
 //! Each test process starts its shared pair on first use, unless [`SHARED`] points to running servers. The test
-//! runner sets that variable when the servers come from Docker Compose.
+//! runner sets that variable when the servers come from Docker Compose, and `cargo xtask servers` prints it.
 
 use std::fs::{File, OpenOptions};
 use std::path::Path;
