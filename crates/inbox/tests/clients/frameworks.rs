@@ -1,4 +1,4 @@
-//! Runs the framework examples of `docs/inbox-libraries.md` as printed, on messages in the format of each preset.
+//! Runs the framework examples of the libraries' pages as printed, on messages in the format of each preset.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use testenv::consumer::{Message, Value};
 use testenv::{LIMIT, Link, Protocol};
 
 use crate::env::{TestEnv, message, text_header};
-use crate::project::{Example, LIBRARIES, Language, Project};
+use crate::project::{Language, Project};
 
 const BACKLOG: u32 = 500;
 
@@ -52,7 +52,7 @@ fn plain(id: &str, body: &str) -> Message {
 }
 
 async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Message) -> Result<()> {
-    let example = Example::read(LIBRARIES, heading)?;
+    let example = language.example(heading)?;
     let project = Project::build(language, &heading.replace(' ', "-"), example).await?;
     let env = TestEnv::for_examples(&[
         ("x-single-active-consumer", Value::Bool(true)),

@@ -6,7 +6,7 @@ use anyhow::Result;
 use testenv::LIMIT;
 
 use crate::env::{TestEnv, message};
-use crate::project::{Example, LIBRARIES, Language, Project, run};
+use crate::project::{Language, Project, run};
 
 #[tokio::test]
 async fn python() -> Result<()> {
@@ -17,7 +17,7 @@ async fn python() -> Result<()> {
         ruff check && ruff format --check && mypy"#;
     run_with_database(project.shell(checks)).await?;
 
-    let [asyncio, helpers] = [Example::read(LIBRARIES, "asyncio")?, Example::read(LIBRARIES, "Helpers")?];
+    let [asyncio, helpers] = [Language::Python.example("asyncio")?, Language::Python.example("Helpers")?];
     project.add_files(&asyncio)?;
     project.add_files(&helpers)?;
     let env = run_with_database(project.shell(&format!("{0} && {0}", helpers.run))).await?;

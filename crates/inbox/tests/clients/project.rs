@@ -14,7 +14,6 @@ const CRATE: &str = env!("CARGO_MANIFEST_DIR");
 const BUILD_OUTPUT: [&str; 8] =
     ["__pycache__", "bin", "dist", "jars", "node_modules", "obj", "target", "worker"];
 pub(crate) const SQL_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql");
-pub(crate) const LIBRARIES: &str = "../../docs/inbox-libraries.md";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Language {
@@ -26,15 +25,20 @@ pub(crate) enum Language {
 }
 
 impl Language {
-    /// The library's folder in `clients/`, and its heading in the manual.
+    /// The library's folder in `clients/`, and its page in the manual.
     fn names(self) -> (&'static str, &'static str) {
         match self {
-            Self::Python => ("python", "Python"),
-            Self::TypeScript => ("node", "TypeScript"),
-            Self::Go => ("go", "Go"),
-            Self::Java => ("java", "Java"),
-            Self::CSharp => ("csharp", "C#"),
+            Self::Python => ("python", "../../docs/inbox-python.md"),
+            Self::TypeScript => ("node", "../../docs/inbox-typescript.md"),
+            Self::Go => ("go", "../../docs/inbox-go.md"),
+            Self::Java => ("java", "../../docs/inbox-java.md"),
+            Self::CSharp => ("csharp", "../../docs/inbox-csharp.md"),
         }
+    }
+
+    /// An example from the library's page.
+    pub(crate) fn example(self, heading: &str) -> Result<Example> {
+        Example::read(self.names().1, heading)
     }
 
     /// Lets one test at a time use the language's package manager, whose cache all projects share.
@@ -126,10 +130,9 @@ impl Project {
             Language::Java => r#"cp -r "$CLIENTS/java/target/test-classes" driver"#,
             Language::CSharp => "",
         };
-        let (folder, heading) = language.names();
-        let mut example = Example::read(LIBRARIES, heading)?;
+        let mut example = language.example("A consumer")?;
         example.build = format!("{}\n{add_driver}", example.build);
-        Self::build(language, folder, example).await
+        Self::build(language, language.names().0, example).await
     }
 
     /// An empty project, with the toolchain of `language` if that is not Rust.
