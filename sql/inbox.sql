@@ -308,6 +308,36 @@ $$;
 revoke execute on function postrider.inbox_record_failure from public;
 grant execute on function postrider.inbox_record_failure to postrider_consumer;
 
+-- Makes a message the next one of its aggregate, if the aggregate has no baseline yet. A claim that is rolled back
+-- takes its baseline with it, so the next number would become the baseline and the message itself would be stale. Call
+-- this before inbox_record_failure and inbox_start_attempt, unless you claim with start_at_one. It does nothing
+-- without a valid sequence number, or if the message is completed.
+create or replace function postrider.inbox_set_baseline(
+    consumer   text,
+    message_id text,
+    aggregate  text,
+    seq        bigint,
+    source     text default ''
+)
+returns void language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
+#variable_conflict use_variable
+begin
+    perform postrider.inbox_check(consumer, '-', source);
+    -- The insert would wait for a handler that has updated the row, so it runs only if there is none.
+    if seq >= 1 and octet_length(aggregate) between 1 and 1000
+        and not exists (select from postrider.inbox_sequence s
+            where s.consumer = consumer and s.source = source and s.aggregate = aggregate)
+        and (select i.status from postrider.inbox i
+            where i.consumer = consumer and i.source = source and i.message_id = message_id) is distinct from 'completed'
+    then
+        insert into postrider.inbox_sequence (consumer, source, aggregate, last_seq)
+            values (consumer, source, aggregate, seq - 1) on conflict do nothing;
+    end if;
+end
+$$;
+revoke execute on function postrider.inbox_set_baseline from public;
+grant execute on function postrider.inbox_set_baseline to postrider_consumer;
+
 -- Notes that a handler is about to run, so that the attempt counts even if it ends the process. Commit this before
 -- the claim. It costs a transaction, so the libraries call it only for redelivered messages. The note is the row's
 -- outcome, which a committed claim, inbox_record_failure and inbox_cancel_attempt remove.
@@ -401,20 +431,25 @@ grant execute on function postrider.inbox_cancel_attempt to postrider_consumer;
 -- takes pg_advisory_xact_lock_shared(1886352244, process). While one of them is slow, the process calls this
 -- function every few seconds on another connection.
 --
--- The call clears the caller of suspicion, and casts it on the processes that block the caller. It returns the
--- backends of those that have not called for 20 seconds since. The caller terminates them with its own privileges.
--- A transaction without the advisory lock is never returned.
+-- The call clears the caller of suspicion, and casts it on the processes that block the caller, and on those of the
+-- same login that are retrying a deferred message. It returns the backends of those that have not called for 20 seconds
+-- since. The caller terminates them with its own privileges. A transaction without the advisory lock is never returned.
 create or replace function postrider.inbox_heartbeat(process integer)
 returns setof integer language sql security definer set search_path = pg_catalog, pg_temp as $$
-    with running as materialized (
-        select l.objid::integer as process, l.pid, l.virtualtransaction as vxid from pg_locks l
-        where l.locktype = 'advisory' and l.classid = 1886352244 and l.objsubid = 2 and l.pid is not null
+    with held as materialized (
+        select l.classid, l.objid, l.pid, l.virtualtransaction from pg_locks l
+        where l.locktype = 'advisory' and l.classid in (1886352244, 1886352247) and l.objsubid = 2 and l.pid is not null
             and l.database = (select oid from pg_database where datname = current_database())
+    ), running as (
+        select objid::integer as process, pid, virtualtransaction as vxid from held where classid = 1886352244
     ), blocking as (
         select * from running where process <> inbox_heartbeat.process and process in (
             select theirs.process from running ours
             join running theirs on theirs.pid = any (pg_blocking_pids(ours.pid))
-            where ours.process = inbox_heartbeat.process)
+            where ours.process = inbox_heartbeat.process
+            union all
+            select retrying.process from running retrying join held using (pid) join pg_stat_activity a using (pid)
+            where held.classid = 1886352247 and a.usename = session_user)
     ), cleared as (
         -- Nothing here may wait for a lock, because a process can also freeze during its heartbeat.
         delete from postrider.inbox_suspect where id in (
@@ -760,8 +795,8 @@ $$;
 revoke execute on function postrider.inbox_prune from public;
 grant execute on function postrider.inbox_prune to postrider_consumer;
 
--- The version of the objects in this file. Raise it in each release that changes them.
+-- The version of the objects in this file and in inbox_deferred.sql. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 6 $$;
+returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 7 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;

@@ -69,9 +69,10 @@ pub use error::Error;
 pub use inbox::{Failed, Inbox, Message, Verdict, commit, content_sha256};
 pub use two_phase::{Begun, Fence, TwoPhase};
 
-/// The idempotent SQL script that creates the inbox. Run it as an administrator.
-pub const INBOX_SQL: &str = include_str!("../inbox.sql");
+/// The idempotent SQL script that creates the inbox, including its deferred messages. Run it as an administrator.
+pub const INBOX_SQL: &str =
+    concat!(include_str!("../inbox.sql"), "\n", include_str!("../inbox_deferred.sql"));
 
-// The file is a link to `sql/inbox.sql`. Where Git does not create links, it contains only that path.
+// The files are links to those in `sql/`. Where Git does not create links, they contain only the paths.
 const _: () =
     assert!(INBOX_SQL.len() > 100, "inbox.sql must be a symbolic link: clone with core.symlinks=true");

@@ -7,7 +7,8 @@ use crate::project::{Example, Language, Project, SQL_FILES, run};
 
 const MANUAL: &str = "../../docs/testing.md";
 const PROJECTS: &str = "tests/clients/testing_projects.md";
-const FILES: &str = "outbox_partitioned.sql schema.sql coverage.sql polling.sql roles.sql inbox.sql";
+const FILES: &str =
+    "outbox_partitioned.sql schema.sql coverage.sql polling.sql roles.sql inbox.sql inbox_deferred.sql";
 
 async fn empty_database() -> Result<TestEnv> {
     let env = TestEnv::new().await?;

@@ -10,7 +10,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::source_kind::Source;
-use crate::sql::schema::{INBOX_SQL, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL};
+use crate::sql::schema::{INBOX_SCRIPTS, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// One step of `init`.
@@ -88,7 +88,7 @@ impl Admin {
     pub(super) async fn plan(&self, component: Component<'_>) -> Result<Vec<Planned>, Error> {
         let catalog = self.catalog().await?;
         let mut wanted = match component {
-            Component::Inbox => objects(INBOX_SQL),
+            Component::Inbox => INBOX_SCRIPTS.iter().flat_map(|script| objects(script)).collect(),
             Component::Relay(target) | Component::Roles(target, Source::Wal) => {
                 catalog.relay_objects(target, catalog.exists("poller"))
             }

@@ -195,7 +195,7 @@ fn first_name(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::schema::{INBOX_SQL, SQL_FILES};
+    use crate::sql::schema::{INBOX_SCRIPTS, SQL_FILES};
 
     #[test]
     fn every_sql_file_is_embedded_and_understood() {
@@ -209,7 +209,8 @@ mod tests {
 
     #[test]
     fn inbox_functions_are_never_public() {
-        for function in objects(INBOX_SQL).iter().filter(|object| object.kind == Kind::Function) {
+        let inbox = INBOX_SCRIPTS.iter().flat_map(|script| objects(script));
+        for function in inbox.filter(|object| object.kind == Kind::Function) {
             let revoke = format!("revoke execute on function postrider.{} from public", function.name);
             assert!(function.sql.contains(&revoke), "{}", function.name);
         }

@@ -11,11 +11,15 @@ pub const ROLES_SQL: &str = include_str!("../../../../sql/roles.sql");
 
 const COVERAGE_SQL: &str = include_str!("../../../../sql/coverage.sql");
 pub(crate) const POLLING_SQL: &str = include_str!("../../../../sql/polling.sql");
-pub(crate) const INBOX_SQL: &str = include_str!("../../../../sql/inbox.sql");
+const INBOX_SQL: &str = include_str!("../../../../sql/inbox.sql");
+const DEFERRED_SQL: &str = include_str!("../../../../sql/inbox_deferred.sql");
 pub(crate) const PARTITIONED_SQL: &str = include_str!("../../../../sql/outbox_partitioned.sql");
 
 /// The scripts that `postrider init` always installs, in order.
 pub(crate) const RELAY_SCRIPTS: &[&str] = &[SCHEMA_SQL, COVERAGE_SQL];
+
+/// The scripts that `postrider init --inbox` installs, in order.
+pub(crate) const INBOX_SCRIPTS: &[&str] = &[INBOX_SQL, DEFERRED_SQL];
 
 /// Every file of `sql/`: its name without the extension, and its content. All of them are idempotent.
 pub const SQL_FILES: &[(&str, &str)] = &[
@@ -25,6 +29,7 @@ pub const SQL_FILES: &[(&str, &str)] = &[
     ("inbox", INBOX_SQL),
     ("outbox_partitioned", PARTITIONED_SQL),
     ("polling", POLLING_SQL),
+    ("inbox_deferred", DEFERRED_SQL),
 ];
 
 /// Returns a row if the schema has a relation named `$1`. Unlike `to_regclass`, it needs no privilege.

@@ -1,0 +1,1 @@
+../../../../../../sql/inbox_deferred.sql

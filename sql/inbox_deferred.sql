@@ -1,0 +1,742 @@
+-- Deferred messages: keeps each aggregate in order while its handler fails. Run this file after inbox.sql, which
+-- `postrider init --inbox` does. It does not commit, and it can be run again.
+--
+-- A message that fails is stored whole and then acknowledged. Later messages of its aggregate are stored behind it.
+-- The first stored message of an aggregate is its head, and only a head is retried. A consumer works as follows:
+--
+--   For a delivery      Claim it with inbox_claim_in_order, and handle it as usual. If the handler fails, or the
+--                       verdict is defer, early or mismatch, roll back, call inbox_defer, and then acknowledge.
+--   Once a second       Call inbox_take. If it returns a message, claim that with inbox_claim_in_order, handle it,
+--                       commit or roll back, and then call inbox_settle.
+--
+-- The handler's transaction reads the table of deferred messages, but never writes or locks it. The inbox row alone
+-- guarantees one effect. Every function that writes runs in a short READ COMMITTED transaction of its own, under an
+-- advisory lock on the aggregate. No function waits for a handler while it holds that lock.
+--
+-- The functions turn off other plans than index scans, because a plan that is cached while the table is empty must
+-- still be good when the table is large.
+
+-- The states of a message are:
+--
+--   retrying   It is a head, and is tried again at due_at.
+--   blocked    It waits behind the head of its aggregate.
+--   stopped    It waits for an operator. It is a head, unless its key is null.
+--
+-- Do not delete rows with DELETE, because the next message would not become the head. Use inbox_discard.
+create table if not exists postrider.inbox_deferred (
+    number         bigint generated always as identity primary key,  -- the order of arrival
+    consumer       text not null,
+    queue          text not null,           -- only a consumer of this queue retries the message
+    source         text not null,
+    message_id     text,                    -- null if the message has no usable id
+    aggregate      text,
+    seq            bigint,
+    key            uuid,                    -- identifies the aggregate; null if the message blocks no other
+    rank           bigint not null,         -- with number, the order within the aggregate
+    state          text not null check (state in ('retrying', 'blocked', 'stopped')),
+    reason         text,                    -- failed, early, poison, crashed, mismatch or invalid; null before an attempt
+    last_error     text,
+    attempts       integer not null default 0,  -- the failed attempts since it was stored or an operator retried it
+    crashes        integer not null default 0,  -- the consecutive attempts that ran alone and did not finish
+    takes          bigint not null default 0,   -- identifies the latest attempt
+    running        text check (running in ('beside others', 'alone')),  -- set from inbox_take to inbox_settle
+    deferred_at    timestamptz not null default clock_timestamp(),
+    failing_since  timestamptz,             -- retry_for counts from here
+    stopped_at     timestamptz,
+    due_at         timestamptz,             -- of a head: its next attempt, or its next comparison with the inbox
+    bytes          bigint not null,
+    content_sha256 bytea not null,
+    properties     bytea not null,          -- everything but the body, in the caller's format
+    body           bytea not null
+);
+
+create index if not exists inbox_deferred_order on postrider.inbox_deferred (key, rank, number) where key is not null;
+
+create index if not exists inbox_deferred_due on postrider.inbox_deferred
+    (consumer, queue, due_at) where due_at is not null;
+
+create index if not exists inbox_deferred_id on postrider.inbox_deferred (message_id) where message_id is not null;
+
+-- The sequence numbers of discarded messages. Each is skipped, and its row deleted, when the aggregate reaches it.
+create table if not exists postrider.inbox_discarded_seq (
+    key uuid not null,
+    seq bigint not null,
+    primary key (key, seq)
+);
+
+-- How much a consumer may defer. A consumer without a row has the defaults.
+create table if not exists postrider.inbox_limit (
+    consumer text primary key,
+    messages bigint not null default 1000000 check (messages > 0),
+    bytes    bigint not null default 4294967296 check (bytes > 0)
+);
+
+-- The latest count of a consumer's deferred messages, which inbox_is_full compares with the limits.
+create table if not exists postrider.inbox_usage (
+    consumer   text primary key,
+    messages   bigint not null,
+    bytes      bigint not null,
+    counted_at timestamptz not null
+);
+
+-- The limits of a consumer.
+create or replace function postrider.inbox_limits(consumer text, out messages bigint, out bytes bigint)
+language sql stable security definer set search_path = pg_catalog, pg_temp as $$
+    select coalesce(min(l.messages), 1000000), coalesce(min(l.bytes), 4294967296)
+    from postrider.inbox_limit l where l.consumer = inbox_limits.consumer
+$$;
+revoke execute on function postrider.inbox_limits from public;
+grant execute on function postrider.inbox_limits to postrider_consumer;
+
+-- Identifies an aggregate of any length. A message without an aggregate is an aggregate of its own.
+create or replace function postrider.inbox_key(consumer text, source text, aggregate text, message_id text)
+returns uuid language plpgsql stable as $$
+begin
+    return encode(substr(sha256(convert_to(
+        array[consumer, source, aggregate, case when aggregate is null then message_id end]::text,
+        case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end)), 1, 16), 'hex');
+end
+$$;
+revoke execute on function postrider.inbox_key from public;
+
+-- Raises unless the transaction sees what others commit while it waits for a lock.
+create or replace function postrider.inbox_require_read_committed()
+returns void language plpgsql as $$
+begin
+    if current_setting('transaction_isolation') not in ('read committed', 'read uncommitted') then
+        raise exception 'deferred messages can be changed in READ COMMITTED only, this transaction is %',
+            upper(current_setting('transaction_isolation'))
+            using errcode = 'PR001', hint = 'begin it with: begin isolation level read committed';
+    end if;
+end
+$$;
+revoke execute on function postrider.inbox_require_read_committed from public;
+
+-- Raises unless the arguments can describe a failure.
+create or replace function postrider.inbox_check_failure(reason text, retry_for interval)
+returns void language plpgsql as $$
+begin
+    if reason not in ('failed', 'early', 'poison', 'crashed', 'mismatch') then
+        raise exception 'reason must be failed, early, poison, crashed, mismatch or null' using errcode = 'PR004';
+    end if;
+    if retry_for is null or retry_for < interval '0' then
+        raise exception 'retry_for must not be null or negative' using errcode = 'PR004';
+    end if;
+end
+$$;
+revoke execute on function postrider.inbox_check_failure from public;
+
+-- The rank of the last stored message of an aggregate, or null if it has none. The index is read backwards, because
+-- the entries of handled messages remain at the front until the table is vacuumed.
+create or replace function postrider.inbox_last_rank(key uuid)
+returns bigint language plpgsql stable
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+begin
+    return (select d.rank from postrider.inbox_deferred d where d.key = inbox_last_rank.key
+        order by d.rank desc, d.number desc limit 1);
+end
+$$;
+revoke execute on function postrider.inbox_last_rank from public;
+
+-- What the inbox knows of a message: duplicate, mismatch or stale, or null if it is still to be handled.
+create or replace function postrider.inbox_known(message postrider.inbox_deferred)
+returns text language plpgsql stable set enable_seqscan = off as $$
+declare
+    held record;
+begin
+    select i.status, i.content_sha256 into held from postrider.inbox i
+        where i.consumer = message.consumer and i.source = message.source and i.message_id = message.message_id;
+    if held.status = 'completed' then
+        return case when held.content_sha256 <> message.content_sha256 then 'mismatch' else 'duplicate' end;
+    end if;
+    if message.seq is not null and message.seq <= (select s.last_seq from postrider.inbox_sequence s
+        where s.consumer = message.consumer and s.source = message.source and s.aggregate = message.aggregate)
+    then
+        return 'stale';
+    end if;
+    return null;
+end
+$$;
+revoke execute on function postrider.inbox_known from public;
+
+-- Moves the sequence number of a message's aggregate past the discarded numbers that come next, and returns whether
+-- it has moved. It does nothing while a handler has locked the number. The next message is then early, which leads to
+-- another call.
+create or replace function postrider.inbox_skip_discarded(message postrider.inbox_deferred)
+returns boolean language plpgsql
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+declare
+    aggregate_key uuid := postrider.inbox_key(message.consumer, message.source, message.aggregate, message.message_id);
+    handled bigint;
+    reached bigint;
+begin
+    if (select max(d.seq) from postrider.inbox_discarded_seq d where d.key = aggregate_key) is null then
+        return false;
+    end if;
+    select s.last_seq into handled from postrider.inbox_sequence s
+        where s.consumer = message.consumer and s.source = message.source and s.aggregate = message.aggregate
+        for update skip locked;
+    if not found then
+        return false;
+    end if;
+    reached := handled;
+    while reached < 9223372036854775807 loop
+        perform from postrider.inbox_discarded_seq d where d.key = aggregate_key and d.seq = reached + 1;
+        exit when not found;
+        reached := reached + 1;
+    end loop;
+    delete from postrider.inbox_discarded_seq d where d.key = aggregate_key and d.seq <= reached;
+    update postrider.inbox_sequence s set last_seq = reached, updated_at = clock_timestamp()
+        where s.consumer = message.consumer and s.source = message.source and s.aggregate = message.aggregate
+        and reached > handled;
+    return reached > handled;
+end
+$$;
+revoke execute on function postrider.inbox_skip_discarded from public;
+
+-- Takes a message out of its aggregate. A mismatch is kept for an operator, and any other message is deleted. If it
+-- was the head, the next message becomes the head and is due at once. The caller has locked the aggregate.
+create or replace function postrider.inbox_remove(message postrider.inbox_deferred, verdict text)
+returns void language plpgsql
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+begin
+    if verdict = 'mismatch' then
+        update postrider.inbox_deferred d
+            set key = null, state = 'stopped', reason = 'mismatch', running = null, due_at = null,
+                stopped_at = clock_timestamp(), last_error = 'another message has this id and a different body'
+            where d.number = message.number;
+    else
+        delete from postrider.inbox_deferred d where d.number = message.number;
+    end if;
+    perform postrider.inbox_skip_discarded(message);
+    if message.state <> 'blocked' then
+        update postrider.inbox_deferred d set state = 'retrying', due_at = clock_timestamp()
+            where d.number = (select n.number from postrider.inbox_deferred n
+                where n.key = message.key and (n.key, n.rank, n.number) > (message.key, message.rank, message.number)
+                order by n.rank, n.number limit 1);
+    end if;
+end
+$$;
+revoke execute on function postrider.inbox_remove from public;
+
+-- Returns a head as it is after a failed attempt: stopped, or due after a pause. The pauses start at about a second
+-- and double up to about three minutes. The last attempt is made when retry_for ends.
+create or replace function postrider.inbox_after_failure(
+    head      postrider.inbox_deferred,
+    reason    text,
+    error     text,
+    retry_for interval
+)
+returns postrider.inbox_deferred language plpgsql as $$
+declare
+    moment timestamptz := clock_timestamp();
+    pause  interval := least(2 ^ least(head.attempts, 8), 180) * (0.75 + random() / 2) * interval '1 second';
+begin
+    head.reason := reason;
+    head.last_error := left(error, 10000);
+    head.attempts := head.attempts + 1;
+    head.failing_since := coalesce(head.failing_since, moment);
+    if reason in ('failed', 'early') and moment - head.failing_since < retry_for then
+        head.state := 'retrying';
+        head.due_at := moment + least(pause, retry_for - (moment - head.failing_since));
+    else
+        head.state := 'stopped';
+        head.stopped_at := moment;
+        head.due_at := moment + interval '1 second';
+    end if;
+    return head;
+end
+$$;
+revoke execute on function postrider.inbox_after_failure from public;
+
+-- Whether a consumer has reached one of its limits. An exact counter would make all callers wait for one row. The
+-- messages are therefore counted at random, about a hundred times while the table fills, and at intervals while it is
+-- full. A limit is typically exceeded by 1 %.
+create or replace function postrider.inbox_is_full(consumer text, size bigint)
+returns boolean language plpgsql set enable_seqscan = on as $$
+#variable_conflict use_column
+declare
+    allowed record := postrider.inbox_limits(inbox_is_full.consumer);
+    used    postrider.inbox_usage;
+    recount boolean;
+begin
+    select * into used from postrider.inbox_usage u where u.consumer = inbox_is_full.consumer;
+    if used.messages >= allowed.messages or used.bytes >= allowed.bytes then
+        recount := clock_timestamp() - used.counted_at
+            not between interval '0' and greatest(used.messages * interval '10 microseconds', interval '0.5 seconds');
+    else
+        recount := random() < 100 * greatest(1::float8 / allowed.messages, size::float8 / allowed.bytes);
+    end if;
+    if recount then
+        select count(*), coalesce(sum(d.bytes), 0) into used.messages, used.bytes
+            from postrider.inbox_deferred d where d.consumer = inbox_is_full.consumer;
+        if pg_try_advisory_xact_lock(1886352248, hashtext(inbox_is_full.consumer)) then
+            insert into postrider.inbox_usage (consumer, messages, bytes, counted_at)
+                values (inbox_is_full.consumer, used.messages, used.bytes, clock_timestamp())
+                on conflict (consumer) do update
+                set messages = excluded.messages, bytes = excluded.bytes, counted_at = excluded.counted_at;
+        end if;
+    end if;
+    return coalesce(used.messages >= allowed.messages or used.bytes >= allowed.bytes, false);
+end
+$$;
+revoke execute on function postrider.inbox_is_full from public;
+
+-- Like inbox_claim, with one more verdict:
+--   defer  the aggregate has deferred messages: roll back, and call inbox_defer; nothing is written
+--
+-- The aggregate can be given without a sequence number. To retry a message from inbox_take, pass its number as
+-- `taken`. The transaction then holds an advisory lock, which tells inbox_take that the attempt is still running.
+create or replace function postrider.inbox_claim_in_order(
+    consumer       text,
+    message_id     text,
+    source         text default '',
+    content        bytea default null,
+    aggregate      text default null,
+    seq            bigint default null,
+    start_at_one   boolean default false,
+    content_sha256 bytea default null,
+    taken          bigint default null
+)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    if taken is not null then
+        perform pg_advisory_xact_lock_shared(1886352247, (taken % 2147483648)::integer);
+    elsif postrider.inbox_last_rank(postrider.inbox_key(consumer, source, aggregate, message_id)) is not null then
+        return 'defer';
+    end if;
+    return postrider.inbox_claim(consumer, message_id, source, content,
+        case when seq is not null then aggregate end, seq, start_at_one, content_sha256);
+end
+$$;
+revoke execute on function postrider.inbox_claim_in_order from public;
+grant execute on function postrider.inbox_claim_in_order to postrider_consumer;
+
+-- Like inbox_start_attempt, for a redelivered message. It allows three crashes, and has one more verdict:
+--   defer  the aggregate has deferred messages: call inbox_defer
+create or replace function postrider.inbox_start_in_order(
+    consumer   text,
+    message_id text,
+    aggregate  text,
+    alone      boolean default true,
+    source     text default '',
+    out verdict         text,
+    out attempts        integer,
+    out first_failed_at timestamptz,
+    out last_error      text
+)
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    if postrider.inbox_last_rank(postrider.inbox_key(consumer, source, aggregate, message_id)) is not null then
+        verdict := 'defer';
+        return;
+    end if;
+    select a.* into verdict, attempts, first_failed_at, last_error
+        from postrider.inbox_start_attempt(consumer, message_id, 3, alone, source) a;
+end
+$$;
+revoke execute on function postrider.inbox_start_in_order from public;
+grant execute on function postrider.inbox_start_in_order to postrider_consumer;
+
+-- Stores a delivered message that was not handled. Commit, and then acknowledge the message unless the result is
+-- `full`. The reason says what happened:
+--   null      the verdict was defer
+--   failed    the handler failed, and is tried again for retry_for
+--   early     the verdict was early; this is treated as a failure
+--   poison    the handler can never succeed
+--   crashed   the verdict of inbox_start_in_order was exhausted
+--   mismatch  the verdict was mismatch
+--
+-- The results are:
+--   retrying, blocked, stopped  the message is stored in this state, by this call or by an earlier one
+--   duplicate, stale            as for a claim; nothing was stored
+--   full                        the consumer has reached its limit; nothing was stored, so call again later
+--
+-- A message without a usable id is stored as stopped, with the reason `invalid`. Like a mismatch, it blocks no other.
+create or replace function postrider.inbox_defer(
+    consumer   text,
+    message_id text,
+    body       bytea,
+    properties bytea,
+    retry_for  interval,
+    reason     text default null,
+    error      text default null,
+    queue      text default '',
+    source     text default '',
+    aggregate  text default null,
+    seq        bigint default null
+)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp set lock_timeout = '5s'
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    message   postrider.inbox_deferred;
+    other     record;
+    known     text;
+    last_rank bigint;
+    displaced bigint;
+begin
+    perform postrider.inbox_require_read_committed();
+    perform postrider.inbox_check(consumer, '-', source);
+    perform postrider.inbox_check_failure(reason, retry_for);
+    if body is null or properties is null or queue is null or octet_length(queue) > 255 then
+        raise exception 'body, properties and queue (up to 255 bytes) must not be null' using errcode = 'PR004';
+    end if;
+    message.consumer := consumer;
+    message.source := source;
+    message.message_id := case when octet_length(message_id) between 1 and 255 then message_id end;
+    message.aggregate := aggregate;
+    message.seq := case when seq >= 1 and octet_length(aggregate) between 1 and 1000 then seq end;
+    message.content_sha256 := sha256(body);
+    message.bytes := octet_length(body)::bigint + octet_length(properties);
+    message.attempts := 0;
+
+    if message.message_id is null then
+        known := 'invalid';
+    else
+        if reason in ('failed', 'poison', 'crashed') then
+            perform postrider.inbox_set_baseline(consumer, message_id, aggregate, message.seq, source);
+        end if;
+        message.key := postrider.inbox_key(consumer, source, aggregate, message_id);
+        perform pg_advisory_xact_lock(1886352246, hashtext(message.key::text));
+        -- The stored message counts its own attempts from here on.
+        delete from postrider.inbox i where i.ctid = (select o.ctid from postrider.inbox o
+            where o.consumer = consumer and o.source = source and o.message_id = message_id
+            and (o.status in ('received', 'failed')) is true for update skip locked);
+        for other in select d.state, d.key, d.content_sha256 from postrider.inbox_deferred d
+            where d.message_id = message_id and d.consumer = consumer and d.source = source
+        loop
+            if other.content_sha256 = message.content_sha256 then
+                return other.state;
+            elsif other.key is not null then
+                known := 'mismatch';
+            end if;
+        end loop;
+        if postrider.inbox_skip_discarded(message) and reason = 'early' then
+            reason := null;
+        end if;
+        known := coalesce(postrider.inbox_known(message), known);
+        if known in ('duplicate', 'stale') then
+            return known;
+        end if;
+    end if;
+
+    if known is not null then
+        message.key := null;
+        message.rank := 0;
+        message.state := 'stopped';
+        message.reason := known;
+        message.stopped_at := clock_timestamp();
+        message.last_error := case known
+            when 'mismatch' then 'another message has this id and a different body'
+            else coalesce(left(error, 10000), 'the message id is missing or longer than 255 bytes') end;
+    else
+        -- A message without a sequence number stays behind all that arrived before it.
+        last_rank := postrider.inbox_last_rank(message.key);
+        message.rank := coalesce(message.seq, last_rank, 0);
+        if message.rank < last_rank then
+            select case when d.rank > message.rank then d.number end into displaced
+                from postrider.inbox_deferred d where d.key = message.key order by d.rank, d.number limit 1;
+        end if;
+        if last_rank is not null and displaced is null then
+            message.state := 'blocked';
+        elsif reason is null or reason = 'mismatch' then
+            message.state := 'retrying';
+            message.due_at := clock_timestamp();
+        else
+            message := postrider.inbox_after_failure(message, reason, error, retry_for);
+        end if;
+    end if;
+
+    -- A missing predecessor is stored even beyond the limit, because the messages that fill it may be waiting for it.
+    if displaced is null and postrider.inbox_is_full(consumer, message.bytes) then
+        return 'full';
+    end if;
+    update postrider.inbox_deferred d
+        set state = 'blocked', due_at = null, running = null, attempts = 0, crashes = 0, failing_since = null,
+            stopped_at = null, reason = null, last_error = null
+        where d.number = displaced;
+    insert into postrider.inbox_deferred (
+        consumer, queue, source, message_id, aggregate, seq, key, rank, state, reason, last_error, attempts,
+        failing_since, stopped_at, due_at, bytes, content_sha256, properties, body)
+    values (
+        consumer, queue, source, message.message_id, aggregate, message.seq, message.key, message.rank, message.state,
+        message.reason, message.last_error, message.attempts, message.failing_since, message.stopped_at,
+        message.due_at, message.bytes, message.content_sha256, properties, body);
+    return message.state;
+end
+$$;
+revoke execute on function postrider.inbox_defer from public;
+grant execute on function postrider.inbox_defer to postrider_consumer;
+
+-- Starts an attempt at the head that has been due for longest. It never waits. Commit before the claim, so that the
+-- attempt counts even if it ends the process. The verdicts are:
+--   retry  claim and handle the returned message, and then pass its number and attempt to inbox_settle
+--   idle   nothing is due: call again in about a second
+--   again  the call has only done housekeeping: call again at once
+--   alone  an earlier attempt did not finish: call again with `alone` when no other handler is running
+--   slow   another attempt has been running for long: call inbox_heartbeat, and then call again
+--
+-- As in inbox_start_attempt, a crash is blamed on a message only if it ran alone. Three such crashes in a row stop it.
+-- A head is offered again ten seconds after it was taken, unless its claim is still open.
+--
+-- Pass the returned bookmark to the next call. It lets that call skip the index entries of finished attempts, which
+-- remain until the table is vacuumed. The bookmark stays two seconds behind, so that it does not pass a row that is
+-- not committed yet. Once a minute it is ignored, for transactions that take longer.
+create or replace function postrider.inbox_take(
+    consumer text,
+    queue    text default '',
+    alone    boolean default true,
+    inout bookmark text default null,
+    out verdict    text,
+    out number     bigint,
+    out attempt    bigint,
+    out source     text,
+    out message_id text,
+    out aggregate  text,
+    out seq        bigint,
+    out properties bytea,
+    out body       bytea
+)
+language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    moment     timestamptz := clock_timestamp();
+    start_at   timestamptz := to_timestamp(nullif(split_part(bookmark, ' ', 1), '')::float8);
+    rewound_at timestamptz := to_timestamp(nullif(split_part(bookmark, ' ', 2), '')::float8);
+    first_due  timestamptz;
+    candidate  record;
+    head       postrider.inbox_deferred;
+    known      text;
+    examined   integer := 0;
+begin
+    perform postrider.inbox_require_read_committed();
+    perform postrider.inbox_check(consumer, '-', '');
+    if queue is null or alone is null then
+        raise exception 'queue and alone must not be null' using errcode = 'PR004';
+    end if;
+    if (moment - rewound_at between interval '0' and interval '1 minute') is not true then
+        start_at := '-infinity';
+        rewound_at := moment;
+    end if;
+    -- If the server crashes before this commit is on disk, the message is only taken again.
+    if pg_current_xact_id_if_assigned() is null then
+        perform set_config('synchronous_commit', 'off', true);
+    end if;
+
+    verdict := 'idle';
+    for candidate in select d.number, d.key, d.due_at from postrider.inbox_deferred d
+        where d.consumer = consumer and d.queue = queue and d.due_at between start_at and moment order by d.due_at
+    loop
+        first_due := coalesce(first_due, candidate.due_at);
+        continue when not pg_try_advisory_xact_lock(1886352246, hashtext(candidate.key::text));
+        -- Each lock is held until the commit, so their number is limited.
+        examined := examined + 1;
+        if examined > 20 then
+            verdict := 'again';
+            exit;
+        end if;
+        select * into head from postrider.inbox_deferred d where d.number = candidate.number;
+        continue when (head.due_at <= moment) is not true;
+
+        known := postrider.inbox_known(head);
+        if known in ('duplicate', 'mismatch') or known = 'stale' and head.state = 'stopped' then
+            perform postrider.inbox_remove(head, known);
+            verdict := 'again';
+            continue;
+        elsif head.state = 'stopped' then
+            -- Another process may have been handling a copy when this one was stopped. The intervals double.
+            update postrider.inbox_deferred d
+                set due_at = moment + greatest(moment - head.stopped_at, interval '1 second')
+                where d.number = head.number;
+            continue;
+        elsif not pg_try_advisory_xact_lock(1886352247, (head.number % 2147483648)::integer) then
+            update postrider.inbox_deferred d set due_at = moment + interval '10 seconds' where d.number = head.number;
+            verdict := 'slow';
+            exit;
+        elsif head.running is not null and not alone then
+            verdict := 'alone';
+            exit;
+        end if;
+
+        head.crashes := head.crashes + (head.running is not distinct from 'alone')::integer;
+        if head.crashes >= 3 then
+            update postrider.inbox_deferred d
+                set state = 'stopped', reason = 'crashed', running = null, crashes = head.crashes,
+                    last_error = 'the process crashed, froze or was killed while the handler was running',
+                    stopped_at = moment, due_at = moment + interval '1 second'
+                where d.number = head.number;
+            continue;
+        end if;
+        update postrider.inbox_deferred d
+            set running = case when alone then 'alone' else 'beside others' end, crashes = head.crashes,
+                takes = head.takes + 1, due_at = moment + interval '10 seconds'
+            where d.number = head.number;
+        select 'retry', head.number, head.takes + 1, head.source, head.message_id, head.aggregate, head.seq,
+                head.properties, head.body
+            into verdict, number, attempt, source, message_id, aggregate, seq, properties, body;
+        exit;
+    end loop;
+    -- The microsecond makes up for the rounding of to_timestamp.
+    bookmark := extract(epoch from least(first_due, moment - interval '2 seconds') - interval '1 microsecond')
+        || ' ' || extract(epoch from rewound_at - interval '1 microsecond');
+end
+$$;
+revoke execute on function postrider.inbox_take from public;
+grant execute on function postrider.inbox_take to postrider_consumer;
+
+-- Ends an attempt from inbox_take, after its transaction has committed or rolled back. The reason is failed, early or
+-- poison, as for inbox_defer. It is null after any other verdict, and if the attempt is given up without a failure.
+--
+-- The inbox decides whether the message was handled, so a commit whose answer was lost is recognised, and the same
+-- call can be repeated. The result is the message's new state, or `handled` if it is no longer stored.
+create or replace function postrider.inbox_settle(
+    number    bigint,
+    attempt   bigint,
+    retry_for interval,
+    reason    text default null,
+    error     text default null
+)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp set lock_timeout = '5s'
+set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    message postrider.inbox_deferred;
+    known   text;
+begin
+    perform postrider.inbox_require_read_committed();
+    perform postrider.inbox_check_failure(reason, retry_for);
+    -- If the server crashes before this commit is on disk, inbox_take finds the message again.
+    if pg_current_xact_id_if_assigned() is null then
+        perform set_config('synchronous_commit', 'off', true);
+    end if;
+    perform pg_advisory_xact_lock(1886352246, hashtext(d.key::text))
+        from postrider.inbox_deferred d where d.number = number;
+    select * into message from postrider.inbox_deferred d where d.number = number;
+    if not found then
+        return 'handled';
+    elsif message.key is null then
+        return message.state;
+    end if;
+    known := postrider.inbox_known(message);
+    if known is not null then
+        perform postrider.inbox_remove(message, known);
+        return case known when 'mismatch' then 'stopped' else 'handled' end;
+    end if;
+    if message.running is null or message.takes is distinct from attempt then
+        -- The message has been displaced or taken again. The attempt was slow, but it did not crash.
+        update postrider.inbox_deferred d set crashes = 0 where d.number = number and d.crashes > 0;
+        return message.state;
+    end if;
+    if postrider.inbox_skip_discarded(message) and reason = 'early' or reason is null or reason = 'mismatch' then
+        message.due_at := clock_timestamp();
+    else
+        message := postrider.inbox_after_failure(message, reason, error, retry_for);
+    end if;
+    update postrider.inbox_deferred d
+        set state = message.state, reason = message.reason, last_error = message.last_error,
+            attempts = message.attempts, crashes = 0, running = null, failing_since = message.failing_since,
+            stopped_at = message.stopped_at, due_at = message.due_at
+        where d.number = number;
+    return message.state;
+end
+$$;
+revoke execute on function postrider.inbox_settle from public;
+grant execute on function postrider.inbox_settle to postrider_consumer;
+
+-- For operators: makes a head due now, and starts its attempts and its retry_for again. The results are:
+--   retrying  the message is due, or an attempt is running
+--   blocked   it waits behind the head of its aggregate, and is unchanged
+--   stopped   it is a mismatch or has no id, so it can only be discarded
+--   missing   it is no longer stored
+create or replace function postrider.inbox_retry(number bigint)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    message postrider.inbox_deferred;
+begin
+    perform postrider.inbox_require_read_committed();
+    perform pg_advisory_xact_lock(1886352246, hashtext(d.key::text))
+        from postrider.inbox_deferred d where d.number = number;
+    select * into message from postrider.inbox_deferred d where d.number = number;
+    if not found then
+        return 'missing';
+    end if;
+    -- A blocked message can be the first of its aggregate if somebody has deleted the head with DELETE.
+    if message.key is null or message.state = 'blocked' and number <> (
+        select d.number from postrider.inbox_deferred d where d.key = message.key order by d.rank, d.number limit 1)
+    then
+        return message.state;
+    end if;
+    update postrider.inbox_deferred d
+        set state = 'retrying', attempts = 0, crashes = 0, failing_since = null, stopped_at = null,
+            due_at = case when d.running is null then clock_timestamp() else d.due_at end
+        where d.number = number;
+    return 'retrying';
+end
+$$;
+revoke execute on function postrider.inbox_retry from public;
+
+-- For operators: deletes a message without handling it. The inbox records it as completed with the outcome
+-- `discarded`, so that a later copy is a duplicate, and its sequence number is skipped. Call this in a transaction of
+-- its own. To discard several messages of an aggregate, start with the last, because a new head is due at once.
+--
+-- The call waits for a handler that is running. The results are:
+--   discarded  the message will never be handled
+--   handled    a handler has committed it first
+--   missing    it is no longer stored
+create or replace function postrider.inbox_discard(number bigint)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+#variable_conflict use_column
+declare
+    message postrider.inbox_deferred;
+    result  text := 'discarded';
+begin
+    perform postrider.inbox_require_read_committed();
+    select * into message from postrider.inbox_deferred d where d.number = inbox_discard.number;
+    if not found then
+        return 'missing';
+    end if;
+    -- These statements can wait for a handler, so they come before the lock on the aggregate.
+    if message.seq = 1 then
+        insert into postrider.inbox_sequence (consumer, source, aggregate, last_seq)
+            values (message.consumer, message.source, message.aggregate, 0) on conflict do nothing;
+    end if;
+    if message.key is not null then
+        insert into postrider.inbox as i (consumer, source, message_id, content_sha256, status, completed_at, outcome)
+            values (message.consumer, message.source, message.message_id, message.content_sha256, 'completed',
+                    clock_timestamp(), 'discarded')
+            on conflict (consumer, source, message_id) do update
+            set status = 'completed', completed_at = excluded.completed_at, outcome = 'discarded', last_error = null,
+                content_sha256 = excluded.content_sha256
+            where i.status in ('received', 'failed');
+        if not found and postrider.inbox_known(message) = 'duplicate' then
+            select case i.outcome when 'discarded' then 'discarded' else 'handled' end into result
+                from postrider.inbox i
+                where i.consumer = message.consumer and i.source = message.source and i.message_id = message.message_id;
+        end if;
+    end if;
+    perform pg_advisory_xact_lock(1886352246,
+        hashtext(postrider.inbox_key(message.consumer, message.source, message.aggregate, message.message_id)::text));
+    select * into message from postrider.inbox_deferred d where d.number = inbox_discard.number;
+    if not found then
+        return result;
+    end if;
+    -- A mismatch can carry the number of a message that is still to be handled.
+    if result = 'discarded' and message.seq is not null and not exists (
+        select from postrider.inbox_deferred d
+        where d.key = postrider.inbox_key(message.consumer, message.source, message.aggregate, null)
+        and d.rank = message.seq and d.seq = message.seq and d.number <> message.number)
+    then
+        insert into postrider.inbox_discarded_seq (key, seq)
+            values (postrider.inbox_key(message.consumer, message.source, message.aggregate, null), message.seq)
+            on conflict do nothing;
+    end if;
+    perform postrider.inbox_remove(message, result);
+    return result;
+end
+$$;
+revoke execute on function postrider.inbox_discard from public;
