@@ -59,7 +59,8 @@ impl TestEnv {
     }
 
     pub(crate) async fn with_queue(arguments: &[(&str, Value)]) -> Result<Self> {
-        Self::on_servers(shared_servers().await?, arguments).await
+        let scope = shared_scope("clients").await?;
+        Self::create(&scope.named("q"), scope, arguments).await
     }
 
     pub(crate) async fn on_servers(servers: &Pair, arguments: &[(&str, Value)]) -> Result<Self> {
@@ -69,7 +70,7 @@ impl TestEnv {
 
     /// A virtual host with the queue `reports` that the manual's examples consume.
     pub(crate) async fn for_examples(arguments: &[(&str, Value)]) -> Result<Self> {
-        let mut scope = shared_servers().await?.scope("example").await?;
+        let mut scope = shared_scope("example").await?;
         scope.take_vhost().await?;
         Self::create("reports", scope, arguments).await
     }
@@ -210,13 +211,16 @@ pub(crate) fn text_header(name: &str, value: &str) -> (String, Value) {
     (name.to_owned(), Value::Text(value.to_owned()))
 }
 
-async fn shared_servers() -> Result<&'static Pair> {
+async fn shared_scope(test: &str) -> Result<Scope> {
     static SERVERS: OnceCell<Pair> = OnceCell::const_new();
+    if std::env::var_os(testenv::pair::SHARED).is_some() {
+        return Scope::shared(test).await;
+    }
     // Several tests at a time can run six loops with eight workers each.
     let settings = vec![("max_connections".to_owned(), "500".to_owned())];
     let postgres = PostgresOptions { fsync: false, settings, ..PostgresOptions::default() };
     let is_chosen = std::env::var("TESTENV_SERVERS")
         .is_ok_and(|servers| servers == "next" || servers.contains("rabbitmq="));
     let rabbitmq = || if is_chosen { Ok(RabbitMqOptions::default()) } else { RabbitMqOptions::current() };
-    SERVERS.get_or_try_init(async || Pair::start(postgres, rabbitmq()?).await).await
+    SERVERS.get_or_try_init(async || Pair::start(postgres, rabbitmq()?).await).await?.scope(test).await
 }

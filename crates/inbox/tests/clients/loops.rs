@@ -15,8 +15,10 @@
 //! - `sleep`: waits for the milliseconds in the body, and fails if the loop is stopped meanwhile.
 //! - `busy`: waits for the milliseconds in the body, even if the loop is stopped meanwhile.
 //! - `late`: fails at once. A thread or task of it calls `handle` 50 ms later, and then prints `late ID`.
+//! - `echo`: prints `seen ID` with everything that the handler can see, and then changes the message if it can.
 //!
-//! It prints `outcome ID OUTCOME` for each attempt at a type other than `placed`.
+//! It prints `outcome ID OUTCOME` for each attempt at a type other than `placed`, and `status ready` or
+//! `status REASON: DETAIL` when its status changes. With `METRICS_PORT`, it serves its metrics for Prometheus.
 
 use std::time::Duration;
 
@@ -89,6 +91,7 @@ impl Subject {
             workers,
             batch_size,
             batch_wait: Duration::from_millis(10),
+            retry_for: None,
             variable: None,
         };
         adjust(&mut settings);
@@ -99,6 +102,17 @@ impl Subject {
 impl Loop {
     pub(crate) const ALL: [Self; 6] =
         [Self::Python, Self::Asyncio, Self::TypeScript, Self::Go, Self::Java, Self::Rust];
+
+    /// The loops that `CONFORMANCE_LOOP` lists, such as `python,go`, or all of them.
+    pub(crate) fn selected() -> Result<Vec<Self>> {
+        let Ok(names) = std::env::var("CONFORMANCE_LOOP") else { return Ok(Self::ALL.into()) };
+        names.split(',').map(Self::parse).collect()
+    }
+
+    pub(crate) fn parse(name: &str) -> Result<Self> {
+        let found = Self::ALL.into_iter().find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name));
+        found.with_context(|| format!("unknown loop {name:?}: choose from {:?}", Self::ALL))
+    }
 
     async fn start_driver(self, settings: DriverSettings) -> Result<Driver> {
         let (language, line) = match self {
@@ -117,6 +131,7 @@ impl Loop {
             .env("AMQP_URL", settings.amqp_url)
             .env("PREFETCH", settings.prefetch.to_string())
             .env("EARLY_WAIT_MS", settings.early_wait.as_millis().to_string())
+            .env("RETRY_FOR_MS", settings.retry_for.unwrap_or_default().as_millis().to_string())
             .env("WORKERS", settings.workers.to_string())
             .env("BATCH_SIZE", settings.batch_size.to_string())
             .env("BATCH_WAIT_MS", settings.batch_wait.as_millis().to_string());

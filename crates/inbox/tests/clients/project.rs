@@ -184,7 +184,7 @@ impl Project {
         let script = format!("cd \"$PROJECT\"\n{}", script.replace(" && ", "\n"));
         command.args(["-ec", &script]).stdin(Stdio::null());
         command.env("PROJECT", self.root.join("project")).env("CLIENTS", self.root.join("clients"));
-        command.env("SQL_FILES", SQL_FILES);
+        command.env("SQL_FILES", SQL_FILES).env("DOCS", Path::new(CRATE).join("../../docs"));
         command.env("NUGET_PACKAGES", self.root.join("nuget")).envs([
             // These save time, and keep the tools from phoning home or leaving build servers behind.
             ("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"),

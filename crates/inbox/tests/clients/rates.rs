@@ -12,7 +12,7 @@ mod rust_driver;
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use env::{TestEnv, aggregate, typed};
 use loops::{Loop, Subject};
 use modes::Mode;
@@ -21,7 +21,7 @@ use testenv::{Pair, PostgresOptions, RabbitMqOptions};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let chosen = std::env::args().skip(1).map(|name| parse_loop(&name)).collect::<Result<Vec<_>>>()?;
+    let chosen = std::env::args().skip(1).map(|name| Loop::parse(&name)).collect::<Result<Vec<_>>>()?;
     let postgres = PostgresOptions { fsync: true, ..PostgresOptions::default() };
     let servers = Pair::start(postgres, RabbitMqOptions::current()?).await?;
     println!(
@@ -49,11 +49,6 @@ async fn main() -> Result<()> {
         println!();
     }
     Ok(())
-}
-
-fn parse_loop(name: &str) -> Result<Loop> {
-    let found = Loop::ALL.into_iter().find(|subject| format!("{subject:?}").eq_ignore_ascii_case(name));
-    found.with_context(|| format!("unknown loop {name:?}: choose from {:?}", Loop::ALL))
 }
 
 /// Returns the messages per second with which a backlog is handled. Its first fifth is a warm-up.

@@ -19,11 +19,13 @@ pub(crate) struct DriverSettings {
     pub(crate) queue: String,
     pub(crate) database_url: String,
     pub(crate) amqp_url: String,
+    /// 0 selects the default of the library.
     pub(crate) prefetch: u16,
     pub(crate) early_wait: Duration,
     pub(crate) workers: usize,
     pub(crate) batch_size: usize,
     pub(crate) batch_wait: Duration,
+    pub(crate) retry_for: Option<Duration>,
     /// An environment variable for the drivers that are processes.
     pub(crate) variable: Option<(&'static str, String)>,
 }

@@ -99,7 +99,7 @@ side_by_side! {
 /// Runs a scenario for every loop at once, and names all loops that fail.
 async fn side_by_side(scenario: &str, run: impl AsyncFn(Subject) -> Result<()>) -> Result<()> {
     let subjects =
-        Loop::ALL.into_iter().map(|kind| Subject::new(kind, scenario)).collect::<Result<Vec<_>>>()?;
+        Loop::selected()?.into_iter().map(|kind| Subject::new(kind, scenario)).collect::<Result<Vec<_>>>()?;
     let results =
         subjects.into_iter().map(async |subject| match AssertUnwindSafe(run(subject)).catch_unwind().await {
             Ok(result) => result.err().map(|error| format!("{subject:?}: {error:#}")),
