@@ -90,7 +90,7 @@ grant execute on function postrider.inbox_limits to postrider_consumer;
 
 -- Identifies an aggregate of any length. A message without an aggregate is an aggregate of its own.
 create or replace function postrider.inbox_key(consumer text, source text, aggregate text, message_id text)
-returns uuid language plpgsql stable as $$
+returns uuid language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $$
 begin
     return encode(substr(sha256(convert_to(
         array[consumer, source, aggregate, case when aggregate is null then message_id end]::text,
@@ -101,7 +101,7 @@ revoke execute on function postrider.inbox_key from public;
 
 -- Raises unless the transaction sees what others commit while it waits for a lock.
 create or replace function postrider.inbox_require_read_committed()
-returns void language plpgsql as $$
+returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 begin
     if current_setting('transaction_isolation') not in ('read committed', 'read uncommitted') then
         raise exception 'deferred messages can be changed in READ COMMITTED only, this transaction is %',
@@ -114,7 +114,7 @@ revoke execute on function postrider.inbox_require_read_committed from public;
 
 -- Raises unless the arguments can describe a failure.
 create or replace function postrider.inbox_check_failure(reason text, retry_for interval)
-returns void language plpgsql as $$
+returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 begin
     if reason not in ('failed', 'early', 'poison', 'crashed', 'mismatch') then
         raise exception 'reason must be failed, early, poison, crashed, mismatch or null' using errcode = 'PR004';
@@ -129,7 +129,7 @@ revoke execute on function postrider.inbox_check_failure from public;
 -- The rank of the last stored message of an aggregate, or null if it has none. The index is read backwards, because
 -- the entries of handled messages remain at the front until the table is vacuumed.
 create or replace function postrider.inbox_last_rank(key uuid)
-returns bigint language plpgsql stable
+returns bigint language plpgsql stable security definer set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 begin
     return (select d.rank from postrider.inbox_deferred d where d.key = inbox_last_rank.key
@@ -140,7 +140,8 @@ revoke execute on function postrider.inbox_last_rank from public;
 
 -- What the inbox knows of a message: duplicate, mismatch or stale, or null if it is still to be handled.
 create or replace function postrider.inbox_known(message postrider.inbox_deferred)
-returns text language plpgsql stable set enable_seqscan = off as $$
+returns text language plpgsql stable
+security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
 declare
     held record;
 begin
@@ -163,7 +164,7 @@ revoke execute on function postrider.inbox_known from public;
 -- it has moved. It does nothing while a handler has locked the number. The next message is then early, which leads to
 -- another call.
 create or replace function postrider.inbox_skip_discarded(message postrider.inbox_deferred)
-returns boolean language plpgsql
+returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 declare
     aggregate_key uuid := postrider.inbox_key(message.consumer, message.source, message.aggregate, message.message_id);
@@ -197,7 +198,7 @@ revoke execute on function postrider.inbox_skip_discarded from public;
 -- Takes a message out of its aggregate. A mismatch is kept for an operator, and any other message is deleted. If it
 -- was the head, the next message becomes the head and is due at once. The caller has locked the aggregate.
 create or replace function postrider.inbox_remove(message postrider.inbox_deferred, verdict text)
-returns void language plpgsql
+returns void language plpgsql security definer set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 begin
     if verdict = 'mismatch' then
@@ -227,7 +228,7 @@ create or replace function postrider.inbox_after_failure(
     error     text,
     retry_for interval
 )
-returns postrider.inbox_deferred language plpgsql as $$
+returns postrider.inbox_deferred language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 declare
     moment timestamptz := clock_timestamp();
     pause  interval := least(2 ^ least(head.attempts, 8), 180) * (0.75 + random() / 2) * interval '1 second';
@@ -253,7 +254,7 @@ revoke execute on function postrider.inbox_after_failure from public;
 -- messages are therefore counted at random, about a hundred times while the table fills, and at intervals while it is
 -- full. A limit is typically exceeded by 1 %.
 create or replace function postrider.inbox_is_full(consumer text, size bigint)
-returns boolean language plpgsql set enable_seqscan = on as $$
+returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = on as $$
 #variable_conflict use_column
 declare
     allowed record := postrider.inbox_limits(inbox_is_full.consumer);

@@ -2,6 +2,8 @@
 
 mod concurrent_claims;
 mod deduplication;
+mod deferred;
+mod deferred_model;
 mod encodings;
 mod fixture;
 mod prune;

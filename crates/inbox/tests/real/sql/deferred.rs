@@ -1,0 +1,176 @@
+//! The rules and the cost of `sql/inbox_deferred.sql` that the model test does not cover.
+
+use anyhow::{Context as _, Result};
+use testenv::Sql;
+use tokio_postgres::SimpleQueryMessage;
+
+use super::fixture::InboxDatabase;
+
+async fn database(test: &str) -> Result<(InboxDatabase, Sql)> {
+    let db = InboxDatabase::new(test, "").await?;
+    let sql = db.connect().await?;
+    sql.batch_execute("set search_path = postrider").await?;
+    Ok((db, sql))
+}
+
+/// The first column of each row, separated by spaces.
+async fn text(sql: &Sql, statements: &str) -> Result<String> {
+    let messages = sql.simple_query(statements).await.with_context(|| format!("run {statements}"))?;
+    let cells = messages.iter().filter_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get(0),
+        _ => None,
+    });
+    Ok(cells.collect::<Vec<_>>().join(" "))
+}
+
+fn defer(id: &str, arguments: &str) -> String {
+    format!("select inbox_defer('c', '{id}', 'body', '{{}}', '1 day', {arguments});")
+}
+
+const FAIL_AGAIN: &str = "update inbox_deferred set due_at = now() where state = 'retrying';
+    select inbox_settle(number, attempt, '1 day', 'failed') from inbox_take('c');";
+
+#[tokio::test]
+async fn pauses_grow_to_minutes_and_end_with_retry_for() -> Result<()> {
+    let (_db, sql) = database("pauses").await?;
+    let pause = |range: &str| format!("select due_at - now() between {range} from inbox_deferred");
+    assert_eq!(text(&sql, &(defer("a", "'failed'") + &pause("'0.7 s' and '1 min'"))).await?, "retrying t");
+    text(&sql, &FAIL_AGAIN.repeat(20)).await?;
+    assert_eq!(text(&sql, &(FAIL_AGAIN.to_owned() + &pause("'2 min' and '5 min'"))).await?, "retrying t");
+    let age = |age: &str| {
+        format!("update inbox_deferred set failing_since = now() - interval '{age}'; {FAIL_AGAIN}")
+    };
+    assert_eq!(text(&sql, &(age("23:59") + &pause("'0 s' and '61 s'"))).await?, "retrying t");
+    assert_eq!(text(&sql, &age("24:00")).await?, "stopped");
+    assert_eq!(text(&sql, &format!("select inbox_retry(1); {FAIL_AGAIN}")).await?, "retrying retrying");
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_the_consumer_of_its_queue_retries_a_message() -> Result<()> {
+    let (_db, sql) = database("queues").await?;
+    text(&sql, &defer("a", "queue => 'payments', aggregate => repeat(md5('x'), 1000)")).await?;
+    let takes = "select verdict from inbox_take('c'); select verdict from inbox_take('other', 'payments');
+        select verdict from inbox_take('c', 'payments')";
+    assert_eq!(text(&sql, takes).await?, "idle idle retry");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_stopped_head_that_another_process_has_handled_releases_its_followers() -> Result<()> {
+    let (_db, sql) = database("handled head").await?;
+    let stored = defer("a", "'poison', aggregate => 'x'") + &defer("b", "aggregate => 'x'");
+    assert_eq!(text(&sql, &stored).await?, "stopped blocked");
+    text(&sql, "select inbox_claim('c', 'a'); update inbox_deferred set due_at = now() where number = 1")
+        .await?;
+    assert_eq!(text(&sql, "select verdict from inbox_take('c')").await?, "again");
+    assert_eq!(text(&sql, "select message_id from inbox_take('c')").await?, "b");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_limit_on_bytes_admits_only_a_missing_predecessor() -> Result<()> {
+    let (_db, sql) = database("limit").await?;
+    text(&sql, "insert into inbox_limit (consumer, bytes) values ('c', 10)").await?;
+    let numbered = |seq: u32| defer(&seq.to_string(), &format!("'early', aggregate => 'x', seq => {seq}"));
+    let results = text(&sql, &[3, 4, 5, 4, 2].map(numbered).concat()).await?;
+    assert_eq!(results, "retrying blocked full blocked retrying");
+    assert_eq!(text(&sql, &format!("update inbox_limit set bytes = 100; {}", numbered(5))).await?, "blocked");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_consumer_can_call_the_functions_but_cannot_decide_or_read() -> Result<()> {
+    let (_db, sql) = database("privileges").await?;
+    text(&sql, &format!("set role postrider_consumer; {}", defer("a", "'failed'"))).await?;
+    for (statement, code) in [
+        ("select inbox_discard(1)", "42501"),
+        ("select inbox_retry(1)", "42501"),
+        ("select from inbox_deferred", "42501"),
+        (&defer("b", "'tired'"), "PR004"),
+        ("set transaction isolation level repeatable read; select inbox_take('c')", "PR001"),
+    ] {
+        let error = sql.batch_execute(statement).await.expect_err(statement);
+        assert_eq!(error.code().map(tokio_postgres::error::SqlState::code), Some(code), "{statement}");
+    }
+    Ok(())
+}
+
+/// The buffers that a statement reads, including those of the functions that it calls.
+async fn buffers(sql: &Sql, statement: &str) -> Result<u32> {
+    let plan = text(sql, &format!("explain (analyze, buffers, format yaml) {statement}")).await?;
+    let first = |key: &str| plan.split_once(key)?.1.split_whitespace().next()?.parse::<u32>().ok();
+    Ok(first("Shared Hit Blocks:").context("find the hits")?
+        + first("Shared Read Blocks:").context("find the reads")?)
+}
+
+/// The lowest of several costs of claiming, storing and retrying a message. A single one can include a page split or
+/// a count for the limit.
+async fn costs(sql: &Sql, round: &str) -> Result<[u32; 3]> {
+    let mut lowest = [u32::MAX; 3];
+    for number in 0..8 {
+        let id = format!("{round}-{number}");
+        let statements = [
+            format!("select inbox_claim_in_order('c', 'live-{id}', aggregate => 'live')"),
+            defer(&id, "aggregate => 'busy'"),
+            "select inbox_settle(number, attempt, '1 day') from inbox_take('c')
+             where inbox_claim_in_order('c', message_id, taken => number) = 'process'"
+                .to_owned(),
+        ];
+        for (lowest, statement) in lowest.iter_mut().zip(statements) {
+            *lowest = buffers(sql, &statement).await?.min(*lowest);
+        }
+    }
+    Ok(lowest)
+}
+
+/// The session caches its plans while the table is empty, and the table then grows without new statistics.
+#[tokio::test]
+async fn the_cost_of_a_message_does_not_grow_with_the_table() -> Result<()> {
+    let (_db, sql) = database("cost").await?;
+    text(&sql, "alter table inbox_deferred set (autovacuum_enabled = off)").await?;
+    text(&sql, "vacuum analyze inbox_deferred").await?;
+    costs(&sql, "empty").await?;
+    // Half of the messages are due heads, and the others follow each other in one aggregate.
+    let grow = |from: u32, to: u32| {
+        format!(
+            "insert into inbox_deferred (consumer, queue, source, message_id, aggregate, key, rank, state, due_at,
+                 bytes, content_sha256, properties, body)
+             select 'c', '', '', n, name, inbox_key('c', '', name, null), 0,
+                 case when head then 'retrying' else 'blocked' end, case when head then clock_timestamp() end, 6, '', '', ''
+             from generate_series({from}, {to}) n,
+                 lateral (select n % 2 = 0 or n = 1 as head, case when n % 2 = 0 then n::text else 'busy' end as name) a"
+        )
+    };
+    text(&sql, &grow(1, 1000)).await?;
+    let small = costs(&sql, "small").await?;
+    text(&sql, &grow(1001, 100_000)).await?;
+    let large = costs(&sql, "large").await?;
+    println!("buffers to claim, store and retry: {small:?} with 1,000 messages, {large:?} with 100,000");
+    // Each index is one level deeper.
+    assert!(
+        small.iter().zip(large).all(|(small, large)| large <= small * 3 / 2),
+        "{small:?}, then {large:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_idle_poll_skips_finished_attempts_while_a_snapshot_keeps_them() -> Result<()> {
+    let (db, sql) = database("snapshot").await?;
+    let report = db.connect().await?;
+    report.batch_execute("begin isolation level repeatable read; select 1").await?;
+    text(
+        &sql,
+        "insert into inbox_deferred (consumer, queue, source, key, rank, state, due_at, bytes, content_sha256, properties, body)
+         select 'c', '', '', gen_random_uuid(), 0, 'retrying', now() - interval '1 min', 0, '', '', ''
+         from generate_series(1, 10000);
+         delete from inbox_deferred",
+    )
+    .await?;
+    let bookmark = text(&sql, "select bookmark from inbox_take('c')").await?;
+    assert!(buffers(&sql, "select inbox_take('c')").await? > 100);
+    let idle = buffers(&sql, &format!("select inbox_take('c', bookmark => '{bookmark}')")).await?;
+    assert!(idle <= 5, "{idle} buffers");
+    Ok(())
+}
