@@ -11,9 +11,9 @@ use tokio::sync::OnceCell;
 pub(crate) const PASSWORD: &str = "secret";
 
 /// The examples update `report`. The drivers call `handle`, which fails for the type `fail`, and fails the first
-/// two times for the type `flaky`. For the type `disconnect` it ends its session. For `conflict` it reports
-/// six serialization failures and deadlocks before it succeeds, and for `increment` it updates the row of
-/// `report` that the tenant names.
+/// two times for the types `flaky` and `echo`. For `card` it fails while the card service is down, and for `disconnect`
+/// it ends its session. For `conflict` it reports six serialization failures and deadlocks before it succeeds, and for
+/// `increment` it updates the row of `report` that the tenant names.
 const SCHEMA: &str = "
     create table report (id text primary key, counter bigint not null);
     insert into report values ('daily', 0);
@@ -21,6 +21,7 @@ const SCHEMA: &str = "
         position serial, id text, type text, tenant text, body bytea, correlation text,
         transaction xid8 default pg_current_xact_id(), at timestamptz default clock_timestamp(),
         isolation text default current_setting('transaction_isolation'));
+    create table card_service as select true as up;
     create sequence flaky_calls;
     create sequence conflict_calls;
     create function handle(id text, type text, tenant text, body bytea, correlation text)
@@ -30,8 +31,11 @@ const SCHEMA: &str = "
         if type = 'disconnect' then
             perform pg_terminate_backend(pg_backend_pid());
         end if;
-        if type = 'fail' or (type = 'flaky' and nextval('flaky_calls') <= 2) then
+        if type = 'fail' or (type in ('flaky', 'echo') and nextval('flaky_calls') <= 2) then
             raise 'out of stock';
+        end if;
+        if type = 'card' and not (select up from card_service) then
+            raise 'the card service is down';
         end if;
         if type = 'conflict' and nextval('conflict_calls') <= 6 then
             raise 'conflict' using errcode = (array['40001', '40P01'])[currval('conflict_calls') % 2 + 1];
@@ -42,7 +46,7 @@ const SCHEMA: &str = "
         end if;
         return 0;
     end $$;
-    grant all on report, handled, handled_position_seq, flaky_calls, conflict_calls to public";
+    grant all on report, card_service, handled, handled_position_seq, flaky_calls, conflict_calls to public";
 
 pub(crate) struct TestEnv {
     pub(crate) scope: Scope,
@@ -108,8 +112,9 @@ impl TestEnv {
         Ok(self.admin.batch_execute(&statements.replace("ROLE", &self.role)).await?)
     }
 
-    /// The single value of a query, as text.
+    /// The single value of a query, as text. `ROLE` stands for the consumer's login.
     pub(crate) async fn text(&self, query: &str) -> Result<String> {
+        let query = query.replace("ROLE", &self.role);
         let row = self.admin.query_one(&format!("select coalesce(({query})::text, '')"), &[]).await;
         Ok(row.with_context(|| format!("run {query}"))?.get(0))
     }

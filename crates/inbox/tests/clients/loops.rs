@@ -172,6 +172,15 @@ impl Consumer {
         }
     }
 
+    /// Waits until the driver's latest status is `ready` or has this reason, and returns the line.
+    pub(crate) async fn wait_status(&self, status: &str) -> Result<String> {
+        let prefix = format!("status {status}");
+        eventually(&prefix, LIMIT, async || {
+            Ok(self.lines("status ").pop().filter(|line| line.starts_with(&prefix)))
+        })
+        .await
+    }
+
     /// The lines that the driver has printed so far and that start with `prefix`.
     pub(crate) fn lines(&self, prefix: &str) -> Vec<String> {
         let lines = match &self.driver {

@@ -129,7 +129,7 @@ pub(super) async fn the_inbox_of_the_previous_release_and_a_second_broker_url_wo
     // Older claims also ignore postrider.any_isolation.
     env.execute(
         "drop function postrider.inbox_start_attempt, postrider.inbox_cancel_attempt, postrider.inbox_heartbeat,
-             postrider.inbox_guard;
+             postrider.inbox_guard, postrider.inbox_set_baseline, postrider.inbox_claim_in_order;
          alter function postrider.inbox_claim set postrider.any_isolation = off;
          alter role ROLE set default_transaction_isolation = serializable",
     )

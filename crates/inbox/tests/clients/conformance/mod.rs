@@ -1,6 +1,7 @@
 //! The behaviour that every consumer loop must have. Each scenario is written once and takes the loop to test.
 
 mod crashes;
+mod deferred;
 mod failures;
 mod handlers;
 mod orms;
@@ -8,6 +9,7 @@ mod outages;
 mod private_ca;
 mod round_trips;
 mod sessions;
+mod status;
 mod verdicts;
 mod workers;
 
@@ -47,6 +49,8 @@ suite! {
     verdicts::a_mismatch_is_parked,
     verdicts::a_sequence_gap_parks_the_early_message,
     verdicts::an_early_message_waits_for_its_predecessor,
+    verdicts::a_parked_first_number_stays_the_baseline,
+    verdicts::a_resent_message_has_its_original_route,
     failures::failures_are_retried_with_backoff_and_then_parked,
     failures::a_misbehaving_handler_has_failed,
     failures::poison_is_parked_at_once,
@@ -72,6 +76,14 @@ macro_rules! side_by_side {
 }
 
 side_by_side! {
+    deferred::deferred_messages_keep_their_order_through_an_outage,
+    deferred::deferred_messages_keep_their_order_through_a_pooler,
+    deferred::deferred_messages_stop_for_an_operator,
+    deferred::deferred_messages_look_like_the_first_delivery,
+    deferred::deferred_messages_are_limited,
+    deferred::deferred_messages_cost_no_round_trip_while_there_are_none,
+    deferred::deferred_messages_survive_crashes_and_frozen_processes,
+    status::the_status_says_why_a_loop_is_not_consuming,
     outages::a_database_outage_costs_no_delivery,
     outages::a_missing_privilege_or_inbox_costs_no_delivery,
     outages::a_missing_parking_queue_costs_no_delivery,

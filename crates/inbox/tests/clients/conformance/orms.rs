@@ -54,6 +54,7 @@ orms! {
 }
 
 async fn check(language: Language, name: &str, example: Example, requests: usize) -> Result<()> {
+    let defers = example.defers();
     let project = Project::build(language, name, example).await?;
     let env = TestEnv::for_examples(&[]).await?;
     env.admin.batch_execute(include_str!("../../../../../sql/schema.sql")).await?;
@@ -62,10 +63,24 @@ async fn check(language: Language, name: &str, example: Example, requests: usize
     let mut example =
         env.start_example(project.program(&project.example.run), &database.through(&env.database_url()))?;
     env.send([message("E-1"), message("E-1"), message("E\0")]).await?;
-    env.expect_parked("E\0", "poison").await?;
+    let expect_rejected = async |id: &str, count: usize| {
+        if !defers {
+            return env.expect_parked(id, "poison").await.map(drop);
+        }
+        let stopped = "count(*) filter (where state = 'stopped')";
+        env.wait_until(&format!(
+            "select count(*) = {count} and {stopped} = {count} from postrider.inbox_deferred"
+        ))
+        .await
+    };
+    expect_rejected("E\0", 1).await?;
+    env.wait_until("select counter > 0 from report").await?;
+    // A deferred message counts its attempts in its own row.
+    let attempts = if defers { 1 } else { 3 };
     let totals = "select concat_ws(' ', counter, (select count(*) from postrider.outbox),
         (select max(attempts) from postrider.inbox)) from report";
-    assert_eq!(env.text(totals).await?, "1 1 3");
+    assert_eq!(env.text(totals).await?, format!("1 1 {attempts}"));
+    assert_eq!(env.text("select min(causation_id) from postrider.outbox").await?, "E-1");
 
     // Losing the connection in the handler costs no attempt, and the ORM's errors are understood.
     env.execute("select postrider.inbox_begin('report-worker', 'leased')").await?;
@@ -76,8 +91,9 @@ async fn check(language: Language, name: &str, example: Example, requests: usize
     env.execute("select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'ROLE'")
         .await?;
     blocker.batch_execute("commit").await?;
-    env.expect_parked("leased", "poison").await?;
-    assert_eq!(env.text(totals).await?, "2 2 3");
+    expect_rejected("leased", 2).await?;
+    assert_eq!(env.text(totals).await?, format!("2 2 {attempts}"));
+    env.execute("select postrider.inbox_discard(number) from postrider.inbox_deferred").await?;
     assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-2'").await?, "1");
 
     let counted = round_trips::count(&env, &database).await?;
@@ -87,7 +103,7 @@ async fn check(language: Language, name: &str, example: Example, requests: usize
     env.execute("drop function postrider.inbox_guard").await?;
     env.send(["E-3", "E-4", "E-5"].map(message)).await?;
     env.wait_until("select count(*) = 1 from postrider.inbox where message_id = 'E-5'").await?;
-    assert_eq!(env.text(totals).await?, "9 9 3");
+    assert_eq!(env.text(totals).await?, format!("9 9 {attempts}"));
     example.stop().await?;
 
     // The tests of the other adapters run with their packages, which can afford to install the ORM.

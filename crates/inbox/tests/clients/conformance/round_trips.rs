@@ -37,6 +37,12 @@ pub(super) async fn count(env: &TestEnv, database: &Link) -> Result<usize> {
 pub(super) async fn a_message_needs_two_round_trips_besides_its_handler(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let consumer = Subject { mode: Mode::SINGLE, ..subject }.start(&env).await?;
+    assert_eq!(count(&env, &consumer.database).await?, expected(subject), "{subject:?}");
+    Ok(())
+}
+
+/// The requests for one message of a driver, including the one of its handler.
+pub(super) fn expected(subject: Subject) -> usize {
     let extra = match subject.kind {
         // The JDBC driver sends BEGIN as a request of its own, but does not wait for the answer.
         Loop::Java => 1,
@@ -44,6 +50,5 @@ pub(super) async fn a_message_needs_two_round_trips_besides_its_handler(subject:
         Loop::Rust => 2,
         _ => 0,
     };
-    assert_eq!(count(&env, &consumer.database).await?, 3 + extra, "{subject:?}");
-    Ok(())
+    3 + extra
 }

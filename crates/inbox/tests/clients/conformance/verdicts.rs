@@ -6,8 +6,8 @@ use anyhow::Result;
 use testenv::LIMIT;
 use testenv::consumer::{Message, Value};
 
-use crate::env::{TestEnv, message, text_header};
-use crate::loops::Subject;
+use crate::env::{TestEnv, message, text_header, typed};
+use crate::loops::{Loop, Subject};
 
 pub(super) async fn a_duplicate_is_handled_once(subject: Subject) -> Result<()> {
     const ID: &str = r#"it's-"-\-%s-?-$1-é"#;
@@ -95,6 +95,41 @@ pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Subject)
     )
     .await?;
     env.expect_handled("first third").await
+}
+
+pub(super) async fn a_parked_first_number_stays_the_baseline(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    env.execute("update card_service set up = false").await?;
+    let consumer = subject.start(&env).await?;
+    let first = Message { properties: typed("first", "card").properties, ..numbered("", Value::Long(4)) };
+    let messages = [first, numbered("second", Value::Long(5))];
+    env.send(messages.clone()).await?;
+    env.expect_parked("first", "exhausted").await?;
+    env.expect_parked("second", "early").await?;
+    env.execute("update card_service set up = true").await?;
+    env.send(messages.into_iter().chain([numbered("history", Value::Long(3))])).await?;
+    // The Rust driver does not collect the log.
+    if subject.kind != Loop::Rust {
+        consumer.wait_line("stale").await?;
+    }
+    env.expect_handled("first second").await
+}
+
+/// `parked retry` and `replay --queue` publish through the default exchange, and name the original route in headers.
+pub(super) async fn a_resent_message_has_its_original_route(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let consumer = subject.start(&env).await?;
+    env.send([typed("E-1", "echo"), typed("E-2", "poison")].map(|mut resent| {
+        resent.headers.push(text_header("postrider_exchange", "shop"));
+        resent.headers.push(text_header("postrider_routing_key", "order.placed"));
+        resent
+    }))
+    .await?;
+    consumer.wait_line("exchange=shop routing_key=order.placed ").await?;
+    let parked = env.expect_parked("E-2", "poison").await?;
+    assert_eq!(parked.text("inbox_parked_exchange"), Some("shop"));
+    assert_eq!(parked.text("inbox_parked_routing_key"), Some("order.placed"));
+    Ok(())
 }
 
 fn numbered(id: &str, seq: Value) -> Message {
