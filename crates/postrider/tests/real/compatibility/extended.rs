@@ -213,9 +213,9 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
 }
 
 #[tokio::test]
-async fn spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
+async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
     let (server, _) = fresh_installation().await?;
-    let mut checked = 0;
+    let mut with_timers = 0;
     // Every release that can schedule events can also poll.
     for release in releases_with("polling.dump")? {
         for (polling, upgrade_first) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -225,17 +225,17 @@ async fn spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<(
             } else {
                 restore(&server, &release).await?
             };
-            if !waiting::is_recorded(&env).await? {
+            if !waiting::is_recorded(&env, "waiting").await? {
                 break;
             }
             if upgrade_first {
                 expect(&env.admin, "init", 0).await?;
             }
+            with_timers += u32::from(waiting::is_recorded(&env, "timer").await?);
             waiting::expect_completion(&env).await?;
-            checked += 1;
         }
     }
-    ensure!(checked >= 4, "no release was recorded with such events");
+    ensure!(with_timers >= 4, "no release was recorded with timers");
     Ok(())
 }
 

@@ -7,23 +7,32 @@ use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::eventually;
 
 use super::interface::Interface;
+use super::timers;
 use crate::support::{LIMIT, TestEnv, expect};
 
 /// More than the buffer of the relay in [`leave`] holds.
 const SPILLED: usize = 30;
 
-/// Each aggregate id with the state of its rows and their number.
+/// Each aggregate id of the type $1 with the state of its rows and their number.
 const STATES: &str = "
-select coalesce(string_agg(concat_ws(' ', aggregate_id, state, count), ', ' order by aggregate_id), '')
+select coalesce(string_agg(concat_ws(' ', aggregate_id, state, count), ', ' order by aggregate_id, state), '')
 from (select aggregate_id, state, count(*) from postrider.quarantine
-  where aggregate_type = 'waiting' and state <> 'delivered' group by 1, 2) q";
+  where aggregate_type = $1 and state <> 'delivered' group by 1, 2) q";
 
 /// Declares the queue to which these events are routed.
 pub(super) async fn declare_queue(env: &TestEnv, arguments: &[(&str, Value)]) -> Result<Queue> {
     Queue::declare(env.queue.url(), &env.scope.named("waiting"), QueueKind::Classic, arguments).await
 }
 
-/// Leaves the events of these aggregates in the quarantine table:
+/// The arguments of `emit` that add a header and route an event to that queue.
+pub(super) fn route(env: &TestEnv) -> String {
+    format!(
+        "headers => '{{\"tenant\": \"a\"}}', exchange => '', routing_key => '{}'",
+        env.scope.named("waiting")
+    )
+}
+
+/// Leaves the [`timers`], and the events of these aggregates in the quarantine table:
 ///
 /// - `spilled` was rejected by a full queue.
 /// - `overdue` becomes due soon after the recording, and `pending` only in the year 2200.
@@ -42,8 +51,7 @@ pub(super) async fn leave(env: &TestEnv, interface: &mut Interface) -> Result<()
         settings.into_iter().fold(env.admin.clone(), |program, (key, value)| program.set(key, value));
     let mut relay = program.run()?;
     relay.wait_ready(LIMIT).await?;
-    let route =
-        format!("headers => '{{\"tenant\": \"a\"}}', exchange => '', routing_key => '{}'", queue.name());
+    let route = route(env);
     env.execute(&format!(
         "select postrider.emit('waiting', 'spilled', 'placed', to_json(n), {route}) from generate_series(1, {SPILLED}) n;
          select postrider.emit('waiting', name, 'reminder', to_json(name), {route},
@@ -57,31 +65,39 @@ pub(super) async fn leave(env: &TestEnv, interface: &mut Interface) -> Result<()
     let states = format!(
         "cancelled cancelled 1, overdue scheduled 1, pending scheduled 1, spilled waiting {SPILLED}, withdrawn scheduled 1"
     );
-    wait_states(env, &states).await?;
+    wait_states(env, "waiting", &states).await?;
+    timers::leave(env).await?;
     interface.add_json("scheduled list", &env.admin.expect(&["scheduled", "list", "--json"]).await?)?;
     relay.terminate(LIMIT).await?;
     env.execute(&cancel("withdrawn")).await?;
-    wait_states(env, &states).await?;
+    wait_states(env, "waiting", &states).await?;
     queue.delete().await
 }
 
-/// Whether a loaded dump has the events of [`leave`].
-pub(super) async fn is_recorded(env: &TestEnv) -> Result<bool> {
-    Ok(!env.text(STATES).await?.is_empty())
+/// Whether a loaded dump has events of this aggregate type.
+pub(super) async fn is_recorded(env: &TestEnv, aggregate_type: &str) -> Result<bool> {
+    Ok(!states(env, aggregate_type).await?.is_empty())
 }
 
 /// Runs a relay, which must send the spilled events in order and each scheduled event that is not cancelled.
 pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
     // This changes nothing unless the clock is behind that of the recording.
     env.execute(
-        "update postrider.quarantine set due_at = now() where due_at > now() and aggregate_id <> 'pending'",
+        "update postrider.quarantine set due_at = now() where due_at > now() and due_at < '2199-01-01'",
     )
     .await?;
+    let has_timers = is_recorded(env, "timer").await?;
     let queue = declare_queue(env, &[]).await?;
     let mut relay = env.start_relay().await?;
-    wait_states(env, "cancelled cancelled 1, pending scheduled 1, withdrawn cancelled 1").await?;
+    wait_states(env, "waiting", "cancelled cancelled 1, pending scheduled 1, withdrawn cancelled 1").await?;
+    if has_timers {
+        timers::replace_pending(env).await?;
+    }
     expect(&env.admin, "scheduled send --all", 0).await?;
-    wait_states(env, "cancelled cancelled 1, withdrawn cancelled 1").await?;
+    wait_states(env, "waiting", "cancelled cancelled 1, withdrawn cancelled 1").await?;
+    if has_timers {
+        timers::wait_sent(env).await?;
+    }
     relay.expect_drain().await?;
 
     let mut bodies = Vec::new();
@@ -93,16 +109,23 @@ pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
         ensure!(message.text("tenant") == Some("a"), "{message:?} has lost its header");
         bodies.push(body);
     }
+    let (mut fired, bodies): (Vec<_>, Vec<_>) = bodies.into_iter().partition(|body| body.starts_with('['));
+    fired.sort();
+    assert_eq!(fired, if has_timers { &timers::EXPECTED_BODIES[..] } else { &[] });
     let (scheduled, spilled): (Vec<_>, Vec<_>) = bodies.into_iter().partition(|body| body.starts_with('"'));
     assert_eq!(scheduled, ["\"overdue\"", "\"pending\""]);
     assert_eq!(spilled, (1..=SPILLED).map(|n| n.to_string()).collect::<Vec<_>>());
     Ok(())
 }
 
-async fn wait_states(env: &TestEnv, expected: &str) -> Result<()> {
+async fn states(env: &TestEnv, aggregate_type: &str) -> Result<String> {
+    Ok(env.sql.query_one(STATES, &[&aggregate_type]).await?.get(0))
+}
+
+pub(super) async fn wait_states(env: &TestEnv, aggregate_type: &str, expected: &str) -> Result<()> {
     let mut found = String::new();
     let waited = eventually(format!("the states {expected}"), LIMIT, async || {
-        found = env.text(STATES).await?;
+        found = states(env, aggregate_type).await?;
         Ok((found == expected).then_some(()))
     });
     let waited = waited.await;
