@@ -311,7 +311,8 @@ grant execute on function postrider.inbox_record_failure to postrider_consumer;
 -- Makes a message the next one of its aggregate, if the aggregate has no baseline yet. A claim that is rolled back
 -- takes its baseline with it, so the next number would become the baseline and the message itself would be stale. Call
 -- this before inbox_record_failure and inbox_start_attempt, unless you claim with start_at_one. It does nothing
--- without a valid sequence number, or if the message is completed.
+-- without a valid sequence number, or if the message is completed. If the transaction had claimed several messages of
+-- the aggregate, call it for the first.
 create or replace function postrider.inbox_set_baseline(
     consumer   text,
     message_id text,

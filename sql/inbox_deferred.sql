@@ -353,6 +353,7 @@ grant execute on function postrider.inbox_start_in_order to postrider_consumer;
 --   duplicate, stale            as for a claim; nothing was stored
 --   full                        the consumer has reached its limit; nothing was stored, so call again later
 --
+-- If the transaction that was rolled back had claimed earlier messages of the aggregate, handle or store those first.
 -- A message without a usable id is stored as stopped, with the reason `invalid`. Like a mismatch, it blocks no other.
 create or replace function postrider.inbox_defer(
     consumer   text,

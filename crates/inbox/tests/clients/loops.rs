@@ -120,7 +120,10 @@ impl Loop {
             Self::Asyncio => (Language::Python, ".venv/bin/python driver.py asyncio"),
             Self::TypeScript => (Language::TypeScript, "node driver.mjs"),
             Self::Go => (Language::Go, "./driver"),
-            Self::Java => (Language::Java, "java -cp 'driver:target/dependency/*' postrider.Driver"),
+            Self::Java => (
+                Language::Java,
+                r#"java -cp "driver:target/dependency/*${METRICS_PORT:+:telemetry/*}" postrider.Driver"#,
+            ),
             Self::Rust => return Ok(Driver::Task(RustDriver::start(settings))),
         };
         let mut command = Project::of_library(language).await?.program(line);

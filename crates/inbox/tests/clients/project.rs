@@ -130,9 +130,16 @@ impl Project {
                 r#"cp "$CLIENTS/python/tests/driver.py" .
                 .venv/bin/pip install --requirement "$CLIENTS/python/requirements-lint.txt""#
             }
-            Language::TypeScript => r#"cp "$CLIENTS/node/tests/driver.mjs" ."#,
-            Language::Go => "go build postrider/internal/driver",
-            Language::Java => r#"cp -r "$CLIENTS/java/target/test-classes" driver"#,
+            Language::TypeScript => {
+                r#"cp "$CLIENTS/node/tests/driver.mjs" .
+                npm install @opentelemetry/api@1.9.0 @opentelemetry/sdk-metrics@2.12.2 @opentelemetry/exporter-prometheus@0.223.3"#
+            }
+            Language::Go => r#"go build -C "$CLIENTS/go/internal/driver" -o "$PROJECT/driver""#,
+            Language::Java => {
+                r#"cp -r "$CLIENTS/java/target/test-classes" driver
+                mvn -q -B -f "$CLIENTS/java" dependency:copy-dependencies \
+                    -DincludeGroupIds=io.opentelemetry,io.prometheus -DoutputDirectory="$PROJECT/telemetry""#
+            }
             Language::CSharp => "",
         };
         let mut example = language.example("A consumer")?;

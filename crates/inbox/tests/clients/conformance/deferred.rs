@@ -198,6 +198,28 @@ pub(super) async fn deferred_messages_look_like_the_first_delivery(subject: Subj
     Ok(())
 }
 
+/// The failure also rolls back the earlier messages of the batch, which must not end up behind it or become stale.
+pub(super) async fn a_failure_in_a_batch_keeps_its_predecessors_first(subject: Subject) -> Result<()> {
+    let check = async |retry_for: Option<Duration>, has_numbers: bool| {
+        let env = TestEnv::new().await?;
+        let messages = (1..).zip([message("a"), typed("b", "flaky"), message("c")]);
+        env.send(messages.map(|(seq, message)| if has_numbers { numbered(message, seq) } else { message }))
+            .await?;
+        let subject = Subject { mode: Mode { batch_size: 3, ..Mode::BATCHES }, ..subject };
+        let _consumer = subject
+            .start_with(&env, |it| (it.retry_for, it.batch_wait) = (retry_for, Duration::from_secs(2)))
+            .await?;
+        env.wait_until("select count(*) > 0 from handled where id = 'c'").await?;
+        assert_eq!(
+            env.text("select string_agg(id, ' ' order by position) from handled").await?,
+            "a b c",
+            "{subject:?}"
+        );
+        anyhow::Ok(())
+    };
+    tokio::try_join!(check(Some(DAY), true), check(Some(DAY), false), check(None, true)).map(drop)
+}
+
 pub(super) async fn deferred_messages_are_limited(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute(

@@ -83,6 +83,7 @@ side_by_side! {
     deferred::deferred_messages_are_limited,
     deferred::deferred_messages_cost_no_round_trip_while_there_are_none,
     deferred::deferred_messages_survive_crashes_and_frozen_processes,
+    deferred::a_failure_in_a_batch_keeps_its_predecessors_first,
     status::the_status_says_why_a_loop_is_not_consuming,
     outages::a_database_outage_costs_no_delivery,
     outages::a_missing_privilege_or_inbox_costs_no_delivery,
