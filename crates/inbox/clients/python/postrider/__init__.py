@@ -8,6 +8,7 @@ from ._database import Database, Transaction
 from ._helpers import Lease, begin, cancel, cancel_timer, claim, emit, schedule
 from ._model import EarlyError, Inbox, Limits, Message, MismatchError, OnOutcome, PoisonError, RejectedError
 from ._processor import Handler, Processor
+from ._status import Status
 
 __all__ = [
     "Database",
@@ -22,6 +23,7 @@ __all__ = [
     "PoisonError",
     "Processor",
     "RejectedError",
+    "Status",
     "Transaction",
     "begin",
     "cancel",

@@ -1,6 +1,7 @@
 """The RabbitMQ side of the consumer loops: receiving, acknowledging and parking."""
 
 import copy
+import logging
 import re
 import threading
 import time
@@ -14,17 +15,14 @@ from pika.data import encode_value
 from pika.exceptions import AMQPError, ChannelClosedByBroker, UnroutableError
 from pika.spec import PRECONDITION_FAILED, Basic, BasicProperties
 
-from ._model import Message, RejectedError, describe
-from ._retry import Outage, log
+from . import _properties
+from ._model import Message, RejectedError, describe, with_original_route
+from ._retry import backoff, log, log_message
 from ._scheduler import Job
+from ._status import SUBSCRIPTION, Status
 
 #: One year in milliseconds.
 _NO_TIMEOUT = 365 * 24 * 3600 * 1000
-
-_PROPERTIES = (
-    "correlation_id reply_to content_type content_encoding delivery_mode priority expiration timestamp"
-    " user_id app_id"
-)
 
 
 @dataclass(frozen=True)
@@ -63,15 +61,20 @@ class Queue:
                 self._brokers = brokers[index + 1 :] + brokers[: index + 1]
         return pika.BlockingConnection(brokers[-1])
 
-    def try_to_park(self, job: Job, consumer: str) -> None:
+    def try_to_park(self, job: Job, consumer: str, status: Status) -> None:
         """Parks a job that was rejected, or sets the time of the next try."""
         try:
-            if job.rejection:
+            if job.rejection and job.parkable:
                 self._park(job.delivery, job.message, consumer, job.rejection)
                 job.parked = True
+                status._clear(job)
         except Exception as error:
-            outage = Outage(f"cannot park message {job.message.id}", job.outages)
-            job.due, job.outages = time.monotonic() + outage.delay_after(error), outage.failures
+            log_message(
+                logging.WARNING, job.message, "cannot park the message, retrying: %s", describe(error)
+            )
+            status._set(job, "parking", describe(error))
+            job.outages += 1
+            job.due = time.monotonic() + backoff(job.outages, 5)
 
     def _park(self, delivery: Delivery, message: Message, consumer: str, rejection: RejectedError) -> None:
         """Publishes a copy to the parking queue and waits for the confirm.
@@ -85,8 +88,8 @@ class Queue:
             "inbox_parked_first_failure": rejection.first_failed_at,
             "inbox_parked_consumer": consumer,
             "inbox_parked_queue": self.name,
-            "inbox_parked_exchange": delivery.method.exchange,
-            "inbox_parked_routing_key": delivery.method.routing_key,
+            "inbox_parked_exchange": message.exchange,
+            "inbox_parked_routing_key": message.routing_key,
         }
         # The copy must not be routed elsewhere, expire, or be refused for naming another user.
         headers.pop("CC", None)
@@ -101,7 +104,7 @@ class Queue:
                 channel.basic_publish("", parking, message.body, properties, mandatory=True)
             except UnroutableError:
                 raise LookupError(f"queue {parking} is missing: run `postrider queue declare`") from None
-        log.error("%s: %s, parked: %s", message.id, rejection.reason, rejection)
+        log_message(logging.ERROR, message, "%s, parked: %s", rejection.reason, rejection)
 
 
 class Subscription:
@@ -110,8 +113,9 @@ class Subscription:
     The thread passes each delivery to `receive`, and finally the error that ended the subscription.
     """
 
-    def __init__(self, queue: Queue, receive: Callable[[Job | Exception], object]) -> None:
+    def __init__(self, queue: Queue, receive: Callable[[Job | Exception], object], status: Status) -> None:
         self._queue = queue
+        self._status = status
         self._receive = receive
         self._closing = threading.Event()
         self._channel: Any = None
@@ -125,9 +129,6 @@ class Subscription:
             for job in jobs:
                 self._channel.basic_ack(job.delivery.method.delivery_tag)
 
-        for job in jobs:
-            if job.outcome:
-                log.debug("%s: %s", job.message.id, job.outcome)
         if jobs:
             with suppress(AMQPError):
                 self._channel.connection.add_callback_threadsafe(send)
@@ -145,6 +146,7 @@ class Subscription:
                 self._connect_and_consume(None)
         except Exception as error:
             if not self._closing.is_set():
+                self._status._set(SUBSCRIPTION, "broker", describe(error))
                 self._receive(error)
 
     def _connect_and_consume(self, arguments: dict[str, Any] | None) -> bool:
@@ -166,9 +168,9 @@ class Subscription:
                 method.redelivered,
                 method.exchange,
                 method.routing_key,
-                **{name: getattr(properties, name) for name in _PROPERTIES.split()},
+                **{name: getattr(properties, name) for name in _properties.OPTIONAL},
             )
-            self._receive(Job(message, Delivery(method, properties)))
+            self._receive(Job(with_original_route(message), Delivery(method, properties)))
 
         self._channel = channel = connection.channel()
         channel.basic_qos(prefetch_count=self._queue.prefetch)
@@ -178,6 +180,7 @@ class Subscription:
             if arguments and error.reply_code == PRECONDITION_FAILED:
                 return False
             raise
+        self._status._clear(SUBSCRIPTION)
         while not self._closing.is_set():
             connection.process_data_events(time_limit=0.2)
             if not channel.is_open or not channel.consumer_tags:

@@ -1,21 +1,24 @@
 """The blocking consumer loop.
 
-A message is acknowledged only after it was committed or parked, and is never requeued. If the broker
+A message is acknowledged only after it was committed, stored or parked, and is never requeued. If the broker
 connection is lost, the loop finishes the messages that it has begun before it subscribes again. An outage of
 the database or the parking queue therefore costs at most one delivery, however long it lasts.
 """
 
 import inspect
 import threading
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from datetime import timedelta
+from functools import partial
 
 from ._broker import Queue, Subscription
 from ._database import Database
 from ._model import Inbox, Limits, OnOutcome
 from ._processor import Handler, Processor
-from ._retry import Outage
+from ._retry import Outage, explain
 from ._scheduler import Job, Scheduler
+from ._status import Status
 
 
 def consume(
@@ -33,28 +36,84 @@ def consume(
     batch_wait: float = 0.01,
     on_outcome: OnOutcome | None = None,
     stop: threading.Event | None = None,
+    retry_for: timedelta | None = None,
+    status: Status | None = None,
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until `stop` is set.
 
-    Messages that cannot be handled go to the queue `<queue>.parked`. The first worker is this thread. Up to
-    `batch_size` messages that arrive within `batch_wait` seconds share a transaction.
+    With `retry_for`, a message that fails is stored in the database and retried for that long, and later
+    messages of its aggregate are stored behind it. Without it, a message that cannot be handled goes to the
+    queue `<queue>.parked`. Up to `batch_size` messages that arrive within `batch_wait` seconds share a
+    transaction. `status` shows whether the loop is consuming. The first worker is this thread.
     """
     if inspect.iscoroutinefunction(handler):
         raise TypeError("the handler is asynchronous: use postrider.aio.consume")
     stop = stop or threading.Event()
-    source = Queue(amqp_url, queue, Scheduler(workers, batch_size, batch_wait, prefetch).prefetch)
+    new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch, retry_for is not None)
+    source = Queue(amqp_url, queue, new_scheduler().prefetch)
     outage = Outage(f"cannot consume from {queue}")
-    processor = Processor(inbox, database_url, limits, stop, database=database, on_outcome=on_outcome)
-    processor._attempts.concurrent = workers > 1
-    with closing(processor):
-        while not stop.is_set():
+    processor = Processor(
+        inbox,
+        database_url,
+        limits,
+        stop,
+        database=database,
+        on_outcome=on_outcome,
+        retry_for=retry_for,
+        queue=queue,
+    )
+    processor._attempts.concurrent |= workers > 1
+    with (
+        processor._attempts.observer.consuming(status),
+        closing(processor),
+        _retry_workers(processor, handler, workers if retry_for else 0),
+    ):
+        while not processor._runtime.is_stopping():
             try:
-                processor.check()
-                scheduler = Scheduler(workers, batch_size, batch_wait, prefetch)
-                _Session(processor, handler, source, scheduler, stop, outage).run()
+                _check(processor)
+                _Session(processor, handler, source, new_scheduler(), outage).run()
             except Exception as error:
-                if not stop.is_set():
+                if not processor._runtime.is_stopping():
                     stop.wait(outage.delay_after(error))
+
+
+def _check(processor: Processor) -> None:
+    status = processor._attempts.observer.status
+    try:
+        processor.check()
+    except Exception as error:
+        status._set(processor, "database", explain(error))
+        raise
+    status._clear(processor)
+
+
+@contextmanager
+def _retry_workers(processor: Processor, handler: Handler, count: int) -> Iterator[None]:
+    """Runs retries on threads of their own, whether or not the loop is subscribed."""
+    #: What ended a worker, such as `SystemExit`. It ends the loop too.
+    fatal: list[BaseException] = []
+
+    def work() -> None:
+        try:
+            processor._work_on_retries(handler)
+        except BaseException as error:
+            fatal.append(error)
+            processor._runtime.ended = True
+
+    threads = [
+        threading.Thread(target=work, name=f"postrider-retry-{number}", daemon=True)
+        for number in range(count)
+    ]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        processor._runtime.ended = True
+        for thread in threads:
+            thread.join()
+    if fatal:
+        raise fatal[0]
 
 
 class _Session:
@@ -66,19 +125,18 @@ class _Session:
         handler: Handler,
         queue: Queue,
         scheduler: Scheduler,
-        stop: threading.Event,
         outage: Outage,
     ) -> None:
         self._processor = processor
         self._handler = handler
         self._queue = queue
         self._scheduler = scheduler
-        self._stop = stop
+        self._status = processor._attempts.observer.status
         self._outage = outage
         self._changed = threading.Condition()
         #: What ended a worker, such as `SystemExit`. It ends the others too.
         self._fatal: BaseException | None = None
-        self._subscription = Subscription(queue, self._receive)
+        self._subscription = Subscription(queue, self._receive, self._status)
 
     def run(self) -> None:
         """Returns after a stop, or raises the error that ended the subscription."""
@@ -112,9 +170,9 @@ class _Session:
     def _work(self) -> None:
         try:
             while jobs := self._take():
-                if not jobs[0].rejection:
+                if not jobs[0].parkable:
                     self._processor._attempt(jobs, self._handler)
-                self._queue.try_to_park(jobs[0], self._processor.inbox.consumer)
+                self._queue.try_to_park(jobs[0], self._processor.inbox.consumer, self._status)
                 with self._changed:
                     settled = self._scheduler.give_back(jobs)
                 self._subscription.acknowledge(settled)
@@ -125,7 +183,7 @@ class _Session:
 
     def _take(self) -> list[Job]:
         with self._changed:
-            while not (self._stop.is_set() or self._fatal or self._scheduler.finished):
+            while not (self._processor._runtime.is_stopping() or self._fatal or self._scheduler.finished):
                 taken = self._scheduler.take()
                 if isinstance(taken, list):
                     self._changed.notify()  # There may be work for the next worker too.

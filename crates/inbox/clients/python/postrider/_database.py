@@ -93,7 +93,7 @@ def as_transaction(connection: Any) -> Transaction:
 
 
 #: What a handler's leftover thread or task is told.
-ATTEMPT_ENDED = "the handler has returned, so its database connection can no longer be used"
+ATTEMPT_ENDED = "the transaction has ended: the handler has returned, so its connection can no longer be used"
 
 
 class Lent:

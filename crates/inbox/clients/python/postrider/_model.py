@@ -1,12 +1,17 @@
 """Messages, settings and errors."""
 
+import copy
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, Literal
 
-Outcome = Literal["process", "duplicate", "stale"]
+Outcome = Literal["process", "duplicate", "stale", "deferred"]
 LeaseVerdict = Literal["process", "duplicate", "in_progress", "reconcile"]
+
+#: The characters that PostgreSQL cannot store in any encoding.
+NOT_TEXT = re.compile("[\0\ud800-\udfff]")
 
 
 @dataclass(frozen=True)
@@ -34,8 +39,44 @@ class Message:
     app_id: str | None = None
 
 
+def with_original_route(message: Message) -> Message:
+    """Undoes the detour through the default exchange of `postrider parked retry` and `replay --queue`."""
+    if message.exchange:
+        return message
+    exchange, key = (message.headers.get(f"postrider_{name}") for name in ("exchange", "routing_key"))
+    if not isinstance(exchange, str) or not isinstance(key, str):
+        return message
+    return _changed(message, exchange=exchange, routing_key=key)
+
+
+def detached(message: Message) -> Message:
+    """A copy that a handler can change without an effect on the original."""
+    return _changed(message, headers=_detached(message.headers), body=_detached(message.body))
+
+
+def _detached(value: Any) -> Any:
+    if isinstance(value, str | int):
+        return value
+    if isinstance(value, Mapping):
+        return {name: _detached(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_detached(item) for item in value]
+    return bytearray(value) if isinstance(value, bytearray) else value
+
+
+def _changed(message: Message, **fields: object) -> Message:
+    """Unlike `dataclasses.replace`, this works for a subclass that has its own constructor."""
+    changed = copy.copy(message)
+    vars(changed).update(fields)
+    return changed
+
+
+def is_text(value: object) -> bool:
+    return isinstance(value, str) and not NOT_TEXT.search(value)
+
+
 #: Receives the message, the outcome and the seconds of each attempt. The outcome is an `Outcome`, "retry",
-#: or the reason of a `RejectedError`.
+#: "stopped", or the reason of a `RejectedError`.
 OnOutcome = Callable[[Message, str, float], object]
 
 
@@ -113,3 +154,11 @@ def describe(error: BaseException) -> str:
     except Exception:  # The failure must be counted even if the error's `__str__` is broken.
         text = type(error).__qualname__
     return text.replace("\0", " ").encode(errors="replace").decode()
+
+
+def describe_failure(error: BaseException) -> str:
+    """Like `describe`, beginning with the error's type, because a text such as "'currency'" says little."""
+    name, text = type(error).__name__, describe(error)
+    if isinstance(error, PoisonError):
+        return text
+    return name if text in (name, f"{name}()") else f"{name}: {text}"

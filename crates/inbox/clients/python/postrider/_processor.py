@@ -3,22 +3,32 @@
 import inspect
 import threading
 import time
+import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
+from datetime import timedelta
+from typing import Any, TypeVar
 
 from ._attempts import HEARTBEAT, Attempts
 from ._database import Database, Pool, Transaction, require_database
-from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
+from ._due import Retries
+from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
+from ._runtime import Runtime
 from ._scheduler import Job
+from ._transaction import AnyHandler
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
 #: It neither commits nor rolls back.
 Handler = Callable[[Message, Any], object]
 
+_T = TypeVar("_T")
+
 
 class Processor:
     """Handles one message at a time, on its own connection or in the transactions of `database`.
+
+    With `retry_for`, a message that fails is stored, and `run_due` retries it. `queue` says whose retries
+    those are, and defaults to the inbox's source.
 
     Once `stop` is set, `process` raises `InterruptedError` instead of waiting for a retry.
     """
@@ -32,6 +42,8 @@ class Processor:
         *,
         database: Database | None = None,
         on_outcome: OnOutcome | None = None,
+        retry_for: timedelta | None = None,
+        queue: str | None = None,
     ) -> None:
         if (database is None) == (database_url is None):
             raise TypeError("pass either database_url or database")
@@ -40,28 +52,46 @@ class Processor:
         require_database(
             self._database, "postrider.django.Database, postrider.sqlalchemy.Database or the like"
         )
-        self._attempts = Attempts(self.inbox, _Awaitable(self._database), limits or Limits(), on_outcome)
         self._stop = stop or threading.Event()
-        self._attempts.is_stopping = self._stop.is_set
+        self._runtime = _Threads(self, self._stop)
+        self._attempts = attempts = Attempts(
+            self.inbox,
+            _Awaitable(self._database),
+            limits or Limits(),
+            on_outcome,
+            self._runtime,
+            retry_for,
+            queue,
+        )
+        self._due = Retries(attempts, attempts.deferred) if attempts.deferred else None
         self._lock = threading.Lock()
         self._watching = threading.Lock()
 
     def process(self, message: Message, handler: Handler) -> Outcome:
         """Returns when the message may be acknowledged, or raises `RejectedError`.
 
-        Waits for as long as the database is unusable, because a requeue would use up a delivery.
+        Waits for as long as the database is unusable, because a requeue would use up a delivery. With
+        `retry_for`, it returns "deferred" instead of raising or waiting for a retry.
         """
-        job = Job(message)
+        job = Job(with_original_route(message))
         with self._lock:
             while True:
                 self._attempt([job], handler)
-                if job.rejection:
+                if job.rejection and job.parkable:
                     raise job.rejection
                 if job.outcome:
                     return job.outcome
                 if self._stop.wait(job.due - time.monotonic()):
                     self._abandon([job])
                     raise InterruptedError("the processor was stopped")
+
+    def run_due(self, handler: Handler) -> int:
+        """Runs the retries that are due, one after another, and returns their number.
+
+        Call it about once a second. It can run at the same time as `process`. If the database is unusable,
+        it logs a warning and returns, unless it has begun a retry.
+        """
+        return _complete(self._retries.run_due(_as_async(handler)))
 
     def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
@@ -73,20 +103,17 @@ class Processor:
         if isinstance(self._database, Pool):
             self._database.close()
 
-    def _attempt(self, jobs: list[Job], handler: Handler) -> None:
-        async def call(message: Message, argument: object) -> None:
-            result = handler(message, argument)
-            if inspect.isawaitable(result):
-                raise TypeError("the handler is asynchronous and did not run: use postrider.aio")
-            if inspect.isgenerator(result) or inspect.isasyncgen(result):
-                raise TypeError("the handler returned a generator, which did not run: remove the yield")
+    @property
+    def _retries(self) -> Retries:
+        if not self._due:
+            raise RuntimeError("this processor has no retries to run: create it with retry_for")
+        return self._due
 
-        self._attempts.running[jobs[0]] = time.monotonic()
-        self._start_watching()
-        try:
-            _complete(self._attempts.run(jobs, call))
-        finally:
-            del self._attempts.running[jobs[0]]
+    def _attempt(self, jobs: list[Job], handler: Handler) -> None:
+        _complete(self._attempts.run(jobs, _as_async(handler)))
+
+    def _work_on_retries(self, handler: Handler) -> None:
+        _complete(self._retries.work(_as_async(handler)))
 
     def _abandon(self, jobs: list[Job]) -> None:
         _complete(self._attempts.abandon(jobs))
@@ -111,12 +138,45 @@ class Processor:
             self._start_watching()
 
 
-def _complete(coroutine: Coroutine[Any, Any, None]) -> None:
+class _Threads(Runtime):
+    def __init__(self, processor: Processor, stop: threading.Event) -> None:
+        # A cycle would keep the connections of a dropped processor open.
+        self._processor = weakref.proxy(processor)
+        self._stop = stop
+        #: Set when a consumer loop ends for another reason than `stop`, which belongs to the caller.
+        self.ended = False
+
+    def is_stopping(self) -> bool:
+        return self.ended or self._stop.is_set()
+
+    async def sleep(self, seconds: float) -> None:
+        self._stop.wait(seconds)
+
+    def start_heartbeats(self) -> None:
+        self._processor._start_watching()
+
+    def release(self) -> None:
+        self._processor._database.release()
+
+
+def _as_async(handler: Handler) -> AnyHandler:
+    async def call(message: Message, argument: object) -> None:
+        result = handler(message, argument)
+        if inspect.isawaitable(result):
+            raise TypeError("the handler is asynchronous and did not run: use postrider.aio")
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError("the handler returned a generator, which did not run: remove the yield")
+
+    return call
+
+
+def _complete(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Runs a coroutine that never suspends."""
     try:
         coroutine.send(None)
-    except StopIteration:
-        return
+    except StopIteration as end:
+        result: _T = end.value
+        return result
     raise AssertionError("a blocking call was suspended")
 
 

@@ -1,12 +1,32 @@
-"""Paces retries."""
+"""Paces and logs retries."""
 
 import logging
 import random
 from dataclasses import dataclass
 
-from ._model import describe
+from . import _sql
+from ._model import Message, describe
 
 log = logging.getLogger("postrider")
+
+
+def log_message(
+    level: int, message: Message, text: str, *arguments: object, error: BaseException | None = None
+) -> None:
+    """Logs a line that names the message and its aggregate, with the stack of `error`."""
+    if log.isEnabledFor(level):
+        aggregate = _sql.aggregate_text(message)
+        suffix = "" if aggregate is None else f" (aggregate {aggregate})"
+        log.log(level, f"%s: {text}%s", message.id, *arguments, suffix, exc_info=error, stacklevel=2)
+
+
+def explain(error: BaseException) -> str:
+    """Describes an error of a server."""
+    # SQLAlchemy's own text would include the statement's parameters, such as a message's body.
+    text = describe(getattr(error, "orig", None) or error)
+    if _sql.sqlstate(error) in ("42883", "3F000"):
+        return f"the inbox is missing or too old, run `postrider init --inbox`: {text}"
+    return text
 
 
 def backoff(failures: int, longest: float) -> float:
@@ -22,5 +42,5 @@ class Outage:
 
     def delay_after(self, error: BaseException) -> float:
         self.failures += 1
-        log.warning("%s, retrying: %s", self.what, describe(error))
+        log.warning("%s, retrying: %s", self.what, explain(error))
         return backoff(self.failures, 5)

@@ -3,15 +3,32 @@
 import math
 import time
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from ._model import Message, Outcome, RejectedError
 from ._retry import backoff
 
 
+class Deferral(NamedTuple):
+    """The arguments of `inbox_defer` and `inbox_settle` that say why a message was not handled."""
+
+    reason: str | None = None
+    error: str | None = None
+
+
+class Taken(NamedTuple):
+    """What `inbox_take` returns about a retry, besides its message."""
+
+    number: int
+    attempt: int
+    source: str
+    aggregate: str | None
+    seq: int | None
+
+
 @dataclass(eq=False)
 class Job:
-    """An unacknowledged message and its retry state. Times are those of `time.monotonic`."""
+    """A delivered or deferred message and its retry state. Times are those of `time.monotonic`."""
 
     message: Message
     delivery: Any = None
@@ -43,16 +60,33 @@ class Job:
     #: Set when the message must be parked.
     rejection: RejectedError | None = None
     parked: bool = False
+    #: The aggregate has a baseline, or does not need one.
+    has_baseline: bool = False
+    #: Set when the message must be stored, or its retry must be settled as a failure.
+    deferral: Deferral | None = None
+    #: The last try to store it found the consumer at its limit.
+    full: bool = False
+    #: Set if this is the retry of a deferred message.
+    taken: Taken | None = None
+    #: The duration of the last attempt.
+    seconds: float = 0
+
+    @property
+    def parkable(self) -> bool:
+        return self.rejection is not None and self.has_baseline
 
 
 class Scheduler:
     """The jobs of one subscription, in delivery order."""
 
-    def __init__(self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None) -> None:
+    def __init__(
+        self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None, defers: bool = False
+    ) -> None:
         if workers < 1 or batch_size < 1 or not 0 <= batch_wait <= 3600:
             raise ValueError("workers and batch_size must be at least 1, and batch_wait 0 to 3600 seconds")
         if prefetch is None:
             prefetch = 1 if workers == batch_size == 1 else min(65535, workers * max(8, 2 * batch_size))
+            prefetch = max(32, prefetch) if defers else prefetch
         self.workers = workers
         self.prefetch = prefetch
         self.jobs: list[Job] = []
@@ -62,6 +96,8 @@ class Scheduler:
         self._batch_wait = batch_wait
         self._running = 0
         self._exclusive = False
+        #: The jobs that wait for room among the deferred messages. No other job starts meanwhile.
+        self._full: list[Job] = []
         # During an outage of the database, all workers together make one try after each pause.
         self._outages = 0
         self._paused_until = 0.0
@@ -92,7 +128,7 @@ class Scheduler:
             return self._paused_until - now
         batch: list[Job] = []
         blocked: set[object] = set()
-        for job in self.jobs:
+        for job in self._full or self.jobs:
             if job.key in blocked:
                 continue
             if job.running or job.due > now:
@@ -128,6 +164,7 @@ class Scheduler:
                 job.lost = job.lost and job.running  # The outage explains the lost connections.
         elif not jobs[0].rejection:
             self._outages = 0
+        self._full = [job for job in dict.fromkeys([*self._full, jobs[0]]) if job.full]
         settled = [job for job in jobs if job.outcome or job.parked]
         for job in settled:
             self.jobs.remove(job)

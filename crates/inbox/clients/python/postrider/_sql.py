@@ -3,22 +3,18 @@
 import hashlib
 import json
 import math
-import re
 import warnings
-from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
-from typing import Any
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
 
 from psycopg import AsyncConnection, Connection
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 
-from . import _tracing
-from ._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError
+from ._model import NOT_TEXT, EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, is_text
 
 Statement = tuple[str, Sequence[object]]
-
-_NOT_TEXT = re.compile("[\0\ud800-\udfff]")
 
 # A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 # library's transaction, so they also reveal that a handler has replaced it.
@@ -75,67 +71,56 @@ def take_turn(inbox: Inbox) -> str:
     return f"select pg_advisory_xact_lock(1886352245, hashtext('{inbox.consumer.encode().hex()}'))::text"
 
 
-def emit(
-    aggregate_type: str,
-    aggregate_id: object,
-    event_type: str,
-    payload: object,
-    columns: Mapping[str, object],
-    function: str = "emit",
-) -> Statement:
-    named = {name: value for name, value in columns.items() if value is not None}
-    if not all(name.isidentifier() for name in named):
-        raise ValueError(f"expected names of outbox columns, got {list(named)}")
-    if isinstance(due_at := named.get("due_at"), datetime) and due_at.tzinfo is None:
-        raise ValueError("due_at needs a time zone: use datetime.now(timezone.utc), for example")
-    if "traceparent" not in named and (current := _tracing.traceparent()):
-        named["traceparent"] = current
-    for name in named.keys() & {"correlation_id", "causation_id"}:
-        named[name] = str(named[name])  # These columns are text, but `emit` returns a UUID.
-    if "headers" in named:
-        named["headers"] = json.dumps(named["headers"])
-    arguments = "".join(f", {name} => %s" for name in named)
-    key = None if aggregate_id is None else str(aggregate_id)
-    body = None if payload is None else json.dumps(payload)
-    return (
-        f"select postrider.{function}(%s, %s, %s, %s{arguments})::text",
-        [aggregate_type, key, event_type, body, *named.values()],
+class Claim(NamedTuple):
+    """The first seven fields are the parameters of `inbox_claim`."""
+
+    consumer: str
+    message_id: str
+    source: str
+    aggregate: str | None
+    seq: int | None
+    start_at_one: bool
+    digest: str
+    #: Whether the consumer defers messages.
+    in_order: bool
+    #: The number of the deferred message that is being retried.
+    taken: int | None = None
+
+
+def claim_arguments(inbox: Inbox, message: Message, in_order: bool = False) -> Claim:
+    """Raises `PoisonError` if the message cannot be claimed."""
+    aggregate, seq = sequence(inbox, message)
+    if in_order and seq is None:
+        aggregate = aggregate_text(message)
+    digest = hashlib.sha256(message.body).hexdigest()
+    message_id = _valid_id(message)
+    return Claim(
+        inbox.consumer, message_id, inbox.source, aggregate, seq, inbox.start_at_one, digest, in_order
     )
 
 
-def cancel(event_id: object) -> Statement:
-    return "select postrider.cancel(%s::text)::text", [None if event_id is None else str(event_id)]
-
-
-def cancel_timer(aggregate_type: str, aggregate_id: object, name: str) -> Statement:
-    key = None if aggregate_id is None else str(aggregate_id)
-    return "select postrider.cancel(%s::text, %s::text, %s::text)::text", [aggregate_type, key, name]
-
-
-def claim_arguments(inbox: Inbox, message: Message) -> Sequence[object]:
-    """The parameters of `claim`. Raises `PoisonError` if the message cannot be claimed."""
-    aggregate, seq = _sequence(message) if inbox.check_sequence else (None, None)
-    digest = hashlib.sha256(message.body).hexdigest()
-    return [inbox.consumer, _valid_id(message), inbox.source, aggregate, seq, inbox.start_at_one, digest]
-
-
-def claim(arguments: Sequence[object], source: str = ANY_ISOLATION) -> Statement:
+def claim(arguments: Claim, source: str = ANY_ISOLATION) -> Statement:
     """Claims a message and returns the verdict. `source` prepares the transaction for that."""
-    call = "postrider.inbox_claim(%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex'))"
-    return f"select {call} from {source}", arguments
+    taken = [] if arguments.taken is None else [arguments.taken]
+    placeholders = "%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex')" + ", %s" * len(taken)
+    return f"select {_claim_function(arguments)}({placeholders}) from {source}", [*arguments[:7], *taken]
 
 
-def declare_claims(inbox: Inbox, claims: Sequence[Sequence[object]]) -> Statement:
-    """Prepares claims, given their `claim_arguments`. Each is made only when `CLAIM_NEXT` fetches it."""
+def declare_claims(inbox: Inbox, claims: Sequence[Claim]) -> Statement:
+    """Prepares claims. Each is made only when `CLAIM_NEXT` fetches it."""
     rows = [
-        {"id": id_, "aggregate": name, "seq": seq, "hash": hash_} for _, id_, _, name, seq, _, hash_ in claims
+        {"id": it.message_id, "aggregate": it.aggregate, "seq": it.seq, "hash": it.digest} for it in claims
     ]
     return (
         "declare postrider_claims no scroll cursor for"
-        " select postrider.inbox_claim(%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
+        f" select {_claim_function(claims[0])}(%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
         " from json_to_recordset(%s::text::json) as message (id text, aggregate text, seq bigint, hash text)",
         [inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
     )
+
+
+def _claim_function(arguments: Claim) -> str:
+    return "postrider.inbox_claim_in_order" if arguments.in_order else "postrider.inbox_claim"
 
 
 def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
@@ -160,6 +145,19 @@ def start_attempt(inbox: Inbox, message: Message, limits: Limits, alone: bool) -
         " from postrider.inbox_start_attempt(%s, %s, %s, %s, source => %s)",
         [inbox.consumer, message.id, int(min(limits.attempts, 2**31 - 1)), alone, inbox.source],
     )
+
+
+def start_in_order(arguments: Claim, alone: bool) -> Statement:
+    return (
+        "select concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
+        " from postrider.inbox_start_in_order(%s, %s, %s, %s, %s)",
+        [arguments.consumer, arguments.message_id, arguments.aggregate, alone, arguments.source],
+    )
+
+
+def set_baseline(inbox: Inbox, message_id: str | None, aggregate: str | None, seq: int) -> Statement:
+    parameters = [inbox.consumer, message_id, aggregate, seq, inbox.source]
+    return "select postrider.inbox_set_baseline(%s, %s, %s, %s, %s)::text", parameters
 
 
 def cancel_attempt(inbox: Inbox, message: Message) -> Statement:
@@ -200,6 +198,11 @@ def is_about_the_message(error: BaseException) -> bool:
     return sqlstate(error).startswith(("22P05", "22021", "22P02", "22003", "PR004", "PR005"))
 
 
+def is_unrepresentable(error: BaseException) -> bool:
+    """Whether the encoding of the database or the connection lacks a character of a parameter."""
+    return sqlstate(error) in ("22P05", "22021") or isinstance(error, UnicodeEncodeError)
+
+
 def should_process(verdict: str) -> bool:
     """Raises for the verdicts after which a message must not be acknowledged."""
     if verdict == "mismatch":
@@ -234,20 +237,33 @@ def _timeout(limits: Limits) -> int:
 
 
 def _valid_id(message: Message) -> str:
-    if not message.id or _NOT_TEXT.search(message.id):
+    if not message.id or not is_text(message.id):
         raise PoisonError("the message id is missing or is not valid text")
     return message.id
 
 
-def _sequence(message: Message) -> tuple[str | None, int | None]:
-    kind, key, seq = (message.headers.get(f"aggregate_{name}") for name in ("type", "id", "seq"))
-    if kind is None or key is None or seq is None:
+def sequence(inbox: Inbox, message: Message) -> tuple[str | None, int | None]:
+    """The aggregate and the number, if the inbox checks them. Raises `PoisonError` if they are unusable."""
+    seq = message.headers.get("aggregate_seq") if inbox.check_sequence else None
+    if seq is None or (aggregate := _aggregate(message)) is None:
         return None, None
     if not isinstance(seq, int) or isinstance(seq, bool) or abs(seq) >= 2**63:
         raise PoisonError("the aggregate_seq header is not a 64-bit integer")
-    # Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
-    escaped = str(kind).replace("\\", "\\\\").replace("/", "\\/")
-    aggregate = f"{escaped}/{int(key) if isinstance(key, int) else key}"
-    if _NOT_TEXT.search(aggregate):
+    if not is_text(aggregate):
         raise PoisonError("the aggregate is not valid text")
     return aggregate, int(seq)
+
+
+def aggregate_text(message: Message) -> str | None:
+    """The aggregate's name, with U+FFFD in place of characters that cannot be stored."""
+    aggregate = _aggregate(message)
+    return aggregate and NOT_TEXT.sub("\ufffd", aggregate)
+
+
+def _aggregate(message: Message) -> str | None:
+    kind, key = message.headers.get("aggregate_type"), message.headers.get("aggregate_id")
+    if kind is None or key is None:
+        return None
+    # Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
+    escaped = str(kind).replace("\\", "\\\\").replace("/", "\\/")
+    return f"{escaped}/{int(key) if isinstance(key, int) else key}"

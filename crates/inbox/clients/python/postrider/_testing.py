@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 from . import _sql
-from ._model import Message, Outcome
+from ._model import Message, Outcome, with_original_route
 from ._scheduler import Job
 
 RESET = """do $$ begin
@@ -19,6 +19,10 @@ RESET = """do $$ begin
     if to_regclass('postrider.inbox') is not null then
         delete from postrider.inbox; delete from postrider.inbox_sequence;
         delete from postrider.inbox_suspect;
+    end if;
+    if to_regclass('postrider.inbox_deferred') is not null then
+        delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
+        delete from postrider.inbox_usage;
     end if;
 end $$"""
 
@@ -43,8 +47,10 @@ class Event:
 
 
 def install_statement() -> str:
-    """One statement that runs both SQL files. They are encoded, so that no driver finds placeholders."""
-    files = [Path(__file__).with_name("sql") / name for name in ("schema.sql", "inbox.sql")]
+    """One statement that runs the SQL files. They are encoded, so that no driver finds placeholders."""
+    files = [
+        Path(__file__).with_name("sql") / name for name in ("schema.sql", "inbox.sql", "inbox_deferred.sql")
+    ]
     script = b"\n".join(file.read_bytes() for file in files).hex()
     return (
         "do $$ begin perform pg_advisory_xact_lock(1886352246, 0);"
@@ -67,6 +73,9 @@ def _event(row: dict[str, Any]) -> Event:
         routing_key=row["routing_key"],
         correlation_id=row["correlation_id"],
         content_type=row["content_type"],
+        delivery_mode=2,
+        timestamp=_timestamp(row["headers"].get("occurred_at", "")),
+        app_id="postrider",
     )
     epoch = datetime.fromtimestamp(0, timezone.utc)
     return Event(
@@ -79,6 +88,15 @@ def _event(row: dict[str, Any]) -> Event:
         row["cancelled"],
         message,
     )
+
+
+def _timestamp(occurred_at: str) -> int | None:
+    """Whole seconds, which the relay omits before 1970 and for an infinite time."""
+    try:
+        seconds = datetime.strptime(occurred_at, "%Y-%m-%dT%H:%M:%S.%f%z").timestamp()
+    except ValueError:
+        return None
+    return int(seconds) if seconds >= 0 else None
 
 
 def sessions_like(session: Any) -> Any:
@@ -101,7 +119,7 @@ def sessions_like(session: Any) -> Any:
 def new_job(event: Event | Message) -> Job:
     if not isinstance(event, Event | Message):
         raise TypeError(f"expected an Event from emitted() or a Message, got {type(event).__qualname__}")
-    return Job(event.message if isinstance(event, Event) else event)
+    return Job(event.message if isinstance(event, Event) else with_original_route(event))
 
 
 def outcome(job: Job, raised: list[Exception]) -> Outcome:

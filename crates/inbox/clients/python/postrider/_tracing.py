@@ -1,6 +1,7 @@
 """Carries the W3C trace context from `emit` to the handler, if OpenTelemetry is installed."""
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from ._model import Message
 
@@ -20,14 +21,32 @@ def traceparent() -> str | None:
     return carrier.get("traceparent")
 
 
-def span(consumer: str, message: Message) -> AbstractContextManager[object]:
-    """A span for one call of the handler, as a child of the span that emitted the message."""
+@contextmanager
+def span(consumer: str, queue: str, message: Message) -> Iterator[None]:
+    """A span for one call of the handler, as a child of the span that emitted the message or as a root."""
     parent = message.headers.get("traceparent")
-    if not INSTALLED or not isinstance(parent, str):
-        return nullcontext()
-    return trace.get_tracer("postrider").start_as_current_span(
-        f"process {consumer}",
-        TraceContextTextMapPropagator().extract({"traceparent": parent}),
+    texts = {
+        "messaging.system": "rabbitmq",
+        "messaging.operation.type": "process",
+        "messaging.operation.name": "process",
+        "messaging.destination.name": queue,
+        "messaging.consumer.group.name": consumer,
+        "messaging.message.id": message.id,
+        "messaging.message.conversation_id": message.correlation_id,
+        "messaging.rabbitmq.destination.routing_key": message.routing_key,
+    }
+    attributes: dict[str, str | int] = {"messaging.message.body.size": len(message.body)}
+    attributes.update((name, text) for name, text in texts.items() if text and isinstance(text, str))
+    with trace.get_tracer("postrider").start_as_current_span(
+        f"process {queue or consumer}",
+        TraceContextTextMapPropagator().extract({"traceparent": parent} if isinstance(parent, str) else {}),
         trace.SpanKind.CONSUMER,
-        {"messaging.message.id": message.id},
-    )
+        attributes,
+    ) as current:
+        try:
+            yield
+        except Exception as error:
+            kind = type(error)
+            module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
+            current.set_attribute("error.type", module + kind.__qualname__)
+            raise

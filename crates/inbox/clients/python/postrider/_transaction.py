@@ -6,9 +6,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from . import _sql, _tracing
+from . import _sql
 from ._database import AsyncTransaction
-from ._model import Inbox, Message, Outcome, PoisonError
+from ._model import Inbox, Message, Outcome, PoisonError, detached
+from ._observer import Observer
 from ._scheduler import Job
 
 AnyHandler = Callable[[Message, Any], Awaitable[object]]
@@ -44,6 +45,8 @@ async def handle_all(
     handler: AnyHandler,
     progress: Progress,
     is_stopping: Callable[[], bool],
+    observer: Observer,
+    in_order: bool,
 ) -> None:
     """Handles the first job, which has been claimed, and then claims and handles one job after another.
 
@@ -53,20 +56,22 @@ async def handle_all(
     """
     in_handler = False
     try:
-        for job in jobs[: 1 + await _declare_claims(transaction, inbox, jobs[1:])]:
+        for job in jobs[: 1 + await _declare_claims(transaction, inbox, jobs[1:], in_order)]:
             if job is not jobs[0]:
                 if is_stopping():
                     break
                 job.tried = True
                 verdict = await transaction.fetch(_sql.CLAIM_NEXT, ())
-                if verdict in ("early", "mismatch"):
+                if verdict in ("early", "mismatch", "defer"):
                     break
                 progress.verdicts.append(verdict)
             if progress.verdicts[-1] == "process":
                 in_handler = True
-                with _tracing.span(inbox.consumer, job.message):
+                # A message that fails is stored as it was delivered.
+                message = detached(job.message) if in_order else job.message
+                with observer.handling(message):
                     async with transaction.for_handler() as argument:
-                        await handler(job.message, argument)
+                        await handler(message, argument)
                 in_handler = False
         commits = getattr(transaction, "_accepts_commit", False)
         await transaction.fetch(_sql.RELEASE_GUARD_AND_COMMIT if commits else _sql.RELEASE_GUARD, ())
@@ -82,12 +87,14 @@ async def handle_all(
         raise RollbackError from None
 
 
-async def _declare_claims(transaction: AsyncTransaction, inbox: Inbox, jobs: Sequence[Job]) -> int:
+async def _declare_claims(
+    transaction: AsyncTransaction, inbox: Inbox, jobs: Sequence[Job], in_order: bool
+) -> int:
     """Prepares the claims of the jobs before the first that cannot be claimed, and returns their number."""
     claims = []
     with suppress(PoisonError):
         for job in jobs:
-            claims.append(_sql.claim_arguments(inbox, job.message))
+            claims.append(_sql.claim_arguments(inbox, job.message, in_order))
     if claims:
         jobs[0].tried = True  # From here on, an error may concern any message of the batch.
         await transaction.fetch(*_sql.declare_claims(inbox, claims))

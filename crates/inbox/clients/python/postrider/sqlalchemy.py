@@ -24,6 +24,8 @@ class Transaction:
     _single_statements = True
 
     def __init__(self, source: Any, sessions: sessionmaker[Any] | scoped_session[Any] | None = None) -> None:
+        if isinstance(source, SessionTransaction | ConnectionTransaction):
+            _require_active(source)
         if isinstance(source, SessionTransaction):
             source = source.session
         if isinstance(source, Session | scoped_session):
@@ -165,6 +167,12 @@ def _refuse(*_: object, **__: object) -> NoReturn:
 def _after_commit(_: Connection, sessions: list[_LentSession]) -> None:
     for session in sessions:
         session.after_commit()
+
+
+def _require_active(transaction: SessionTransaction | ConnectionTransaction | None) -> None:
+    """The session or connection of an ended transaction would begin another one, unknown to the caller."""
+    if transaction is not None and not transaction.is_active:
+        raise RuntimeError("the transaction has ended: begin a new one, and pass that")
 
 
 def _require_transactions(connection: Connection) -> None:

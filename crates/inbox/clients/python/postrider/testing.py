@@ -26,7 +26,7 @@ def install(database: Any) -> None:
 
 
 def reset(database: Any) -> None:
-    """Deletes all events, timers and cancellations, and the inbox's records of handled messages."""
+    """Deletes all events, timers and cancellations, and the inbox's handled and deferred messages."""
     _fetch(database, _testing.RESET)
 
 
@@ -50,7 +50,8 @@ def deliver(database: Any, inbox: Inbox | str, event: Event | Message, handler: 
             raised.append(error)
             raise
 
-    _WithoutHeartbeats(inbox, database=_Database(database))._attempt([job], observed)
+    processor = _WithoutHeartbeats(inbox, database=_Database(database))
+    processor._attempt([job], observed)
     return _testing.outcome(job, raised)
 
 

@@ -7,8 +7,9 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from datetime import timedelta
 from os import environ
-from typing import Any
+from typing import Any, cast
 
 import psycopg
 
@@ -19,6 +20,8 @@ HANDLE = "select handle(%s, %s, %s, %s, %s)"
 SABOTAGE = {"swallow": "select 1 / 0", "rollback": "rollback", "commit": "commit"}
 INBOX = postrider.Inbox("report-worker", check_sequence=True)
 STOP = threading.Event()
+STATUS = postrider.Status()
+RETRY_FOR_MS = int(environ.get("RETRY_FOR_MS", 0))
 
 
 def on_outcome(message: Message, outcome: str, seconds: float) -> None:
@@ -30,13 +33,42 @@ OPTIONS: dict[str, Any] = {
     "queue": environ["QUEUE"],
     "database_url": environ["DATABASE_URL"],
     "amqp_url": environ["AMQP_URL"],
-    "prefetch": int(environ["PREFETCH"]),
+    "prefetch": int(environ["PREFETCH"]) or None,
     "workers": int(environ["WORKERS"]),
     "batch_size": int(environ["BATCH_SIZE"]),
     "batch_wait": int(environ["BATCH_WAIT_MS"]) / 1000,
     "limits": postrider.Limits(attempts=3, early_wait=int(environ["EARLY_WAIT_MS"]) / 1000),
     "on_outcome": on_outcome,
+    "retry_for": timedelta(milliseconds=RETRY_FOR_MS) if RETRY_FOR_MS else None,
+    "status": STATUS,
 }
+
+
+def print_status() -> None:
+    printed = ""
+    while True:
+        if (current := str(STATUS)) != printed:
+            os.write(1, f"status {current}\n".encode())
+            printed = current
+        time.sleep(0.05)
+
+
+def serve_metrics(port: int) -> None:
+    from opentelemetry.exporter.prometheus import PrometheusMetricReader
+    from opentelemetry.metrics import set_meter_provider
+    from opentelemetry.sdk.metrics import MeterProvider
+    from prometheus_client import start_http_server
+
+    set_meter_provider(MeterProvider([PrometheusMetricReader()]))
+    start_http_server(port, "127.0.0.1")
+
+
+def echo(message: Message) -> None:
+    if message.type == "echo":
+        types = [type(value).__name__ for value in message.headers.values()]
+        route = f"exchange={message.exchange} routing_key={message.routing_key}"
+        os.write(1, f"seen {message.id} {route} {message!r} {types}\n".encode())
+        cast(dict[str, object], message.headers).update(changed=True, aggregate_id="changed")
 
 
 def arguments(message: Message) -> tuple[object, ...]:
@@ -73,6 +105,7 @@ async def fail_async() -> None:
 
 
 def handle(message: Message, database: psycopg.Connection[Any]) -> None:
+    echo(message)
     if message.type == "late":
         threading.Thread(target=write_late, args=(message, database.cursor())).start()
         raise RuntimeError("one step failed")
@@ -90,6 +123,7 @@ def handle(message: Message, database: psycopg.Connection[Any]) -> None:
 
 
 async def handle_async(message: Message, database: psycopg.AsyncConnection[Any]) -> None:
+    echo(message)
     if message.type == "late":
         await asyncio.gather(write_late_async(message, database.cursor()), fail_async())
     if message.type == "restart":
@@ -110,6 +144,9 @@ async def main() -> None:
         await task
 
 
+if "METRICS_PORT" in environ:
+    serve_metrics(int(environ["METRICS_PORT"]))
+threading.Thread(target=print_status, daemon=True).start()
 if "asyncio" in sys.argv:
     asyncio.run(main())
 else:

@@ -3,12 +3,15 @@
 import asyncio
 import math
 from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
 
 from .._broker import Queue, Subscription
 from .._database import AsyncDatabase
 from .._model import Inbox, Limits, OnOutcome
-from .._retry import Outage
+from .._retry import Outage, explain
 from .._scheduler import Job, Scheduler
+from .._status import Status
 from ._processor import Handler, Processor
 
 
@@ -26,26 +29,54 @@ async def consume(
     batch_size: int = 1,
     batch_wait: float = 0.01,
     on_outcome: OnOutcome | None = None,
+    retry_for: timedelta | None = None,
+    status: Status | None = None,
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until the task is cancelled.
 
-    Messages that cannot be handled go to the queue `<queue>.parked`. Up to `batch_size` messages that arrive
-    within `batch_wait` seconds share a transaction.
+    With `retry_for`, a message that fails is stored in the database and retried for that long, and later
+    messages of its aggregate are stored behind it. Without it, a message that cannot be handled goes to the
+    queue `<queue>.parked`. Up to `batch_size` messages that arrive within `batch_wait` seconds share a
+    transaction. `status` shows whether the loop is consuming.
     """
-    source = Queue(amqp_url, queue, Scheduler(workers, batch_size, batch_wait, prefetch).prefetch)
+    new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch, retry_for is not None)
+    source = Queue(amqp_url, queue, new_scheduler().prefetch)
     outage = Outage(f"cannot consume from {queue}")
-    processor = Processor(inbox, database_url, limits, database=database, on_outcome=on_outcome)
-    processor._attempts.concurrent = workers > 1
+    processor = Processor(
+        inbox,
+        database_url,
+        limits,
+        database=database,
+        on_outcome=on_outcome,
+        retry_for=retry_for,
+        queue=queue,
+    )
+    processor._attempts.concurrent |= workers > 1
+    with processor._attempts.observer.consuming(status):
+        # The retries go on whether or not the loop is subscribed.
+        retries = {
+            asyncio.create_task(processor._retries.work(handler)) for _ in range(workers if retry_for else 0)
+        }
+        try:
+            while True:
+                try:
+                    await _check(processor)
+                    await _subscribe(processor, handler, source, new_scheduler(), outage)
+                except Exception as error:
+                    await asyncio.sleep(outage.delay_after(error))
+        finally:
+            await processor._cancel(retries)
+            await processor.close()
+
+
+async def _check(processor: Processor) -> None:
+    status = processor._attempts.observer.status
     try:
-        while True:
-            try:
-                await processor.check()
-                scheduler = Scheduler(workers, batch_size, batch_wait, prefetch)
-                await _subscribe(processor, handler, source, scheduler, outage)
-            except Exception as error:
-                await asyncio.sleep(outage.delay_after(error))
-    finally:
-        await processor.close()
+        await processor.check()
+    except Exception as error:
+        status._set(processor, "database", explain(error))
+        raise
+    status._clear(processor)
 
 
 async def _subscribe(
@@ -53,6 +84,7 @@ async def _subscribe(
 ) -> None:
     """Raises the error that ended the subscription."""
     loop = asyncio.get_running_loop()
+    status = processor._attempts.observer.status
     changed = asyncio.Event()
     tasks: set[asyncio.Task[None]] = set()
 
@@ -66,16 +98,16 @@ async def _subscribe(
 
     async def work(jobs: list[Job]) -> None:
         try:
-            if not jobs[0].rejection:
-                await processor._attempt(jobs, handler)
-            if jobs[0].rejection:
-                await asyncio.to_thread(queue.try_to_park, jobs[0], processor.inbox.consumer)
+            if not jobs[0].parkable:
+                await processor._attempts.run(jobs, handler)
+            if jobs[0].parkable:
+                await asyncio.to_thread(queue.try_to_park, jobs[0], processor.inbox.consumer, status)
         finally:
             if settled := scheduler.give_back(jobs):
                 subscription.acknowledge(settled)
                 outage.failures = 0
 
-    subscription = Subscription(queue, lambda item: loop.call_soon_threadsafe(receive, item))
+    subscription = Subscription(queue, lambda item: loop.call_soon_threadsafe(receive, item), status)
     try:
         while not (scheduler.finished and scheduler.error):
             taken = scheduler.take() if len(tasks) < scheduler.workers else math.inf

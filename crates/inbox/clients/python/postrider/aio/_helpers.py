@@ -8,8 +8,8 @@ from uuid import UUID
 from psycopg import AsyncConnection
 from psycopg.rows import tuple_row
 
-from .. import _sql
-from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe
+from .. import _events, _sql
+from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
 from ._database import as_psycopg, as_transaction
 
 
@@ -20,16 +20,18 @@ async def emit(
     event_type: str,
     payload: object,
     *,
-    due_at: datetime | None = None,
+    due_at: datetime | timedelta | None = None,
     **columns: object,
 ) -> UUID:
     """Writes an event in the caller's transaction and returns its id.
 
     `connection` is a psycopg connection, an SQLAlchemy session or connection,
-    or a `Transaction`. The payload is encoded as JSON. With `due_at`, the event is not sent before that time.
-    Other keywords set outbox columns, such as `headers` or `aggregate_seq`.
+    or a `Transaction`. The payload is encoded as JSON. With `due_at`, which is a time or a duration from
+    now, the event is not sent before then. Other keywords set outbox columns, such as `headers` or
+    `aggregate_seq`. Inside a handler, `correlation_id` and `causation_id` default to the correlation id and
+    the id of its message.
     """
-    statement = _sql.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
+    statement = _events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
     transaction = as_transaction(connection)
     _sql.warn_outside_transaction(await transaction.autocommits(), "emit")
     return UUID(await transaction.fetch(*statement))
@@ -37,7 +39,9 @@ async def emit(
 
 async def cancel(connection: Any, event_id: UUID | str) -> None:
     """Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored."""
-    await as_transaction(connection).fetch(*_sql.cancel(event_id))
+    statement, transaction = _events.cancel(event_id), as_transaction(connection)
+    _sql.warn_outside_transaction(await transaction.autocommits(), "cancel")
+    await transaction.fetch(*statement)
 
 
 async def schedule(
@@ -46,7 +50,7 @@ async def schedule(
     aggregate_id: str | int | UUID,
     event_type: str,
     payload: object,
-    due_at: datetime,
+    due_at: datetime | timedelta,
     *,
     name: str | None = None,
     **columns: object,
@@ -57,7 +61,7 @@ async def schedule(
     The other arguments are those of `emit`.
     """
     named = columns | {"due_at": due_at, "name": name}
-    statement = _sql.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
+    statement = _events.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
     transaction = as_transaction(connection)
     _sql.warn_outside_transaction(await transaction.autocommits(), "schedule")
     return UUID(await transaction.fetch(*statement))
@@ -67,7 +71,12 @@ async def cancel_timer(
     connection: Any, aggregate_type: str, aggregate_id: str | int | UUID, name: str
 ) -> None:
     """Cancels the pending event of a timer, if there is one, in the caller's transaction."""
-    await as_transaction(connection).fetch(*_sql.cancel_timer(aggregate_type, aggregate_id, name))
+    statement, transaction = (
+        _events.cancel_timer(aggregate_type, aggregate_id, name),
+        as_transaction(connection),
+    )
+    _sql.warn_outside_transaction(await transaction.autocommits(), "cancel_timer")
+    await transaction.fetch(*statement)
 
 
 async def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
@@ -98,7 +107,7 @@ class Lease:
 
     async def fail(self, connection: AsyncConnection[Any], error: Exception) -> None:
         """Records that the side effect certainly did not happen, so that it can be tried again."""
-        await self._update(connection, _sql.FAIL, describe(error))
+        await self._update(connection, _sql.FAIL, describe_failure(error))
 
     async def extend(self, connection: AsyncConnection[Any], lease: timedelta) -> None:
         """Keeps the message for `lease` from now."""

@@ -26,6 +26,8 @@ class Transaction:
     def __init__(
         self, source: Any, sessions: async_sessionmaker[Any] | async_scoped_session[Any] | None = None
     ) -> None:
+        if isinstance(source, AsyncSessionTransaction | AsyncTransaction):
+            blocking._require_active(source.sync_transaction)
         if isinstance(source, async_scoped_session):
             source = source()
         elif isinstance(source, AsyncSessionTransaction):

@@ -16,6 +16,7 @@ from .. import _sql, _testing
 from .._attempts import Attempts
 from .._database import AsyncTransaction, packages_of
 from .._model import Inbox, Limits, Message, Outcome, as_inbox
+from .._runtime import Runtime
 from .._testing import Event
 from ._database import _Borrowed, as_psycopg
 from ._processor import Handler
@@ -29,7 +30,7 @@ async def install(database: Any) -> None:
 
 
 async def reset(database: Any) -> None:
-    """Deletes all events, timers and cancellations, and the inbox's records of handled messages."""
+    """Deletes all events, timers and cancellations, and the inbox's handled and deferred messages."""
     await _fetch(database, _testing.RESET)
 
 
@@ -53,7 +54,7 @@ async def deliver(database: Any, inbox: Inbox | str, event: Event | Message, han
             raised.append(error)
             raise
 
-    await Attempts(as_inbox(inbox), _Database(database), Limits(), None).run([job], observed)
+    await Attempts(as_inbox(inbox), _Database(database), Limits(), None, Runtime()).run([job], observed)
     return _testing.outcome(job, raised)
 
 

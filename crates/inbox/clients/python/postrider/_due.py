@@ -1,0 +1,112 @@
+"""Runs the retries of deferred messages when they are due."""
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+from ._attempts import Attempts
+from ._deferred import Deferred
+from ._retry import backoff, explain, log, log_message
+from ._scheduler import Job, Taken
+from ._transaction import AnyHandler
+
+
+class Retries:
+    """Safe for concurrent use."""
+
+    def __init__(self, attempts: Attempts, deferred: Deferred) -> None:
+        self._attempts = attempts
+        self._deferred = deferred
+        self._runtime = attempts.runtime
+        self._observer = attempts.observer
+        #: Held by the one idle worker that looks for due messages.
+        self._polling = threading.Lock()
+        self._outages = 0
+
+    async def work(self, handler: AnyHandler) -> None:
+        """One retry worker of a consumer loop. It runs until the loop stops."""
+        polling = False
+
+        def stop_polling() -> None:
+            nonlocal polling
+            if polling:
+                polling = False
+                self._polling.release()
+
+        try:
+            while not self._runtime.is_stopping():
+                polling = polling or self._polling.acquire(blocking=False)
+                if not polling:
+                    await self._runtime.sleep(0.1)
+                    continue
+                await self.run_due(handler, stop_polling)
+                polling = polling or self._polling.acquire(blocking=False)
+                if polling:
+                    await self._runtime.sleep(max(1, backoff(self._outages, 5)))
+                else:
+                    self._runtime.release()
+        finally:
+            stop_polling()
+            self._runtime.release()
+
+    async def run_due(self, handler: AnyHandler, on_taken: Callable[[], None] = lambda: None) -> int:
+        """Runs retries until none is due or none can be taken, and returns their number."""
+        gate, holder = self._attempts.gate, object()
+        count, verdict = 0, "again"
+        while verdict != "idle" and not self._runtime.is_stopping():
+            alone = verdict == "alone"
+            try:
+                found = await self._take(alone) if await gate.enter(holder, alone) else "idle"
+                if isinstance(found, Job) and found.taken:
+                    on_taken()
+                    await self._retry(found, found.taken, handler, holder)
+                    count += 1
+                elif found == "slow":
+                    await self._attempts.heartbeat()
+                verdict = found if isinstance(found, str) else "again"
+            finally:
+                gate.leave(holder)
+        return count
+
+    async def _take(self, alone: bool) -> Job | str:
+        try:
+            found = await self._deferred.take(alone)
+        except Exception as error:
+            log.warning("cannot look for due retries: %s", explain(error))
+            self._observer.status._set(self, "database", explain(error))
+            self._outages += 1
+            return "idle"
+        self._observer.status._clear(self)
+        self._outages = 0
+        return found
+
+    async def _retry(self, job: Job, taken: Taken, handler: AnyHandler, holder: object) -> None:
+        """Makes one attempt that counts, through conflicts and outages, and settles it."""
+        try:
+            while not (job.outcome or job.deferral or self._runtime.is_stopping()):
+                if (pause := job.due - time.monotonic()) > 0:
+                    await self._runtime.sleep(pause)
+                elif await self._attempts.gate.enter(holder, job.alone):
+                    await self._attempts.run([job], handler)
+            while not self._runtime.is_stopping():
+                if await self._settle(job, taken):
+                    return
+                job.outages += 1
+                await self._runtime.sleep(backoff(job.outages, 5))
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            await self._runtime.clean_up(self._settle(job, taken))
+            raise
+        # Without a settle, the shutdown would look like a crash.
+        await self._runtime.clean_up(self._settle(job, taken))
+
+    async def _settle(self, job: Job, taken: Taken) -> bool:
+        try:
+            await self._deferred.settle(job, taken)
+        except Exception as error:
+            log_message(logging.WARNING, job.message, "cannot record the retry: %s", explain(error))
+            self._observer.status._set(job, "database", explain(error))
+            return False
+        self._observer.status._clear(job)
+        return True

@@ -1,0 +1,62 @@
+"""Whether a consumer loop is consuming, and if not, why."""
+
+import threading
+from typing import Literal, get_args
+
+#: In the order in which they are reported if several apply.
+Reason = Literal["stopped", "database", "broker", "starting", "parking", "full"]
+
+#: The source of the problems that last until the loop has subscribed.
+SUBSCRIPTION = "subscription"
+
+_STARTING: tuple[Reason, str] = ("starting", "the consumer has not subscribed yet")
+
+
+class Status:
+    """Pass one to `consume`, and read it from any thread. Reading performs no I/O.
+
+    `str(status)` is "ready" or "REASON: DETAIL", with both parts from the same moment.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._reset()
+
+    @property
+    def ready(self) -> bool:
+        """Whether the loop is subscribed and able to handle messages."""
+        return self.reason is None
+
+    @property
+    def reason(self) -> Reason | None:
+        """Why the loop is not ready, or None."""
+        return self._current[0]
+
+    @property
+    def detail(self) -> str:
+        """The server's message or another explanation. It is empty while the loop is ready."""
+        return self._current[1]
+
+    def __str__(self) -> str:
+        reason, detail = self._current
+        return f"{reason}: {detail}" if reason else "ready"
+
+    def _reset(self) -> None:
+        # Each part of the loop clears only its own problem, so that one that works cannot hide another.
+        self._problems: dict[object, tuple[Reason, str]] = {SUBSCRIPTION: _STARTING}
+        self._current: tuple[Reason | None, str] = _STARTING
+
+    def _set(self, source: object, reason: Reason, detail: str) -> None:
+        with self._lock:
+            self._problems[source] = (reason, " ".join(detail.split()))
+            self._choose()
+
+    def _clear(self, source: object) -> None:
+        if source in self._problems:
+            with self._lock:
+                self._problems.pop(source, None)
+                self._choose()
+
+    def _choose(self) -> None:
+        problems = sorted(self._problems.values(), key=lambda problem: get_args(Reason).index(problem[0]))
+        self._current = problems[0] if problems else (None, "")
