@@ -4,27 +4,27 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.nio.channels.ClosedByInterruptException;
 import java.nio.charset.StandardCharsets;
+import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Objects;
-import java.util.Set;
 import java.util.UUID;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.ScheduledThreadPoolExecutor;
-import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicReference;
+import java.util.concurrent.locks.Lock;
+import java.util.concurrent.locks.ReadWriteLock;
+import java.util.concurrent.locks.ReentrantReadWriteLock;
 import java.util.function.BooleanSupplier;
+import postrider.Deferrals.Failure;
+import postrider.Metrics.Counter;
 import postrider.Progress.Rollback;
 import postrider.Progress.State;
 import postrider.RejectedException.Reason;
 
 /**
- * Runs handlers in inbox transactions, and decides what becomes of each message. It is thread-safe once configured,
- * as long as each job has one caller at a time.
+ * Runs handlers in inbox transactions, and decides what becomes of each message of one queue. It is thread-safe once
+ * configured, as long as each job has one caller at a time.
  */
 final class Attempts {
     private static final Logger LOG = System.getLogger("postrider");
@@ -38,106 +38,216 @@ final class Attempts {
     /** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
     private static final String INTERFERENCE = "55P03|57014|42P07";
 
-    /** postrider.inbox_heartbeat allows 20 seconds. */
-    private static final int HEARTBEAT_SECONDS = 3;
     private static final String ENDED =
             "the handler committed or rolled back, and may have written outside the transaction: ";
 
-    int limit = 8;
-    Duration earlyWait = Duration.ofSeconds(5);
-    int statementTimeoutMillis = 30_000;
-    OutcomeListener listener = (message, outcome, duration) -> {};
-    /** Whether other handlers may be running in this process. */
+    final Database database;
+    final Deferrals deferrals;
+    final Health health = new Health();
+    /** Whether the loop has several workers. */
     boolean concurrent;
     BooleanSupplier isStopping = () -> false;
-    Transactions transactions;
 
     /** Whether the inbox is too old for other isolation levels. */
     private volatile boolean readCommitted;
     private volatile long turnsUntil = System.nanoTime();
+    private volatile Metrics metrics;
 
     private final Inbox inbox;
-    private final int process = ThreadLocalRandom.current().nextInt(Integer.MAX_VALUE);
-    private final Set<String> warned = ConcurrentHashMap.newKeySet();
-    private final ScheduledThreadPoolExecutor heartbeats = new ScheduledThreadPoolExecutor(1, task -> {
-        var thread = new Thread(task, "postrider-heartbeat");
-        thread.setDaemon(true);
-        return thread;
-    });
+    private final Options options;
+    private final String queue;
+    private final Saver saver;
+    /** Deliveries and retries share it. It is fair, so no handler starts while one is waiting to run alone. */
+    private final ReadWriteLock handlers;
 
-    Attempts(Inbox inbox) {
+    Attempts(Inbox inbox, Options options, Database database) {
+        this(inbox, options, database, inbox.source(), new ReentrantReadWriteLock(true));
+    }
+
+    private Attempts(Inbox inbox, Options options, Database database, String queue, ReadWriteLock handlers) {
         this.inbox = inbox;
-        heartbeats.setRemoveOnCancelPolicy(true);
-        heartbeats.setKeepAliveTime(10, TimeUnit.SECONDS);
-        heartbeats.allowCoreThreadTimeOut(true);
+        this.options = options;
+        this.database = database;
+        this.queue = queue;
+        this.handlers = handlers;
+        this.deferrals = new Deferrals(inbox, options, database, queue);
+        this.saver = new Saver(deferrals, health, this::metrics);
+    }
+
+    /** The attempts of the same processor for another queue, with a status and metrics of their own. */
+    Attempts forQueue(String name) {
+        return new Attempts(inbox, options, database, name, handlers);
+    }
+
+    /** Creates the metrics on first use, because the application may register its SDK after it has built this. */
+    Metrics metrics() {
+        if (metrics == null) {
+            synchronized (this) {
+                metrics = metrics != null ? metrics : Metrics.of(inbox.consumer(), queue);
+            }
+        }
+        return metrics;
+    }
+
+    /** The lock that a handler holds while messages are deferred. */
+    Lock turn(boolean alone) {
+        return alone ? handlers.writeLock() : handlers.readLock();
     }
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
     void check() throws SQLException {
-        var trial = inbox.claimArguments(new Message(UUID.randomUUID().toString(), new byte[0]));
+        metrics();
+        var trial = Claim.of(inbox, new Message(UUID.randomUUID().toString(), new byte[0]), options.defers());
         try {
-            transact(trial, new Progress(), false, database -> {
+            transact(trial, new Progress(), false, connection -> {
                 throw new Rollback();
             });
+            if (options.defers()) {
+                deferrals.check();
+            }
         } catch (Exception error) {
             throw error instanceof SQLException own ? own : new SQLException(Query.describe(error), error);
         }
     }
 
     /**
-     * Makes one attempt. A job is left with an outcome, a rejection or the time of its next try. Jobs of a batch can
+     * Makes one attempt. A job is left settled, with a rejection, or with the time of its next try. Jobs of a batch can
      * also be left unchanged.
      */
     void run(List<Job> jobs, Handler handler) throws InterruptedException {
         var first = jobs.get(0);
         first.tried = true;
-        long started = System.nanoTime();
-        Job failed = null;
-        var watch = heartbeats.scheduleWithFixedDelay(this::heartbeat, 1, HEARTBEAT_SECONDS, TimeUnit.SECONDS);
+        var heartbeats = database.startHeartbeats();
         try {
-            var arguments = inbox.claimArguments(first.message);
-            if (!first.message.redelivered() || first.noted || noteStart(first)) {
-                failed = handle(jobs, arguments, handler);
+            if (!options.defers()) {
+                attempt(jobs, handler);
+            } else if (first.unsaved == null) {
+                var turn = turn(first.alone);
+                turn.lockInterruptibly();
+                try {
+                    attempt(jobs, handler);
+                } finally {
+                    turn.unlock();
+                }
             }
-            first.outages = 0;
+            // A later job of a batch is stored when its own turn comes. Otherwise the messages before it, which were
+            // rolled back with it, would be stored behind it.
+            if (first.unsaved != null) {
+                save(first);
+            }
+        } finally {
+            heartbeats.cancel(false);
+        }
+    }
+
+    /** Makes the later messages of a rejected job's aggregate wait for it. Returns false in an outage. */
+    boolean prepareRejection(Job job) throws InterruptedException {
+        try {
+            setBaseline(job);
+            health.clear(this);
+            return true;
         } catch (Exception error) {
             throwIfInterrupted(error);
-            afterError(jobs, error);
-        } finally {
-            watch.cancel(false);
-        }
-        long nanos = (System.nanoTime() - started) / jobs.stream().filter(job -> job.tried).count();
-        for (var job : jobs) {
-            if (job.outcome != null || job.rejection != null || job == failed) {
-                report(job, nanos);
-            }
+            afterOutage(job, error);
+            return false;
         }
     }
 
     /** Keeps a shutdown from being counted as a crash. */
     void abandon(List<Job> jobs) {
+        jobs.forEach(health::clear);
         try {
             for (var job : jobs) {
                 cancelNote(job);
+                if (job.taken != null && !job.isSettled()) {
+                    deferrals.settle(job.taken, Objects.requireNonNullElse(job.unsaved, Failure.NONE));
+                }
             }
         } catch (Exception error) {
             LOG.log(Level.WARNING, "the shutdown may count as an attempt: " + error);
         }
     }
 
+    private void attempt(List<Job> jobs, Handler handler) throws InterruptedException {
+        var first = jobs.get(0);
+        long started = System.nanoTime();
+        Job failed = null;
+        try {
+            var claim = claim(first);
+            if (!first.message.redelivered() || first.taken != null || first.noted || noteStart(first, claim)) {
+                failed = handle(jobs, claim, handler);
+            }
+            first.outages = 0;
+        } catch (Exception error) {
+            throwIfInterrupted(error);
+            afterError(jobs, error);
+        }
+        long nanos = (System.nanoTime() - started) / jobs.stream().filter(job -> job.tried).count();
+        for (var job : jobs) {
+            job.nanos = nanos;
+            if (job.taken != null && job.outcome != null) {
+                job.unsaved = Failure.NONE;
+            }
+            if (job.unsaved != null) {
+                job.alone = false;
+                job.due = System.nanoTime();
+            } else if (job.outcome != null || job.rejection != null || job == failed) {
+                report(job);
+            }
+        }
+    }
+
+    private void save(Job job) throws InterruptedException {
+        try {
+            if (saver.save(job)) {
+                report(job);
+            }
+            health.clear(this);
+        } catch (Exception error) {
+            throwIfInterrupted(error);
+            afterOutage(job, error);
+        }
+    }
+
+    private Claim claim(Job job) {
+        var claim = Claim.of(inbox, job.message, options.defers());
+        return job.taken == null ? claim : claim.forRetry(job.taken);
+    }
+
+    /** Whether other handlers may be running in this process. */
+    private boolean isConcurrent() {
+        return concurrent || options.defers();
+    }
+
+    /** Calls the application's handler, with its span, its metrics and the ids that its events refer to. */
+    private void invoke(Handler handler, Message message, Connection connection) throws Exception {
+        // With a copy, the handler sees the same at every attempt, and cannot change what is stored.
+        var given = options.defers() ? StoredProperties.copy(message) : message;
+        metrics().handlerStarted();
+        long started = System.nanoTime();
+        var outer = Cause.enter(given);
+        try {
+            Tracing.handle(inbox.consumer(), queue, handler, given, connection);
+        } finally {
+            Cause.restore(outer);
+            metrics().handlerEnded(System.nanoTime() - started);
+        }
+    }
+
     /** Claims a message in a new transaction and runs the work. Returns whether it committed. */
-    private boolean transact(Object[] arguments, Progress progress, boolean takeTurn, Transactions.Work work)
+    private boolean transact(Claim claim, Progress progress, boolean takeTurn, Transactions.Work work)
             throws Exception {
         boolean wasReadCommitted = readCommitted;
-        var setup = setup(wasReadCommitted) + (takeTurn ? turn() : "") + Progress.GUARD;
+        var setup = database.setup(wasReadCommitted) + (takeTurn ? batchLock() : "") + Progress.GUARD;
         try {
-            transactions.run(database -> {
-                var verdict = Inbox.claimQuery(arguments).after(setup).fetch(database)[0];
+            database.transactions.run(connection -> {
+                var verdict = claim.query().after(setup).fetch(connection)[0];
+                health.clear(this);
                 // An implementation of Transactions may repeat the transaction by itself.
                 progress.verdicts.clear();
                 progress.failure = null;
                 progress.verdicts.add(Verdict.parse(verdict));
-                work.run(database);
+                work.run(connection);
             });
             return true;
         } catch (Rollback expected) {
@@ -148,27 +258,28 @@ final class Attempts {
             }
         }
         readCommitted = true;
-        warnOnce("handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is too"
-                + " old: run `postrider init --inbox` and restart the consumer");
-        return transact(arguments, progress, takeTurn, work);
+        database.warnOnce("handlers run in READ COMMITTED instead of the configured isolation level, because the inbox"
+                + " is too old: run `postrider init --inbox` and restart the consumer");
+        return transact(claim, progress, takeTurn, work);
     }
 
     /** Claims, handles and commits. Returns the job whose failure was counted, if any. */
-    private Job handle(List<Job> jobs, Object[] arguments, Handler handler) throws Exception {
+    private Job handle(List<Job> jobs, Claim claim, Handler handler) throws Exception {
         var progress = new Progress();
         boolean committed = false;
         try {
-            committed = transact(arguments, progress, jobs.size() > 1 && turnsUntil - System.nanoTime() > 0, it -> {
-                if (concurrent && isStopping.getAsBoolean()) {
+            committed = transact(claim, progress, jobs.size() > 1 && turnsUntil - System.nanoTime() > 0, it -> {
+                if (isConcurrent() && isStopping.getAsBoolean()) {
                     throw new Rollback(); // This worker has been waiting for a connection or a lock.
                 }
-                progress.handleAll(it, transactions, inbox, jobs, handler, isStopping);
+                progress.handleAll(it, database.transactions, this::claim, jobs,
+                        (message, connection) -> invoke(handler, message, connection), isStopping);
             });
         } catch (Exception error) {
             if (progress.failure == null) {
                 if (jobs.size() > 1 && jobs.get(1).tried) {
                     throwIfInterrupted(error);
-                    split(error);
+                    split(jobs.get(0), error);
                     return null;
                 }
                 if (error instanceof RejectedException) {
@@ -182,7 +293,7 @@ final class Attempts {
             }
         }
         if (progress.failure != null) {
-            return afterFailure(jobs, jobs.get(progress.verdicts.size() - 1), progress.failure, progress.state);
+            return afterFailure(jobs, progress);
         }
         for (int i = 0; committed && i < progress.verdicts.size(); i++) {
             if (progress.verdicts.get(i) == Verdict.STALE) {
@@ -195,13 +306,16 @@ final class Attempts {
     }
 
     /** Decides whether a handler's failure counts as an attempt. Returns its job if it does. */
-    private Job afterFailure(List<Job> jobs, Job job, Throwable cause, State state) throws Exception {
+    private Job afterFailure(List<Job> jobs, Progress progress) throws Exception {
+        var job = jobs.get(progress.verdicts.size() - 1);
+        var cause = progress.failure;
+        var state = progress.state;
         throwIfInterrupted(cause);
         job.error = cause;
         var text = (state == State.ENDED ? ENDED : "") + Query.describe(cause);
         if (state == State.LOST && !job.lost) {
             // This is probably an outage. The handler is blamed if it recurs while the database works.
-            LOG.log(Level.WARNING, job.message.id() + ": lost the database connection, retrying: " + text);
+            LOG.log(Level.WARNING, job + ": lost the database connection, retrying: " + text, cause);
             job.lost = true;
             job.retryAfter(1, 5000);
             return null;
@@ -212,27 +326,52 @@ final class Attempts {
                 return null;
             }
             if (job != jobs.get(0) && Query.sqlState(cause).matches(INTERFERENCE)) {
-                split(cause);
+                split(job, cause);
                 return null;
             }
         }
         // Another attempt could repeat what the handler wrote outside the transaction.
         var reason = state == State.ENDED ? Reason.POISON
                 : cause instanceof RejectedException own ? own.reason() : Reason.EXHAUSTED;
-        if (reason == Reason.POISON || reason == Reason.MISMATCH) {
+        boolean isFinal = reason == Reason.POISON || reason == Reason.MISMATCH;
+        if (Query.sqlState(cause).equals("23505")) {
+            metrics().count(Counter.UNIQUE_VIOLATIONS);
+        }
+        if (options.defers()) {
+            if (state == State.LOST && !isFinal) {
+                database.call(new Query("select 1")); // If this throws, an outage is to blame after all.
+            }
+            LOG.log(Level.WARNING, job + " failed: " + text, cause);
+            job.unsaved = new Failure(isFinal ? "poison" : "failed", text);
+            return job;
+        }
+        if (isFinal) {
             job.rejection = new RejectedException(reason, text, cause, 1, Instant.now());
         }
-        var row = call(new Query("select attempts, extract(epoch from first_failed_at)::bigint"
+        setBaseline(firstOfAggregate(jobs, progress.verdicts, job));
+        var row = database.call(new Query("select attempts, extract(epoch from first_failed_at)::bigint"
                 + " from postrider.inbox_record_failure(?, ?, ?, source => ?)",
                 inbox.consumer(), job.message.id(), text, inbox.source()));
         job.noted = false;
         if (row[0] == null) { // Another copy was completed in the meantime.
             job.outcome = job.rejection == null ? Verdict.DUPLICATE : null;
-        } else if (job.rejection != null || Integer.parseInt(row[0]) >= limit) {
+        } else if (job.rejection != null || Integer.parseInt(row[0]) >= options.attempts) {
             job.rejection = rejection(reason, text, cause, row);
         } else {
-            LOG.log(Level.WARNING, job.message.id() + ": failure " + row[0] + ": " + text, cause);
+            LOG.log(Level.WARNING, job + ": failure " + row[0] + ": " + text, cause);
             job.retryAfter(Integer.parseInt(row[0]), 30_000);
+        }
+        return job;
+    }
+
+    /** The batch's earlier messages were rolled back with the job, and a baseline must not make them stale. */
+    private static Job firstOfAggregate(List<Job> jobs, List<Verdict> verdicts, Job job) {
+        for (int i = 0; jobs.get(i) != job; i++) {
+            var earlier = jobs.get(i);
+            if (verdicts.get(i) == Verdict.PROCESS && earlier.message.headers().get("aggregate_seq") != null
+                    && Objects.equals(earlier.message.aggregate(), job.message.aggregate())) {
+                return earlier;
+            }
         }
         return job;
     }
@@ -242,13 +381,13 @@ final class Attempts {
         job.alone |= job.conflicts >= CONFLICTS_BEFORE_ALONE;
         job.due = System.nanoTime() + Outage.backoffMillis(job.conflicts, 5000) * 1_000_000 / 10;
         if (jobs.size() > 1) {
-            split(error);
+            split(job, error);
         }
     }
 
     /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried. */
-    private void split(Throwable error) {
-        LOG.log(Level.WARNING, "a batch failed, so its messages are handled singly: " + error);
+    private void split(Job job, Throwable error) {
+        LOG.log(Level.WARNING, "the batch with " + job + " failed, so its messages are handled singly: " + error);
         if (Query.isConflict(error)) {
             // Concurrent batches that update the same rows would deadlock again and again.
             turnsUntil = System.nanoTime() + TURNS.toNanos();
@@ -259,40 +398,87 @@ final class Attempts {
     private void afterError(List<Job> jobs, Exception error) {
         var job = jobs.get(0);
         job.error = error;
-        if (error instanceof RejectedException rejection) {
-            job.earlySince = Objects.requireNonNullElse(job.earlySince, System.nanoTime());
-            job.retryAfter(1, 100);
-            var waited = Duration.ofNanos(System.nanoTime() - job.earlySince);
-            if (rejection.reason() != Reason.EARLY || waited.compareTo(earlyWait) >= 0) {
-                job.rejection = rejection;
-            }
+        if (error instanceof Claim.MustDefer) {
+            job.unsaved = Failure.NONE;
+        } else if (error instanceof RejectedException rejection) {
+            afterRejection(job, rejection);
         } else if (Query.sqlState(error).matches("22P0[25]|22021|22003|PR00[45]")) {
             // These errors concern the message's own id or sequence number, so waiting does not help.
-            job.rejection = RejectedException.poison(Query.describe(error));
+            afterRejection(job, RejectedException.poison(Query.describe(error)));
         } else if (Query.isConflict(error)) {
             afterConflict(jobs, job, error);
         } else {
-            LOG.log(Level.WARNING, "cannot use the database, retrying: " + error);
-            job.unreachable = true;
-            job.lost = false;
-            job.retryAfter(++job.outages, 5000);
+            afterOutage(job, error);
         }
     }
 
+    /** Deals with a message that cannot be claimed, for now or for ever. */
+    private void afterRejection(Job job, RejectedException rejection) {
+        var reason = rejection.reason();
+        if (reason != Reason.POISON) {
+            metrics().count(reason == Reason.EARLY ? Counter.EARLY : Counter.MISMATCHES);
+        }
+        if (options.defers()) {
+            // inbox_settle finds a mismatch by itself.
+            boolean isKnown = job.taken != null && reason == Reason.MISMATCH;
+            job.unsaved = new Failure(isKnown ? null : reason.toString(), rejection.getMessage());
+            return;
+        }
+        job.earlySince = Objects.requireNonNullElse(job.earlySince, System.nanoTime());
+        var waited = Duration.ofNanos(System.nanoTime() - job.earlySince);
+        if (reason != Reason.EARLY || waited.compareTo(options.earlyWait) >= 0) {
+            job.rejection = rejection;
+        } else {
+            job.retryAfter(1, 100);
+        }
+    }
+
+    private void afterOutage(Job job, Exception error) {
+        Outage.log(job + ": cannot use the database", error);
+        health.set(this, "database", Outage.describe(error));
+        job.unreachable = true;
+        job.lost = false;
+        job.retryAfter(++job.outages, 5000);
+    }
+
+    /** Makes the message the next one of its aggregate, unless the aggregate has a baseline. */
+    private void setBaseline(Job job) throws Exception {
+        var seq = job.hasBaseline || inbox.startAtOne() ? null : Claim.validSeq(inbox, job.message);
+        if (seq == null) {
+            return;
+        }
+        try {
+            database.call(new Query("select postrider.inbox_set_baseline(?, ?, ?, ?, ?)", inbox.consumer(),
+                    job.message.hasValidId() ? job.message.id() : null, job.message.aggregate(), seq, inbox.source()));
+        } catch (Exception error) {
+            if (!Query.isUnrepresentable(error) && !database.isMissing("inbox_set_baseline", error)) {
+                throw error;
+            }
+        }
+        job.hasBaseline = true;
+    }
+
     /** Makes the attempt count even if the process dies. Returns whether the handler may run now. */
-    private boolean noteStart(Job job) throws Exception {
+    private boolean noteStart(Job job, Claim claim) throws Exception {
+        setBaseline(job);
+        var function = options.defers() ? "inbox_start_in_order" : "inbox_start_attempt";
         String[] row;
         try {
-            row = call(new Query("select attempts, extract(epoch from first_failed_at)::bigint, last_error, verdict"
-                    + " from postrider.inbox_start_attempt(?, ?, ?, ?, ?)",
-                    inbox.consumer(), job.message.id(), limit, job.alone || !concurrent, inbox.source()));
+            row = database.call(new Query("select attempts, extract(epoch from first_failed_at)::bigint, last_error,"
+                    + " verdict from postrider." + function + "(?, ?, ?, ?, ?)", inbox.consumer(), claim.id(),
+                    options.defers() ? claim.aggregate() : options.attempts, job.alone || !isConcurrent(),
+                    inbox.source()));
         } catch (Exception error) {
-            if (isMissing("inbox_start_attempt", error)) {
+            if (!options.defers() && database.isMissing(function, error)) {
                 return true;
             }
             throw error;
         }
-        if (row[3].equals("exhausted")) {
+        if (row[3].equals("defer")) {
+            job.unsaved = Failure.NONE;
+        } else if (row[3].equals("exhausted") && options.defers()) {
+            job.unsaved = new Failure("crashed", row[2]);
+        } else if (row[3].equals("exhausted")) {
             job.rejection = rejection(Reason.EXHAUSTED, row[2], null, row);
         }
         job.alone |= row[3].equals("alone");
@@ -303,71 +489,38 @@ final class Attempts {
     private void cancelNote(Job job) throws Exception {
         if (job.noted) {
             var sql = "select postrider.inbox_cancel_attempt(?, ?, ?)";
-            call(new Query(sql, inbox.consumer(), job.message.id(), inbox.source()));
+            database.call(new Query(sql, inbox.consumer(), job.message.id(), inbox.source()));
             job.noted = false;
         }
     }
 
-    /** Shows that this process is alive, and ends the sessions of a frozen one that blocks it. */
-    private void heartbeat() {
-        try {
-            var sql = "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat(?) as pid";
-            var ended = call(new Query(sql, process))[0];
-            if (!ended.equals("0")) {
-                LOG.log(Level.WARNING, "terminated " + ended + " database sessions of a frozen consumer");
-            }
-        } catch (Exception error) {
-            if (!isMissing("inbox_heartbeat", error)) {
-                LOG.log(Level.WARNING, "cannot check for frozen consumers: " + error);
-            }
-        }
-    }
-
-    /** Runs a query in a transaction of its own. */
-    private String[] call(Query query) throws Exception {
-        var row = new AtomicReference<String[]>();
-        transactions.run(database -> row.set(query.after(setup(true)).fetch(database)));
-        return row.get();
-    }
-
-    /** Overrides the role's defaults, locally so that a pooler can be used, and names the process. */
-    private String setup(boolean inReadCommitted) {
-        return "set transaction " + (inReadCommitted ? "isolation level read committed " : "") + "read write;"
-                + " set local statement_timeout = " + statementTimeoutMillis + "; set local lock_timeout = 0;"
-                + " set local idle_in_transaction_session_timeout = 0;"
-                + " select pg_advisory_xact_lock_shared(1886352244, " + process + ");";
-    }
-
     /** Waits for the other batches of this consumer that have taken this lock, in any process. */
-    private String turn() {
+    private String batchLock() {
         var name = HexFormat.of().formatHex(inbox.consumer().getBytes(StandardCharsets.UTF_8));
         return "select pg_advisory_xact_lock(1886352245, hashtext('" + name + "'));";
     }
 
-    /** Recognises the inbox of an earlier release, and warns once. */
-    private boolean isMissing(String function, Exception error) {
-        boolean isMissing = Query.sqlState(error).equals("42883");
-        if (isMissing) {
-            warnOnce("postrider." + function + " is missing: run `postrider init --inbox`");
+    private void report(Job job) {
+        switch (job.result()) {
+            case "process" -> metrics().count(Counter.HANDLED);
+            case "duplicate" -> metrics().count(Counter.DUPLICATES);
+            case "retry" -> metrics().count(Counter.RETRIES);
+            case "stopped" -> metrics().count(Counter.STOPPED);
+            case "stale" -> {
+                metrics().count(Counter.STALE);
+                LOG.log(Level.WARNING, job + " is stale and was not handled, because its aggregate is already past"
+                        + " number " + job.message.headers().get("aggregate_seq"));
+            }
+            default -> { }
         }
-        return isMissing;
-    }
-
-    private void warnOnce(String text) {
-        if (warned.add(text)) {
-            LOG.log(Level.WARNING, text);
-        }
-    }
-
-    private void report(Job job, long nanos) {
         if (job.rejection != null) {
             job.alone = false;
             job.due = job.received;
         }
         try {
-            listener.onOutcome(job.message, job.result(), Duration.ofNanos(nanos));
+            options.listener.onOutcome(job.message, job.result(), Duration.ofNanos(job.nanos));
         } catch (RuntimeException error) {
-            LOG.log(Level.WARNING, "the outcome listener failed", error);
+            LOG.log(Level.WARNING, job + ": the outcome listener failed", error);
         }
     }
 
@@ -378,7 +531,7 @@ final class Attempts {
     }
 
     /** Recognises an interrupt, also if a handler or a driver has wrapped it. */
-    private static void throwIfInterrupted(Throwable error) throws InterruptedException {
+    static void throwIfInterrupted(Throwable error) throws InterruptedException {
         if (Thread.interrupted() || Query.causes(error).anyMatch(cause -> cause instanceof InterruptedException
                 || cause instanceof ClosedByInterruptException)) {
             throw error instanceof InterruptedException own ? own

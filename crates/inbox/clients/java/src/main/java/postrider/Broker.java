@@ -2,7 +2,6 @@ package postrider;
 
 import com.rabbitmq.client.Connection;
 import com.rabbitmq.client.ConnectionFactory;
-import com.rabbitmq.client.Delivery;
 import java.io.IOException;
 import java.net.URISyntaxException;
 import java.security.GeneralSecurityException;
@@ -79,8 +78,9 @@ final class Broker {
      * Publishes a copy to the parking queue and waits for the confirm. It uses a separate connection, so that a
      * refused publish does not requeue the original.
      */
-    void park(Delivery delivery, String consumer, String queue, RejectedException rejection)
-            throws IOException, TimeoutException, InterruptedException {
+    void park(Job job, String consumer, String queue) throws IOException, TimeoutException, InterruptedException {
+        var delivery = job.delivery;
+        var rejection = job.rejection;
         var properties = delivery.getProperties();
         var text = rejection.getMessage();
         var headers = new HashMap<>(Objects.requireNonNullElse(properties.getHeaders(), Map.of()));
@@ -90,8 +90,8 @@ final class Broker {
         headers.put("inbox_parked_first_failure", Date.from(rejection.firstFailedAt()));
         headers.put("inbox_parked_consumer", consumer);
         headers.put("inbox_parked_queue", queue);
-        headers.put("inbox_parked_exchange", delivery.getEnvelope().getExchange());
-        headers.put("inbox_parked_routing_key", delivery.getEnvelope().getRoutingKey());
+        headers.put("inbox_parked_exchange", job.message.envelope().getExchange());
+        headers.put("inbox_parked_routing_key", job.message.envelope().getRoutingKey());
         // The copy must not be routed elsewhere, expire, or be refused for naming another user.
         headers.remove("CC");
         var copy = properties.builder().headers(headers).expiration(null).userId(null).deliveryMode(2).build();

@@ -4,42 +4,45 @@ import com.rabbitmq.client.AMQP;
 import com.rabbitmq.client.Channel;
 import com.rabbitmq.client.Connection;
 import com.rabbitmq.client.ConnectionFactory;
-import com.rabbitmq.client.Delivery;
-import com.rabbitmq.client.LongString;
 import com.rabbitmq.client.ShutdownSignalException;
 import java.io.IOException;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
-import java.util.concurrent.atomic.AtomicReference;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.BiConsumer;
 
 /**
- * The consumer loop. Messages that cannot be handled go to the queue {@code <queue>.parked}.
+ * The consumer loop. Messages that cannot be handled go to the queue {@code <queue>.parked}, or with
+ * {@link Processor#retryFor} to the database.
  *
- * <p>A message is acknowledged only after it was committed or parked, and is never requeued. If the broker
+ * <p>A message is acknowledged only after it was committed, stored or parked, and is never requeued. If the broker
  * connection is lost, the loop finishes the messages that it has begun before it subscribes again. An outage of the
  * database or the parking queue therefore costs at most one delivery, however long it lasts.
  */
 public final class Consumer {
     private static final Logger LOG = System.getLogger("postrider");
 
+    /** A failing message does not occupy the prefetch if it is deferred, so the default can be larger. */
+    private static final int DEFERRING_PREFETCH = 32;
+    private static final String CANCELLED = "RabbitMQ cancelled the consumer";
+
     private final Processor processor;
+    private final Attempts attempts;
+    private final Health health;
     private final Broker broker;
     private final String queue;
     private final CountDownLatch stopping = new CountDownLatch(1);
     private final ReentrantLock running = new ReentrantLock();
     private volatile Scheduler scheduler;
+    private volatile Retries retries;
     private int prefetch;
     private int workers = 1;
     private int batchSize = 1;
@@ -63,9 +66,15 @@ public final class Consumer {
         this.processor = Objects.requireNonNull(processor, "processor");
         this.broker = new Broker(factories);
         this.queue = queue;
+        this.attempts = processor.attempts.forQueue(queue);
+        this.health = attempts.health;
+        health.set(broker, "starting", "");
     }
 
-    /** Sets how many unacknowledged messages RabbitMQ may deliver. The default is 1, or enough for the workers. */
+    /**
+     * Sets how many unacknowledged messages RabbitMQ may deliver. The default is 1, or enough for the workers, and at
+     * least 32 with {@link Processor#retryFor}.
+     */
     public Consumer prefetch(int count) {
         if (count < 1 || count > 65_535) {
             throw new IllegalArgumentException("prefetch must be between 1 and 65535");
@@ -93,10 +102,15 @@ public final class Consumer {
         return this;
     }
 
-    /** Reports each acknowledged message with its verdict, or with the reason why it was parked. */
+    /** Reports each acknowledged message with its last outcome. See {@link OutcomeListener}. */
     public Consumer onSettled(BiConsumer<Message, String> listener) {
         onSettled = Objects.requireNonNull(listener, "listener");
         return this;
+    }
+
+    /** Says whether the loop is consuming, and if not, why. Any thread may call it, and it does no I/O. */
+    public Status status() {
+        return health.status();
     }
 
     /**
@@ -104,31 +118,28 @@ public final class Consumer {
      * interrupted. Then closes the processor. The first worker is this thread.
      */
     public void run(Handler handler) throws InterruptedException {
-        var outage = new Outage("cannot consume from " + queue);
-        processor.attempts.concurrent = workers > 1;
-        processor.attempts.isStopping = () -> stopping.getCount() == 0 || Thread.currentThread().isInterrupted();
+        attempts.concurrent = workers > 1;
+        attempts.isStopping = () -> stopping.getCount() == 0 || Thread.currentThread().isInterrupted();
         running.lock();
         try (processor) {
-            while (stopping.getCount() > 0) {
-                try {
-                    processor.check();
-                    subscribe(handler, outage);
-                } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
-                    stopping.await(outage.delayAfter(error), TimeUnit.MILLISECONDS);
-                }
-            }
+            health.set(broker, "starting", "");
+            // An earlier run may have been interrupted.
+            health.clear(attempts);
+            health.clear(this);
+            health.reportTo(attempts.metrics());
+            var due = new Retries(attempts);
+            retries = due;
+            Workers.runBeside(() -> consumeUntilStopped(handler, due), "postrider-retry-worker",
+                    processor.options.defers() ? workers : 0, () -> retry(handler, due), due::stop);
         } finally {
-            processor.attempts.isStopping = () -> false;
+            health.set(this, "stopped", "");
             running.unlock();
         }
     }
 
     /** Lets running handlers finish, and waits up to 30 seconds for {@link #run} to return. */
     public void stop() {
-        stopping.countDown();
-        if (scheduler != null) {
-            scheduler.stop();
-        }
+        beginStop();
         // Without a limit, a handler that calls System.exit would wait for a shutdown hook that waits for it.
         try {
             if (running.tryLock(30, TimeUnit.SECONDS)) {
@@ -139,25 +150,75 @@ public final class Consumer {
         }
     }
 
+    private void beginStop() {
+        health.set(this, "stopped", "");
+        stopping.countDown();
+        if (scheduler != null) {
+            scheduler.stop();
+        }
+        if (retries != null) {
+            retries.stop();
+        }
+    }
+
+    private void retry(Handler handler, Retries due) throws InterruptedException {
+        try {
+            due.work(handler, workers);
+        } catch (InterruptedException | RuntimeException | Error error) {
+            // The loop must not go on deferring messages that nobody retries.
+            if (!due.isStopped()) {
+                beginStop();
+            }
+            throw error;
+        }
+    }
+
+    private void consumeUntilStopped(Handler handler, Retries due) throws InterruptedException {
+        var outage = new Outage("cannot consume from " + queue);
+        while (stopping.getCount() > 0) {
+            try {
+                attempts.check();
+                subscribe(handler, outage);
+            } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
+                health.set(broker, error instanceof SQLException ? "database" : "broker", Outage.describe(error));
+                stopping.await(outage.delayAfter(error), TimeUnit.MILLISECONDS);
+            }
+        }
+        due.stop();
+    }
+
     private void subscribe(Handler handler, Outage outage) throws IOException, TimeoutException, InterruptedException {
         int enough = workers == 1 && batchSize == 1 ? 1 : (int) Math.min(65_535, workers * Math.max(8, 2L * batchSize));
-        int count = prefetch > 0 ? prefetch : enough;
+        int count = prefetch > 0 ? prefetch : Math.max(enough, processor.options.defers() ? DEFERRING_PREFETCH : 1);
         var jobs = new Scheduler(workers, batchSize, batchWait, count);
         scheduler = jobs;
         var connection = broker.connect();
         try {
             var channel = openChannel(connection, count, jobs);
+            health.clear(broker);
             // A listener that is added to a closed channel is called at once.
-            channel.addShutdownListener(cause -> jobs.end());
+            channel.addShutdownListener(cause -> endSubscription(jobs, cause.toString()));
             if (stopping.getCount() > 0) {
-                runWorkers(jobs, () -> work(jobs, channel, handler, outage));
+                Workers.Work work = () -> work(jobs, channel, handler, outage);
+                Workers.runBeside(work, "postrider-worker", workers - 1, work, jobs::stop);
             }
             if (stopping.getCount() > 0) {
-                throw new IOException(Objects.toString(channel.getCloseReason(), "RabbitMQ cancelled the consumer"));
+                throw new IOException(Objects.toString(channel.getCloseReason(), CANCELLED));
             }
         } finally {
-            processor.attempts.abandon(jobs.remaining());
+            attempts.abandon(jobs.remaining());
+            jobs.end();
             connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
+        }
+    }
+
+    /** A late call for an earlier subscription must not change the status. */
+    private void endSubscription(Scheduler jobs, String detail) {
+        synchronized (jobs) {
+            if (!jobs.hasEnded()) {
+                health.set(broker, "broker", detail);
+                jobs.end();
+            }
         }
     }
 
@@ -183,56 +244,20 @@ public final class Consumer {
             throws IOException {
         var channel = connection.createChannel();
         channel.basicQos(count);
-        channel.basicConsume(queue, false, arguments,
-                (tag, delivery) -> jobs.add(new Job(toMessage(delivery), delivery)), tag -> jobs.end());
+        channel.basicConsume(queue, false, arguments, (tag, delivery) -> {
+            var message = Message.of(delivery.getEnvelope(), delivery.getProperties(), delivery.getBody());
+            jobs.add(new Job(message, delivery));
+        }, tag -> endSubscription(jobs, CANCELLED));
         return channel;
-    }
-
-    private interface Worker {
-        void run() throws InterruptedException;
-    }
-
-    /** Returns when all workers have ended. An exception in one of them ends the others. */
-    private void runWorkers(Scheduler jobs, Worker worker) throws InterruptedException {
-        var failure = new AtomicReference<Throwable>();
-        var others = new ArrayList<Thread>();
-        for (int number = 1; number < workers; number++) {
-            others.add(new Thread(() -> {
-                try {
-                    worker.run();
-                } catch (InterruptedException | RuntimeException | Error error) {
-                    failure.compareAndSet(null, error);
-                    jobs.stop();
-                }
-            }, "postrider-worker-" + number));
-        }
-        others.forEach(Thread::start);
-        try {
-            worker.run();
-            for (var thread : others) {
-                thread.join();
-            }
-        } finally {
-            jobs.stop();
-            others.forEach(Thread::interrupt);
-            for (var thread : others) {
-                thread.join();
-            }
-        }
-        if (failure.get() instanceof InterruptedException interrupt) {
-            throw interrupt;
-        } else if (failure.get() != null) {
-            throw new IllegalStateException("a worker failed", failure.get());
-        }
     }
 
     private void work(Scheduler jobs, Channel channel, Handler handler, Outage outage) throws InterruptedException {
         for (var batch = jobs.take(); !batch.isEmpty(); batch = jobs.take()) {
             var first = batch.get(0);
             if (first.rejection == null) {
-                processor.attempts.run(batch, handler);
+                attempts.run(batch, handler);
             }
-            if (first.rejection != null) {
+            if (first.rejection != null && attempts.prepareRejection(first)) {
                 tryToPark(first);
             }
             for (var job : jobs.giveBack(batch)) {
@@ -241,7 +266,7 @@ public final class Consumer {
                     onSettled.accept(job.message, job.result());
                     outage.reset();
                 } catch (IOException | ShutdownSignalException lost) {
-                    jobs.end(); // RabbitMQ delivers the message again.
+                    endSubscription(jobs, Outage.describe(lost)); // RabbitMQ delivers the message again.
                 }
             }
         }
@@ -249,21 +274,15 @@ public final class Consumer {
 
     private void tryToPark(Job job) throws InterruptedException {
         try {
-            broker.park(job.delivery, processor.inbox().consumer(), queue, job.rejection);
+            broker.park(job, processor.inbox().consumer(), queue);
             job.parked = true;
-            LOG.log(Level.ERROR, job.message.id() + ": " + job.rejection.reason() + ", parked", job.rejection);
+            health.clear(job);
+            attempts.metrics().count(Metrics.Counter.PARKED);
+            LOG.log(Level.ERROR, job + ": " + job.rejection.reason() + ", parked", job.rejection);
         } catch (IOException | TimeoutException | RuntimeException error) {
-            Outage.log("cannot park message " + job.message.id(), error);
+            Outage.log("cannot park " + job, error);
+            health.set(job, "parking", Outage.describe(error));
             job.retryAfter(++job.outages, 5000);
         }
-    }
-
-    static Message toMessage(Delivery delivery) {
-        var properties = delivery.getProperties();
-        var headers = new HashMap<>(Objects.requireNonNullElse(properties.getHeaders(), Map.of()));
-        headers.replaceAll((name, value) -> value instanceof LongString ? value.toString() : value);
-        var type = Objects.toString(properties.getType(), "");
-        var body = delivery.getBody();
-        return new Message(properties.getMessageId(), type, headers, body, properties, delivery.getEnvelope());
     }
 }

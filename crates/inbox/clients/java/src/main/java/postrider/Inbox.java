@@ -4,8 +4,6 @@ import java.nio.charset.StandardCharsets;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.HexFormat;
-import java.util.List;
 
 /**
  * A consumer's inbox, called on the caller's own connection.
@@ -36,10 +34,11 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
      * @throws RejectedException if it must not be acknowledged
      */
     public boolean claim(Connection database, Message message) throws SQLException {
+        Query.requireOpen(database);
         if (database.getAutoCommit()) {
             throw new IllegalStateException("a claim must commit with the handler's work: turn auto-commit off");
         }
-        return Verdict.parse(claimQuery(claimArguments(message)).fetch(database)[0]) == Verdict.PROCESS;
+        return Verdict.parse(Claim.of(this, message, false).query().fetch(database)[0]) == Verdict.PROCESS;
     }
 
     /**
@@ -55,54 +54,5 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
                 + " from postrider.inbox_begin(?, ?, source => ?, content_sha256 => ?, lease => ?)",
                 consumer, message.validId(), source, message.hash(), lease).fetch(database);
         return new Lease(Verdict.parse(row[0]), Long.parseLong(row[1]), consumer, source, message.id());
-    }
-
-    /** The parameters of a claim. Throws {@link RejectedException} if the message cannot be claimed. */
-    Object[] claimArguments(Message message) {
-        var type = message.headers().get("aggregate_type");
-        var id = message.headers().get("aggregate_id");
-        var seq = checkSequence && type != null && id != null ? message.headers().get("aggregate_seq") : null;
-        String aggregate = null;
-        if (seq instanceof Number) {
-            // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
-            aggregate = type.toString().replace("\\", "\\\\").replace("/", "\\/") + "/" + id;
-        } else if (seq != null) {
-            throw RejectedException.poison("the aggregate_seq header is not an integer");
-        }
-        if (aggregate != null && aggregate.indexOf('\0') >= 0) {
-            throw RejectedException.poison("the aggregate is not valid text");
-        }
-        return new Object[] {consumer, message.validId(), source, aggregate, seq, startAtOne, message.hash()};
-    }
-
-    /** Claims a message, at any isolation level, and returns the verdict. */
-    static Query claimQuery(Object[] arguments) {
-        return new Query("select postrider.inbox_claim(?, ?, ?, null, ?, ?, ?, ?)"
-                + " from set_config('postrider.any_isolation', 'on', true)", arguments);
-    }
-
-    /** Prepares claims, given their arguments. Each is made only when it is fetched from postrider_claims. */
-    Query declareClaims(List<Object[]> claims) {
-        var rows = claims.stream().map(it -> "{\"id\":" + json(it[1]) + ",\"aggregate\":" + json(it[3])
-                + ",\"seq\":" + json(it[4]) + ",\"hash\":\"" + HexFormat.of().formatHex((byte[]) it[6]) + "\"}");
-        return new Query("declare postrider_claims no scroll cursor for"
-                + " select postrider.inbox_claim(?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
-                + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)",
-                consumer, source, startAtOne, rows.toList().toString());
-    }
-
-    private static String json(Object value) {
-        if (value == null) {
-            return "null";
-        }
-        var quoted = new StringBuilder("\"");
-        for (char c : value.toString().toCharArray()) {
-            if (c < ' ' || c == '"' || c == '\\') {
-                quoted.append("\\u").append(HexFormat.of().toHexDigits(c));
-            } else {
-                quoted.append(c);
-            }
-        }
-        return quoted.append('"').toString();
     }
 }

@@ -2,7 +2,7 @@ package postrider;
 
 import com.rabbitmq.client.Delivery;
 
-/** An unacknowledged message and its retry state. Times are those of {@link System#nanoTime}. */
+/** A delivered or deferred message, and its retry state. Times are those of {@link System#nanoTime}. */
 final class Job {
     final Message message;
     final Delivery delivery;
@@ -34,9 +34,21 @@ final class Job {
     /** Set when the message must be parked. */
     RejectedException rejection;
     boolean parked;
+    /** Its aggregate needs no call of inbox_set_baseline any more. */
+    boolean hasBaseline;
+    /** Set if this is a retry of a deferred message. */
+    Deferrals.Taken taken;
+    /** The end of an attempt that still has to be stored or settled. The handler does not run again meanwhile. */
+    Deferrals.Failure unsaved;
+    /** The last try to store the message met the consumer's limit. */
+    boolean full;
+    /** Set when the message is stored: the outcome retry, deferred or stopped. */
+    String stored;
+    /** The duration of the last attempt. */
+    long nanos;
 
     Job(Message message, Delivery delivery) {
-        this.message = message;
+        this.message = message.withOriginalRoute();
         this.delivery = delivery;
     }
 
@@ -44,7 +56,22 @@ final class Job {
         due = System.nanoTime() + Outage.backoffMillis(failures, longestMillis) * 1_000_000;
     }
 
+    /** Whether nothing is left to do but to acknowledge a delivery. */
+    boolean isSettled() {
+        return parked || stored != null || outcome != null && unsaved == null;
+    }
+
     String result() {
+        if (stored != null) {
+            return stored;
+        }
         return outcome != null ? outcome.toString() : rejection != null ? rejection.reason().toString() : "retry";
+    }
+
+    /** Names the message in a log line. */
+    @Override
+    public String toString() {
+        var aggregate = taken != null ? taken.aggregate() : message.aggregate();
+        return "message " + message.id() + (aggregate == null ? "" : " of " + aggregate);
     }
 }

@@ -2,10 +2,14 @@ package postrider;
 
 import com.rabbitmq.client.AMQP.BasicProperties;
 import com.rabbitmq.client.Envelope;
+import com.rabbitmq.client.LongString;
+import java.nio.charset.StandardCharsets;
 import java.security.MessageDigest;
 import java.security.NoSuchAlgorithmException;
 import java.util.AbstractMap;
+import java.util.HashMap;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 
 /** A delivered message. The inbox identifies it by its id and compares copies by their body. */
@@ -69,9 +73,50 @@ public record Message(String id, String type, Map<String, Object> headers, byte[
                 new Envelope(envelope.getDeliveryTag(), redelivered, envelope.getExchange(), envelope.getRoutingKey()));
     }
 
-    String validId() {
+    /** A message from what the AMQP client has decoded. */
+    static Message of(Envelope envelope, BasicProperties properties, byte[] body) {
+        var headers = new HashMap<>(Objects.requireNonNullElse(properties.getHeaders(), Map.of()));
+        headers.replaceAll((name, value) -> value instanceof LongString ? value.toString() : value);
+        var type = Objects.toString(properties.getType(), "");
+        return new Message(properties.getMessageId(), type, headers, body, properties, envelope);
+    }
+
+    /** Restores the exchange and routing key of a message that an operator has sent straight to the queue. */
+    Message withOriginalRoute() {
+        var envelope = envelope();
+        var exchange = headers.get("postrider_exchange");
+        var key = headers.get("postrider_routing_key");
+        if (!"".equals(envelope.getExchange()) || !isText(exchange) || !isText(key)) {
+            return this;
+        }
+        return new Message(id, type, headers, body, properties(),
+                new Envelope(envelope.getDeliveryTag(), redelivered(), exchange.toString(), key.toString()));
+    }
+
+    /** The aggregate's name in the inbox, or null if a header is missing. */
+    String aggregate() {
+        var kind = headers.get("aggregate_type");
+        var key = headers.get("aggregate_id");
+        // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
+        return kind == null || key == null ? null
+                : text(kind).replace("\\", "\\\\").replace("/", "\\/") + "/" + text(key);
+    }
+
+    private static boolean isText(Object header) {
+        return header instanceof String || header instanceof LongString;
+    }
+
+    private static String text(Object header) {
+        return header instanceof byte[] bytes ? new String(bytes, StandardCharsets.UTF_8) : header.toString();
+    }
+
+    boolean hasValidId() {
         // The AMQP client replaces invalid UTF-8 with U+FFFD, which could make different ids equal.
-        if (id == null || id.isEmpty() || id.contains("\0") || id.contains("\uFFFD")) {
+        return id != null && !id.isEmpty() && !id.contains("\0") && !id.contains("\uFFFD");
+    }
+
+    String validId() {
+        if (!hasValidId()) {
             throw RejectedException.poison("the message id is missing or is not valid text");
         }
         return id;

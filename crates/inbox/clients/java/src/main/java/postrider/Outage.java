@@ -26,9 +26,15 @@ final class Outage {
     }
 
     static void log(String what, Exception error) {
+        LOG.log(Level.WARNING, what + ", retrying: " + describe(error));
+    }
+
+    /** The server's message, with the fix if the inbox is missing or too old. */
+    static String describe(Exception error) {
         // The AMQP client wraps the broker's reason in an exception without a message.
         var reason = error.getMessage() == null && error.getCause() != null ? error.getCause() : error;
-        LOG.log(Level.WARNING, what + ", retrying: " + reason);
+        boolean isMissing = Query.sqlState(error).matches("42883|3F000");
+        return (isMissing ? "the inbox is missing or too old, run `postrider init --inbox`: " : "") + reason;
     }
 
     static long backoffMillis(int failures, long longestMillis) {

@@ -3,7 +3,10 @@ package postrider;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.time.Instant;
+import java.time.ZonedDateTime;
+import java.time.temporal.TemporalAmount;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Map;
@@ -28,9 +31,19 @@ public final class Outbox {
                 dueAt == null ? Map.of() : Map.of("due_at", dueAt));
     }
 
+    /** Writes an event that is not sent before the delay has passed, by the database's clock. */
+    public static UUID emit(Connection database, String aggregateType, Object aggregateId, String eventType,
+            String payloadJson, Duration delay) throws SQLException {
+        return emit(database, aggregateType, aggregateId, eventType, payloadJson,
+                delay == null ? Map.of() : Map.of("due_at", delay));
+    }
+
     /**
      * Also sets other outbox columns by name, such as {@code aggregate_seq}, {@code due_at}, or {@code headers} as
-     * JSON text. {@code traceparent} defaults to the current span of OpenTelemetry.
+     * JSON text. {@code traceparent} defaults to the current span of OpenTelemetry. On a handler's thread,
+     * {@code correlation_id} defaults to the message's correlation id, and {@code causation_id} to its id.
+     *
+     * @throws IllegalArgumentException if the relay would quarantine the event because of its headers
      */
     public static UUID emit(Connection database, String aggregateType, Object aggregateId, String eventType,
             String payloadJson, Map<String, ?> columns) throws SQLException {
@@ -49,18 +62,37 @@ public final class Outbox {
     /** Also sets the timer's {@code name}, or other outbox columns as {@code emit} does. */
     public static UUID schedule(Connection database, String aggregateType, Object aggregateId, String eventType,
             String payloadJson, Instant dueAt, Map<String, ?> columns) throws SQLException {
+        return write("schedule", database, aggregateType, aggregateId, eventType, payloadJson,
+                withDueTime(columns, Objects.requireNonNull(dueAt, "dueAt")));
+    }
+
+    /** Sets a timer that is due after the delay, by the database's clock. */
+    public static UUID schedule(Connection database, String aggregateType, Object aggregateId, String eventType,
+            String payloadJson, Duration delay) throws SQLException {
+        return schedule(database, aggregateType, aggregateId, eventType, payloadJson, delay, Map.of());
+    }
+
+    /** Also sets the timer's {@code name}, or other outbox columns as {@code emit} does. */
+    public static UUID schedule(Connection database, String aggregateType, Object aggregateId, String eventType,
+            String payloadJson, Duration delay, Map<String, ?> columns) throws SQLException {
+        return write("schedule", database, aggregateType, aggregateId, eventType, payloadJson,
+                withDueTime(columns, Objects.requireNonNull(delay, "delay")));
+    }
+
+    private static Map<String, ?> withDueTime(Map<String, ?> columns, Object due) {
         var named = new TreeMap<String, Object>(columns);
-        named.put("due_at", Objects.requireNonNull(dueAt, "dueAt"));
-        return write("schedule", database, aggregateType, aggregateId, eventType, payloadJson, named);
+        named.put("due_at", due);
+        return named;
     }
 
     private static UUID write(String function, Connection database, String aggregateType, Object aggregateId,
             String eventType, String payloadJson, Map<String, ?> columns) throws SQLException {
-        if (database.getAutoCommit()) {
-            System.getLogger("postrider").log(Level.WARNING,
-                    function + " was called outside a transaction, so it commits even if your other writes do not");
-        }
+        checkTransaction(function, database);
         var named = new TreeMap<String, Object>(columns);
+        EventChecks.checkAggregateId(aggregateId);
+        EventChecks.checkHeaders(named.get("headers"));
+        EventChecks.checkDueTime(named.get("due_at"));
+        Cause.addDefaults(named);
         named.computeIfAbsent("traceparent", name -> Tracing.traceparent());
         named.remove("due_at", null); // Older schemas do not have this argument.
         var sql = new StringBuilder("select postrider." + function + "(?, ?, ?, ?");
@@ -69,21 +101,35 @@ public final class Outbox {
             if (!name.matches("[a-z_]+")) {
                 throw new IllegalArgumentException("not the name of an outbox column: " + name);
             }
-            sql.append(", ").append(name).append(" => ?");
-            parameters.add(value);
+            boolean isDelay = name.equals("due_at") && value instanceof TemporalAmount;
+            sql.append(", ").append(name).append(isDelay ? " => clock_timestamp() + ?::interval" : " => ?");
+            // PostgreSQL cannot parse the zone's name in brackets.
+            boolean isZoned = name.endsWith("_at") && value instanceof ZonedDateTime;
+            parameters.add(isZoned ? ((ZonedDateTime) value).toInstant() : value);
         });
         return UUID.fromString(new Query(sql + ")", parameters.toArray()).fetch(database)[0]);
     }
 
     /** Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored. */
     public static void cancel(Connection database, Object eventId) throws SQLException {
+        checkTransaction("cancel", database);
         new Query("select postrider.cancel(?::text)", eventId).fetch(database);
     }
 
     /** Cancels the pending event of a timer, if there is one, in the caller's transaction. */
     public static void cancelTimer(Connection database, String aggregateType, Object aggregateId, String name)
             throws SQLException {
+        checkTransaction("cancelTimer", database);
+        EventChecks.checkAggregateId(aggregateId);
         new Query("select postrider.cancel(?::text, ?::text, ?::text)", aggregateType, aggregateId, name)
                 .fetch(database);
+    }
+
+    private static void checkTransaction(String function, Connection database) throws SQLException {
+        Query.requireOpen(database);
+        if (database.getAutoCommit()) {
+            System.getLogger("postrider").log(Level.WARNING,
+                    function + " was called outside a transaction, so it commits even if your other writes do not");
+        }
     }
 }

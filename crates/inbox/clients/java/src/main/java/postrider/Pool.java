@@ -56,6 +56,13 @@ final class Pool implements Transactions {
         }
     }
 
+    /** Closes the idle connections that have been unused for longest, until at most {@code count} are left. */
+    void shrinkTo(int count) {
+        for (int extra = idle.size() - count; extra > 0; extra--) {
+            disconnect(idle.pollLast());
+        }
+    }
+
     void close() {
         for (var connection = idle.poll(); connection != null; connection = idle.poll()) {
             disconnect(connection);

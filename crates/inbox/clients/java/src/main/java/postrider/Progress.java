@@ -5,6 +5,7 @@ import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.function.BooleanSupplier;
+import java.util.function.Function;
 
 /** Runs the claims and handlers of one transaction, and records how far it has come. */
 final class Progress {
@@ -37,18 +38,18 @@ final class Progress {
      * <p>The batch ends early at a shutdown, or before a message that cannot be handled now. The work done until then
      * is committed. After a handler's failure, this sets {@link #failure} and throws {@link Rollback}.
      */
-    void handleAll(Connection database, Transactions transactions, Inbox inbox, List<Job> jobs, Handler handler,
-            BooleanSupplier isStopping) throws Exception {
+    void handleAll(Connection database, Transactions transactions, Function<Job, Claim> claimOf, List<Job> jobs,
+            Handler handler, BooleanSupplier isStopping) throws Exception {
         boolean inHandler = false;
         try {
-            for (var job : jobs.subList(0, 1 + declareClaims(database, inbox, jobs.subList(1, jobs.size())))) {
+            for (var job : jobs.subList(0, 1 + declareClaims(database, claimOf, jobs.subList(1, jobs.size())))) {
                 if (job != jobs.get(0) && (isStopping.getAsBoolean() || !claimNext(database, job))) {
                     break;
                 }
                 if (lastVerdict() == Verdict.PROCESS) {
                     inHandler = true;
                     try (var loan = new Loan(database)) {
-                        Tracing.handle(inbox.consumer(), handler, job.message, loan.connection());
+                        handler.handle(job.message, loan.connection());
                     }
                     if (job != jobs.get(jobs.size() - 1)) {
                         transactions.betweenHandlers();
@@ -75,16 +76,17 @@ final class Progress {
     }
 
     /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
-    private static int declareClaims(Connection database, Inbox inbox, List<Job> jobs) throws SQLException {
-        var claims = new ArrayList<Object[]>();
+    private static int declareClaims(Connection database, Function<Job, Claim> claimOf, List<Job> jobs)
+            throws SQLException {
+        var claims = new ArrayList<Claim>();
         try {
-            jobs.forEach(job -> claims.add(inbox.claimArguments(job.message)));
+            jobs.forEach(job -> claims.add(claimOf.apply(job)));
         } catch (RejectedException rejection) {
             // The error is reported when that message is the first of a transaction.
         }
         if (!claims.isEmpty()) {
             jobs.get(0).tried = true; // From here on, an error may concern any message of the batch.
-            inbox.declareClaims(claims).fetch(database);
+            Claim.declare(claims).fetch(database);
         }
         return claims.size();
     }
@@ -94,7 +96,7 @@ final class Progress {
         job.tried = true;
         try {
             return verdicts.add(Verdict.parse(CLAIM_NEXT.fetch(database)[0]));
-        } catch (RejectedException rejection) {
+        } catch (RejectedException | Claim.MustDefer notNow) {
             return false;
         }
     }

@@ -55,12 +55,28 @@ record Query(String sql, Object... parameters) {
         return sqlState(error).matches("40001|40P01");
     }
 
+    /** Whether the database's encoding cannot represent a parameter. */
+    static boolean isUnrepresentable(Throwable error) {
+        return sqlState(error).matches("22P05|22021");
+    }
+
+    /** Refuses a closed connection, such as that of a handler that has returned. It sends no statement. */
+    static void requireOpen(Connection database) throws SQLException {
+        if (database.isClosed()) {
+            throw new SQLException(
+                    "the transaction has ended: its connection was closed, or its handler has returned", "08003");
+        }
+    }
+
     static Stream<Throwable> causes(Throwable error) {
         return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(20);
     }
 
-    /** The error's text without NULs, which PostgreSQL cannot store. */
+    /** The error's type and text, without NULs, which PostgreSQL cannot store. */
     static String describe(Throwable error) {
-        return Objects.toString(error.getMessage(), error.toString()).replace('\0', ' ');
+        var type = error.getClass().getName();
+        var text = error.getMessage();
+        return (text == null ? type : error instanceof RejectedException ? text : type + ": " + text)
+                .replace('\0', ' ');
     }
 }

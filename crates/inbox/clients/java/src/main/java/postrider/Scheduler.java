@@ -11,6 +11,8 @@ import java.util.concurrent.TimeUnit;
 /** Hands the messages of one subscription to its workers, keeping each aggregate in order. */
 final class Scheduler {
     private final Set<Job> jobs = new LinkedHashSet<>();
+    /** The jobs that could not be stored because of the consumer's limit. While there are any, no handler starts. */
+    private final Set<Job> full = new HashSet<>();
     private final int workers;
     private final int batchSize;
     private final long batchWaitNanos;
@@ -31,9 +33,8 @@ final class Scheduler {
     }
 
     synchronized void add(Job job) {
-        var type = job.message.headers().get("aggregate_type");
-        var id = job.message.headers().get("aggregate_id");
-        job.key = type != null && id != null ? List.of(type.toString(), id.toString()) : workers > 1 ? job : null;
+        var aggregate = Claim.storableAggregate(job.message);
+        job.key = aggregate != null ? aggregate : workers > 1 ? job : null;
         if (!ended) {
             jobs.add(job);
             notify();
@@ -48,6 +49,10 @@ final class Scheduler {
         ended = true;
         jobs.removeIf(job -> !job.running && !job.tried);
         notifyAll();
+    }
+
+    synchronized boolean hasEnded() {
+        return ended;
     }
 
     synchronized void stop() {
@@ -93,6 +98,11 @@ final class Scheduler {
             job.received = System.nanoTime() - batchWaitNanos;
         }
         var first = batch.get(0);
+        if (first.full) {
+            full.add(first);
+        } else {
+            full.remove(first);
+        }
         if (first.unreachable) {
             first.unreachable = false;
             if (outages == 0) {
@@ -103,7 +113,7 @@ final class Scheduler {
         } else if (first.rejection == null) {
             outages = 0;
         }
-        var settled = batch.stream().filter(job -> job.outcome != null || job.parked).toList();
+        var settled = batch.stream().filter(Job::isSettled).toList();
         settled.forEach(jobs::remove);
         return settled;
     }
@@ -127,6 +137,8 @@ final class Scheduler {
             if (job.running || job.due - now > 0) {
                 blocked.add(job.key);
                 wait = job.running ? wait : Math.min(wait, job.due - now);
+            } else if (!full.isEmpty() && job.unsaved == null) {
+                blocked.add(job.key);
             } else if (job.alone && running > 0) {
                 return Long.MAX_VALUE;
             } else if (job.tried || job.message.redelivered()) {

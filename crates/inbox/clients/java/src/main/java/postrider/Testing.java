@@ -11,6 +11,7 @@ import java.sql.SQLException;
 import java.time.Instant;
 import java.time.temporal.ChronoUnit;
 import java.util.ArrayList;
+import java.util.Date;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
@@ -41,10 +42,10 @@ public final class Testing {
     public static void install(Connection database) throws SQLException {
         // The files are encoded, so that the driver finds no placeholders or escapes in them.
         execute(database, "perform pg_advisory_xact_lock(1886352246, 0); execute convert_from(decode('"
-                + asHex("schema.sql") + asHex("inbox.sql") + "', 'hex'), 'utf8');");
+                + asHex("schema.sql") + asHex("inbox.sql") + asHex("inbox_deferred.sql") + "', 'hex'), 'utf8');");
     }
 
-    /** Deletes all events, timers and cancellations, and the inbox's records of handled messages. */
+    /** Deletes all events, timers and cancellations, and the inbox's handled and deferred messages. */
     public static void reset(Connection database) throws SQLException {
         execute(database, """
                 if to_regclass('postrider.outbox') is not null then
@@ -53,6 +54,10 @@ public final class Testing {
                 if to_regclass('postrider.inbox') is not null then
                     delete from postrider.inbox; delete from postrider.inbox_sequence;
                     delete from postrider.inbox_suspect;
+                end if;
+                if to_regclass('postrider.inbox_deferred') is not null then
+                    delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
+                    delete from postrider.inbox_usage;
                 end if;
                 """);
     }
@@ -150,10 +155,18 @@ public final class Testing {
         var id = row.getString("id");
         var type = row.getString("event_type");
         var properties = new BasicProperties.Builder().messageId(id).type(type).headers(headers)
-                .correlationId(row.getString("correlation_id")).contentType(row.getString("content_type")).build();
+                .correlationId(row.getString("correlation_id")).contentType(row.getString("content_type"))
+                .appId("postrider").deliveryMode(2).timestamp(timestamp(headers.get("occurred_at"))).build();
         var body = Objects.toString(row.getString("body"), "").getBytes(StandardCharsets.UTF_8);
         return new Message(id, type, headers, body, properties,
                 new Envelope(0, false, row.getString("exchange"), row.getString("routing_key")));
+    }
+
+    /** The relay sends whole seconds, and nothing for a time before 1970 or for infinity. */
+    private static Date timestamp(Object occurredAt) {
+        long seconds = occurredAt instanceof String text && text.matches("\\d{4}-.*")
+                ? Instant.parse(text).getEpochSecond() : -1;
+        return seconds < 0 ? null : new Date(seconds * 1000);
     }
 
     /** The relay sends booleans and integers as such, and everything else as strings. */

@@ -13,7 +13,7 @@ import java.util.regex.Pattern;
 
 /** Carries the W3C trace context from emit to the handler, if opentelemetry-api is on the class path. */
 final class Tracing {
-    private static final boolean INSTALLED =
+    static final boolean INSTALLED =
             Tracing.class.getClassLoader().getResource("io/opentelemetry/api/trace/Span.class") != null;
     private static final Pattern TRACEPARENT = Pattern.compile("00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})");
 
@@ -24,10 +24,11 @@ final class Tracing {
         return INSTALLED ? Api.traceparent() : null;
     }
 
-    /** Runs a handler in a span that is a child of the span that emitted the message. */
-    static void handle(String consumer, Handler handler, Message message, Connection database) throws Exception {
-        if (INSTALLED && message.headers().get("traceparent") instanceof String parent) {
-            Api.handle(consumer, parent, handler, message, database);
+    /** Runs a handler in a span that is a child of the span that emitted the message, or else a root. */
+    static void handle(String consumer, String queue, Handler handler, Message message, Connection database)
+            throws Exception {
+        if (INSTALLED) {
+            Api.handle(consumer, queue, handler, message, database);
         } else {
             handler.handle(message, database);
         }
@@ -41,25 +42,42 @@ final class Tracing {
             return span.isValid() ? String.join("-", "00", span.getTraceId(), span.getSpanId(), flags) : null;
         }
 
-        static void handle(String consumer, String traceparent, Handler handler, Message message, Connection database)
+        static void handle(String consumer, String queue, Handler handler, Message message, Connection database)
                 throws Exception {
-            var parent = Context.current();
-            var parts = TRACEPARENT.matcher(traceparent);
-            if (parts.matches()) {
-                parent = parent.with(Span.wrap(SpanContext.createFromRemoteParent(parts.group(1), parts.group(2),
-                        TraceFlags.fromHex(parts.group(3), 0), TraceState.getDefault())));
-            }
-            var span = GlobalOpenTelemetry.getTracer("postrider").spanBuilder("process " + consumer).setParent(parent)
-                    .setSpanKind(SpanKind.CONSUMER).setAttribute("messaging.message.id", message.id()).startSpan();
+            var parts = TRACEPARENT.matcher(String.valueOf(message.headers().get("traceparent")));
+            var parent = !parts.matches() ? SpanContext.getInvalid() : SpanContext.createFromRemoteParent(
+                    parts.group(1), parts.group(2), TraceFlags.fromHex(parts.group(3), 0), TraceState.getDefault());
+            var span = GlobalOpenTelemetry.getTracer("postrider")
+                    .spanBuilder("process " + (queue.isEmpty() ? consumer : queue))
+                    .setParent(Context.current().with(Span.wrap(parent)))
+                    .setSpanKind(SpanKind.CONSUMER)
+                    .setAttribute("messaging.system", "rabbitmq")
+                    .setAttribute("messaging.operation.type", "process")
+                    .setAttribute("messaging.operation.name", "process")
+                    .setAttribute("messaging.destination.name", nullIfEmpty(queue))
+                    .setAttribute("messaging.consumer.group.name", consumer)
+                    .setAttribute("messaging.message.id", message.id())
+                    .setAttribute("messaging.message.conversation_id", message.properties().getCorrelationId())
+                    .setAttribute("messaging.message.body.size", message.body().length)
+                    .setAttribute("messaging.rabbitmq.destination.routing_key",
+                            nullIfEmpty(message.envelope().getRoutingKey()))
+                    .startSpan();
             var scope = span.makeCurrent();
             try (scope) {
                 handler.handle(message, database);
             } catch (Exception | Error error) {
+                span.setAttribute("error.type", error.getClass().getName());
                 span.setStatus(StatusCode.ERROR, Query.describe(error));
+                span.recordException(error);
                 throw error;
             } finally {
                 span.end();
             }
+        }
+
+        /** OpenTelemetry leaves out an attribute that is null. */
+        private static String nullIfEmpty(String text) {
+            return "".equals(text) ? null : text;
         }
     }
 }

@@ -10,10 +10,16 @@ public enum Verdict {
     DUPLICATE,
     /** The aggregate is already past this sequence number. */
     STALE,
-    /** Another worker holds a lease on the message. */
+    /** Another worker holds a lease on the message. From {@link Processor#process}, it means {@link #DEFERRED}. */
     IN_PROGRESS,
     /** A lease expired, so the side effect may or may not have happened. */
     RECONCILE;
+
+    /**
+     * A processor with {@link Processor#retryFor} has stored the message, which may now be acknowledged. This is
+     * another name for {@link #IN_PROGRESS}, because a new constant would break exhaustive switches.
+     */
+    public static final Verdict DEFERRED = IN_PROGRESS;
 
     /** Throws for the verdicts after which a message must not be acknowledged. */
     static Verdict parse(String verdict) {
@@ -22,6 +28,7 @@ public enum Verdict {
                     "a message with this id and a different body was already handled");
             case "early" -> throw new RejectedException(RejectedException.Reason.EARLY,
                     "earlier messages of this aggregate are missing");
+            case "defer" -> throw new Claim.MustDefer();
             default -> valueOf(verdict.toUpperCase(Locale.ROOT));
         };
     }

@@ -3,9 +3,14 @@ package postrider;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.LockSupport;
 
 /** The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour. */
 public final class Driver {
@@ -22,6 +27,16 @@ public final class Driver {
                 System.out.println("late " + message.id());
             });
             throw new IllegalStateException("one step failed");
+        }
+        if (message.type().equals("echo")) {
+            System.out.println("seen " + message.id() + " " + dump(message));
+            try {
+                write.fetch(database);
+            } finally {
+                message.headers().put("changed", true);
+                Arrays.fill(message.body(), (byte) '!');
+            }
+            return;
         }
         if (message.type().equals("restart")) {
             database.rollback();
@@ -51,8 +66,44 @@ public final class Driver {
         }
     }
 
+    /** Everything that a handler can see. */
+    static String dump(Message message) {
+        var envelope = message.envelope();
+        return String.join(" ", "exchange=" + envelope.getExchange(), "routing_key=" + envelope.getRoutingKey(),
+                "redelivered=" + message.redelivered(), "id=" + message.id(), "type=" + message.type(),
+                typed(message.headers()), message.properties().builder().headers(null).build().toString(),
+                typed(message.properties().getHeaders()), typed(message.body()));
+    }
+
+    private static String typed(Object value) {
+        if (value instanceof Map<?, ?> table) {
+            var sorted = new TreeMap<String, String>();
+            table.forEach((name, item) -> sorted.put(name.toString(), typed(item)));
+            return sorted.toString();
+        } else if (value instanceof List<?> items) {
+            return items.stream().map(Driver::typed).toList().toString();
+        } else if (value instanceof byte[] bytes) {
+            return "bytes" + Arrays.toString(bytes);
+        }
+        return value == null ? "null" : value.getClass().getSimpleName() + ":" + Json.write(value.toString());
+    }
+
+    private static void printStatusChanges(Consumer consumer) {
+        var thread = new Thread(() -> {
+            for (Status printed = null; ; LockSupport.parkNanos(50_000_000)) {
+                var status = consumer.status();
+                if (!status.equals(printed)) {
+                    System.out.println("status " + status);
+                    printed = status;
+                }
+            }
+        });
+        thread.setDaemon(true);
+        thread.start();
+    }
+
     private static int number(String name) {
-        return Integer.parseInt(System.getenv(name));
+        return Integer.parseInt(System.getenv().getOrDefault(name, "0"));
     }
 
     public static void main(String[] arguments) throws Exception {
@@ -70,12 +121,21 @@ public final class Driver {
                         System.out.println("outcome " + message.id() + " " + outcome);
                     }
                 });
+        if (number("RETRY_FOR_MS") > 0) {
+            processor.retryFor(Duration.ofMillis(number("RETRY_FOR_MS")));
+        }
+        if (number("METRICS_PORT") > 0) {
+            Telemetry.serve(number("METRICS_PORT"));
+        }
         try {
-            new Consumer(processor, System.getenv("AMQP_URL"), System.getenv("QUEUE"))
-                    .prefetch(number("PREFETCH"))
+            var consumer = new Consumer(processor, System.getenv("AMQP_URL"), System.getenv("QUEUE"))
                     .workers(number("WORKERS"))
-                    .batches(number("BATCH_SIZE"), Duration.ofMillis(number("BATCH_WAIT_MS")))
-                    .run(Driver::handle);
+                    .batches(number("BATCH_SIZE"), Duration.ofMillis(number("BATCH_WAIT_MS")));
+            if (number("PREFETCH") > 0) {
+                consumer.prefetch(number("PREFETCH"));
+            }
+            printStatusChanges(consumer);
+            consumer.run(Driver::handle);
         } catch (InterruptedException stop) {
             System.out.println("driver stopped");
         } finally {

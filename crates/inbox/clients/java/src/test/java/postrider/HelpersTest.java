@@ -17,9 +17,11 @@ import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.UUID;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.function.Executable;
 import org.postgresql.ds.PGSimpleDataSource;
 
 /** Needs DATABASE_URL: a fresh database with the outbox and the inbox. */
@@ -74,6 +76,66 @@ class HelpersTest {
     }
 
     @Test
+    void aDueTimeCanBeADelay() throws SQLException {
+        db.setAutoCommit(false);
+        var delay = Duration.ofHours(30);
+        var ids = List.of(Outbox.emit(db, "order", 42, "due", "{}", delay),
+                Outbox.schedule(db, "order", 42, "due", "{}", delay));
+        for (var id : ids) {
+            var sql = "select round(extract(epoch from due_at - now()) / 3600) from postrider.outbox where id = ?";
+            assertEquals("30", new Query(sql, id).fetch(db)[0]);
+        }
+        assertRefused(IllegalArgumentException.class, "a Duration",
+                () -> Outbox.emit(db, "order", 42, "due", "{}", Map.of("due_at", 60)));
+    }
+
+    @Test
+    void headersThatTheRelayWouldQuarantineAreRefused() throws SQLException {
+        db.setAutoCommit(false);
+        for (var headers : List.of("{\"a\": {}}", "{\"a\": [1]}", "{\"CC\": 1}", "{\"\\u0042CC\": null}",
+                "[]", "{", "{\"" + "é".repeat(128) + "\": 1}", "{\"a\": \"" + "x".repeat(1 << 20) + "\"}")) {
+            assertRefused(IllegalArgumentException.class, "header",
+                    () -> Outbox.emit(db, "order", 42, "placed", "{}", Map.of("headers", headers)));
+        }
+        for (var headers : List.of("null", " { } ", "{\"a\":\"[\\\"{\\n\",\"b\":-1.5e3,\"c\":true,\"postrider_d\":[]}")) {
+            Outbox.emit(db, "order", 42, "placed", "{}", Map.of("headers", headers));
+        }
+    }
+
+    @Test
+    void anAggregateIdNeedsATextOfItsOwn() throws SQLException {
+        record OrderId(int number) {}
+        db.setAutoCommit(false);
+        for (var id : List.of(new Object(), new byte[] {1}, new char[] {'1'})) {
+            for (var call : List.<Executable>of(() -> Outbox.emit(db, "order", id, "placed", "{}"),
+                    () -> Outbox.schedule(db, "order", id, "idle", "{}", Instant.now()),
+                    () -> Outbox.cancelTimer(db, "order", id, "idle"))) {
+                assertRefused(IllegalArgumentException.class, "pass a String", call);
+            }
+        }
+        for (var id : List.of(new OrderId(7), UUID.randomUUID(), 7L)) {
+            var event = Outbox.emit(db, "order", id, "placed", "{}");
+            var stored = new Query("select aggregate_id from postrider.outbox where id = ?", event);
+            assertEquals(id.toString(), stored.fetch(db)[0]);
+        }
+    }
+
+    @Test
+    void theConnectionOfAnEndedTransactionIsRefused() throws InterruptedException {
+        var kept = new ArrayList<Connection>();
+        try (var processor = new Processor(new Inbox("ended"), System.getenv("DATABASE_URL"))) {
+            processor.process(message, (received, connection) -> kept.add(connection));
+            var ended = kept.get(0);
+            for (var call : List.<Executable>of(() -> new Inbox("other").claim(ended, message),
+                    () -> Outbox.emit(ended, "order", 42, "placed", "{}"),
+                    () -> Outbox.schedule(ended, "order", 42, "idle", "{}", Instant.now()),
+                    () -> Outbox.cancel(ended, "E-1"), () -> Outbox.cancelTimer(ended, "order", 42, "idle"))) {
+                assertRefused(SQLException.class, "the transaction has ended", call);
+            }
+        }
+    }
+
+    @Test
     void theTraceGoesFromEmitToTheHandler() throws SQLException, InterruptedException {
         db.setAutoCommit(false);
         var span = SpanContext.create("7".repeat(32), "8".repeat(16), TraceFlags.getSampled(), TraceState.getDefault());
@@ -90,8 +152,10 @@ class HelpersTest {
     }
 
     @Test
-    void aMessageKeepsItsReleasedComponents() {
+    void recordsAndEnumsKeepTheirReleasedMembers() {
         var redelivered = new Message("E-1", "", Map.of("tenant", "acme"), new byte[0]).withRedelivered(true);
+        assertEquals(5, Verdict.values().length);
+        assertEquals(4, RejectedException.Reason.values().length);
         assertEquals(4, Message.class.getRecordComponents().length);
         assertEquals(Map.of("tenant", "acme"), redelivered.headers());
         assertTrue(redelivered.redelivered());
@@ -141,7 +205,15 @@ class HelpersTest {
     void badSettingsFailAtOnce() {
         assertThrows(IllegalArgumentException.class, () -> new Inbox(""));
         assertThrows(IllegalArgumentException.class, () -> DatabaseUrl.dataSource(null));
+        var processor = new Processor(new Inbox("c"), "postgres://db/shop");
+        assertThrows(IllegalArgumentException.class, () -> processor.retryFor(Duration.ZERO));
+        assertThrows(IllegalStateException.class, () -> processor.runDue((received, connection) -> { }));
         assertThrows(IllegalArgumentException.class, () -> Broker.factory(""));
+    }
+
+    private static void assertRefused(Class<? extends Exception> type, String text, Executable call) {
+        var message = assertThrows(type, call).getMessage();
+        assertTrue(message.contains(text), message);
     }
 
     private Lease begin(Message of, Verdict expected) throws SQLException {

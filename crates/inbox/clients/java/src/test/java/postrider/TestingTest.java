@@ -6,6 +6,8 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.Date;
 import java.util.List;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -54,6 +56,28 @@ class TestingTest {
         Testing.reset(db);
         assertEquals(List.of(), Testing.emitted(db));
         assertEquals(Verdict.PROCESS, Testing.deliver(db, inbox, event, write));
+    }
+
+    @Test
+    void aMessageHasTheRelaysPropertiesAndCausesTheHandlersEvents() throws Exception {
+        execute(db, "select postrider.emit('order', '1', 'placed', '{}', correlation_id => 'C-1', occurred_at => at)"
+                + " from unnest(array[to_timestamp(1700000000.9), to_timestamp(-1), 'infinity']) at");
+        var times = new ArrayList<Date>();
+        Testing.emitted(db).forEach(it -> times.add(it.message().properties().getTimestamp()));
+        times.removeIf(it -> it == null);
+        assertEquals(List.of(new Date(1_700_000_000_000L)), times);
+        var cause = Testing.emitted(db).get(0);
+        assertEquals("postrider", cause.message().properties().getAppId());
+        Testing.deliver(db, inbox, cause, (message, database) -> Outbox.emit(database, "bill", 1, "sent", "{}"));
+        var ids = new Query("select correlation_id, causation_id from postrider.outbox where event_type = 'sent'");
+        assertEquals(List.of("C-1", cause.id().toString()), List.of(ids.fetch(db)));
+    }
+
+    @Test
+    void resetDeletesDeferredMessages() throws SQLException {
+        execute(db, "select postrider.inbox_defer('worker', 'E-1', '', '{}', '1 day')");
+        Testing.reset(db);
+        assertEquals("0", new Query("select count(*) from postrider.inbox_deferred").fetch(db)[0]);
     }
 
     @Test

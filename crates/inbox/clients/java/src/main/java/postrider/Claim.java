@@ -1,0 +1,106 @@
+package postrider;
+
+import java.nio.charset.StandardCharsets;
+import java.util.HexFormat;
+import java.util.LinkedHashMap;
+import java.util.List;
+
+/**
+ * The arguments of a claim.
+ *
+ * @param inOrder whether the message must stay behind the deferred messages of its aggregate
+ * @param taken the number of the deferred message that is being retried, or null
+ */
+record Claim(Inbox inbox, String source, String id, String aggregate, Object seq, byte[] hash, boolean inOrder,
+        Long taken) {
+    /** The verdict {@code defer}: the aggregate has deferred messages. */
+    static final class MustDefer extends RuntimeException {
+        private static final long serialVersionUID = 1;
+
+        MustDefer() {
+            super(null, null, true, false);
+        }
+    }
+
+    /** Throws {@link RejectedException} if the message cannot be claimed. */
+    static Claim of(Inbox inbox, Message message, boolean inOrder) {
+        var seq = seqHeader(inbox, message);
+        if (seq != null && !(seq instanceof Number)) {
+            throw RejectedException.poison("the aggregate_seq header is not an integer");
+        }
+        if (seq != null && message.aggregate().contains("\0")) {
+            throw RejectedException.poison("the aggregate is not valid text");
+        }
+        if (seq != null && inOrder && validSeq(inbox, message) == null) {
+            throw RejectedException.poison(
+                    "the aggregate_seq header must be a positive integer, and the aggregate at most 1000 bytes");
+        }
+        var aggregate = inOrder ? storableAggregate(message) : seq != null ? message.aggregate() : null;
+        return new Claim(inbox, inbox.source(), message.validId(), aggregate, seq, message.hash(), inOrder, null);
+    }
+
+    /** The same claim for a retry, which uses the names under which the message was stored. */
+    Claim forRetry(Deferrals.Taken head) {
+        return new Claim(inbox, head.source(), head.id(), head.aggregate(), head.seq(), hash, true, head.number());
+    }
+
+    /** The sequence number, or null if the inbox does not check it or cannot accept it. */
+    static Long validSeq(Inbox inbox, Message message) {
+        if (!(seqHeader(inbox, message) instanceof Number header) || message.aggregate().contains("\0")
+                || message.aggregate().getBytes(StandardCharsets.UTF_8).length > 1000) {
+            return null;
+        }
+        try {
+            long seq = Long.parseLong(header.toString());
+            return seq >= 1 ? seq : null;
+        } catch (NumberFormatException fraction) {
+            return null;
+        }
+    }
+
+    /** The aggregate's name with U+FFFD in place of what PostgreSQL cannot store, or null. */
+    static String storableAggregate(Message message) {
+        var name = message.aggregate();
+        if (name == null) {
+            return null;
+        }
+        var storable = new StringBuilder();
+        name.codePoints().forEach(
+                it -> storable.appendCodePoint(it == 0 || Character.getType(it) == Character.SURROGATE ? 0xFFFD : it));
+        return storable.toString();
+    }
+
+    private static Object seqHeader(Inbox inbox, Message message) {
+        var header = inbox.checkSequence() ? message.headers().get("aggregate_seq") : null;
+        return header != null && message.aggregate() != null ? header : null;
+    }
+
+    /** Claims the message, at any isolation level, and returns the verdict. */
+    Query query() {
+        return new Query("select " + function() + "(?, ?, ?, null, ?, ?, ?, ?"
+                + (taken == null ? "" : ", taken => " + taken)
+                + ") from set_config('postrider.any_isolation', 'on', true)",
+                inbox.consumer(), id, source, aggregate, seq, inbox.startAtOne(), hash);
+    }
+
+    /** Prepares the claims of a batch. Each is made only when it is fetched from postrider_claims. */
+    static Query declare(List<Claim> claims) {
+        var rows = claims.stream().map(claim -> {
+            var row = new LinkedHashMap<String, Object>();
+            row.put("id", claim.id);
+            row.put("aggregate", claim.aggregate);
+            row.put("seq", claim.seq == null ? null : claim.seq.toString());
+            row.put("hash", HexFormat.of().formatHex(claim.hash));
+            return row;
+        });
+        var first = claims.get(0);
+        return new Query("declare postrider_claims no scroll cursor for"
+                + " select " + first.function() + "(?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
+                + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)",
+                first.inbox.consumer(), first.source, first.inbox.startAtOne(), Json.write(rows.toList()));
+    }
+
+    private String function() {
+        return inOrder ? "postrider.inbox_claim_in_order" : "postrider.inbox_claim";
+    }
+}

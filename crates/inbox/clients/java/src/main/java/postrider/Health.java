@@ -1,0 +1,49 @@
+package postrider;
+
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.regex.Pattern;
+
+/**
+ * Collects the problems of a consumer. Each has an owner, which keeps trying and clears it when it succeeds. It is
+ * thread-safe.
+ */
+final class Health {
+    private static final Status READY = new Status(true, null, "");
+    /** Of several problems, the status shows the one that comes first here. */
+    private static final List<String> REASONS = List.of("stopped", "database", "broker", "parking", "full", "starting");
+    private static final Pattern PASSWORD = Pattern.compile("(://[^:/@\\s]*:)[^@\\s]*(?=@)|(?i)(password=)[^&\\s]*");
+
+    private final Map<Object, Status> problems = new HashMap<>();
+    private volatile Status status = READY;
+    private Metrics metrics = Metrics.NONE;
+
+    Status status() {
+        return status;
+    }
+
+    /** Keeps the metric {@code connected} up to date from now on. */
+    synchronized void reportTo(Metrics target) {
+        metrics = target;
+        metrics.connected(status.ready());
+    }
+
+    synchronized void set(Object owner, String reason, String detail) {
+        var line = PASSWORD.matcher(detail).replaceAll("$1$2***").replaceAll("\\s*\\n\\s*", " ");
+        problems.put(owner, new Status(false, reason, line));
+        update();
+    }
+
+    synchronized void clear(Object owner) {
+        if (problems.remove(owner) != null) {
+            update();
+        }
+    }
+
+    private void update() {
+        status = problems.values().stream().min(Comparator.comparing(it -> REASONS.indexOf(it.reason()))).orElse(READY);
+        metrics.connected(status.ready());
+    }
+}

@@ -1,0 +1,188 @@
+package postrider;
+
+import com.rabbitmq.client.AMQP.BasicProperties;
+import com.rabbitmq.client.Envelope;
+import com.rabbitmq.client.LongString;
+import com.rabbitmq.client.impl.LongStringHelper;
+import java.math.BigDecimal;
+import java.math.BigInteger;
+import java.nio.charset.StandardCharsets;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Base64;
+import java.util.Date;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+
+/**
+ * Converts everything of a message but its body to and from the column {@code inbox_deferred.properties}. All Postrider
+ * libraries share this format, and later releases must still read it.
+ */
+final class StoredProperties {
+    private StoredProperties() {}
+
+    static byte[] encode(Message message) {
+        return Json.write(toTree(message)).getBytes(StandardCharsets.UTF_8);
+    }
+
+    /** Throws a runtime exception if the properties are malformed. */
+    static Message decode(byte[] properties, byte[] body) {
+        return fromTree((Map<?, ?>) Json.read(new String(properties, StandardCharsets.UTF_8)), body);
+    }
+
+    /** The message as it would be after storing it. The copy shares nothing mutable with the original. */
+    static Message copy(Message message) {
+        return fromTree(toTree(message), message.body().clone());
+    }
+
+    private static Map<String, Object> toTree(Message message) {
+        var properties = message.properties();
+        var tree = new LinkedHashMap<String, Object>();
+        tree.put("exchange", message.envelope().getExchange());
+        tree.put("routing_key", message.envelope().getRoutingKey());
+        tree.put("redelivered", message.redelivered());
+        tree.put("message_id", message.id());
+        tree.put("type", "".equals(message.type()) && properties.getType() == null ? null : message.type());
+        tree.put("correlation_id", properties.getCorrelationId());
+        tree.put("reply_to", properties.getReplyTo());
+        tree.put("content_type", properties.getContentType());
+        tree.put("content_encoding", properties.getContentEncoding());
+        tree.put("delivery_mode", properties.getDeliveryMode());
+        tree.put("priority", properties.getPriority());
+        tree.put("expiration", properties.getExpiration());
+        tree.put("timestamp", properties.getTimestamp() == null ? null : seconds(properties.getTimestamp()));
+        tree.put("user_id", properties.getUserId());
+        tree.put("app_id", properties.getAppId());
+        tree.put("cluster_id", properties.getClusterId());
+        if (properties.getHeaders() != null || !message.headers().isEmpty()) {
+            // Only the properties have the exact bytes of a text that is not valid UTF-8.
+            var raw = Objects.requireNonNullElse(properties.getHeaders(), Map.<String, Object>of());
+            var headers = new LinkedHashMap<>(message.headers());
+            headers.replaceAll((name, value) ->
+                    raw.get(name) instanceof LongString exact && exact.toString().equals(value) ? exact : value);
+            tree.put("headers", writeTable(headers));
+        }
+        tree.values().removeIf(Objects::isNull);
+        return tree;
+    }
+
+    private static Message fromTree(Map<?, ?> tree, byte[] body) {
+        var properties = new BasicProperties.Builder()
+                .messageId(text(tree.get("message_id")))
+                .type(text(tree.get("type")))
+                .correlationId(text(tree.get("correlation_id")))
+                .replyTo(text(tree.get("reply_to")))
+                .contentType(text(tree.get("content_type")))
+                .contentEncoding(text(tree.get("content_encoding")))
+                .deliveryMode(tree.get("delivery_mode") instanceof Number mode ? mode.intValue() : null)
+                .priority(tree.get("priority") instanceof Number priority ? priority.intValue() : null)
+                .expiration(text(tree.get("expiration")))
+                .timestamp(tree.get("timestamp") == null ? null : date(tree.get("timestamp")))
+                .userId(text(tree.get("user_id")))
+                .appId(text(tree.get("app_id")))
+                .clusterId(text(tree.get("cluster_id")))
+                .headers(tree.get("headers") == null ? null : readTable(tree.get("headers")));
+        var envelope = new Envelope(0, Boolean.TRUE.equals(tree.get("redelivered")),
+                Objects.toString(text(tree.get("exchange")), ""), Objects.toString(text(tree.get("routing_key")), ""));
+        return Message.of(envelope, properties.build(), body);
+    }
+
+    private static List<?> writeTable(Map<?, ?> table) {
+        return table.entrySet().stream().map(it -> List.of(String.valueOf(it.getKey()), write(it.getValue()))).toList();
+    }
+
+    private static Map<String, Object> readTable(Object entries) {
+        var table = new HashMap<String, Object>();
+        for (var entry : (List<?>) entries) {
+            var pair = (List<?>) entry;
+            var name = Objects.requireNonNull(text(pair.get(0)));
+            // The AMQP client also keeps the first of two headers with the same name.
+            if (!table.containsKey(name)) {
+                table.put(name, read(pair.get(1)));
+            }
+        }
+        return table;
+    }
+
+    private static List<?> write(Object value) {
+        if (value == null) {
+            return Arrays.asList("null", null);
+        } else if (value instanceof LongString text) {
+            var decoded = text.toString();
+            boolean valid = Arrays.equals(decoded.getBytes(StandardCharsets.UTF_8), text.getBytes());
+            return List.of("text", valid ? decoded : Map.of("base64", base64(text.getBytes())));
+        } else if (value instanceof byte[] bytes) {
+            return List.of("bytes", base64(bytes));
+        } else if (value instanceof Boolean) {
+            return List.of("bool", value);
+        } else if (value instanceof Date time) {
+            return List.of("timestamp", Long.toString(seconds(time)));
+        } else if (value instanceof BigDecimal decimal) {
+            return List.of("decimal", List.of(decimal.scale(), decimal.unscaledValue().toString()));
+        } else if (value instanceof Map<?, ?> table) {
+            return List.of("table", writeTable(table));
+        } else if (value instanceof List<?> items) {
+            return List.of("array", items.stream().map(StoredProperties::write).toList());
+        } else if (value instanceof Object[] items) {
+            return write(Arrays.asList(items));
+        }
+        var tag = switch (value.getClass().getName()) {
+            case "java.lang.Byte" -> "int8";
+            case "java.lang.Short" -> "int16";
+            case "java.lang.Integer" -> "int32";
+            case "java.lang.Long" -> "int64";
+            case "java.lang.Float" -> "float32";
+            case "java.lang.Double" -> "float64";
+            default -> "text";
+        };
+        return List.of(tag, value.toString());
+    }
+
+    /** Returns the type that the AMQP client uses for the tag. */
+    private static Object read(Object tagged) {
+        var tag = (String) ((List<?>) tagged).get(0);
+        var value = ((List<?>) tagged).get(1);
+        return switch (tag) {
+            case "null" -> null;
+            case "text" -> LongStringHelper.asLongString(bytesOfText(value));
+            case "bytes" -> Base64.getDecoder().decode((String) value);
+            case "bool" -> Boolean.class.cast(value);
+            case "int8" -> Byte.valueOf((String) value);
+            case "int16" -> Short.valueOf((String) value);
+            case "uint8", "uint16", "int32" -> Integer.valueOf((String) value);
+            case "uint32", "int64" -> Long.valueOf((String) value);
+            case "timestamp" -> date(value);
+            case "float32" -> Float.valueOf((String) value);
+            case "float64" -> Double.valueOf((String) value);
+            case "decimal" -> new BigDecimal(new BigInteger((String) ((List<?>) value).get(1)),
+                    ((Number) ((List<?>) value).get(0)).intValue());
+            case "array" -> new ArrayList<>(((List<?>) value).stream().map(StoredProperties::read).toList());
+            case "table" -> readTable(value);
+            default -> throw new IllegalArgumentException("unknown header type " + tag);
+        };
+    }
+
+    private static String text(Object value) {
+        return value == null ? null : new String(bytesOfText(value), StandardCharsets.UTF_8);
+    }
+
+    private static byte[] bytesOfText(Object value) {
+        return value instanceof Map<?, ?> invalid ? Base64.getDecoder().decode((String) invalid.get("base64"))
+                : ((String) value).getBytes(StandardCharsets.UTF_8);
+    }
+
+    private static String base64(byte[] bytes) {
+        return Base64.getEncoder().encodeToString(bytes);
+    }
+
+    private static long seconds(Date time) {
+        return time.getTime() / 1000;
+    }
+
+    private static Date date(Object seconds) {
+        return new Date(new BigInteger(seconds.toString()).longValue() * 1000);
+    }
+}

@@ -1,0 +1,263 @@
+package postrider;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.rabbitmq.client.AMQP.BasicProperties;
+import com.rabbitmq.client.Envelope;
+import io.opentelemetry.api.GlobalOpenTelemetry;
+import io.opentelemetry.api.common.AttributeKey;
+import io.opentelemetry.sdk.common.CompletableResultCode;
+import io.opentelemetry.sdk.trace.data.SpanData;
+import io.opentelemetry.sdk.trace.export.SimpleSpanProcessor;
+import io.opentelemetry.sdk.trace.export.SpanExporter;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.URI;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.UUID;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.CyclicBarrier;
+import java.util.concurrent.FutureTask;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** Needs DATABASE_URL: a database with the outbox and the inbox. Each test has a consumer name of its own. */
+@Timeout(120)
+class ProcessorTest {
+    private static final String URL = System.getenv("DATABASE_URL");
+    private static final Duration DAY = Duration.ofDays(1);
+
+    private final String name = UUID.randomUUID().toString();
+    private final List<String> outcomes = new CopyOnWriteArrayList<>();
+    private final List<String> handled = new CopyOnWriteArrayList<>();
+    private final Processor processor = new Processor(new Inbox(name, "", true, false), URL)
+            .onOutcome((message, outcome, duration) -> outcomes.add(message.id() + " " + outcome));
+    private final Handler succeed = (message, database) -> handled.add(message.id());
+    private final Handler fail = (message, database) -> {
+        throw new IllegalStateException("down");
+    };
+    private Connection db;
+
+    @BeforeEach
+    void connect() throws SQLException {
+        db = DatabaseUrl.dataSource(URL).getConnection();
+    }
+
+    @AfterEach
+    void disconnect() throws SQLException {
+        processor.close();
+        db.close();
+    }
+
+    private static Message message(String id, Object seq) {
+        var headers = new HashMap<String, Object>(Map.of("aggregate_type", "order", "aggregate_id", "42"));
+        headers.put("aggregate_seq", seq);
+        var properties = new BasicProperties.Builder().correlationId("C-" + id).build();
+        return new Message(id, "placed", headers, new byte[] {1}, properties, new Envelope(1, false, "shop", "placed"));
+    }
+
+    private static Job job(String id, Object seq) {
+        return new Job(message(id, seq), null);
+    }
+
+    private String stored(String columns) throws SQLException {
+        return new Query("select string_agg(concat_ws(' ', " + columns + "), ', ' order by number)"
+                + " from postrider.inbox_deferred where consumer = ?", name).fetch(db)[0];
+    }
+
+    /** Skips the pause before the next retry. The time stays ahead of the processor's bookmark. */
+    private int runDue(Handler handler) throws Exception {
+        new Query("update postrider.inbox_deferred set due_at = now() where consumer = ? and state = 'retrying'", name)
+                .fetch(db);
+        return processor.runDue(handler);
+    }
+
+    @Test
+    void aFailedMessageIsDeferredAndItsAggregateWaits() throws Exception {
+        processor.retryFor(DAY).queue("orders");
+        var seen = new ArrayList<String>();
+        assertEquals(Verdict.DEFERRED, processor.process(message("1", 1).withRedelivered(true), (message, database) -> {
+            seen.add(Driver.dump(message));
+            message.headers().clear();
+            message.body()[0] = 2;
+            fail.handle(message, database);
+        }));
+        assertEquals(Verdict.DEFERRED, processor.process(message("2", 2), succeed));
+        assertEquals("1 orders retrying java.lang.IllegalStateException: down, 2 orders blocked",
+                stored("message_id, queue, state, last_error"));
+        assertEquals(2, runDue((message, database) -> seen.add(Driver.dump(message))));
+        assertEquals(seen.get(0), seen.get(1));
+        assertEquals(Verdict.DUPLICATE, processor.process(message("1", 1), succeed));
+        assertEquals(List.of("1 retry", "2 deferred", "1 process", "2 process", "1 duplicate"), outcomes);
+        assertEquals(0, runDue(succeed));
+    }
+
+    @Test
+    void anUnusableNumberOrMalformedPropertiesStopARetry() throws Exception {
+        processor.retryFor(DAY);
+        assertEquals(Verdict.DEFERRED, processor.process(message("1", 0), succeed));
+        new Query("select postrider.inbox_retry(number) from postrider.inbox_deferred where consumer = ?", name)
+                .fetch(db);
+        new Query("select postrider.inbox_defer(?, '2', '', '[', '1 day')", name).fetch(db);
+        assertEquals(2, processor.runDue(succeed));
+        assertEquals("1 stopped poison, 2 stopped poison", stored("message_id, state, reason"));
+        assertEquals(List.of(), handled);
+    }
+
+    @Test
+    void retriesRunWhileProcessWaitsForRoom() throws Exception {
+        processor.retryFor(DAY);
+        new Query("insert into postrider.inbox_limit (consumer, messages) values (?, 1)", name).fetch(db);
+        processor.process(message("1", 1), fail);
+        var waiting = new FutureTask<>(() -> processor.process(message("2", 2), succeed));
+        new Thread(waiting).start();
+        while (!"full".equals(processor.attempts.health.status().reason())) {
+            Thread.sleep(10);
+        }
+        runDue(succeed);
+        assertEquals(Verdict.DEFERRED, waiting.get());
+        runDue(succeed);
+        assertEquals(List.of("1", "2"), handled);
+    }
+
+    /** Runs a batch of two messages of one aggregate whose second fails, and then each of them singly. */
+    private void failInABatch(Object firstSeq, Object secondSeq) throws InterruptedException {
+        var jobs = List.of(job("1", firstSeq), job("2", secondSeq));
+        Handler handler = (message, database) -> (message.id().equals("2") ? fail : succeed).handle(message, database);
+        processor.attempts.run(jobs, handler);
+        for (var job : jobs) {
+            processor.attempts.run(List.of(job), handler);
+        }
+    }
+
+    @Test
+    void aFailureInABatchIsStoredAfterTheEarlierMessages() throws Exception {
+        processor.retryFor(DAY);
+        failInABatch(null, null);
+        assertEquals(List.of("1 process", "2 retry"), outcomes);
+    }
+
+    @Test
+    void aFailureInABatchDoesNotMakeTheEarlierMessagesStale() throws Exception {
+        failInABatch(5, 6);
+        assertEquals(List.of("2 retry", "1 process", "2 retry"), outcomes);
+    }
+
+    @Test
+    void aRejectedFirstNumberStaysTheBaseline() throws Exception {
+        processor.attempts(1).earlyWait(Duration.ZERO);
+        assertThrows(RejectedException.class, () -> processor.process(message("5", 5), fail));
+        assertThrows(RejectedException.class, () -> processor.process(message("6", 6), succeed));
+        processor.process(message("5", 5), succeed);
+        assertEquals(List.of("5 exhausted", "6 early", "5 process"), outcomes);
+    }
+
+    @Test
+    void aResentMessageHasItsOriginalRoute() throws Exception {
+        Map<String, Object> headers = Map.of("postrider_exchange", "shop", "postrider_routing_key", "order.placed");
+        processor.process(new Message("1", "", headers, new byte[0]), (message, database) ->
+                handled.add(message.envelope().getExchange() + " " + message.envelope().getRoutingKey()));
+        assertEquals(List.of("shop order.placed"), handled);
+    }
+
+    @Test
+    void eventsReferToTheirOwnMessageOnly() throws Exception {
+        Handler emit = (message, database) -> Outbox.emit(database, name, message.id(), "sent", "{}");
+        var both = new CyclicBarrier(2);
+        Handler together = (message, database) -> {
+            both.await();
+            emit.handle(message, database);
+            both.await();
+        };
+        var other = new FutureTask<>(() -> processor.process(message("a", null), together));
+        new Thread(other).start();
+        processor.attempts.run(List.of(job("b", null)), together);
+        other.get();
+        processor.attempts.run(List.of(job("c", null), new Job(new Message("d", new byte[0]), null)), emit);
+        processor.process(message("e", null), (message, database) ->
+                Outbox.schedule(database, name, "e", "sent", "{}", DAY, Map.of("correlation_id", "own")));
+        Outbox.emit(db, name, "outside", "sent", "{}");
+        var ids = new Query("select string_agg(concat_ws(' ', aggregate_id, correlation_id, causation_id), ', '"
+                + " order by aggregate_id) from postrider.outbox where aggregate_type = ?", name);
+        assertEquals("a C-a a, b C-b b, c C-c c, d d, e own e, outside", ids.fetch(db)[0]);
+    }
+
+    @Test
+    void theStatusHasNoPassword() {
+        var health = new Health();
+        health.set(this, "database", "no driver for postgres://me:secret@db/shop?password=secret&a=b");
+        assertEquals("no driver for postgres://me:***@db/shop?password=***&a=b", health.status().detail());
+    }
+
+    @Test
+    void spansAndMetricsReachTheSdk() throws Exception {
+        int port;
+        try (var free = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
+            port = free.getLocalPort();
+        }
+        var spans = new Spans();
+        var sdk = Telemetry.serve(port, SimpleSpanProcessor.create(spans));
+        String page;
+        try (sdk) {
+            processor.retryFor(DAY).queue("orders").process(message("1", 1), fail);
+            runDue(succeed);
+            try (var body = URI.create("http://127.0.0.1:" + port + "/metrics").toURL().openStream()) {
+                page = new String(body.readAllBytes());
+            }
+        } finally {
+            GlobalOpenTelemetry.resetForTest();
+        }
+        var series = page.lines().filter(line -> line.startsWith("postrider_inbox_") && !line.contains("_seconds_"))
+                .map(line -> line.replaceAll("postrider_inbox_|\\{.*queue=\"orders\".*}|\\.0$", ""));
+        assertEquals(Set.of("handled_total 1", "duplicates_total 0", "mismatches_total 0", "early_total 0",
+                "stale_total 0", "retries_total 1", "parked_total 0", "unique_violations_total 0", "deferred_total 1",
+                "stopped_total 0", "in_progress 0"), Set.copyOf(series.toList()));
+        assertTrue(page.lines().anyMatch(it -> it.matches("postrider_inbox_handler_seconds_bucket.*le=\"0.005\".*")));
+
+        var failed = spans.ended.get(0);
+        assertEquals("process orders CONSUMER ERROR",
+                failed.getName() + " " + failed.getKind() + " " + failed.getStatus().getStatusCode());
+        assertFalse(failed.getParentSpanContext().isValid());
+        assertEquals(List.of("rabbitmq", "orders", name, "1", "C-1", "placed", "java.lang.IllegalStateException"),
+                Stream.of("messaging.system", "messaging.destination.name", "messaging.consumer.group.name",
+                        "messaging.message.id", "messaging.message.conversation_id",
+                        "messaging.rabbitmq.destination.routing_key", "error.type")
+                        .map(key -> failed.getAttributes().get(AttributeKey.stringKey(key))).toList());
+        var stack = failed.getEvents().get(0).getAttributes().get(AttributeKey.stringKey("exception.stacktrace"));
+        assertTrue(stack.contains("ProcessorTest.java"), stack);
+    }
+
+    private static final class Spans implements SpanExporter {
+        final List<SpanData> ended = new ArrayList<>();
+
+        @Override
+        public CompletableResultCode export(Collection<SpanData> spans) {
+            ended.addAll(spans);
+            return flush();
+        }
+
+        @Override
+        public CompletableResultCode flush() {
+            return CompletableResultCode.ofSuccess();
+        }
+
+        @Override
+        public CompletableResultCode shutdown() {
+            return flush();
+        }
+    }
+}
