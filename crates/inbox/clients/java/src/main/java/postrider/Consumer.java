@@ -49,6 +49,19 @@ public final class Consumer {
     private Duration batchWait = Duration.ZERO;
     private BiConsumer<Message, String> onSettled = (message, outcome) -> {};
 
+    /**
+     * Whether the loop is subscribed and able to handle messages.
+     *
+     * @param reason null when ready, and otherwise starting, broker, database, parking, full or stopped
+     * @param detail the server's message without passwords, or empty
+     */
+    public record Status(boolean ready, String reason, String detail) {
+        @Override
+        public String toString() {
+            return ready ? "ready" : reason + ": " + detail;
+        }
+    }
+
     /** Takes an amqp:// or amqps:// URL, or several separated by commas, which are tried in turn. */
     public Consumer(Processor processor, String amqpUrl, String queue) {
         this(processor, Broker.factories(amqpUrl), queue);

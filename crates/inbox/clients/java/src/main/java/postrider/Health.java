@@ -5,6 +5,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.regex.Pattern;
+import postrider.Consumer.Status;
 
 /**
  * Collects the problems of a consumer. Each has an owner, which keeps trying and clears it when it succeeds. It is

@@ -90,7 +90,7 @@ public final class Driver {
 
     private static void printStatusChanges(Consumer consumer) {
         var thread = new Thread(() -> {
-            for (Status printed = null; ; LockSupport.parkNanos(50_000_000)) {
+            for (Consumer.Status printed = null; ; LockSupport.parkNanos(50_000_000)) {
                 var status = consumer.status();
                 if (!status.equals(printed)) {
                     System.out.println("status " + status);

@@ -97,7 +97,8 @@ class HelpersTest {
             assertRefused(IllegalArgumentException.class, "header",
                     () -> Outbox.emit(db, "order", 42, "placed", "{}", Map.of("headers", headers)));
         }
-        for (var headers : List.of("null", " { } ", "{\"a\":\"[\\\"{\\n\",\"b\":-1.5e3,\"c\":true,\"postrider_d\":[]}")) {
+        for (var headers : List.of("null", " { } ",
+                "{\"a\":\"[\\\"{\\n\",\"b\":-1.5e3,\"c\":true,\"postrider_d\":[]}")) {
             Outbox.emit(db, "order", 42, "placed", "{}", Map.of("headers", headers));
         }
     }
