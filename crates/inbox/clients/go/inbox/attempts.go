@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math"
 	mathrand "math/rand/v2"
 	"slices"
@@ -14,12 +15,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"go.opentelemetry.io/otel"
-	"go.opentelemetry.io/otel/attribute"
-	"go.opentelemetry.io/otel/codes"
-	"go.opentelemetry.io/otel/propagation"
-	"go.opentelemetry.io/otel/trace"
 )
 
 const (
@@ -44,6 +39,9 @@ type attempts[T any] struct {
 	config   Options
 	transact transactor[T]
 	process  int32
+	metrics  *metrics
+	problems problems
+	gate     gate // Used only with RetryFor. Otherwise the scheduler knows every handler that runs.
 
 	avoidOneCall  atomic.Bool // postrider.inbox_guard is missing or cannot be used.
 	readCommitted atomic.Bool // The inbox is too old for other isolation levels.
@@ -61,40 +59,66 @@ func newAttempts[T any](inbox Inbox, transact transactor[T], config Options) (*a
 	if min(config.Attempts, config.Workers, config.BatchSize) < 0 {
 		return nil, errors.New("the settings Attempts, Workers and BatchSize must not be negative")
 	}
-	return &attempts[T]{inbox: inbox, config: config.withDefaults(), transact: transact, process: mathrand.Int32()}, nil
+	if config.RetryFor < 0 {
+		return nil, errors.New("the setting RetryFor must not be negative")
+	}
+	if config.RetryFor > 0 && (len(config.Queue) > 255 || !isText(config.Queue)) {
+		return nil, errors.New("the setting Queue must be valid text of at most 255 bytes")
+	}
+	a := &attempts[T]{
+		inbox: inbox, config: config.withDefaults(), transact: transact, process: mathrand.Int32(),
+		metrics: newMetrics(inbox.Consumer, config.Queue),
+	}
+	a.problems.publish = func(status Status) { a.config.Health.status.Store(&status) }
+	return a, nil
 }
 
 // check returns an error unless the database accepts a claim. The trial claim is rolled back.
 func (a *attempts[T]) check(ctx context.Context) error {
-	trial, err := a.inbox.claimArguments(Message{ID: rand.Text()})
+	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, a.defers())
 	if err == nil {
 		err = a.claimAnd(ctx, trial, &progress{}, false, func(T, session) error { return errRollback })
 	}
 	if errors.Is(err, errRollback) {
 		return nil
 	}
-	return err
+	return explain(err)
+}
+
+// claimOf returns the claim for a job, or ErrPoison if it cannot be claimed.
+func (a *attempts[T]) claimOf(j *job) (claim, error) {
+	c, err := a.inbox.newClaim(j.message.Message, a.defers())
+	if t := j.taken; t != nil {
+		c.ID, c.Aggregate, c.Seq, c.source, c.taken = t.ID, t.Aggregate, t.Seq, t.Source, &t.Number
+	}
+	return c, err
 }
 
 // run makes one attempt. A job is left with an outcome, a rejection or the time of its next try. Jobs of a batch
 // can also be left unchanged.
 func (a *attempts[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T]) {
-	first, started := jobs[0], time.Now()
+	first := jobs[0]
+	if a.defers() && first.taken == nil { // A retry has entered the gate before it was taken.
+		a.gate.enter(first.alone)
+		defer a.gate.leave(first.alone)
+	}
+	started := time.Now()
 	first.tried = true
-	arguments, err := a.inbox.claimArguments(first.message.Message)
+	c, err := a.claimOf(first)
 	if err != nil {
 		a.afterError(jobs, err)
-		a.report(first, 0)
+		a.endAttempt(first, 0)
 		return
 	}
 	defer a.watch(ctx)()
 	var failed *job
-	mayRun, err := a.noteStart(ctx, first)
+	mayRun, err := a.noteStart(ctx, first, c)
 	if mayRun {
-		failed, err = a.handle(ctx, jobs, arguments, handler)
+		failed, err = a.handle(ctx, jobs, c, handler)
 	}
 	if err == nil {
 		first.outages = 0
+		a.problems.clear(first)
 	} else if ctx.Err() == nil {
 		a.afterError(jobs, err)
 	}
@@ -103,7 +127,7 @@ func (a *attempts[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T]
 	}
 	for _, j := range jobs {
 		if j.outcome != "" || j.rejection != nil || j == failed {
-			a.report(j, time.Since(started)/time.Duration(len(jobs)))
+			a.endAttempt(j, time.Since(started)/time.Duration(len(jobs)))
 		}
 	}
 }
@@ -113,15 +137,18 @@ func (a *attempts[T]) abandon(jobs []*job) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	for _, j := range jobs {
+		a.problems.clear(j)
+	}
+	for _, j := range jobs {
 		if err := a.cancelNote(ctx, j); err != nil {
-			a.config.Logger.Warn("the shutdown may count as an attempt", "error", err)
+			a.log(slog.LevelWarn, j, "the shutdown may count as an attempt", "error", err)
 			return
 		}
 	}
 }
 
 // claimAnd claims a message in a new transaction and calls work.
-func (a *attempts[T]) claimAnd(ctx context.Context, arguments []any, p *progress, takeTurn bool, work func(T, session) error) error {
+func (a *attempts[T]) claimAnd(ctx context.Context, c claim, p *progress, takeTurn bool, work func(T, session) error) error {
 	for {
 		readCommitted := a.readCommitted.Load()
 		err := a.transact(ctx, func(argument T, s session) error {
@@ -139,7 +166,7 @@ func (a *attempts[T]) claimAnd(ctx context.Context, arguments []any, p *progress
 				}
 				setup = append(setup, guard...)
 			}
-			verdict, err := s.fetch(ctx, setup, claim(arguments, source))
+			verdict, err := s.fetch(ctx, setup, a.inbox.claimStatement(c, source))
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}
@@ -162,18 +189,20 @@ func (a *attempts[T]) fallBack(err error, oneCall, readCommitted bool) bool {
 		return true
 	}
 	// A function cannot override a role's default_transaction_read_only.
-	avoid := oneCall && (sqlstate(err) == "25006" || a.isMissing("inbox_guard", err))
+	// An inbox that can defer messages has the guard.
+	avoid := oneCall && (sqlstate(err) == "25006" || !a.defers() && a.isMissing("inbox_guard", err))
 	a.avoidOneCall.Store(avoid)
 	return avoid
 }
 
 // handle claims, handles and commits. It returns the job whose failure was counted, if any.
-func (a *attempts[T]) handle(ctx context.Context, jobs []*job, arguments []any, handler HandlerOf[T]) (*job, error) {
+func (a *attempts[T]) handle(ctx context.Context, jobs []*job, c claim, handler HandlerOf[T]) (*job, error) {
 	var p progress
 	until := a.turnsUntil.Load()
 	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
-	err := a.claimAnd(ctx, arguments, &p, takeTurn, func(argument T, s session) error {
-		return p.handleAll(ctx, s, a.inbox, jobs, func(j *job) error {
+	err := a.claimAnd(ctx, c, &p, takeTurn, func(argument T, s session) error {
+		a.problems.clear(jobs[0])
+		return p.handleAll(ctx, s, a.inbox, a.defers(), jobs, func(j *job) error {
 			lent, takeBack := lend(argument, s)
 			defer takeBack()
 			return a.call(ctx, handler, j.message, lent)
@@ -190,7 +219,7 @@ func (a *attempts[T]) handle(ctx context.Context, jobs []*job, arguments []any, 
 			jobs[i].outcome, jobs[i].noted = verdict, false
 		}
 		return nil, nil
-	case errors.Is(err, ErrEarly) || errors.Is(err, ErrMismatch):
+	case isRefusal(err):
 		return nil, cmp.Or(a.cancelNote(ctx, jobs[0]), err)
 	case ctx.Err() != nil:
 		return nil, err
@@ -209,7 +238,7 @@ func (a *attempts[T]) handle(ctx context.Context, jobs []*job, arguments []any, 
 	switch {
 	case p.lost && !j.lost:
 		// This is probably an outage. The handler is blamed if it recurs while the database works.
-		a.config.Logger.Warn(j.message.ID+": lost the database connection, retrying", "error", p.failure)
+		a.log(slog.LevelWarn, j, "lost the database connection, retrying", errorAttributes(p.failure)...)
 		j.lost, j.due = true, time.Now().Add(backoff(1, time.Second))
 		return nil, nil
 	case errors.Is(p.failure, ErrPoison) || errors.Is(p.failure, errEnded):
@@ -220,7 +249,7 @@ func (a *attempts[T]) handle(ctx context.Context, jobs []*job, arguments []any, 
 		a.split(p.failure)
 		return nil, nil
 	}
-	return j, a.recordFailure(ctx, j, p.failure)
+	return j, a.recordFailure(ctx, jobs[:len(p.verdicts)], p.failure)
 }
 
 func (a *attempts[T]) afterConflict(jobs []*job, j *job, err error) {
@@ -242,35 +271,33 @@ func (a *attempts[T]) split(err error) {
 	}
 }
 
-// call runs the handler in a span that is a child of the span that emitted the message.
-func (a *attempts[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) (err error) {
-	if parent, traced := m.Headers["traceparent"].(string); traced {
-		ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{"traceparent": parent})
-		var span trace.Span
-		ctx, span = otel.Tracer("postrider").Start(ctx, "process "+a.inbox.Consumer,
-			trace.WithSpanKind(trace.SpanKindConsumer), trace.WithAttributes(attribute.String("messaging.message.id", m.ID)))
-		defer func() {
-			if err != nil {
-				span.SetStatus(codes.Error, describe(err))
-			}
-			span.End()
-		}()
+// recordFailure deals with the failure of the last of the jobs that a transaction has claimed.
+func (a *attempts[T]) recordFailure(ctx context.Context, claimed []*job, cause error) error {
+	j := claimed[len(claimed)-1]
+	if sqlstate(cause) == "23505" {
+		a.metrics.uniqueViolations()
 	}
-	defer func() {
-		if value := recover(); value != nil {
-			err = fmt.Errorf("the handler panicked: %v", value)
-		}
-	}()
-	return handler(ctx, m, argument)
-}
-
-func (a *attempts[T]) recordFailure(ctx context.Context, j *job, cause error) error {
+	text := describeFailure(cause)
 	// After errEnded, another attempt could repeat what the handler wrote outside the transaction.
 	if errors.Is(cause, ErrPoison) || errors.Is(cause, errEnded) {
-		j.rejection = &RejectedError{"poison", 1, time.Now(), cause}
+		j.rejection, j.failure = &RejectedError{"poison", 1, time.Now(), cause}, text
+	} else if a.defers() {
+		j.rejection, j.failure = &RejectedError{"failed", 1, time.Now(), cause}, text
+	}
+	if a.defers() {
+		return nil // The failure is counted when the message is stored or settled.
+	}
+	// The aggregate's earlier messages in the batch were rolled back too, and must not become stale.
+	for _, other := range claimed {
+		if other.key != j.key {
+			continue
+		}
+		if err := a.setBaseline(ctx, other); err != nil {
+			return err
+		}
 	}
 	counted, err := a.fetch(ctx, `select attempts || ' ' || extract(epoch from first_failed_at)::bigint
-		from postrider.inbox_record_failure($1, $2, $3, $4)`, a.inbox.Consumer, j.message.ID, describe(cause), a.inbox.Source)
+		from postrider.inbox_record_failure($1, $2, $3, $4)`, a.inbox.Consumer, j.message.ID, text, a.inbox.Source)
 	if err != nil {
 		return err
 	}
@@ -281,9 +308,9 @@ func (a *attempts[T]) recordFailure(ctx context.Context, j *job, cause error) er
 	case attempts == 0: // Another copy was completed in the meantime.
 		j.outcome = Duplicate
 	case attempts >= a.config.Attempts:
-		j.rejection = &RejectedError{"exhausted", attempts, since, cause}
+		j.rejection, j.failure = &RejectedError{"exhausted", attempts, since, cause}, text
 	default:
-		a.config.Logger.Warn(fmt.Sprintf("%s: failure %d: %s", j.message.ID, attempts, describe(cause)))
+		a.log(slog.LevelWarn, j, fmt.Sprintf("failure %d: %s", attempts, describe(cause)), errorAttributes(cause)...)
 		j.due = time.Now().Add(backoff(attempts, 30*time.Second))
 	}
 	return nil
@@ -294,12 +321,16 @@ func (a *attempts[T]) afterError(jobs []*job, err error) {
 	j := jobs[0]
 	j.err = err
 	switch now := time.Now(); {
+	case errors.Is(err, errDefer):
+		j.rejection = &RejectedError{reasonDefer, 0, now, err}
 	case errors.Is(err, ErrEarly):
+		a.metrics.early()
 		j.earlySince, j.due = cmp.Or(j.earlySince, now), now.Add(100*time.Millisecond)
-		if now.Sub(j.earlySince) >= a.config.EarlyWait {
+		if a.defers() || now.Sub(j.earlySince) >= a.config.EarlyWait {
 			j.rejection = &RejectedError{"early", 0, j.earlySince, err}
 		}
 	case errors.Is(err, ErrMismatch):
+		a.metrics.mismatches()
 		j.rejection = &RejectedError{"mismatch", 0, now, err}
 	// These errors concern the message's own id or sequence number, so waiting does not help.
 	case errors.Is(err, ErrPoison),
@@ -308,28 +339,53 @@ func (a *attempts[T]) afterError(jobs []*job, err error) {
 	case isConflict(err):
 		a.afterConflict(jobs, j, err)
 	default:
-		a.config.Logger.Warn("cannot use the database, retrying", "error", err)
-		j.outages++
-		j.lost, j.unreachable, j.due = false, true, now.Add(backoff(j.outages, 5*time.Second))
+		a.afterOutage(j, err)
+		return
 	}
+	a.problems.clear(j)
+}
+
+// afterOutage postpones a job because the database cannot be used.
+func (a *attempts[T]) afterOutage(j *job, err error) {
+	err = explain(err)
+	a.log(slog.LevelWarn, j, "cannot use the database, retrying", "error", err)
+	a.problems.set(j, "database", describe(err))
+	j.outages++
+	j.lost, j.unreachable, j.due = false, true, time.Now().Add(backoff(j.outages, 5*time.Second))
 }
 
 // noteStart makes an attempt at a redelivered message count even if the process dies. It returns whether the
 // handler may run now.
-func (a *attempts[T]) noteStart(ctx context.Context, j *job) (bool, error) {
-	if !j.message.Redelivered || j.noted {
+func (a *attempts[T]) noteStart(ctx context.Context, j *job, c claim) (bool, error) {
+	if !j.message.Redelivered || j.noted || j.taken != nil {
 		return true, nil
 	}
-	answer, err := a.fetch(ctx, `select concat_ws('|', verdict, attempts, extract(epoch from first_failed_at)::bigint,
-		last_error) from postrider.inbox_start_attempt($1, $2, $3, $4, $5)`,
-		a.inbox.Consumer, j.message.ID, min(a.config.Attempts, math.MaxInt32), j.alone || a.config.Workers == 1, a.inbox.Source)
-	if a.isMissing("inbox_start_attempt", err) {
-		return true, nil
+	if err := a.setBaseline(ctx, j); err != nil {
+		return false, err
+	}
+	const columns = "select concat_ws('|', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error) from "
+	var answer string
+	var err error
+	exhausted := "exhausted"
+	if a.defers() {
+		// A retry can run beside even a single worker.
+		exhausted = "crashed"
+		answer, err = a.fetch(ctx, columns+"postrider.inbox_start_in_order($1, $2, $3, $4, $5)",
+			a.inbox.Consumer, c.ID, c.Aggregate, j.alone, c.source)
+	} else {
+		answer, err = a.fetch(ctx, columns+"postrider.inbox_start_attempt($1, $2, $3, $4, $5)",
+			a.inbox.Consumer, c.ID, min(a.config.Attempts, math.MaxInt32), j.alone || a.config.Workers == 1, c.source)
+		if a.isMissing("inbox_start_attempt", err) {
+			return true, nil
+		}
 	}
 	fields := strings.Split(answer, "|")
-	if fields[0] == "exhausted" {
+	switch fields[0] {
+	case "defer":
+		return false, errDefer
+	case "exhausted":
 		attempts, since := parseHistory(fields[1:])
-		j.rejection = &RejectedError{"exhausted", attempts, since, errors.New(fields[3])}
+		j.rejection = &RejectedError{exhausted, attempts, since, errors.New(fields[3])}
 	}
 	j.alone, j.noted = j.alone || fields[0] == "alone", err == nil && fields[0] == "start"
 	return j.noted, err
@@ -403,22 +459,6 @@ func (a *attempts[T]) isMissing(function string, err error) bool {
 	}
 	a.warnOnce("postrider." + function + " is missing: run `postrider init --inbox`")
 	return true
-}
-
-func (a *attempts[T]) warnOnce(text string) {
-	if _, warned := a.warned.LoadOrStore(text, true); !warned {
-		a.config.Logger.Warn(text)
-	}
-}
-
-func (a *attempts[T]) report(j *job, duration time.Duration) {
-	outcome := cmp.Or(string(j.outcome), "retry")
-	if j.rejection != nil {
-		outcome, j.alone, j.due = j.rejection.Reason, false, time.Time{}
-	}
-	if a.config.OnOutcome != nil {
-		a.config.OnOutcome(j.message, outcome, duration)
-	}
 }
 
 // parseHistory reads the number of attempts and the time of the first failure. There may be neither.

@@ -94,8 +94,8 @@ func (b *brokers) park(ctx context.Context, queue string, message amqp.Publishin
 
 // parkedCopy omits CC, Expiration and UserId: the copy must not be routed elsewhere, expire, or be refused
 // for naming another user.
-func parkedCopy(d amqp.Delivery, consumer, queue string, rejection *RejectedError) amqp.Publishing {
-	text := describe(rejection.Err)
+func parkedCopy(j *job, consumer, queue string) amqp.Publishing {
+	d, rejection, text := j.delivery, j.rejection, j.rejectionText()
 	headers := amqp.Table{}
 	maps.Copy(headers, d.Headers)
 	delete(headers, "CC")
@@ -106,8 +106,8 @@ func parkedCopy(d amqp.Delivery, consumer, queue string, rejection *RejectedErro
 		"inbox_parked_first_failure": rejection.FirstFailedAt,
 		"inbox_parked_consumer":      consumer,
 		"inbox_parked_queue":         queue,
-		"inbox_parked_exchange":      d.Exchange,
-		"inbox_parked_routing_key":   d.RoutingKey,
+		"inbox_parked_exchange":      j.message.Exchange,
+		"inbox_parked_routing_key":   j.message.RoutingKey,
 	})
 	return amqp.Publishing{
 		Headers: headers, ContentType: d.ContentType, ContentEncoding: d.ContentEncoding,

@@ -7,15 +7,16 @@ import (
 	"time"
 )
 
-// Config configures a consumer. A [Processor] ignores AMQPURL, Queue and Prefetch.
+// Config configures a consumer. A [Processor] ignores AMQPURL and Prefetch.
 type Config struct {
 	DatabaseURL string
 	// AMQPURL is one URL, or several separated by commas, which are tried in turn.
 	AMQPURL string
-	// Queue is the queue to consume. Messages that cannot be handled go to Queue + ".parked".
+	// Queue is the queue to consume. Messages that cannot be handled go to Queue + ".parked". For a processor
+	// it is optional: it labels the metrics and spans, and says whose deferred messages RunDue retries.
 	Queue string
 	// Prefetch is how many unacknowledged messages RabbitMQ may deliver. The default is 1, or enough for the
-	// workers and batches.
+	// workers and batches. With RetryFor it is at least 32.
 	Prefetch uint16
 	// Attempts is how often the handler may fail. Outages do not count. The default is 8.
 	Attempts int
@@ -32,6 +33,10 @@ type Config struct {
 type Options struct {
 	Config
 
+	// RetryFor keeps each aggregate in order while its handler fails. A message that fails is stored in the database,
+	// with the later messages of its aggregate, and is retried for this long. It then stops and waits for an
+	// operator. Nothing is parked, and Attempts and EarlyWait do not apply. The default of zero turns this off.
+	RetryFor time.Duration
 	// Workers is how many aggregates are handled concurrently, each on its own connection. The default is 1.
 	Workers int
 	// BatchSize is how many messages may share a transaction. The default is 1.
@@ -40,16 +45,23 @@ type Options struct {
 	// negative value disables it.
 	BatchWait time.Duration
 	// OnOutcome receives the outcome and the duration of each attempt, for metrics. The outcome is a [Verdict],
-	// "retry", or the Reason of a [RejectedError]. Several workers can call it at once.
+	// "retry", "stopped", or the Reason of a [RejectedError]. Several workers can call it at once.
 	OnOutcome func(m Delivery, outcome string, duration time.Duration)
+	// Health receives the status, for a readiness probe.
+	Health *Health
 }
 
 func (c Options) withDefaults() Options {
 	c.Workers, c.BatchSize = min(max(c.Workers, 1), math.MaxUint16), min(max(c.BatchSize, 1), math.MaxUint16)
+	prefetch := 1
 	if c.Workers > 1 || c.BatchSize > 1 {
-		c.Prefetch = cmp.Or(c.Prefetch, uint16(min(c.Workers*max(8, 2*c.BatchSize), math.MaxUint16)))
+		prefetch = min(c.Workers*max(8, 2*c.BatchSize), math.MaxUint16)
 	}
-	c.Prefetch = cmp.Or(c.Prefetch, 1)
+	if c.RetryFor > 0 {
+		prefetch = max(prefetch, 32)
+	}
+	c.Prefetch = cmp.Or(c.Prefetch, uint16(prefetch))
+	c.Health = cmp.Or(c.Health, new(Health))
 	c.BatchWait = cmp.Or(c.BatchWait, 10*time.Millisecond)
 	c.Attempts = cmp.Or(c.Attempts, 8)
 	c.EarlyWait = cmp.Or(c.EarlyWait, 5*time.Second)

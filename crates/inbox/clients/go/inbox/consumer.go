@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -13,8 +15,8 @@ import (
 // Consume handles each message of a queue once, and each aggregate in order. It returns nil when ctx ends, and
 // an error only for an invalid configuration.
 //
-// A message is acknowledged only after it was committed or parked, and is never requeued. If the broker
-// connection is lost, Consume finishes the messages that it has begun before it subscribes again. An outage of
+// A message is acknowledged only after it was committed, stored or parked, and is never requeued. If the
+// broker connection is lost, Consume finishes the messages that it has begun before it subscribes again. An outage of
 // the database or the parking queue therefore costs at most one delivery, however long it lasts.
 func (i Inbox) Consume(ctx context.Context, handler Handler, config Config) error {
 	return i.ConsumeWith(ctx, handler.ofDeliveries(), Options{Config: config})
@@ -22,7 +24,7 @@ func (i Inbox) Consume(ctx context.Context, handler Handler, config Config) erro
 
 // ConsumeWith is like [Inbox.Consume], with more options and all properties of each message.
 func (i Inbox) ConsumeWith(ctx context.Context, handler HandlerOf[pgx.Tx], options Options) error {
-	connections, err := newPool(options.DatabaseURL)
+	connections, err := newPool(options.DatabaseURL, options.Workers)
 	if err != nil {
 		return err
 	}
@@ -44,13 +46,30 @@ func consume[T any](ctx context.Context, inbox Inbox, transact transactor[T], ha
 	if err != nil {
 		return err
 	}
-	c := consumer[T]{attempts: a, handler: handler, brokers: brokers}
+	c := &consumer[T]{attempts: a, handler: handler, brokers: brokers}
+	connected, publish := a.metrics.connected(), a.problems.publish
+	a.problems.publish = func(status Status) {
+		connected(status)
+		publish(status)
+	}
+	a.problems.set(c, "starting", "")
+	var retries sync.WaitGroup
+	defer retries.Wait()
+	defer a.problems.set(c, "stopped", "")
+	if a.defers() {
+		retries.Add(1)
+		go func() {
+			defer retries.Done()
+			(&retrier[T]{attempts: a}).poll(ctx, handler)
+		}()
+	}
 	for ctx.Err() == nil {
-		err := a.check(ctx)
+		reason, err := "database", a.check(ctx)
 		if err == nil {
-			err = c.connect(ctx)
+			reason, err = "broker", c.connect(ctx)
 		}
 		if ctx.Err() == nil {
+			a.problems.set(c, reason, describe(err))
 			c.outages++
 			a.config.Logger.Warn("cannot consume from "+config.Queue+", retrying", "error", err)
 			sleep(ctx, backoff(c.outages, 5*time.Second))
@@ -95,13 +114,14 @@ func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel, argu
 	if err != nil {
 		return err
 	}
+	c.problems.clear(c)
 	s := scheduler{config: c.config}
 	done := make(chan []*job)
 	settle := func(jobs []*job) {
 		for _, j := range s.giveBack(jobs) {
 			_ = j.delivery.Ack(false) // If the channel is closed, RabbitMQ delivers the message again.
 			if c.outages = 0; j.outcome != "" {
-				c.config.Logger.Debug(j.message.ID + ": " + string(j.outcome))
+				c.log(slog.LevelDebug, j, string(j.outcome))
 			}
 		}
 	}
@@ -121,12 +141,16 @@ func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel, argu
 			settle(jobs)
 		case d, open := <-deliveries:
 			if open && !channel.IsClosed() {
-				s.add(&job{message: toDelivery(d), delivery: d})
+				s.add(&job{message: toDelivery(d).withOriginalRoute(), delivery: d})
 			} else {
 				deliveries = nil
 				s.dropUntried()
+				c.problems.set(c, "broker", "the subscription has ended")
 			}
 		}
+	}
+	if ctx.Err() != nil {
+		c.problems.set(c, "stopped", "")
 	}
 	for s.running > 0 {
 		settle(<-done)
@@ -146,12 +170,23 @@ func (c *consumer[T]) work(ctx context.Context, jobs []*job) {
 	if j.rejection == nil || ctx.Err() != nil {
 		return
 	}
-	err := c.brokers.park(ctx, c.config.Queue, parkedCopy(j.delivery, c.inbox.Consumer, c.config.Queue, j.rejection))
+	if c.defers() {
+		c.store(ctx, j)
+	} else if c.mayPark(ctx, j) {
+		c.park(ctx, j)
+	}
+}
+
+func (c *consumer[T]) park(ctx context.Context, j *job) {
+	err := c.brokers.park(ctx, c.config.Queue, parkedCopy(j, c.inbox.Consumer, c.config.Queue))
 	if j.parked = err == nil; j.parked {
-		c.config.Logger.Error(j.message.ID+": "+j.rejection.Reason+", parked", "error", j.rejection.Err)
+		c.problems.clear(j)
+		c.metrics.parked()
+		c.logRejection(slog.LevelError, j, j.rejection.Reason+", parked")
 		return
 	}
-	c.config.Logger.Warn("cannot park message "+j.message.ID+", retrying", "error", err)
+	c.problems.set(j, "parking", describe(err))
+	c.log(slog.LevelWarn, j, "cannot park the message, retrying", "error", err)
 	j.outages++
 	j.due = time.Now().Add(backoff(j.outages, 5*time.Second))
 }

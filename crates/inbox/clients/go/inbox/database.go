@@ -85,8 +85,10 @@ func (s sqlSession) fetch(ctx context.Context, setup []string, query statement) 
 // pool opens pgx connections as they are needed, and keeps them.
 type pool struct {
 	config *pgx.ConnConfig
-	mutex  sync.Mutex
-	idle   []*pooled
+	// How many idle connections are kept: one for each worker, and one for heartbeats and the search for retries.
+	keep  int
+	mutex sync.Mutex
+	idle  []*pooled
 }
 
 type pooled struct {
@@ -100,7 +102,7 @@ type pooled struct {
 	exposed atomic.Bool
 }
 
-func newPool(url string) (*pool, error) {
+func newPool(url string, workers int) (*pool, error) {
 	if url == "" {
 		return nil, errors.New("DatabaseURL is required")
 	}
@@ -113,7 +115,7 @@ func newPool(url string) (*pool, error) {
 		// Named prepared statements do not survive a transaction pooler.
 		config.DefaultQueryExecMode = pgx.QueryExecModeCacheDescribe
 	}
-	return &pool{config: config}, nil
+	return &pool{config: config, keep: max(workers, 1) + 1}, nil
 }
 
 func (p *pool) transact(ctx context.Context, work func(pgx.Tx, session) error) error {
@@ -140,7 +142,7 @@ func (p *pool) transact(ctx context.Context, work func(pgx.Tx, session) error) e
 	exposed := c.exposed.Swap(false)
 	if err != nil {
 		// After any other error, the same address may lead to another server because of a failover.
-		expected := errors.Is(err, errRollback) || errors.Is(err, ErrEarly) || errors.Is(err, ErrMismatch) || isConflict(err)
+		expected := errors.Is(err, errRollback) || isRefusal(err) || isConflict(err)
 		if expected && exposed {
 			c.close()
 			return err
@@ -151,10 +153,19 @@ func (p *pool) transact(ctx context.Context, work func(pgx.Tx, session) error) e
 			return err
 		}
 	}
+	if !p.push(c) {
+		c.close()
+	}
+	return err
+}
+
+func (p *pool) push(c *pooled) (kept bool) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	p.idle = append(p.idle, c)
-	return err
+	if kept = len(p.idle) < p.keep; kept {
+		p.idle = append(p.idle, c)
+	}
+	return kept
 }
 
 func (p *pool) take(ctx context.Context) (*pooled, error) {

@@ -1,7 +1,7 @@
 // Package inbox handles each message once, by recording it in the transaction that does its work.
 //
-// [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds workers, batches and all AMQP properties, and
-// [ConsumeIn] does so for database/sql or an ORM.
+// [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds deferred retries, workers, batches and all AMQP
+// properties, and [ConsumeIn] does so for database/sql or an ORM.
 //
 // Inside a framework's handler, use a [Processor], or [Inbox.Claim]
 // if you manage the transaction. [Inbox.Begin] is for side effects outside the database.
@@ -11,15 +11,14 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
-	"fmt"
-	"reflect"
 	"strings"
 	"time"
 	"unicode/utf8"
 
 	"github.com/jackc/pgx/v5"
+
+	"postrider/internal/txerror"
 )
 
 // Message is a delivered message. The inbox identifies it by ID and compares copies by Body.
@@ -64,11 +63,12 @@ type Inbox struct {
 // Verdict is the inbox's decision about a message.
 type Verdict string
 
-// Stale needs CheckSequence. Only [Inbox.Begin] returns InProgress and Reconcile.
+// Stale needs CheckSequence, and Deferred needs RetryFor. Only [Inbox.Begin] returns InProgress and Reconcile.
 const (
 	Process    Verdict = "process"
 	Duplicate  Verdict = "duplicate"
 	Stale      Verdict = "stale"
+	Deferred   Verdict = "deferred"
 	InProgress Verdict = "in_progress"
 	Reconcile  Verdict = "reconcile"
 )
@@ -103,75 +103,38 @@ func (i Inbox) ClaimSQL(ctx context.Context, tx SQLTx, m Message) (bool, error) 
 type row interface{ Scan(...any) error }
 
 func (i Inbox) claimWith(m Message, query func(statement) row) (bool, error) {
-	arguments, err := i.claimArguments(m)
+	c, err := i.newClaim(m, false)
 	if err != nil {
 		return false, err
 	}
 	var verdict string
-	if err := query(claim(arguments, anyIsolation)).Scan(&verdict); err != nil {
-		return false, err
+	if err := query(i.claimStatement(c, anyIsolation)).Scan(&verdict); err != nil {
+		return false, txerror.Explain(err)
 	}
 	return Verdict(verdict) == Process, Verdict(verdict).err()
-}
-
-// claimArguments returns the arguments of claim, or ErrPoison if the message cannot be claimed.
-func (i Inbox) claimArguments(m Message) ([]any, error) {
-	if m.ID == "" || !isText(m.ID) {
-		return nil, fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
-	}
-	arguments := []any{i.Consumer, m.ID, i.Source, i.StartAtOne, m.hash()}
-	kind, id, seq := m.Headers["aggregate_type"], m.Headers["aggregate_id"], m.Headers["aggregate_seq"]
-	if !i.CheckSequence || kind == nil || id == nil || seq == nil {
-		return append(arguments, nil, nil), nil
-	}
-	if number := reflect.ValueOf(seq); !number.CanInt() && !number.CanUint() {
-		return nil, fmt.Errorf("%w: its aggregate_seq header is not an integer", ErrPoison)
-	}
-	aggregate := aggregateName(kind, id)
-	if !isText(aggregate) {
-		return nil, fmt.Errorf("%w: its aggregate is not valid text", ErrPoison)
-	}
-	return append(arguments, aggregate, fmt.Sprintf("%d", seq)), nil
-}
-
-// anyIsolation is a source for claim that allows it at every isolation level.
-const anyIsolation = "set_config('postrider.any_isolation', 'on', true)"
-
-// claim claims a message and returns the verdict. The source prepares the transaction for that.
-func claim(arguments []any, source string) statement {
-	const call = "postrider.inbox_claim($1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex'))"
-	return statement{"select " + call + " from " + source, arguments}
-}
-
-// declareClaims prepares claims, given their claimArguments. Each is made only when it is fetched from
-// postrider_claims.
-func (i Inbox) declareClaims(claims [][]any) statement {
-	const query = `declare postrider_claims no scroll cursor for
-		select postrider.inbox_claim($1::text, id, $2::text, null, aggregate, seq, $3::boolean, decode(hash, 'hex'))
-		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)`
-	type row struct {
-		ID        any `json:"id"`
-		Hash      any `json:"hash"`
-		Aggregate any `json:"aggregate"`
-		Seq       any `json:"seq"`
-	}
-	rows := make([]row, len(claims))
-	for n, arguments := range claims {
-		rows[n] = row{arguments[1], arguments[4], arguments[5], arguments[6]}
-	}
-	encoded, _ := json.Marshal(rows) // Strings always have an encoding.
-	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded)}}
 }
 
 func isText(text string) bool {
 	return utf8.ValidString(text) && !strings.Contains(text, "\x00")
 }
 
-// Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
-var escapeAggregateType = strings.NewReplacer(`\`, `\\`, `/`, `\/`)
+// usableID returns nil for an id that cannot be passed to the database.
+func (m Message) usableID() *string {
+	if m.ID == "" || !isText(m.ID) {
+		return nil
+	}
+	return &m.ID
+}
 
-func aggregateName(kind, id any) string {
-	return fmt.Sprintf("%s/%v", escapeAggregateType.Replace(fmt.Sprint(kind)), id)
+// withOriginalRoute restores the exchange and the routing key of a message that `postrider parked retry` or
+// `postrider replay --queue` has sent through the default exchange.
+func (m Delivery) withOriginalRoute() Delivery {
+	exchange, hasExchange := m.Headers["postrider_exchange"].(string)
+	routingKey, hasRoutingKey := m.Headers["postrider_routing_key"].(string)
+	if m.Exchange == "" && hasExchange && hasRoutingKey {
+		m.Exchange, m.RoutingKey = exchange, routingKey
+	}
+	return m
 }
 
 func (m Message) hash() string {
@@ -185,11 +148,8 @@ func (v Verdict) err() error {
 		return ErrMismatch
 	case "early":
 		return ErrEarly
+	case "defer":
+		return errDefer
 	}
 	return nil
-}
-
-// describe returns the error's text without NULs and invalid UTF-8, which PostgreSQL cannot store.
-func describe(err error) string {
-	return strings.ReplaceAll(strings.ToValidUTF8(fmt.Sprint(err), "?"), "\x00", " ")
 }

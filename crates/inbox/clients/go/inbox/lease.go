@@ -45,7 +45,7 @@ func (l Lease) Complete(ctx context.Context, db Querier, outcome string) error {
 
 // Fail records that the side effect certainly did not happen, so that it can be tried again.
 func (l Lease) Fail(ctx context.Context, db Querier, cause error) error {
-	return l.update(ctx, db, "inbox_fail", describe(cause))
+	return l.update(ctx, db, "inbox_fail", describeFailure(cause))
 }
 
 // Extend keeps the message for the given duration from now.

@@ -11,7 +11,8 @@ import (
 func (p *ProcessorOf[T]) ProcessOnce(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	j := &job{message: m}
+	j := &job{message: m.withOriginalRoute()}
+	defer p.attempts.problems.clear(j)
 	var returned error
 	p.attempts.run(ctx, []*job{j}, func(ctx context.Context, m Delivery, tx T) error {
 		returned = handler(ctx, m, tx)

@@ -2,6 +2,7 @@ package inbox
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -61,16 +62,19 @@ func (p *Processor) Close() {
 	p.inner.Close()
 }
 
-// ProcessorOf is a [Processor] that takes a [Delivery], and so can count crashes.
+// ProcessorOf is a [Processor] that takes a [Delivery], and so can count crashes and defer messages.
 type ProcessorOf[T any] struct {
 	attempts *attempts[T]
 	release  func()
 	mutex    sync.Mutex
+
+	retrier  retrier[T]
+	retrying sync.Mutex
 }
 
 // NewProcessorWith is like [Inbox.NewProcessor], with more options.
 func (i Inbox) NewProcessorWith(options Options) (*ProcessorOf[pgx.Tx], error) {
-	connections, err := newPool(options.DatabaseURL)
+	connections, err := newPool(options.DatabaseURL, 1)
 	if err != nil {
 		return nil, err
 	}
@@ -88,25 +92,54 @@ func newProcessor[T any](inbox Inbox, transact transactor[T], release func(), op
 	if err != nil {
 		return nil, err
 	}
-	return &ProcessorOf[T]{attempts: a, release: release}, nil
+	a.problems.publish(Status{Ready: true})
+	return &ProcessorOf[T]{attempts: a, release: release, retrier: retrier[T]{attempts: a}}, nil
 }
 
-// Process is like [Processor.Process].
+// Process is like [Processor.Process]. With RetryFor, it returns Deferred instead of waiting for a retry or
+// rejecting the message, and waits only during an outage or while the deferred messages are at their limit.
 func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	j := &job{message: m}
+	a, j := p.attempts, &job{message: m.withOriginalRoute()}
+	a.problems.clear(p) // A closed processor connects again.
+	defer a.problems.clear(j)
 	for ; ctx.Err() == nil; sleep(ctx, time.Until(j.due)) {
-		p.attempts.run(ctx, []*job{j}, handler)
-		if j.rejection != nil {
+		if j.rejection == nil {
+			a.run(ctx, []*job{j}, handler)
+		}
+		if j.rejection != nil && a.defers() {
+			a.store(ctx, j)
+		} else if j.rejection != nil && a.mayPark(ctx, j) {
+			a.metrics.parked()
 			return "", j.rejection
 		}
 		if j.outcome != "" {
 			return j.outcome, nil
 		}
 	}
-	p.attempts.abandon([]*job{j})
+	a.abandon([]*job{j})
 	return "", ctx.Err()
+}
+
+// RunDue runs the retries that are due, one after another, and returns their number. It needs RetryFor. Call it
+// about once a second. It can run beside Process, and returns 0 at once while another call of RunDue is running.
+// The error is that of ctx or of the database, never that of the handler.
+func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int, error) {
+	if !p.attempts.defers() {
+		return 0, errors.New("RunDue needs the setting RetryFor")
+	}
+	if !p.retrying.TryLock() {
+		return 0, nil
+	}
+	defer p.retrying.Unlock()
+	for count := 0; ; count++ {
+		t, err := p.retrier.take(ctx)
+		if t == nil {
+			return count, err
+		}
+		p.retrier.retry(ctx, t, handler)
+	}
 }
 
 // Check is like [Processor.Check].
@@ -120,5 +153,8 @@ func (p *ProcessorOf[T]) Check(ctx context.Context) error {
 func (p *ProcessorOf[T]) Close() {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
+	p.retrying.Lock()
+	defer p.retrying.Unlock()
 	p.release()
+	p.attempts.problems.set(p, "stopped", "")
 }

@@ -1,6 +1,7 @@
 package inbox
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -12,26 +13,37 @@ import (
 type job struct {
 	message  Delivery
 	delivery amqp.Delivery
+	taken    *taken // Set for the retry of a deferred message, which has no delivery.
 
 	// These fields belong to the scheduler.
 	key      string // Jobs with equal keys are handled in order.
 	received time.Time
 	running  bool
+	wasFull  bool // The value of full after the last turn.
 
 	// These belong to the worker while the job is running.
-	tried       bool      // A transaction has reached the job before, so it does not join a batch.
-	due         time.Time // The earliest time of the next attempt.
-	alone       bool      // No other handler may run beside it, because it may have crashed a process or keeps conflicting.
-	noted       bool      // The inbox has a note that an attempt has started.
-	lost        bool      // The last attempt lost its database connection.
-	outages     int       // How many tries in a row have failed because of an outage.
-	unreachable bool      // The last try could not use the database. The scheduler reads and clears this.
-	conflicts   int       // How many tries have ended in a serialization failure or a deadlock.
-	err         error     // Why the last try failed, whether or not that counted as an attempt.
+	tried       bool          // A transaction has reached the job before, so it does not join a batch.
+	due         time.Time     // The earliest time of the next attempt.
+	alone       bool          // No other handler may run beside it, because it may have crashed a process or keeps conflicting.
+	noted       bool          // The inbox has a note that an attempt has started.
+	lost        bool          // The last attempt lost its database connection.
+	outages     int           // How many tries in a row have failed because of an outage.
+	unreachable bool          // The last try could not use the database. The scheduler reads and clears this.
+	conflicts   int           // How many tries have ended in a serialization failure or a deadlock.
+	err         error         // Why the last try failed, whether or not that counted as an attempt.
+	failure     string        // The text to store for the handler's error, if that is why the message was rejected.
+	duration    time.Duration // Of the last attempt.
+	hasBaseline bool          // postrider.inbox_set_baseline has been called.
+	full        bool          // The message could not be stored because of the limit.
 	earlySince  time.Time
 	outcome     Verdict        // Set when the message may be acknowledged.
-	rejection   *RejectedError // Set when the message must be parked.
+	rejection   *RejectedError // Set when the message must be parked or stored.
 	parked      bool
+}
+
+// rejectionText returns the error text to keep with a rejected message.
+func (j *job) rejectionText() string {
+	return cmp.Or(j.failure, describe(j.rejection.Err))
 }
 
 // scheduler chooses the messages to handle next, keeping each aggregate in order. It performs no I/O.
@@ -47,9 +59,8 @@ type scheduler struct {
 }
 
 func (s *scheduler) add(j *job) {
-	kind, id := j.message.Headers["aggregate_type"], j.message.Headers["aggregate_id"]
-	if kind != nil && id != nil {
-		j.key = aggregateName(kind, id)
+	if aggregate, found := j.message.aggregate(); found {
+		j.key = aggregate
 	} else if s.config.Workers > 1 {
 		j.key = fmt.Sprint(j.delivery.DeliveryTag)
 	}
@@ -72,11 +83,13 @@ func (s *scheduler) take() (batch []*job, wait time.Duration) {
 	if s.outages > 0 && now.Before(s.pausedUntil) {
 		return nil, s.pausedUntil.Sub(now)
 	}
+	// While the store is full, only the messages that are waiting for room are tried.
+	full := slices.ContainsFunc(s.jobs, func(j *job) bool { return j.wasFull })
 	blocked := map[string]bool{}
 	for _, j := range s.jobs {
 		switch {
 		case blocked[j.key]:
-		case j.running:
+		case j.running, full && j.rejection == nil:
 			blocked[j.key] = true
 		case j.due.After(now):
 			blocked[j.key], wait = true, min(wait, j.due.Sub(now))
@@ -125,6 +138,7 @@ func (s *scheduler) giveBack(jobs []*job) []*job {
 	for _, j := range jobs {
 		// What is left of a batch does not wait for another to fill.
 		j.running, j.received = false, time.Now().Add(-s.config.BatchWait)
+		j.wasFull = j.full
 	}
 	if first := jobs[0]; first.unreachable {
 		first.unreachable = false
@@ -136,7 +150,7 @@ func (s *scheduler) giveBack(jobs []*job) []*job {
 				j.lost = false // The outage explains the lost connections.
 			}
 		}
-	} else if first.rejection == nil {
+	} else if first.rejection == nil || s.config.RetryFor > 0 { // Parking says nothing about the database.
 		s.outages = 0
 	}
 	settled := func(j *job) bool { return !j.running && (j.outcome != "" || j.parked) }

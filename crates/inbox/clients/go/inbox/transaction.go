@@ -44,14 +44,14 @@ type progress struct {
 //
 // The batch ends early before a message that cannot be handled now, and the work done until then is committed.
 // After a handler's failure, handleAll sets p.failure and returns errRollback.
-func (p *progress) handleAll(ctx context.Context, s session, inbox Inbox, jobs []*job, handle func(*job) error) error {
-	var claims [][]any
+func (p *progress) handleAll(ctx context.Context, s session, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
+	var claims []claim
 	for _, j := range jobs[1:] {
-		arguments, err := inbox.claimArguments(j.message.Message)
+		c, err := inbox.newClaim(j.message.Message, inOrder)
 		if err != nil {
 			break // The error is reported when this message is the first of a transaction.
 		}
-		claims = append(claims, arguments)
+		claims = append(claims, c)
 	}
 	if len(claims) > 0 {
 		jobs[1].tried = true // From here on, an error may concern any message of the batch.

@@ -12,6 +12,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"go.opentelemetry.io/otel/propagation"
+
+	"postrider/internal/cause"
+	"postrider/internal/txerror"
 )
 
 // Event is a row of postrider.outbox. Fields with their zero value take the table's defaults.
@@ -22,13 +25,16 @@ type Event struct {
 	// Payload is encoded with encoding/json. Use json.RawMessage for text that is already JSON.
 	Payload any
 
-	ID            string
-	EventVersion  int32
-	Headers       map[string]any
-	OccurredAt    time.Time
-	AggregateSeq  int64
+	ID           string
+	EventVersion int32
+	// Headers must have strings, numbers, booleans or nil as values after encoding/json has encoded them.
+	Headers      map[string]any
+	OccurredAt   time.Time
+	AggregateSeq int64
+	// CorrelationID defaults to that of the message whose handler received the context.
 	CorrelationID string
-	CausationID   string
+	// CausationID defaults to the id of that message.
+	CausationID string
 	// Traceparent defaults to the OpenTelemetry span in the context.
 	Traceparent string
 	RoutingKey  string
@@ -68,7 +74,7 @@ func EmitSQL(ctx context.Context, tx SQLTx, e Event) (string, error) {
 
 // EmitAtSQL is like [EmitAt], for database/sql and the ORMs that are built on it.
 func EmitAtSQL(ctx context.Context, tx SQLTx, e Event, dueAt time.Time) (string, error) {
-	return e.write(ctx, dueAt, nil, onSQL(ctx, tx))
+	return e.write(ctx, dueAt, nil, onSQL(ctx, tx, "an event was emitted"))
 }
 
 // Schedule sets a timer in the caller's transaction, replacing its pending event, and returns the new event's id.
@@ -79,38 +85,42 @@ func Schedule(ctx context.Context, tx pgx.Tx, e Event, dueAt time.Time, name str
 
 // ScheduleSQL is like [Schedule], for database/sql and the ORMs that are built on it.
 func ScheduleSQL(ctx context.Context, tx SQLTx, e Event, dueAt time.Time, name string) (string, error) {
-	return e.write(ctx, dueAt, &name, onSQL(ctx, tx))
+	return e.write(ctx, dueAt, &name, onSQL(ctx, tx, "an event was emitted"))
 }
 
 // CancelTimer cancels the pending event of a timer, if there is one, in the caller's transaction.
 func CancelTimer(ctx context.Context, tx pgx.Tx, aggregateType, aggregateID, name string) error {
-	return tx.QueryRow(ctx, cancelTimer, aggregateType, aggregateID, name).Scan(new(any))
+	return onPgx(ctx, tx).scan(new(any), cancelTimer, aggregateType, aggregateID, name)
 }
 
 // CancelTimerSQL is like [CancelTimer], for database/sql and the ORMs that are built on it.
 func CancelTimerSQL(ctx context.Context, tx SQLTx, aggregateType, aggregateID, name string) error {
-	return tx.QueryRowContext(ctx, cancelTimer, aggregateType, aggregateID, name).Scan(new(any))
+	return onSQL(ctx, tx, "a timer was cancelled").scan(new(any), cancelTimer, aggregateType, aggregateID, name)
 }
 
 // Cancel cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored.
 func Cancel(ctx context.Context, tx pgx.Tx, id string) error {
-	return tx.QueryRow(ctx, cancel, id).Scan(new(any))
+	return onPgx(ctx, tx).scan(new(any), cancel, id)
 }
 
 // CancelSQL is like [Cancel], for database/sql and the ORMs that are built on it.
 func CancelSQL(ctx context.Context, tx SQLTx, id string) error {
-	return tx.QueryRowContext(ctx, cancel, id).Scan(new(any))
+	return onSQL(ctx, tx, "an event was cancelled").scan(new(any), cancel, id)
 }
 
 type rowQuery func(query string, arguments ...any) pgx.Row
+
+func (q rowQuery) scan(result any, query string, arguments ...any) error {
+	return txerror.Explain(q(query, arguments...).Scan(result))
+}
 
 func onPgx(ctx context.Context, tx pgx.Tx) rowQuery {
 	return func(query string, arguments ...any) pgx.Row { return tx.QueryRow(ctx, query, arguments...) }
 }
 
-func onSQL(ctx context.Context, tx SQLTx) rowQuery {
+func onSQL(ctx context.Context, tx SQLTx, action string) rowQuery {
 	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
-		slog.WarnContext(ctx, "an event was emitted outside a transaction, so it commits even if your other writes do not")
+		slog.WarnContext(ctx, action+" outside a transaction, so it commits even if your other writes do not")
 	}
 	return func(query string, arguments ...any) pgx.Row { return tx.QueryRowContext(ctx, query, arguments...) }
 }
@@ -121,10 +131,12 @@ func (e Event) write(ctx context.Context, dueAt time.Time, timer *string, queryR
 	if err != nil {
 		return "", fmt.Errorf("encode the payload: %w", err)
 	}
-	headers, err := json.Marshal(e.Headers)
+	headers, err := encodeHeaders(e.Headers)
 	if err != nil {
-		return "", fmt.Errorf("encode the headers: %w", err)
+		return "", err
 	}
+	ids := cause.From(ctx)
+	e.CorrelationID, e.CausationID = cmp.Or(e.CorrelationID, ids.Correlation), cmp.Or(e.CausationID, ids.Causation)
 	trace := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, trace)
 	e.Traceparent = cmp.Or(e.Traceparent, trace["traceparent"])
@@ -139,7 +151,7 @@ func (e Event) write(ctx context.Context, dueAt time.Time, timer *string, queryR
 		query, arguments = query+", due_at => $16", append(arguments, dueAt)
 	}
 	var id string
-	err = queryRow(query+")::text", arguments...).Scan(&id)
+	err = queryRow.scan(&id, query+")::text", arguments...)
 	return id, err
 }
 

@@ -46,7 +46,7 @@ func Install(ctx context.Context, db any, scripts ...string) error {
 		execute convert_from(decode('%x', 'hex'), 'utf8'); end $$`, strings.Join(scripts, "\n")), nil)
 }
 
-// Reset deletes all events, timers and cancellations, and the inbox's records of handled messages.
+// Reset deletes all events, timers and cancellations, and the inbox's handled and deferred messages.
 func Reset(ctx context.Context, db any) error {
 	return run(ctx, db, `do $$ begin
 		if to_regclass('postrider.outbox') is not null then
@@ -55,6 +55,10 @@ func Reset(ctx context.Context, db any) error {
 		if to_regclass('postrider.inbox') is not null then
 			delete from postrider.inbox; delete from postrider.inbox_sequence;
 			delete from postrider.inbox_suspect;
+		end if;
+		if to_regclass('postrider.inbox_deferred') is not null then
+			delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
+			delete from postrider.inbox_usage;
 		end if;
 	end $$`, nil)
 }
@@ -82,14 +86,19 @@ func Emitted(ctx context.Context, db any) ([]Event, error) {
 // Deliver runs the handler once through the inbox, on a new pgx connection. Any error is returned at once, after the
 // handler's work has been rolled back.
 func Deliver(ctx context.Context, databaseURL string, in inbox.Inbox, e Event, handler inbox.Handler) (inbox.Verdict, error) {
+	return DeliverWith(ctx, databaseURL, in, e, func(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
+		return handler(ctx, m.Message, tx)
+	})
+}
+
+// DeliverWith is like [Deliver], for a handler of [inbox.Inbox.ConsumeWith].
+func DeliverWith(ctx context.Context, databaseURL string, in inbox.Inbox, e Event, handler inbox.HandlerOf[pgx.Tx]) (inbox.Verdict, error) {
 	processor, err := in.NewProcessorWith(options(databaseURL))
 	if err != nil {
 		return "", err
 	}
 	defer processor.Close()
-	return processor.ProcessOnce(ctx, e.Message, func(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
-		return handler(ctx, m.Message, tx)
-	})
+	return processor.ProcessOnce(ctx, e.Message, handler)
 }
 
 // DeliverIn is like [Deliver], but uses the transactions of database/sql or an ORM.
@@ -141,7 +150,12 @@ func (r row) event() Event {
 		Message: inbox.Delivery{
 			Message:  inbox.Message{ID: r.ID, Type: r.EventType, Headers: r.Headers, Body: []byte(r.Body)},
 			Exchange: r.Exchange, RoutingKey: r.RoutingKey, CorrelationID: r.CorrelationID, ContentType: r.ContentType,
+			DeliveryMode: 2, AppID: "postrider",
 		},
+	}
+	occurredAt, _ := r.Headers["occurred_at"].(string)
+	if moment, err := time.Parse(time.RFC3339, occurredAt); err == nil && moment.Unix() >= 0 {
+		e.Message.Timestamp = time.Unix(moment.Unix(), 0)
 	}
 	if r.DueMicros != nil {
 		e.DueAt = time.UnixMicro(*r.DueMicros)

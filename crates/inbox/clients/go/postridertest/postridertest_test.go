@@ -45,7 +45,7 @@ func TestAnEventFromItsProducerToItsConsumer(t *testing.T) {
 		t.Fatalf("without the inbox: %v", err)
 	}
 
-	for _, file := range []string{"schema.sql", "inbox.sql"} {
+	for _, file := range []string{"schema.sql", "inbox.sql", "inbox_deferred.sql"} {
 		script, err := os.ReadFile(os.Getenv("SQL_FILES") + "/" + file)
 		check(t, err)
 		check(t, postridertest.Install(ctx, db, string(script)))
@@ -64,6 +64,17 @@ func TestAnEventFromItsProducerToItsConsumer(t *testing.T) {
 	if _, err := postridertest.DeliverIn(ctx, inbox.SQL(db), worker, events[1], fail); err != failure {
 		t.Fatalf("a failing handler: %v", err)
 	}
+	failWith := func(_ context.Context, m inbox.Delivery, _ pgx.Tx) error {
+		if m.AppID != "postrider" || m.Timestamp.IsZero() {
+			t.Errorf("the message lacks properties: %+v", m)
+		}
+		return failure
+	}
+	if _, err := postridertest.DeliverWith(ctx, url, worker, events[1], failWith); err != failure {
+		t.Fatalf("a failing handler of ConsumeWith: %v", err)
+	}
+	_, err = db.Exec("select postrider.inbox_defer('worker', 'E-2', '', '', '1h')")
+	check(t, err)
 	for i, expected := range []inbox.Verdict{inbox.Process, inbox.Duplicate, inbox.Process} {
 		if i == 2 {
 			check(t, postridertest.Reset(ctx, db))
@@ -72,7 +83,9 @@ func TestAnEventFromItsProducerToItsConsumer(t *testing.T) {
 			t.Fatalf("delivery %d: %v, %v", i, verdict, err)
 		}
 	}
-	if runs != 2 {
-		t.Fatalf("the handler ran %d times", runs)
+	var deferred int
+	check(t, db.QueryRow("select count(*) from postrider.inbox_deferred").Scan(&deferred))
+	if runs != 2 || deferred != 0 {
+		t.Fatalf("the handler ran %d times, and %d messages are deferred", runs, deferred)
 	}
 }

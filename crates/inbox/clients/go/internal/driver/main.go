@@ -1,4 +1,5 @@
-// The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour.
+// The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour. It is a module of
+// its own, so that the library does not depend on the OpenTelemetry SDK.
 package main
 
 import (
@@ -6,13 +7,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
+	"net/http"
 	"os"
 	"os/signal"
+	"reflect"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"go.opentelemetry.io/otel"
+	"go.opentelemetry.io/otel/exporters/prometheus"
+	"go.opentelemetry.io/otel/sdk/metric"
 
 	"postrider/inbox"
 )
@@ -21,6 +30,13 @@ func handle(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 	write := func() error {
 		_, err := tx.Exec(ctx, "select handle($1, $2, $3, $4, $5)", m.ID, m.Type, m.Headers["tenant"], m.Body, m.CorrelationID)
 		return err
+	}
+	if m.Type == "echo" {
+		fmt.Printf("seen %s exchange=%s routing_key=%s %#v %s\n", m.ID, m.Exchange, m.RoutingKey, m, headerTypes(m.Headers))
+		defer func() {
+			clear(m.Headers)
+			clear(m.Body)
+		}()
 	}
 	if m.Type == "late" {
 		time.AfterFunc(50*time.Millisecond, func() {
@@ -62,10 +78,48 @@ func handle(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 	return nil
 }
 
+// headerTypes shows the types of nested values, which %#v omits for numbers.
+func headerTypes(value any) any {
+	switch nested := reflect.ValueOf(value); nested.Kind() {
+	case reflect.Map:
+		types := map[string]any{}
+		for name, item := range nested.Seq2() {
+			types[strconv.Quote(name.String())] = headerTypes(item.Interface())
+		}
+		return types
+	case reflect.Slice:
+		var types []any
+		for _, item := range nested.Seq2() {
+			types = append(types, headerTypes(item.Interface()))
+		}
+		return types
+	}
+	return fmt.Sprintf("%T", value)
+}
+
+func printStatus(health *inbox.Health) {
+	var last inbox.Status
+	for ; ; time.Sleep(50 * time.Millisecond) {
+		status := health.Status()
+		if status != last && status.Ready {
+			fmt.Println("status ready")
+		} else if status != last {
+			fmt.Printf("status %s: %s\n", status.Reason, strings.Join(strings.Fields(status.Detail), " "))
+		}
+		last = status
+	}
+}
+
+func serveMetrics(port string) {
+	otel.SetMeterProvider(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))))
+	listener := must(net.Listen("tcp", "127.0.0.1:"+port))
+	go func() { check(http.Serve(listener, promhttp.Handler())) }()
+}
+
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
-	number := func(name string) int { return must(strconv.Atoi(os.Getenv(name))) }
+	number := func(name string) int { return must(strconv.Atoi(cmp.Or(os.Getenv(name), "0"))) }
 	config := inbox.Config{
 		Queue:       os.Getenv("QUEUE"),
 		DatabaseURL: os.Getenv("DATABASE_URL"),
@@ -76,6 +130,8 @@ func main() {
 	}
 	options := inbox.Options{
 		Config:    config,
+		RetryFor:  time.Duration(number("RETRY_FOR_MS")) * time.Millisecond,
+		Health:    new(inbox.Health),
 		Workers:   number("WORKERS"),
 		BatchSize: number("BATCH_SIZE"),
 		BatchWait: cmp.Or(time.Duration(number("BATCH_WAIT_MS"))*time.Millisecond, -1),
@@ -85,6 +141,10 @@ func main() {
 			}
 		},
 	}
+	if port := os.Getenv("METRICS_PORT"); port != "" {
+		serveMetrics(port)
+	}
+	go printStatus(options.Health)
 	check(inbox.Inbox{Consumer: "report-worker", CheckSequence: true}.ConsumeWith(ctx, handle, options))
 	fmt.Println("driver stopped")
 }

@@ -19,3 +19,16 @@ func sleep(ctx context.Context, delay time.Duration) {
 	case <-ctx.Done():
 	}
 }
+
+// withGrace returns a context that ends the given time after ctx has ended.
+func withGrace(ctx context.Context, grace time.Duration) (context.Context, context.CancelFunc) {
+	lasting, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() {
+		sleep(lasting, grace)
+		cancel()
+	})
+	return lasting, func() {
+		stop()
+		cancel()
+	}
+}

@@ -1,0 +1,105 @@
+package inbox
+
+import (
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+// anyIsolation is a FROM clause that allows a claim at every isolation level.
+const anyIsolation = "set_config('postrider.any_isolation', 'on', true)"
+
+// claim has the arguments of postrider.inbox_claim or postrider.inbox_claim_in_order that differ between messages.
+type claim struct {
+	ID        string  `json:"id"`
+	Hash      string  `json:"hash"`
+	Aggregate *string `json:"aggregate"`
+	Seq       *string `json:"seq"`
+
+	source  string
+	inOrder bool   // The claim respects deferred messages.
+	taken   *int64 // The number of the deferred message that is being retried.
+}
+
+// newClaim returns ErrPoison if the message cannot be claimed.
+func (i Inbox) newClaim(m Message, inOrder bool) (claim, error) {
+	if m.usableID() == nil {
+		return claim{}, fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
+	}
+	aggregate, seq, err := i.position(m, inOrder)
+	return claim{ID: m.ID, Hash: m.hash(), Aggregate: aggregate, Seq: seq, source: i.Source, inOrder: inOrder}, err
+}
+
+// position returns the aggregate and the sequence number to pass to the database. With inOrder, the aggregate is
+// returned whenever the message has one, even together with an error.
+func (i Inbox) position(m Message, inOrder bool) (aggregate, seq *string, err error) {
+	header := m.Headers["aggregate_seq"]
+	numbered := i.CheckSequence && header != nil
+	if !numbered && !inOrder {
+		return nil, nil, nil
+	}
+	name, found := m.aggregate()
+	if !found {
+		return nil, nil, nil
+	}
+	if numbered {
+		digits := fmt.Sprintf("%d", header)
+		parsed, overflow := strconv.ParseInt(digits, 10, 64)
+		switch number := reflect.ValueOf(header); {
+		case !number.CanInt() && !number.CanUint():
+			err = fmt.Errorf("%w: its aggregate_seq header is not an integer", ErrPoison)
+		case !isText(name):
+			err = fmt.Errorf("%w: its aggregate is not valid text", ErrPoison)
+		case overflow != nil || parsed < 1 || len(name) > 1000:
+			err = fmt.Errorf("%w: its aggregate_seq header must be from 1 to 2^63 - 1, and its aggregate at most 1000 bytes", ErrPoison)
+		default:
+			return &name, &digits, nil
+		}
+	}
+	// Map also replaces invalid UTF-8.
+	name = strings.Map(func(r rune) rune {
+		if r == 0 {
+			return utf8.RuneError
+		}
+		return r
+	}, name)
+	return &name, nil, err
+}
+
+// claimStatement makes a claim and returns the verdict. The FROM clause prepares the transaction for that.
+func (i Inbox) claimStatement(c claim, from string) statement {
+	const shared = "($1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex')"
+	arguments := []any{i.Consumer, c.ID, c.source, i.StartAtOne, c.Hash, c.Aggregate, c.Seq}
+	if c.inOrder {
+		return statement{"select postrider.inbox_claim_in_order" + shared + ", $8) from " + from, append(arguments, c.taken)}
+	}
+	return statement{"select postrider.inbox_claim" + shared + ") from " + from, arguments}
+}
+
+// declareClaims prepares at least one claim. Each is made only when it is fetched from postrider_claims.
+func (i Inbox) declareClaims(claims []claim) statement {
+	function := "postrider.inbox_claim"
+	if claims[0].inOrder {
+		function = "postrider.inbox_claim_in_order"
+	}
+	query := `declare postrider_claims no scroll cursor for
+		select ` + function + `($1::text, id, $2::text, null, aggregate, seq, $3::boolean, decode(hash, 'hex'))
+		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)`
+	encoded, _ := json.Marshal(claims) // Strings always have an encoding.
+	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded)}}
+}
+
+// Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
+var escapeAggregateType = strings.NewReplacer(`\`, `\\`, `/`, `\/`)
+
+// aggregate returns the name of the message's aggregate, if it has one.
+func (m Message) aggregate() (name string, found bool) {
+	kind, id := m.Headers["aggregate_type"], m.Headers["aggregate_id"]
+	if kind == nil || id == nil {
+		return "", false
+	}
+	return fmt.Sprintf("%s/%v", escapeAggregateType.Replace(fmt.Sprint(kind)), id), true
+}

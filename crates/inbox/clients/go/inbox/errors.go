@@ -1,0 +1,101 @@
+package inbox
+
+import (
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+// panicError is the failure of a handler that panicked.
+type panicError struct {
+	value any
+	stack string
+}
+
+func (e *panicError) Error() string { return fmt.Sprintf("the handler panicked: %v", e.value) }
+
+// describe returns the error's text without NULs and invalid UTF-8, which PostgreSQL cannot store.
+func describe(err error) string {
+	return strings.ReplaceAll(strings.ToValidUTF8(fmt.Sprint(err), "?"), "\x00", " ")
+}
+
+// describeFailure returns the text to store for a handler's error. It starts with the type, unless the error is
+// one of this package.
+func describeFailure(err error) string {
+	if err == nil || errors.Is(err, ErrPoison) || errors.Is(err, errEnded) {
+		return describe(err)
+	}
+	return errorType(err) + ": " + describe(err)
+}
+
+// errorType names the type of an error, looking through the wrappers of fmt.Errorf.
+func errorType(err error) string {
+	if panicked, isPanic := err.(*panicError); isPanic {
+		if _, isError := panicked.value.(error); isError {
+			return fmt.Sprintf("%T", panicked.value)
+		}
+		return "panic"
+	}
+	name := fmt.Sprintf("%T", err)
+	if name == "*fmt.wrapError" && errors.Unwrap(err) != nil {
+		return errorType(errors.Unwrap(err))
+	}
+	return name
+}
+
+// stackOf returns the stack of a panic, or the verbose form of the first error in the tree that has one. Packages
+// that record stacks print them with %+v.
+func stackOf(err error) string {
+	var panicked *panicError
+	if errors.As(err, &panicked) {
+		return panicked.stack
+	}
+	if verbose := fmt.Sprintf("%+v", err); verbose != fmt.Sprint(err) {
+		return verbose
+	}
+	switch wrapper := err.(type) {
+	case interface{ Unwrap() error }:
+		return stackOf(wrapper.Unwrap())
+	case interface{ Unwrap() []error }:
+		for _, inner := range wrapper.Unwrap() {
+			if stack := stackOf(inner); stack != "" {
+				return stack
+			}
+		}
+	}
+	return ""
+}
+
+// errorAttributes returns the attributes with which a handler's error is logged.
+func errorAttributes(err error) []any {
+	attributes := []any{"error", err, "error_type", errorType(err)}
+	if stack := stackOf(err); stack != "" {
+		attributes = append(attributes, "stack", stack)
+	}
+	return attributes
+}
+
+// isRefusal reports whether an error stands for a verdict with which a claim has written nothing.
+func isRefusal(err error) bool {
+	return errors.Is(err, ErrEarly) || errors.Is(err, ErrMismatch) || errors.Is(err, errDefer)
+}
+
+// isUnrepresentable reports whether the database's encoding lacks a character of an argument.
+func isUnrepresentable(err error) bool {
+	code := sqlstate(err)
+	return code == "22P05" || code == "22021"
+}
+
+// toASCII escapes the characters that some database encodings lack.
+func toASCII(text string) string {
+	var escaped strings.Builder
+	for _, r := range text {
+		if r < 0x80 {
+			escaped.WriteRune(r)
+		} else {
+			escaped.WriteString(strings.Trim(strconv.QuoteRuneToASCII(r), "'"))
+		}
+	}
+	return escaped.String()
+}

@@ -1,0 +1,90 @@
+package inbox
+
+import (
+	"cmp"
+	"context"
+	"runtime/debug"
+	"strings"
+
+	"go.opentelemetry.io/otel"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/codes"
+	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/trace"
+
+	"postrider/internal/cause"
+)
+
+// call runs the handler in its span, and turns a panic into an error.
+func (a *attempts[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) (err error) {
+	if a.defers() {
+		m = m.clone() // The handler may change its message, which must be stored as it arrived.
+	}
+	ids := cause.IDs{Causation: m.ID}
+	// An id that cannot be stored or sent would make the handler's events fail.
+	if isText(m.CorrelationID) && len(m.CorrelationID) <= 255 {
+		ids.Correlation = m.CorrelationID
+	}
+	ctx, span := a.startSpan(cause.With(ctx, ids), m)
+	defer a.metrics.startHandler(ctx)()
+	defer func() {
+		if value := recover(); value != nil {
+			err = &panicError{value, string(debug.Stack())}
+		}
+		endSpan(span, err)
+	}()
+	return handler(ctx, m, argument)
+}
+
+// startSpan starts a span by OpenTelemetry's conventions for messaging, as a child of the span that emitted the message.
+func (a *attempts[T]) startSpan(ctx context.Context, m Delivery) (context.Context, trace.Span) {
+	options := []trace.SpanStartOption{trace.WithSpanKind(trace.SpanKindConsumer)}
+	if link := trace.LinkFromContext(ctx); link.SpanContext.IsValid() {
+		options = append(options, trace.WithLinks(link)) // This is the span of a framework that calls a processor.
+	}
+	var parent trace.SpanContext
+	if header, traced := m.Headers["traceparent"].(string); traced {
+		carrier := propagation.MapCarrier{"traceparent": header}
+		parent = trace.SpanContextFromContext(propagation.TraceContext{}.Extract(context.Background(), carrier))
+	}
+	if parent.IsValid() {
+		ctx = trace.ContextWithRemoteSpanContext(ctx, parent)
+	} else {
+		options = append(options, trace.WithNewRoot())
+	}
+	ctx, span := otel.Tracer("postrider").Start(ctx, "process "+cmp.Or(a.config.Queue, a.inbox.Consumer), options...)
+	if !span.IsRecording() {
+		return ctx, span
+	}
+	span.SetAttributes(attribute.Int("messaging.message.body.size", len(m.Body)))
+	for _, pair := range [][2]string{
+		{"messaging.system", "rabbitmq"},
+		{"messaging.operation.type", "process"},
+		{"messaging.operation.name", "process"},
+		{"messaging.destination.name", a.config.Queue},
+		{"messaging.consumer.group.name", a.inbox.Consumer},
+		{"messaging.message.id", m.ID},
+		{"messaging.message.conversation_id", m.CorrelationID},
+		{"messaging.rabbitmq.destination.routing_key", m.RoutingKey},
+	} {
+		if pair[1] != "" {
+			span.SetAttributes(attribute.String(pair[0], strings.ToValidUTF8(pair[1], "\uFFFD")))
+		}
+	}
+	return ctx, span
+}
+
+func endSpan(span trace.Span, err error) {
+	if err != nil && span.IsRecording() {
+		kind := attribute.String("exception.type", errorType(err))
+		details := []attribute.KeyValue{kind, attribute.String("exception.message", describe(err))}
+		if stack := stackOf(err); stack != "" {
+			details = append(details, attribute.String("exception.stacktrace", strings.ToValidUTF8(stack, "?")))
+		}
+		// RecordError would name the type of the outermost wrapper.
+		span.AddEvent("exception", trace.WithAttributes(details...))
+		span.SetAttributes(attribute.String("error.type", errorType(err)))
+		span.SetStatus(codes.Error, describe(err))
+	}
+	span.End()
+}

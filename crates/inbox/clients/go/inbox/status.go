@@ -1,0 +1,84 @@
+package inbox
+
+import (
+	"slices"
+	"sync"
+	"sync/atomic"
+)
+
+// Status says whether a consumer is working. It may gain fields.
+type Status struct {
+	// Ready is whether the consumer is subscribed and able to handle messages. A standby is ready.
+	Ready bool
+	// Reason is "starting", "broker", "database", "parking", "full" or "stopped". It is empty if Ready is true.
+	Reason string
+	// Detail is the server's message or another explanation. It contains no passwords.
+	Detail string
+}
+
+// Health reports the status of the one consumer or processor that has it in its [Options]. The zero value is
+// ready to use.
+type Health struct {
+	status atomic.Pointer[Status]
+}
+
+// Status performs no I/O, and can be called from any goroutine.
+func (h *Health) Status() Status {
+	if status := h.status.Load(); status != nil {
+		return *status
+	}
+	return Status{Reason: "starting"}
+}
+
+// If there are several problems, the reason that comes first here is reported.
+var precedence = []string{"stopped", "database", "broker", "starting", "full", "parking"}
+
+// problems tracks what keeps a consumer from working. Each problem has an owner, such as a job or the subscription,
+// which keeps trying and clears the problem when it succeeds.
+type problems struct {
+	publish func(Status)
+	mutex   sync.Mutex
+	current []problem
+}
+
+type problem struct {
+	owner          any
+	reason, detail string
+}
+
+// set records or replaces the owner's problem. It returns whether no owner had a problem with this reason before.
+func (p *problems) set(owner any, reason, detail string) (first bool) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	first = !slices.ContainsFunc(p.current, func(other problem) bool { return other.reason == reason })
+	if i := p.index(owner); i >= 0 {
+		p.current[i] = problem{owner, reason, detail}
+	} else {
+		p.current = append(p.current, problem{owner, reason, detail})
+	}
+	p.publish(p.status())
+	return first
+}
+
+func (p *problems) clear(owner any) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	if i := p.index(owner); i >= 0 {
+		p.current = slices.Delete(p.current, i, i+1)
+		p.publish(p.status())
+	}
+}
+
+func (p *problems) index(owner any) int {
+	return slices.IndexFunc(p.current, func(other problem) bool { return other.owner == owner })
+}
+
+func (p *problems) status() Status {
+	if len(p.current) == 0 {
+		return Status{Ready: true}
+	}
+	worst := slices.MinFunc(p.current, func(a, b problem) int {
+		return slices.Index(precedence, a.reason) - slices.Index(precedence, b.reason)
+	})
+	return Status{Reason: worst.reason, Detail: worst.detail}
+}
