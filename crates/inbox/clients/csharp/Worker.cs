@@ -18,9 +18,10 @@ public sealed class Worker(DbDataSource database)
         await update.ExecuteNonQueryAsync();
     }
 
-    /// Acknowledge "process" and "duplicate". Park "mismatch".
-    public async Task<string> Attempt(string messageId, byte[] body)
+    /// Acknowledge "process" and "duplicate". Park "mismatch" and "invalid".
+    public async Task<string> Attempt(string? messageId, byte[] body)
     {
+        if (!Inbox.IsValidMessageId(messageId)) return "invalid";
         await using var connection = await database.OpenConnectionAsync();
         await using var transaction = await connection.BeginTransactionAsync(IsolationLevel.ReadCommitted);
         try
@@ -30,6 +31,10 @@ public sealed class Worker(DbDataSource database)
         catch (MismatchException)
         {
             return "mismatch";
+        }
+        catch (DbException error) when (error.SqlState == "22P05")
+        {
+            return "invalid"; // The database's encoding lacks a character of the id.
         }
         await Work(connection, body);
         await Inbox.CommitAsync(transaction);

@@ -1,5 +1,12 @@
 // A minimal ADO.NET provider on libpq, so that the tests reach PostgreSQL without a NuGet package.
-// Like Npgsql, it sends typed parameters and refuses strings that have no UTF-8 form.
+// Like Npgsql 8, it:
+//
+// - sends typed parameters, refuses strings that have no UTF-8 form, and reports errors with their SQLSTATE;
+// - ignores a command's Transaction, so that a statement after the end of a transaction commits by itself;
+// - keeps a transaction's Connection set after its end, while IsolationLevel, Commit and Rollback throw;
+// - takes the end of a transaction from the server's status, so that it also sees a COMMIT in plain SQL;
+// - reuses one transaction object for each connection, and rolls back when that is disposed;
+// - begins in READ COMMITTED unless told otherwise, and does not report that an aborted transaction's commit rolls back.
 
 using System.Collections;
 using System.Data;
@@ -24,6 +31,10 @@ sealed class Connection : DbConnection
     const int ByteaOid = 17, IntegerOid = 23, TextOid = 25;
     static readonly UTF8Encoding Strict = new(false, throwOnInvalidBytes: true);
     nint handle;
+    Transaction? transaction;
+
+    public int Statements { get; private set; }
+    public bool InTransaction => handle != 0 && PQtransactionStatus(handle) != 0;
 
     public object? Execute(string sql, params object?[] values)
     {
@@ -34,6 +45,7 @@ sealed class Connection : DbConnection
             DBNull => (Type: 0, Bytes: (byte[]?)null),
             _ => throw new NotSupportedException($"parameter {value}"),
         }).ToList();
+        Statements++;
         var pins = encoded.ConvertAll(value => GCHandle.Alloc(value.Bytes, GCHandleType.Pinned));
         var result = PQexecParams(handle, Strict.GetBytes(sql + '\0'), values.Length,
             [.. encoded.Select(value => value.Type)], [.. pins.Select(pin => pin.AddrOfPinnedObject())],
@@ -41,7 +53,10 @@ sealed class Connection : DbConnection
         pins.ForEach(pin => pin.Free());
         try
         {
-            if (Marshal.PtrToStringUTF8(PQerrorMessage(handle)) is { Length: > 0 } error) throw new DataException(error);
+            if (Marshal.PtrToStringUTF8(PQerrorMessage(handle)) is { Length: > 0 } error)
+            {
+                throw new ServerException(error, Marshal.PtrToStringUTF8(PQresultErrorField(result, 'C')));
+            }
             if (PQntuples(result) == 0 || PQgetisnull(result, 0, 0) == 1) return DBNull.Value;
             var first = Marshal.PtrToStringUTF8(PQgetvalue(result, 0, 0))!;
             return PQftype(result, 0) == IntegerOid ? int.Parse(first, CultureInfo.InvariantCulture) : first;
@@ -64,8 +79,17 @@ sealed class Connection : DbConnection
 
     protected override DbTransaction BeginDbTransaction(IsolationLevel isolationLevel)
     {
-        Execute("begin");
-        return new Transaction(this);
+        if (InTransaction) throw new InvalidOperationException("A transaction is already in progress.");
+        var level = isolationLevel == IsolationLevel.Unspecified ? IsolationLevel.ReadCommitted : isolationLevel;
+        Execute("begin isolation level " + level switch
+        {
+            IsolationLevel.ReadCommitted => "read committed",
+            IsolationLevel.Serializable => "serializable",
+            _ => throw new NotSupportedException($"isolation level {level}"),
+        });
+        transaction ??= new Transaction(this);
+        transaction.Begin(level);
+        return transaction;
     }
 
     protected override void Dispose(bool disposing)
@@ -77,6 +101,8 @@ sealed class Connection : DbConnection
     [DllImport(Library)] static extern nint PQconnectdb(byte[] url);
     [DllImport(Library)] static extern void PQfinish(nint connection);
     [DllImport(Library)] static extern nint PQerrorMessage(nint connection);
+    [DllImport(Library)] static extern int PQtransactionStatus(nint connection);
+    [DllImport(Library)] static extern nint PQresultErrorField(nint result, int field);
     [DllImport(Library)] static extern int PQntuples(nint result);
     [DllImport(Library)] static extern int PQftype(nint result, int column);
     [DllImport(Library)] static extern int PQgetisnull(nint result, int row, int column);
@@ -87,12 +113,40 @@ sealed class Connection : DbConnection
         nint connection, byte[] sql, int count, int[] types, nint[] values, int[] lengths, int[] formats, int format);
 }
 
+sealed class ServerException(string message, string? sqlState) : DbException(message)
+{
+    public override string? SqlState => sqlState;
+}
+
 sealed class Transaction(Connection connection) : DbTransaction
 {
-    public override IsolationLevel IsolationLevel => IsolationLevel.ReadCommitted;
-    protected override DbConnection DbConnection => connection;
-    public override void Commit() => connection.Execute("commit");
-    public override void Rollback() => connection.Execute("rollback");
+    IsolationLevel level;
+    bool disposed;
+
+    public void Begin(IsolationLevel isolationLevel) => (level, disposed) = (isolationLevel, false);
+
+    public override IsolationLevel IsolationLevel
+    {
+        get
+        {
+            _ = Running;
+            return level;
+        }
+    }
+
+    protected override DbConnection DbConnection => Undisposed;
+    public override void Commit() => Running.Execute("commit");
+    public override void Rollback() => Running.Execute("rollback");
+
+    Connection Undisposed => disposed ? throw new ObjectDisposedException(nameof(Transaction)) : connection;
+    Connection Running => Undisposed.InTransaction ? connection : throw new InvalidOperationException("Completed.");
+
+    protected override void Dispose(bool disposing)
+    {
+        if (!disposed && connection.InTransaction) Rollback();
+        disposed = true;
+        base.Dispose(disposing);
+    }
 }
 
 sealed class Command(Connection connection) : DbCommand

@@ -1,6 +1,8 @@
-// Needs DATABASE_URL: a fresh database with the outbox, the inbox and the table `report`.
+// Needs DATABASE_URL: a fresh database with the outbox, the inbox and the table `report`. DOCS is the folder of
+// the manual.
 
 using System.Data;
+using System.Data.Common;
 using System.Diagnostics;
 using Postrider;
 using Postrider.Tests;
@@ -8,9 +10,9 @@ using Postrider.Tests;
 using var source = new LibpqDataSource();
 using var db = (Connection)source.OpenConnection();
 
-// Emit accepts any kind of aggregate id and joins the caller's transaction.
+// Emit accepts any aggregate id that has a text of its own, and joins the caller's transaction.
 var transaction = db.BeginTransaction();
-foreach (var aggregateId in new object[] { "o-1", 42, 43L, Guid.NewGuid() })
+foreach (var aggregateId in new object[] { "o-1", 42, 43L, Guid.NewGuid(), new OrderId(7), (1, "a"), "System.String", "o-2".AsMemory() })
 {
     var id = await Outbox.EmitAsync(transaction, new("order", aggregateId, "placed", "[5]",
         HeadersJson: """{"tenant": "acme"}""", AggregateSeq: 7, OccurredAt: DateTimeOffset.Now));
@@ -33,22 +35,94 @@ using (var activity = new Activity("request").Start())
     var traced = await Outbox.EmitAsync(transaction, new("order", 42, "traced", "{}"));
     Equal(activity.Id, db.Execute($"select traceparent from postrider.outbox where id = '{traced}'"));
 }
+
+// An id without a text of its own, and headers that the relay would quarantine, are refused.
+var placed = new OutboxEvent("order", 42, "placed", "{}");
+object[] nameless = [new object(), new PlainId(), new byte[] { 1 }, new List<int>(), new ReadOnlyMemory<byte>([1])];
+foreach (var id in nameless)
+{
+    const string Advice = "Pass a string";
+    await Refused<ArgumentException>(Advice, () => Outbox.EmitAsync(transaction, placed with { AggregateId = id }));
+    await Refused<ArgumentException>(Advice, () => Outbox.ScheduleAsync(transaction, placed with { AggregateId = id }, tomorrow));
+    await Refused<ArgumentException>(Advice, () => Outbox.CancelTimerAsync(transaction, "order", id, "idle"));
+}
+string[] quarantined =
+[
+    """{"a": {}}""", """{"a": []}""", """{"CC": "x"}""", """{"BCC": null}""", "[]", "{",
+    $$"""{"{{new string('é', 128)}}": 1}""", $$"""{"a": "{{new string('x', 1 << 20)}}"}""",
+];
+foreach (var headers in quarantined)
+{
+    await Refused<ArgumentException>("header", () => Outbox.EmitAsync(transaction, placed with { HeadersJson = headers }));
+}
+await Outbox.EmitAsync(transaction, placed with { HeadersJson = """{"a": null, "b": 1.5, "postrider_dropped": []}""" });
 transaction.Rollback();
 Equal("0", db.Execute("select count(*) from postrider.outbox"));
+
+// A transaction that has ended is refused, however it ended.
+var inbox = new Inbox("report-worker");
+Action<DbTransaction>[] endings = [t => t.Rollback(), t => t.Commit(), t => t.Dispose(), _ => db.Execute("rollback")];
+foreach (var end in endings)
+{
+    transaction = db.BeginTransaction();
+    end(transaction);
+    Func<Task>[] calls =
+    [
+        () => inbox.ClaimAsync(transaction, "E-1", new byte[] { 1 }),
+        () => inbox.RecordFailureAsync(transaction, "E-1", new IOException()),
+        () => Inbox.CommitAsync(transaction),
+        () => Outbox.EmitAsync(transaction, placed),
+        () => Outbox.ScheduleAsync(transaction, placed, tomorrow),
+        () => Outbox.CancelAsync(transaction, reminder),
+        () => Outbox.CancelTimerAsync(transaction, "cart", 42, "idle"),
+    ];
+    foreach (var call in calls) await Refused<InvalidOperationException>("The transaction has ended", call);
+}
+
+// A claim is one statement, at any isolation level.
+using (transaction = db.BeginTransaction(IsolationLevel.Serializable))
+{
+    var before = db.Statements;
+    Equal(true, await inbox.ClaimAsync(transaction, "E-1", new byte[] { 1 }));
+    Equal(before + 1, db.Statements);
+}
 
 // Failures are counted whatever their text, and a message is handled once.
 var worker = new Worker(source);
 Equal(1, await worker.Failed("E-1", new IOException("\0 \udcff")));
+Equal("System.IO.IOException:   \ufffd", db.Execute("select last_error from postrider.inbox"));
 Equal("process", await worker.Attempt("E-1", [1]));
 Equal("duplicate", await worker.Attempt("E-1", [1]));
 Equal("mismatch", await worker.Attempt("E-1", [2]));
 Equal(null, await worker.Failed("E-1", new IOException("late")));
 Equal("1", db.Execute("select counter from report"));
 
+// A message whose id the inbox cannot store is to be parked.
+foreach (var id in new[] { null, "", new string('é', 128), "a\0", "\udcff" }) Equal("invalid", await worker.Attempt(id, [1]));
+Equal("process", await worker.Attempt(new string('x', 255), [1]));
+
 // A swallowed SQL error fails the commit.
 transaction = db.BeginTransaction();
 await Fails(Task.Run(() => db.Execute("select 1 / 0")));
 await Fails(Inbox.CommitAsync(transaction));
+
+Reference.Check();
+
+// Expects an exception before any statement is sent.
+async Task Refused<T>(string text, Func<Task> call) where T : Exception
+{
+    var before = db.Statements;
+    try
+    {
+        await call();
+    }
+    catch (T error) when (error.Message.Contains(text, StringComparison.Ordinal))
+    {
+        Equal(before, db.Statements);
+        return;
+    }
+    throw new InvalidOperationException($"the call was not refused with \"{text}\"");
+}
 
 static void Equal(object? expected, object? actual)
 {
@@ -56,4 +130,8 @@ static void Equal(object? expected, object? actual)
 }
 
 static async Task Fails(Task task) =>
-    Equal(typeof(DataException), (await Task.WhenAny(task)).Exception?.InnerException?.GetType());
+    Equal(typeof(ServerException), (await Task.WhenAny(task)).Exception?.InnerException?.GetType());
+
+sealed record OrderId(int Value);
+
+sealed class PlainId;

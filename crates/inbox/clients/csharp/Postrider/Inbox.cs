@@ -1,4 +1,5 @@
 using System.Data.Common;
+using System.Diagnostics.CodeAnalysis;
 using System.Security.Cryptography;
 using System.Text;
 
@@ -11,6 +12,14 @@ public sealed class Inbox(string consumer, string source = "")
 {
     // A call that selects from this is allowed at every isolation level.
     private const string AnyIsolation = "set_config('postrider.any_isolation', 'on', true)";
+
+    /// <summary>
+    /// Returns whether the inbox accepts a message id: 1 to 255 bytes of valid text, without a NUL. A message with any
+    /// other id can be neither claimed nor counted as failed, so park it.
+    /// </summary>
+    public static bool IsValidMessageId([NotNullWhen(true)] string? messageId) =>
+        messageId is not null && Encoding.UTF8.GetByteCount(messageId) is >= 1 and <= 255
+        && Storable(messageId) == messageId;
 
     /// <summary>Claims a message. Call this first in the transaction that handles it.</summary>
     /// <returns>False if the message was already handled.</returns>
@@ -44,11 +53,12 @@ public sealed class Inbox(string consumer, string source = "")
     {
         const string Record =
             "select (postrider.inbox_record_failure($1, $2, $3, source => $4)).attempts from " + AnyIsolation;
-        // PostgreSQL stores neither NULs nor lone surrogates. Encoding to UTF-8 replaces the latter.
-        var text = Encoding.UTF8.GetString(Encoding.UTF8.GetBytes(error.Message)).Replace('\0', ' ');
-        object[] values = [consumer, messageId, text, source];
+        object[] values = [consumer, messageId, Storable($"{error.GetType()}: {error.Message}"), source];
         return await Sql.ScalarAsync(transaction, Record, values, cancellation).ConfigureAwait(false) as int?;
     }
+
+    // PostgreSQL stores neither NULs nor lone surrogates. Encoding to UTF-8 replaces the latter.
+    private static string Storable(string text) => Encoding.UTF8.GetString(Encoding.UTF8.GetBytes(text)).Replace('\0', ' ');
 }
 
 /// <summary>A message with the same id and a different body was handled before. Dead-letter this one.</summary>

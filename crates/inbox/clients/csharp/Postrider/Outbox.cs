@@ -33,10 +33,11 @@ public static class Outbox
     private static async Task<Guid> WriteAsync(
         DbTransaction transaction, OutboxEvent row, string? timer, CancellationToken cancellation)
     {
+        Headers.Check(row.HeadersJson);
         var trace = Activity.Current is { IdFormat: ActivityIdFormat.W3C } activity ? activity.Id : null;
         object?[] values =
         [
-            row.AggregateType, Text(row.AggregateId), row.EventType, row.PayloadJson, Text(row.Id),
+            row.AggregateType, AggregateText(row.AggregateId), row.EventType, row.PayloadJson, Text(row.Id),
             Text(row.EventVersion), row.HeadersJson, row.OccurredAt?.ToString("O"), Text(row.AggregateSeq),
             row.CorrelationId, row.CausationId, row.Traceparent ?? trace, row.RoutingKey, row.Exchange,
             row.ContentType,
@@ -68,13 +69,32 @@ public static class Outbox
         DbTransaction transaction, string aggregateType, object aggregateId, string name,
         CancellationToken cancellation = default) =>
         Sql.ScalarAsync(transaction, "select postrider.cancel($1::text, $2::text, $3::text)::text",
-            [aggregateType, Text(aggregateId), name], cancellation);
+            [aggregateType, AggregateText(aggregateId), name], cancellation);
+
+    /// <summary>Refuses an id whose text is only the name of its type, because all such ids would be one aggregate.</summary>
+    private static string? AggregateText(object? id)
+    {
+        var text = Text(id);
+        if (id is null or IConvertible) return text;
+        var type = id.GetType();
+        // A Memory<T> prints its type and its length, unless it has characters.
+        var isMemory = id is not (Memory<char> or ReadOnlyMemory<char>) && type.IsGenericType
+            && type.GetGenericTypeDefinition() is var generic
+            && (generic == typeof(Memory<>) || generic == typeof(ReadOnlyMemory<>));
+        if (!isMemory && text != type.ToString()) return text;
+        throw new ArgumentException(
+            $"An aggregate id of the type {type} has no text of its own. Pass a string, a Guid, a number, or an object "
+            + "that overrides ToString. For bytes, pass Convert.ToHexString(bytes).");
+    }
 
     private static string? Text(object? value) =>
         value is null ? null : Convert.ToString(value, CultureInfo.InvariantCulture);
 }
 
-/// <summary>A row of <c>postrider.outbox</c>. The aggregate id can be a string, a Guid or a number.</summary>
+/// <summary>
+/// A row of <c>postrider.outbox</c>. The aggregate id can be a string, a Guid, a number, or an object that overrides
+/// <c>ToString</c>.
+/// </summary>
 public sealed record OutboxEvent(
     string AggregateType,
     object AggregateId,

@@ -8,8 +8,7 @@ internal static class Sql
     internal static async Task<object?> ScalarAsync(
         DbTransaction transaction, string sql, object?[] values, CancellationToken cancellation)
     {
-        var connection = transaction.Connection ?? throw new InvalidOperationException("The transaction has ended.");
-        using var command = connection.CreateCommand();
+        using var command = ConnectionOf(transaction).CreateCommand();
         command.Transaction = transaction;
         command.CommandText = sql;
         foreach (var value in values)
@@ -19,5 +18,25 @@ internal static class Sql
             command.Parameters.Add(parameter);
         }
         return await command.ExecuteScalarAsync(cancellation).ConfigureAwait(false);
+    }
+
+    /// <summary>Refuses a transaction that has ended, because a statement on its connection would commit by itself.</summary>
+    private static DbConnection ConnectionOf(DbTransaction transaction)
+    {
+        const string Ended = "The transaction has ended.";
+        ArgumentNullException.ThrowIfNull(transaction);
+        DbConnection? connection;
+        try
+        {
+            // Npgsql 8 and 9 keep Connection set after a commit or a rollback, but this property throws then. Both
+            // throw ObjectDisposedException after Dispose and when the connection is broken.
+            _ = transaction.IsolationLevel;
+            connection = transaction.Connection;
+        }
+        catch (InvalidOperationException error)
+        {
+            throw new InvalidOperationException(Ended, error);
+        }
+        return connection ?? throw new InvalidOperationException(Ended);
     }
 }
