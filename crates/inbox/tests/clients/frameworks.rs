@@ -53,6 +53,7 @@ fn plain(id: &str, body: &str) -> Message {
 
 async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Message) -> Result<()> {
     let example = language.example(heading)?;
+    let defers = example.defers();
     let project = Project::build(language, &heading.replace(' ', "-"), example).await?;
     let env = TestEnv::for_examples(&[
         ("x-single-active-consumer", Value::Bool(true)),
@@ -85,12 +86,33 @@ async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Mess
     tokio::time::sleep(Duration::from_secs(2)).await;
     database.accept().await?;
 
-    assert_eq!(env.parking.wait_take(LIMIT).await?.message_id(), "E-2", "only the mismatch is dead-lettered");
+    if defers {
+        let stored = "select string_agg(message_id || ' ' || reason, ', ') from postrider.inbox_deferred";
+        env.wait_until(&format!("select ({stored}) = 'E-2 mismatch'")).await?;
+    } else {
+        assert_eq!(
+            env.parking.wait_take(LIMIT).await?.message_id(),
+            "E-2",
+            "only the mismatch is dead-lettered"
+        );
+    }
     env.wait_until(&format!("select counter >= {BACKLOG} from report")).await?;
     assert_eq!(env.text("select counter from report").await?, BACKLOG.to_string());
     assert_eq!(env.parking.depth().await?, 0);
     let overtaken = "select count(*) from (select completed_at < lag(completed_at)
         over (order by substr(message_id, 3)::int) as early from postrider.inbox) as messages where early";
     assert_eq!(env.text(overtaken).await?, "0");
+    if defers {
+        check_retry(&env, encode("failing", "{}")).await?;
+    }
     Ok(())
+}
+
+/// An example that defers messages must also run their retries.
+async fn check_retry(env: &TestEnv, message: Message) -> Result<()> {
+    env.execute(&format!("alter table report add constraint closed check (counter <= {BACKLOG})")).await?;
+    env.send([message]).await?;
+    env.wait_until("select count(*) = 1 from postrider.inbox_deferred where reason = 'failed'").await?;
+    env.execute("alter table report drop constraint closed").await?;
+    env.wait_until(&format!("select counter = {BACKLOG} + 1 from report")).await
 }

@@ -3,7 +3,8 @@
 use std::process::Command;
 
 use anyhow::Result;
-use testenv::LIMIT;
+use testenv::process::Port;
+use testenv::{LIMIT, eventually};
 
 use crate::env::{TestEnv, message};
 use crate::project::{Language, Project, run};
@@ -26,7 +27,30 @@ async fn python() -> Result<()> {
 
     check_example(project.program(&project.example.run)).await?;
     check_example(project.program(&asyncio.run)).await?;
+    check_python_monitoring(&project).await?;
     check_worker(&project, "python", r#""$PROJECT/.venv/bin/python" worker.py"#).await
+}
+
+/// The project already has the packages that this example installs.
+async fn check_python_monitoring(project: &Project) -> Result<()> {
+    let example = Language::Python.example("Readiness and metrics")?;
+    project.add_files(&example)?;
+    let (env, port) = (TestEnv::for_examples(&[]).await?, Port::free()?);
+    let mut command = project.program(&example.run);
+    command.env("HOST", "127.0.0.1").env("PORT", port.number().to_string());
+    let mut consumer = env.start_example(command, &env.database_url())?;
+    expect_counted_once(&env).await?;
+    let get = "import sys, urllib.request as http; print(http.urlopen(sys.argv[1]).read().decode())";
+    for (path, line) in [
+        ("ready", "ready"),
+        ("metrics", "postrider_inbox_connected{.*} 1.0"),
+        ("metrics", "postrider_inbox_handled_total{.*} 2.0"),
+    ] {
+        let script =
+            format!("python3 -c '{get}' http://127.0.0.1:{}/{path} | grep -x '{line}'", port.number());
+        eventually(line, LIMIT, async || Ok(run(project.shell(&script)).await.ok())).await?;
+    }
+    consumer.stop().await
 }
 
 #[tokio::test]
@@ -43,6 +67,7 @@ async fn go() -> Result<()> {
     let project = Project::of_library(Language::Go).await?;
     let checks = r#"cd "$CLIENTS/go"
         gofmt -d . && test -z "$(gofmt -l .)"
+        go vet -C internal/driver
         go vet ./... && go test -count=1 ./... && go build -o worker"#;
     run_with_database(project.shell(checks)).await?;
     check_example(project.program(&project.example.run)).await?;
@@ -71,13 +96,17 @@ async fn csharp() -> Result<()> {
 
     let handle_twice = format!(
         r#"cp "$CLIENTS/csharp/Postrider.Tests/Libpq.cs" .
-        echo 'await new Reports(new Postrider.Tests.LibpqDataSource()).Handle("E-1", [1], Guid.NewGuid());' >Program.cs
+        echo 'await new Reports(new Postrider.Tests.LibpqDataSource()).Handle("E-1", [1]);' >Program.cs
         {}
         for _ in 1 2; do dotnet bin/Debug/net8.0/Reports.dll; done"#,
         project.example.run
     );
-    let env = run_with_database(project.shell(&handle_twice)).await?;
-    assert_eq!(env.text("select event_type from postrider.outbox").await?, "counted");
+    // The example has only what its page sets up: the inbox, the table and a restricted role.
+    let env = TestEnv::new().await?;
+    let mut example = project.shell(&handle_twice);
+    example.env("DATABASE_URL", env.database_url());
+    run(example).await?;
+    assert_eq!(env.text("select counter from report").await?, "1");
     Ok(())
 }
 

@@ -8,6 +8,7 @@ import os
 import random
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any
 from uuid import uuid4
@@ -136,6 +137,9 @@ class Attempts:
         first = jobs[0]
         started = time.monotonic()
         failed = None
+        for job in jobs:
+            with suppress(PoisonError):
+                job.sequence = job.sequence or _sql.sequence(self._inbox, job.message)
         try:
             arguments = self._claim_of(first)
             needs_note = first.message.redelivered and not (first.noted or first.taken)
@@ -417,10 +421,7 @@ class Attempts:
 
     async def _set_baseline(self, job: Job) -> None:
         """Keeps the next number from becoming the aggregate's baseline, which would make this one stale."""
-        try:
-            aggregate, seq = _sql.sequence(self._inbox, job.message)
-        except PoisonError:
-            aggregate, seq = None, None
+        aggregate, seq = job.sequence or (None, None)
         if seq is not None and not job.has_baseline and not self._inbox.start_at_one:
             for message_id in (job.message.id if is_text(job.message.id) else None, None):
                 try:

@@ -60,6 +60,8 @@ class Job:
     #: Set when the message must be parked.
     rejection: RejectedError | None = None
     parked: bool = False
+    #: The aggregate and the number that were checked, kept because a handler can change the headers.
+    sequence: tuple[str | None, int | None] | None = None
     #: The aggregate has a baseline, or does not need one.
     has_baseline: bool = False
     #: Set when the message must be stored, or its retry must be settled as a failure.

@@ -8,6 +8,7 @@ import tempfile
 import unittest
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -73,6 +74,16 @@ def django_sql(alias: str, query: str) -> Any:
     with connections[alias].cursor() as cursor:
         cursor.execute(query)
         return cursor.fetchone()[0]
+
+
+def writes(api: Any, target: object) -> list[Callable[[], Any]]:
+    return [
+        partial(api.claim, target, "c", message()),
+        partial(api.emit, target, "order", 1, "placed", {}),
+        partial(api.schedule, target, "order", 1, "late", {}, timedelta(hours=1)),
+        partial(api.cancel, target, uuid4()),
+        partial(api.cancel_timer, target, "order", 1, "late"),
+    ]
 
 
 class Hooks(unittest.TestCase):
@@ -198,6 +209,17 @@ class SqlAlchemy(unittest.TestCase):
         with self.processor("SERIALIZABLE")[1].begin() as begun:
             self.assertTrue(postrider.claim(begun, "c", message()))
 
+    def test_a_transaction_that_has_ended_is_refused(self) -> None:
+        engine = create_engine(ENGINE_URL)
+        self.addCleanup(engine.dispose)
+        with engine.connect() as connection, Session(engine) as session:
+            for source in (connection, session):
+                for end in ("commit", "rollback"):
+                    getattr(ended := source.begin(), end)()
+                    for write in writes(postrider, ended):
+                        self.assertRaisesRegex(RuntimeError, "the transaction has ended", write)
+                    self.assertFalse(source.in_transaction())
+
     def test_execution_options_end_with_their_handler(self) -> None:
         processor, _ = self.processor("READ COMMITTED")
         jobs = [Job(message()), Job(message())]
@@ -277,6 +299,20 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
         self.addAsyncCleanup(processor.close)
         with self.assertRaisesRegex(postrider.RejectedError, "ApiError"):
             await asyncio.wait_for(processor.process(message(), handler), 20)
+
+    async def test_a_transaction_that_has_ended_is_refused(self) -> None:
+        engine = create_async_engine(ENGINE_URL)
+        self.addAsyncCleanup(engine.dispose)
+        async with engine.connect() as connection, async_sessionmaker(engine)() as session:
+            for source in (connection, session):
+                for end in ("commit", "rollback"):
+                    ended = await source.begin()
+                    await aio.cancel(ended, uuid4())
+                    await getattr(ended, end)()
+                    for write in writes(aio, ended):
+                        with self.assertRaisesRegex(RuntimeError, "the transaction has ended"):
+                            await write()
+                    self.assertFalse(source.in_transaction())
 
     async def test_a_cancellation_costs_no_attempt(self) -> None:
         started, handled = asyncio.Event(), message()

@@ -5,6 +5,7 @@ import inspect
 import os
 import unittest
 from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 from uuid import uuid4
 
 import psycopg
@@ -78,6 +79,61 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await self.sql(query), [{"id": first}])
         await result(self.api.cancel_timer(self.db, "cart", 42, "idle"))
         self.assertEqual(await self.sql(query), [{"id": first}, {"id": second}])
+
+    async def test_common_values_are_encoded_without_loss(self):
+        key, moment = uuid4(), datetime(2030, 1, 2, 3, 4, tzinfo=timezone.utc)
+        await self.sql("begin")
+        payload = [Decimal("0.12345678901234567890"), key, moment, moment.date()]
+        event = await result(self.api.emit(self.db, "order", key, "placed", payload, headers={"key": key}))
+        rows = await self.sql("select payload::text, headers from postrider.outbox where id = %s", event)
+        text = f'[0.12345678901234567890, "{key}", "2030-01-02T03:04:00+00:00", "2030-01-02"]'
+        self.assertEqual(rows, [{"payload": text, "headers": {"key": str(key)}}])
+
+    async def test_a_due_time_can_be_a_duration(self):
+        await self.sql("begin")
+        hour = timedelta(hours=1)
+        for event in (
+            await result(self.api.emit(self.db, "cart", 7, "idle", {}, due_at=hour)),
+            await result(self.api.schedule(self.db, "cart", 7, "idle", {}, hour)),
+        ):
+            query = "select due_at - %s between now() and clock_timestamp() as ok from postrider.outbox"
+            self.assertEqual(await self.sql(f"{query} where id = %s", hour, event), [{"ok": True}])
+
+    async def test_bad_arguments_are_refused_before_any_statement(self):
+        await result(self.db.close())
+        good = {"aggregate_type": "order", "aggregate_id": 1, "event_type": "placed", "payload": {}}
+        for text, bad in (
+            ("nested", {"headers": {"user": {"id": 1}}}),
+            ("nested", {"headers": {"tags": ("a",)}}),
+            ("routes by", {"headers": {"BCC": None}}),
+            ("255 bytes", {"headers": {"é" * 128: 1}}),
+            ("1 MiB", {"headers": {"large": "x" * 2**20}}),
+            ("must be a dict", {"headers": "{}"}),
+            ("no number", {"payload": Decimal("NaN")}),
+            ("datetime or a timedelta", {"due_at": 60}),
+            *(
+                ("pass a str", {"aggregate_id": key})
+                for key in (object(), memoryview(b"1"), int, (1, object()))
+            ),
+        ):
+            for function in (self.api.emit, self.api.schedule):
+                with self.assertRaisesRegex((TypeError, ValueError), text):
+                    await result(function(self.db, **good | {"due_at": timedelta(1)} | bad))
+        with self.assertRaisesRegex(TypeError, "pass a str"):
+            await result(self.api.cancel_timer(self.db, "order", object(), "idle"))
+
+    async def test_an_aggregate_id_keeps_its_own_text(self):
+        await self.sql("begin")
+        for key in (b"ab", (1, 2), Decimal("1.0"), "<order at 0x1>"):
+            event = await result(self.api.emit(self.db, "order", key, "placed", {}))
+            rows = await self.sql("select aggregate_id from postrider.outbox where id = %s", event)
+            self.assertEqual(rows, [{"aggregate_id": str(key)}])
+
+    async def test_cancelling_outside_a_transaction_warns(self):
+        with self.assertWarnsRegex(RuntimeWarning, "cancel was called outside"):
+            await result(self.api.cancel(self.db, uuid4()))
+        with self.assertWarnsRegex(RuntimeWarning, "cancel_timer was called outside"):
+            await result(self.api.cancel_timer(self.db, "cart", 1, "idle"))
 
     async def test_the_trace_goes_from_emit_to_the_handler(self) -> None:
         await self.sql("begin")

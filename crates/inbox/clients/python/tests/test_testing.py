@@ -63,13 +63,17 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         )
         message = events[0].message
         self.assertEqual((message.routing_key, message.headers["tenant"]), ("order.placed", "acme"))
+        now = await result((await self.execute("select floor(extract(epoch from now()))")).fetchone())
+        self.assertEqual((message.timestamp, message.app_id), (now[0], "postrider"))
 
     async def test_an_event_has_one_effect_until_a_reset(self):
         await result(self.api.emit(self.db, "order", 1, "placed", {}))
         [event] = await result(self.testing.emitted(self.db))
         outcomes = [await self.deliver(event, "insert into effect values (1)") for _ in range(2)]
         self.assertEqual((outcomes, await self.effects()), (["process", "duplicate"], 1))
+        await self.execute("select postrider.inbox_defer('worker', 'E-1', '', '', '1 day')")
         await result(self.testing.reset(self.db))
+        self.assertEqual((await self.execute("select from postrider.inbox_deferred")).rowcount, 0)
         self.assertEqual(await result(self.testing.emitted(self.db)), [])
         self.assertEqual(await self.deliver(event), "process")
 
