@@ -159,7 +159,7 @@ pub(super) async fn deferred_messages_stop_for_an_operator(subject: Subject) -> 
 
 pub(super) async fn deferred_messages_look_like_the_first_delivery(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    env.queue.bind("amq.direct", env.queue.name()).await?;
+    env.queue.bind("amq.topic", env.queue.name()).await?;
     let consumer = start(subject, &env).await?;
     let text = |text: &str| Some(text.to_owned());
     let properties = Properties {
@@ -185,11 +185,11 @@ pub(super) async fn deferred_messages_look_like_the_first_delivery(subject: Subj
         .map(|(name, value)| (name.to_owned(), value)),
     );
     let echo = Message { properties, headers, body: vec![0, 255, b'"'] };
-    publish(env.queue.url(), "amq.direct", env.queue.name(), vec![echo]).await?;
+    publish(env.queue.url(), "amq.topic", env.queue.name(), vec![echo]).await?;
     consumer.wait_line("outcome E-1 process").await?;
     let seen = consumer.lines("seen E-1 ");
     assert!(seen.len() == 3 && seen.iter().all(|line| *line == seen[0]), "{subject:?}: {seen:#?}");
-    assert!(seen[0].contains(&format!("exchange=amq.direct routing_key={} ", env.queue.name())), "{seen:?}");
+    assert!(seen[0].contains(&format!("exchange=amq.topic routing_key={} ", env.queue.name())), "{seen:?}");
     assert_eq!(
         consumer.lines("outcome "),
         ["retry", "retry", "process"].map(|end| format!("outcome E-1 {end}"))
