@@ -50,7 +50,7 @@ pub(super) async fn a_kill_before_parking_loses_nothing(subject: Subject) -> Res
 pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Subject) -> Result<()> {
     let env = TestEnv::with_queue(&[
         ("x-single-active-consumer", Value::Bool(true)),
-        ("x-delivery-limit", Value::Int(-1)),
+        ("x-delivery-limit", Value::Int(i32::MAX)),
     ])
     .await?;
     env.execute("alter table handled add slow text default pg_sleep(0.01)::text").await?;
