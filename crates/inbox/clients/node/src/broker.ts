@@ -3,6 +3,7 @@
 import { type ChannelModel, type ConsumeMessage, connect } from 'amqplib';
 import { describe, type RejectedError } from './errors';
 import { within } from './retry';
+import { originalRoute } from './scheduler';
 
 /** One year in milliseconds. */
 const NO_TIMEOUT = { '!': 'long', value: 365 * 24 * 3600 * 1000 };
@@ -84,6 +85,7 @@ export class Queue {
     consumer: string,
     rejection: RejectedError,
   ): Promise<void> {
+    const { exchange, routingKey } = originalRoute(fields.exchange, properties.headers) ?? fields;
     const headers = {
       ...properties.headers,
       inbox_parked_reason: rejection.reason,
@@ -92,8 +94,8 @@ export class Queue {
       inbox_parked_first_failure: { '!': 'timestamp', value: Math.floor(+rejection.firstFailedAt / 1000) },
       inbox_parked_consumer: consumer,
       inbox_parked_queue: this.name,
-      inbox_parked_exchange: fields.exchange,
-      inbox_parked_routing_key: fields.routingKey,
+      inbox_parked_exchange: exchange,
+      inbox_parked_routing_key: routingKey,
       // The copy must not be routed elsewhere, expire, or be refused for naming another user.
       CC: undefined,
     };

@@ -1,29 +1,36 @@
 /**
  * The consumer loop.
  *
- * A message is acknowledged only after it was committed or parked, and is never requeued. If the broker
+ * A message is acknowledged only after it was committed, deferred or parked, and is never requeued. If the broker
  * connection is lost, the loop finishes the messages that it has begun before it subscribes again. An outage
  * of the database or the parking queue therefore costs at most one delivery, however long it lasts.
  */
 
+import { setTimeout as sleep } from 'node:timers/promises';
 import type { ConsumeMessage } from 'amqplib';
 import type { ClientBase } from 'pg';
-import { Attempts } from './attempts';
+import type { Handler } from './attempts';
 import { Queue } from './broker';
 import { describe } from './errors';
 import { asInbox, type Inbox } from './inbox';
-import { type DatabaseOptions, type Handler, open, type ProcessorOptions } from './processor';
-import { backoffMs, Outage, warn } from './retry';
+import type { Deferring } from './options';
+import { type AnyOptions, type DatabaseOptions, open, type ProcessorOptions } from './processor';
+import { describeOutage } from './report';
+import { backoffMs } from './retry';
+import { Runner } from './runner';
 import { Job, Scheduler, type SchedulerOptions } from './scheduler';
+import { Health, Status } from './status';
 
 export interface QueueOptions extends SchedulerOptions {
-  /** Messages that cannot be handled go to the queue `<queue>.parked`. */
+  /** Without `retryForMs`, messages that cannot be handled go to the queue `<queue>.parked`. */
   queue: string;
   /** One URL, or several separated by commas, which are tried in turn. */
   amqpUrl: string;
+  /** Is kept up to date, for a readiness probe. */
+  status?: Status;
 }
 
-export interface ConsumeOptions extends ProcessorOptions, QueueOptions {}
+export interface ConsumeOptions extends Omit<ProcessorOptions, 'queue'>, QueueOptions {}
 
 class Delivery extends Job {
   constructor(readonly delivery: ConsumeMessage) {
@@ -43,28 +50,47 @@ class Delivery extends Job {
 }
 
 /** Handles each message of a queue once, and each aggregate in order, until `options.signal` is aborted. */
-export async function consume<T = ClientBase>(
+export function consume<T = ClientBase>(
   name: Inbox | string,
   handler: Handler<T>,
-  options: ConsumeOptions | (DatabaseOptions<T> & QueueOptions),
+  options: (ConsumeOptions | (DatabaseOptions<T> & QueueOptions)) & { retryForMs?: undefined },
+): Promise<void>;
+/** Also keeps each aggregate in order while its handler fails, by deferring its messages. */
+export function consume<T = ClientBase>(
+  name: Inbox | string,
+  handler: Handler<T>,
+  options: Deferring<ConsumeOptions> | Deferring<DatabaseOptions<T> & QueueOptions>,
+): Promise<void>;
+export async function consume<T>(
+  name: Inbox | string,
+  handler: Handler<T>,
+  options: AnyOptions<T> & QueueOptions,
 ): Promise<void> {
   const { signal, workers = 1 } = options;
   const queue = new Queue(options.amqpUrl, options.queue, new Scheduler(options).prefetch);
   const inbox = asInbox(name);
-  const [database, disconnect] = open(options);
-  const attempts = new Attempts(inbox, database, options, workers > 1);
-  const outage = new Outage(`cannot consume from ${options.queue}`, options);
+  const [database, pool] = open(options);
+  const runner = new Runner(inbox, database, options, workers);
+  const { reporter } = runner;
+  const health = new Health(options.status ?? new Status(), reporter.metrics);
+  reporter.health = health;
+  /** How many subscriptions in a row have failed or ended without an acknowledgement. */
+  let failures = 0;
 
   async function work(jobs: Delivery[]): Promise<void> {
     const job = jobs[0] as Delivery;
-    if (!job.rejection) await attempts.run(jobs, handler);
-    if (!job.rejection) return;
+    if (!(await runner.advance(jobs, handler)) || !job.rejection) return;
     try {
       await queue.park(job.delivery, inbox.consumer, job.rejection);
-      job.parked = true;
-      warn(options, `${job.message.id}: ${job.rejection.reason}, parked: ${job.rejection.message}`);
+      job.stored = true;
+      health.clear('parking');
+      reporter.metrics?.count('parked');
+      // The stack of the library's own verdict would say nothing.
+      const thrown = job.rejection.attempts > 0 ? job.error : undefined;
+      reporter.warnAbout(job, `${job.rejection.reason}, parked: ${job.rejection.message}`, thrown);
     } catch (error) {
-      warn(options, `cannot park message ${job.message.id}, retrying: ${describe(error)}`);
+      reporter.warnAbout(job, `cannot park the message, retrying: ${describe(error)}`);
+      health.set('parking', describe(error));
       job.due = performance.now() + backoffMs(++job.outages, 5000);
     }
   }
@@ -76,18 +102,24 @@ export async function consume<T = ClientBase>(
     let wake = () => {};
     const changed = () => wake();
     const receive = (item: ConsumeMessage | Error) => {
-      if (item instanceof Error) ended ??= item;
-      else scheduler.add(new Delivery(item));
+      if (item instanceof Error) {
+        ended ??= item;
+        health.set('broker', describe(ended));
+      } else {
+        scheduler.add(new Delivery(item));
+      }
       changed();
     };
     await queue.subscribe(receive, async (acknowledge) => {
       const finish = (jobs: Delivery[]) => {
         for (const job of scheduler.giveBack(jobs)) {
           acknowledge(job.delivery);
-          if (job.outcome) options.logger?.debug?.(`${job.message.id}: ${job.outcome}`);
-          outage.failures = 0;
+          if (!job.rejection) reporter.debugAbout(job, job.outcome ?? 'deferred');
+          failures = 0;
         }
       };
+      if (!ended) health.clear('broker');
+      health.clear('starting');
       signal?.addEventListener('abort', changed);
       for (;;) {
         if (ended) scheduler.dropUntried();
@@ -109,21 +141,47 @@ export async function consume<T = ClientBase>(
         clearTimeout(timer);
       }
       signal?.removeEventListener('abort', changed);
-      await attempts.abandon(scheduler.jobs);
+      await runner.abandon(scheduler.jobs);
     });
     throw ended;
   }
 
-  try {
+  /** Rejects at a shutdown. */
+  async function subscribeForEver(): Promise<void> {
     for (;;) {
-      await attempts
-        .check()
-        .then(subscribe)
-        .catch((error) => outage.waitAfter(error));
+      let problem: 'database' | 'broker' = 'database';
+      try {
+        await runner.attempts.check();
+        health.clear('database');
+        problem = 'broker';
+        await subscribe();
+      } catch (error) {
+        signal?.throwIfAborted();
+        reporter.warn(`cannot consume from ${options.queue}, retrying: ${describeOutage(error)}`);
+        health.set(problem, describeOutage(error));
+        await sleep(backoffMs(++failures, 5000), undefined, { signal });
+      }
     }
+  }
+
+  const stopping = new AbortController();
+  const stop = () => {
+    health.set('stopped', '');
+    stopping.abort();
+  };
+  signal?.addEventListener('abort', stop);
+  if (signal?.aborted) stop();
+  // One connection more than the workers lets the poll run while all of them are busy.
+  const trim = () => pool.trim(Math.floor(workers) + 1);
+  const retrying = runner.retries?.run(handler, Math.floor(workers), stopping.signal, trim);
+  try {
+    await subscribeForEver();
   } catch (error) {
     if (!signal?.aborted) throw error;
   } finally {
-    await disconnect();
+    signal?.removeEventListener('abort', stop);
+    stop();
+    await retrying;
+    await pool.close();
   }
 }

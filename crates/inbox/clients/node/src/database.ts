@@ -39,6 +39,11 @@ export function isConflict(error: unknown): boolean {
   return ['40001', '40P01'].includes(sqlstate(error));
 }
 
+/** Whether a function of the inbox, or its schema, does not exist. */
+export function isMissingInbox(error: unknown): boolean {
+  return ['42883', '3F000'].includes(sqlstate(error));
+}
+
 /** The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none. */
 export function sqlstate(error: unknown, depth = 0): string {
   if (!error || typeof error !== 'object' || depth > 5) return '';
@@ -108,6 +113,11 @@ export class Pool {
     }
     this.idle.push(client);
   };
+
+  /** Closes idle connections until at most `count` are open. */
+  trim(count: number): void {
+    for (const client of this.idle.splice(0, this.open.size - count)) this.disconnect(client);
+  }
 
   async close(): Promise<void> {
     this.idle = [];

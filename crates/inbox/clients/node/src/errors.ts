@@ -32,6 +32,33 @@ export function describe(error: unknown): string {
   return (typeof text === 'string' ? text : inspect(text)).replaceAll('\0', ' ');
 }
 
+/** The class of a thrown value. pg names its errors `error`, and most subclasses keep the name `Error`. */
+export function typeOf(error: unknown): string {
+  if (!(error instanceof Error)) return typeof error;
+  return (/^(error)?$/i.test(error.name) && error.constructor.name) || `${error.name}`;
+}
+
+/** The text that the inbox stores for a handler's error. */
+export function describeFailure(error: unknown): string {
+  const text = describe(error);
+  // Without a message, the text is the stack, which starts with the type.
+  if (!(error instanceof Error) || error instanceof PoisonError || !error.message) return text;
+  return `${typeOf(error).replaceAll('\0', ' ')}: ${text}`;
+}
+
+/** The stacks of an error and its causes. Other properties are left out, because they can contain row data. */
+export function stackOf(error: unknown, depth = 0): string {
+  if (!(error instanceof Error)) return describe(error);
+  const causes = [error.cause, ...(error instanceof AggregateError ? error.errors.slice(0, 3) : [])];
+  const stacks = causes.filter((it) => it !== undefined && depth < 5).map((it) => stackOf(it, depth + 1));
+  return [error.stack ?? describeFailure(error), ...stacks].join('\nCaused by: ');
+}
+
+/** Replaces unpaired surrogates, as encoding to UTF-8 does. */
+export function wellFormed(text: string): string {
+  return text.replace(/\p{Surrogate}/gu, '\uFFFD');
+}
+
 export function unexpected(expected: string, value: unknown): TypeError {
   return new TypeError(`expected ${expected}, got ${value == null ? value : value.constructor?.name}`);
 }

@@ -3,7 +3,7 @@
 import { createHash } from 'node:crypto';
 import type { ClientBase, Pool } from 'pg';
 import { fetch, type Statement } from './database';
-import { describe, EarlyError, MismatchError, PoisonError, unexpected } from './errors';
+import { describeFailure, EarlyError, MismatchError, PoisonError, unexpected, wellFormed } from './errors';
 import { asQueryable, autocommits, type Transaction } from './orms';
 
 /** A delivered message. The inbox identifies it by `id` and compares copies by `body`. */
@@ -32,6 +32,9 @@ export interface Properties {
   userId?: string;
   appId?: string;
 }
+
+/** A message as a handler receives it. */
+export type Delivered = Required<Message> & Properties;
 
 export type Outcome = 'process' | 'duplicate' | 'stale';
 
@@ -70,7 +73,7 @@ export interface Lease {
 export async function claim(client: Transaction, name: Inbox | string, message: Message): Promise<boolean> {
   if (autocommits(client))
     throw new Error("a claim must commit with the handler's work: call it in a transaction");
-  return shouldProcess(await fetch(asQueryable(client), claimStatement(claimValues(asInbox(name), message))));
+  return shouldProcess(await fetch(asQueryable(client), claimStatement(claimOf(asInbox(name), message))));
 }
 
 /**
@@ -102,7 +105,7 @@ export async function begin(
     verdict,
     fence,
     complete: (on, outcome) => update(on, 'inbox_complete', 'outcome', outcome),
-    fail: (on, error) => update(on, 'inbox_fail', 'error', describe(error)),
+    fail: (on, error) => update(on, 'inbox_fail', 'error', describeFailure(error)),
     extend: (on, ms) => update(on, 'inbox_extend', 'lease', `${ms} ms`),
   };
 }
@@ -128,51 +131,108 @@ export function shouldProcess(verdict: string): boolean {
   return verdict === 'process';
 }
 
-/** The values for `claimStatement`. Throws `PoisonError` if the message cannot be claimed. */
-export function claimValues(inbox: Inbox, message: Message): (string | null)[] {
-  const values = [
-    inbox.consumer,
-    validId(message),
-    inbox.source ?? '',
-    `${Boolean(inbox.startAtOne)}`,
-    hash(message),
-  ];
-  const { aggregate_type: type, aggregate_id: id, aggregate_seq: seq } = message.headers ?? {};
-  if (!inbox.checkSequence || type == null || id == null || seq == null) return [...values, null, null];
+/** The name of a message's aggregate, which all Postrider libraries build in the same way. */
+export function aggregateOf({ headers }: Message): string | null {
+  const { aggregate_type: type, aggregate_id: id } = headers ?? {};
+  // Escaping keeps ("a/b", "c") apart from ("a", "b/c").
+  return type == null || id == null ? null : `${String(type).replace(/[\\/]/g, '\\$&')}/${id}`;
+}
+
+/** Replaces what PostgreSQL cannot store in a text. */
+export function storable(text: string): string {
+  return wellFormed(text).replaceAll('\0', '\uFFFD');
+}
+
+/** A message's place in its aggregate. */
+interface Position {
+  aggregate: string;
+  seq: string;
+}
+
+/** Returns undefined if the message's order is not checked, and throws `PoisonError` if it cannot be. */
+export function checkedPosition(inbox: Inbox, message: Message): Position | undefined {
+  const seq = inbox.checkSequence ? message.headers?.aggregate_seq : null;
+  const aggregate = seq == null ? null : aggregateOf(message);
+  if (aggregate === null) return undefined;
   if (!Number.isSafeInteger(seq)) throw new PoisonError('the aggregate_seq header is not a safe integer');
-  // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
-  const aggregate = `${String(type).replace(/[\\/]/g, '\\$&')}/${id}`;
   if (aggregate.includes('\0')) throw new PoisonError('the aggregate is not valid text');
-  return [...values, aggregate, `${seq}`];
+  return { aggregate, seq: `${seq}` };
+}
+
+/** Returns undefined unless the message has a position that is checked and that the inbox accepts. */
+export function positionOf(inbox: Inbox, message: Message): Position | undefined {
+  try {
+    const position = checkedPosition(inbox, message);
+    return position && +position.seq >= 1 && Buffer.byteLength(position.aggregate) <= 1000
+      ? position
+      : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+/** The arguments of a claim. */
+export interface Claim {
+  consumer: string;
+  id: string;
+  source: string;
+  hash: string;
+  aggregate: string | null;
+  seq: string | null;
+  startAtOne: boolean;
+  /** Whether the claim respects deferred messages. */
+  inOrder: boolean;
+  /** The number of the deferred message that is retried. */
+  taken?: string;
+}
+
+/** Throws `PoisonError` if the message cannot be claimed. */
+export function claimOf(inbox: Inbox, message: Message, inOrder = false): Claim {
+  const [consumer, source] = [inbox.consumer, inbox.source ?? ''];
+  const [id, position] = [validId(message), checkedPosition(inbox, message)];
+  const name = inOrder && !position ? aggregateOf(message) : null;
+  const { aggregate, seq } = position ?? { aggregate: name && storable(name), seq: null };
+  const startAtOne = Boolean(inbox.startAtOne);
+  return { consumer, id, source, hash: hash(message), aggregate, seq, startAtOne, inOrder };
 }
 
 /** A source for `claimStatement` that allows the claim at every isolation level. */
 export const ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
 
-/** Claims a message and returns the verdict. `source` prepares the transaction for that. */
-export function claimStatement(values: (string | null)[], source = ANY_ISOLATION): Statement {
-  const call = `postrider.inbox_claim($1::text, $2::text, $3::text, null, $6::text, $7::text::bigint,
-    $4::text::boolean, decode($5::text, 'hex'))`;
-  return [`select ${call} as verdict from ${source}`, values];
+/** Claims a message and returns the verdict. `from` prepares the transaction for that. */
+export function claimStatement(claim: Claim, from = ANY_ISOLATION): Statement {
+  const { consumer, id, source, aggregate, seq, startAtOne, hash, taken } = claim;
+  const call = `${claimFunction(claim)}($1::text, $2::text, $3::text, null, $4::text, $5::text::bigint,
+    $6::text::boolean, decode($7::text, 'hex')${taken ? ', $8::text::bigint' : ''})`;
+  const values = [consumer, id, source, aggregate, seq, `${startAtOne}`, hash];
+  return [`select ${call} as verdict from ${from}`, taken ? [...values, taken] : values];
 }
 
-/** Prepares claims, given their `claimValues`. Each is made only when it is fetched from `postrider_claims`. */
-export function declareClaims(inbox: Inbox, claims: (string | null)[][]): Statement {
-  const rows = claims.map(([, id, , , hash, aggregate, seq]) => ({ id, hash, aggregate, seq }));
+/** Prepares the claims of one consumer. Each is made only when it is fetched from `postrider_claims`. */
+export function declareClaims(claims: Claim[]): Statement {
+  const first = claims[0] as Claim;
+  const rows = claims.map(({ id, hash, aggregate, seq }) => ({ id, hash, aggregate, seq }));
   return [
     `declare postrider_claims no scroll cursor for
-     select postrider.inbox_claim($1::text, id, $2::text, null, aggregate, seq, ${Boolean(inbox.startAtOne)},
+     select ${claimFunction(first)}($1::text, id, $2::text, null, aggregate, seq, ${first.startAtOne},
        decode(hash, 'hex')) as verdict
      from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)`,
-    [inbox.consumer, inbox.source ?? '', JSON.stringify(rows)],
+    [first.consumer, first.source, JSON.stringify(rows)],
   ];
 }
 
-function validId({ id }: Message): string {
+function claimFunction({ inOrder }: Claim): string {
+  return inOrder ? 'postrider.inbox_claim_in_order' : 'postrider.inbox_claim';
+}
+
+export function usableId({ id }: Message): string | null {
   // amqplib replaces invalid UTF-8 with U+FFFD, which could make different ids equal.
-  if (!id || id.includes('\uFFFD') || id.includes('\0')) {
-    throw new PoisonError('the message id is missing or is not valid text');
-  }
+  return !id || id.includes('\uFFFD') || id.includes('\0') ? null : id;
+}
+
+function validId(message: Message): string {
+  const id = usableId(message);
+  if (id === null) throw new PoisonError('the message id is missing or is not valid text');
   return id;
 }
 

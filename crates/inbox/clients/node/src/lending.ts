@@ -6,6 +6,9 @@
 
 type Members = Record<PropertyKey, unknown>;
 
+/** A lent client answers this property with whether its handler has returned. */
+export const RETURNED = Symbol('returned');
+
 /** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
 export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
   let returned = false;
@@ -34,11 +37,14 @@ const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
 function guarded(client: object, isReturned: () => boolean): object {
   return new Proxy(client, {
     get(target, name) {
+      if (name === RETURNED) return isReturned();
       const member = (target as Members)[name];
       if (typeof member !== 'function' || !SENDING.includes(name)) return member;
       return (...values: unknown[]) => {
         if (!isReturned()) return member.apply(target, values);
-        const error = new Error('the handler has returned, so its database connection can no longer be used');
+        const error = new Error(
+          'the transaction has ended: the handler has returned, so its database connection can no longer be used',
+        );
         const callback = values.at(-1);
         if (name !== 'query' || typeof callback !== 'function') return Promise.reject(error);
         return process.nextTick(callback, error);

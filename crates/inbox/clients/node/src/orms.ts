@@ -4,7 +4,7 @@ import { EventEmitter } from 'node:events';
 import type { Pool } from 'pg';
 import type { Database, Queryable } from './database';
 import { unexpected } from './errors';
-import { withClient } from './lending';
+import { RETURNED, withClient } from './lending';
 
 interface PrismaTransaction {
   $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -19,6 +19,8 @@ export type Transaction = Queryable | PrismaTransaction | DrizzleTransaction;
 
 /** Prisma limits a transaction to 5 seconds by default. This is the longest time that a timer accepts. */
 const NO_TIMEOUT = 2 ** 31 - 1;
+
+const ENDED = 'the transaction has ended';
 
 /** Runs handlers in Prisma's interactive transactions, without a time limit unless `timeout` sets one. */
 export function withPrisma<T extends PrismaTransaction>(
@@ -80,9 +82,14 @@ export function asQueryable(transaction: Transaction): Queryable {
   }
   if ('$queryRawUnsafe' in transaction) {
     return {
-      query: async (text, values) => ({
-        rows: (await transaction.$queryRawUnsafe(text, ...values)) as unknown[],
-      }),
+      async query(text, values) {
+        try {
+          return { rows: (await transaction.$queryRawUnsafe(text, ...values)) as unknown[] };
+        } catch (cause) {
+          // Prisma sends no statement for a transaction that is closed.
+          throw Object(cause).code === 'P2028' ? new Error(ENDED, { cause }) : cause;
+        }
+      },
     };
   }
   if (!('execute' in transaction)) return transaction;
@@ -98,11 +105,25 @@ export function asQueryable(transaction: Transaction): Queryable {
   };
 }
 
-/** Whether each statement commits at once. Clients of older pg versions do not report their status. */
+/**
+ * Whether each statement commits at once. Clients of older pg versions do not report their status.
+ *
+ * @throws if the object stands for a transaction that has ended.
+ */
 export function autocommits(transaction: Transaction): boolean {
   asQueryable(transaction); // Throws for an unknown type.
+  if (hasEnded(transaction)) throw new Error(`${ENDED}: use it before it commits or rolls back`);
   const has = transaction as { $connect?: unknown; rollback?: unknown; getTransactionStatus?(): unknown };
   if ('$queryRawUnsafe' in transaction) return has.$connect !== undefined;
   if ('execute' in transaction) return has.rollback === undefined;
   return 'idleCount' in transaction || has.getTransactionStatus?.() === 'I';
+}
+
+/** Recognises a handler's connection and Drizzle's transaction. A plain pg client stands for no transaction. */
+function hasEnded(transaction: Transaction): boolean {
+  if ('$queryRawUnsafe' in transaction) return false;
+  const isDrizzle = 'execute' in transaction && 'rollback' in transaction;
+  const client = Object(isDrizzle ? Object(transaction).session?.client : transaction);
+  const returned: boolean | undefined = client[RETURNED];
+  return returned || ((isDrizzle || returned === false) && client.getTransactionStatus?.() === 'I');
 }

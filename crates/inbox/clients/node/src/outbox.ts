@@ -1,21 +1,25 @@
 import { escapeIdentifier } from 'pg';
-import { fetch } from './database';
+import { currentCause } from './causation';
+import { fetch, type Queryable } from './database';
 import { asQueryable, autocommits, type Transaction } from './orms';
 import { traceparent } from './tracing';
+import { aggregateText, asText, checkedHeaders, checkTime, toJson } from './values';
 
 /** A row of `postrider.outbox`. Omitted fields take the table's defaults. */
 export interface OutboxEvent {
   aggregateType: string;
   aggregateId: string | number | bigint;
   eventType: string;
-  /** Encoded with `JSON.stringify`. */
+  /** Encoded with `JSON.stringify`. A bigint becomes a JSON number. */
   payload: unknown;
   id?: string;
   eventVersion?: number;
   headers?: Record<string, string | number | boolean | null>;
   occurredAt?: Date;
   aggregateSeq?: number | bigint;
+  /** By default, that of the message being handled. */
   correlationId?: string;
+  /** By default, the id of the message being handled. */
   causationId?: string;
   /** By default, the current span of OpenTelemetry. */
   traceparent?: string;
@@ -24,6 +28,8 @@ export interface OutboxEvent {
   contentType?: string;
   /** The event is not sent before this time. */
   dueAt?: Date;
+  /** Sets the due time by the database's clock, this many milliseconds from now. */
+  delayMs?: number;
 }
 
 /** The event of a timer. */
@@ -50,37 +56,50 @@ export async function emit(client: Transaction, event: OutboxEvent): Promise<str
 }
 
 /** Sets a timer in the caller's transaction, replacing its pending event. Returns the new event's id. */
-export async function schedule(client: Transaction, event: TimerEvent): Promise<string> {
-  if (!event.dueAt) throw new TypeError('schedule needs dueAt');
+export async function schedule(
+  client: Transaction,
+  event: TimerEvent | (Omit<TimerEvent, 'dueAt'> & { delayMs: number }),
+): Promise<string> {
+  const { dueAt, delayMs }: OutboxEvent = event;
+  if (dueAt == null && delayMs == null) throw new TypeError('schedule needs dueAt or delayMs');
   return write(client, 'schedule', event);
 }
 
 async function write(client: Transaction, call: 'emit' | 'schedule', event: OutboxEvent): Promise<string> {
-  if (autocommits(client)) {
-    process.emitWarning(
-      `${call} was called outside a transaction, so it commits even if your other writes do not`,
-    );
+  const sql = forWriting(client, call);
+  const { dueAt, delayMs } = event;
+  checkTime('dueAt', dueAt, ', and delayMs for a duration');
+  checkTime('occurredAt', event.occurredAt);
+  if (delayMs != null && (dueAt != null || !Number.isFinite(delayMs))) {
+    throw new TypeError('delayMs must be a number of milliseconds, and cannot be combined with dueAt');
   }
-  const payload = event.payload == null ? null : JSON.stringify(event.payload);
-  // Older schemas do not have the argument due_at.
+  const cause = currentCause();
+  const { correlationId = cause.correlationId, causationId = cause.causationId } = event;
   const complete = {
     ...event,
-    payload,
-    dueAt: event.dueAt ?? undefined,
+    aggregateId: aggregateText(event.aggregateId),
+    payload: event.payload == null ? null : toJson(event.payload),
+    headers: event.headers == null ? event.headers : checkedHeaders(event.headers),
+    correlationId,
+    causationId,
+    // Older schemas do not have the argument due_at.
+    dueAt: dueAt ?? undefined,
+    delayMs: delayMs == null ? undefined : `${delayMs.toFixed(3)} ms`,
     traceparent: event.traceparent ?? traceparent(),
   };
   const fields = Object.entries(complete).filter(([, value]) => value !== undefined);
   const named = fields.map(([field], index) => {
+    if (field === 'delayMs') return `due_at => clock_timestamp() + $${index + 1}::text::interval`;
     const column = field.replace(/[A-Z]/g, '_$&').toLowerCase();
     return `${escapeIdentifier(column)} => $${index + 1}::text::${TYPES[field] ?? 'text'}`;
   });
   const values = fields.map(([, value]) => asText(value));
-  return fetch(asQueryable(client), [`select postrider.${call}(${named.join(', ')})::text`, values]);
+  return fetch(sql, [`select postrider.${call}(${named.join(', ')})::text`, values]);
 }
 
 /** Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored. */
 export async function cancel(client: Transaction, id: string): Promise<void> {
-  await fetch(asQueryable(client), ['select postrider.cancel($1::text)::text', [id]]);
+  await fetch(forWriting(client, 'cancel'), ['select postrider.cancel($1::text)::text', [id]]);
 }
 
 /** Cancels the pending event of a timer, if there is one, in the caller's transaction. */
@@ -90,12 +109,16 @@ export async function cancelTimer(
   aggregateId: string | number | bigint,
   name: string,
 ): Promise<void> {
-  const values = [aggregateType, aggregateId, name].map(asText);
-  await fetch(asQueryable(client), ['select postrider.cancel($1::text, $2::text, $3::text)::text', values]);
+  const sql = forWriting(client, 'cancelTimer');
+  const values = [asText(aggregateType), aggregateText(aggregateId), asText(name)];
+  await fetch(sql, ['select postrider.cancel($1::text, $2::text, $3::text)::text', values]);
 }
 
-function asText(value: unknown): string | null {
-  if (value === null) return null;
-  if (value instanceof Date) return value.toISOString();
-  return typeof value === 'object' ? JSON.stringify(value) : String(value);
+function forWriting(client: Transaction, call: string): Queryable {
+  if (autocommits(client)) {
+    process.emitWarning(
+      `${call} was called outside a transaction, so it commits even if your other writes do not`,
+    );
+  }
+  return asQueryable(client);
 }

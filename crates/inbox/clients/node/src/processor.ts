@@ -2,14 +2,13 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ClientBase } from 'pg';
-import { type AnyHandler, type AttemptOptions, Attempts } from './attempts';
+import type { Handler } from './attempts';
 import { type Database, Pool } from './database';
 import { unexpected } from './errors';
 import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
+import type { AttemptOptions, Deferring, Settings } from './options';
+import { Runner } from './runner';
 import { Job } from './scheduler';
-
-/** Writes through its second argument, and neither commits nor rolls back. */
-export type Handler<T = ClientBase> = AnyHandler<T>;
 
 export interface ProcessorOptions extends AttemptOptions {
   databaseUrl: string;
@@ -20,61 +19,99 @@ export interface DatabaseOptions<T> extends AttemptOptions {
   database: Database<T>;
 }
 
-/** Returns the source of transactions that the options name, and a function that closes what was opened. */
-export function open<T>(options: ProcessorOptions | DatabaseOptions<T>): [Database<T>, () => Promise<void>] {
-  const { database, databaseUrl }: Partial<ProcessorOptions & DatabaseOptions<T>> = options;
+/** Either kind of options, as the library's own code reads them. */
+export type AnyOptions<T> = Settings & { databaseUrl?: string; database?: Database<T> };
+
+/** Returns the source of transactions that the options name, and the library's pool, which may stay unused. */
+export function open<T>(options: AnyOptions<T>): [Database<T>, Pool] {
+  const { database, databaseUrl } = options;
   if (!database === !databaseUrl) throw new TypeError('either databaseUrl or database is required');
   if (database && typeof database !== 'function') {
     throw unexpected('withPrisma(client), withDrizzle(db) or another Database', database);
   }
   const pool = new Pool(databaseUrl ?? '', options.statementTimeoutMs ?? 30_000);
-  return [database ?? (pool.transaction as Database<T>), () => pool.close()];
+  return [database ?? (pool.transaction as Database<T>), pool];
 }
 
-/** Handles one message at a time, in call order, on its own connection or in the transactions of `database`. */
-export class Processor<T = ClientBase> {
+/**
+ * Handles one message at a time, in call order, on its own connection or in the transactions of `database`.
+ * `R` is the type of the option `retryForMs`.
+ */
+export class Processor<T = ClientBase, R extends number | undefined = undefined> {
   readonly inbox: Inbox;
-  private readonly attempts: Attempts<T>;
-  private readonly disconnect: () => Promise<void>;
+  private readonly runner: Runner<T>;
+  private readonly pool: Pool;
+  private readonly signal?: AbortSignal;
   private lastCall: Promise<unknown> = Promise.resolve();
+  private retrying = false;
 
   constructor(
     inbox: Inbox | string,
-    private readonly options: ProcessorOptions | DatabaseOptions<T>,
-  ) {
-    const [database, disconnect] = open(options);
-    this.disconnect = disconnect;
+    options: (ProcessorOptions | DatabaseOptions<T>) & { retryForMs?: undefined },
+  );
+  constructor(
+    inbox: Inbox | string,
+    options: (Deferring<ProcessorOptions> | Deferring<DatabaseOptions<T>>) & { retryForMs: R },
+  );
+  constructor(inbox: Inbox | string, options: AnyOptions<T>) {
+    const [database, pool] = open(options);
+    [this.pool, this.signal] = [pool, options.signal];
     this.inbox = asInbox(inbox);
-    this.attempts = new Attempts(this.inbox, database, options, false);
+    this.runner = new Runner(this.inbox, database, options);
   }
 
   /**
-   * Resolves when the message may be acknowledged. Waits for as long as the database is unusable, because
-   * a requeue would use up a delivery.
+   * Resolves when the message may be acknowledged. Waits for as long as the database is unusable, or has no room
+   * for a deferred message, because a requeue would use up a delivery.
    *
-   * @throws RejectedError if the message must be parked or dead-lettered.
+   * @throws RejectedError if the message must be parked or dead-lettered, which never happens with `retryForMs`.
    */
-  process(message: Message & Properties, handler: Handler<T>): Promise<Outcome> {
-    const job = new Job({ ...message, type: message.type ?? '', headers: message.headers ?? {} });
+  process(
+    message: Message & Properties,
+    handler: Handler<T>,
+  ): Promise<R extends number ? Outcome | 'deferred' : Outcome>;
+  process(message: Message & Properties, handler: Handler<T>): Promise<Outcome | 'deferred'> {
+    const [job, { signal }] = [new Job(message), this];
     return this.enqueue(async () => {
       for (;;) {
-        await this.attempts.run([job], handler);
-        if (job.rejection) throw job.rejection;
-        if (job.outcome) return job.outcome;
-        if (this.options.signal?.aborted) await this.attempts.abandon([job]);
-        await sleep(Math.max(0, job.due - performance.now()), undefined, { signal: this.options.signal });
+        if (await this.runner.advance([job], handler)) {
+          this.runner.reporter.metrics?.count('parked');
+          throw job.rejection;
+        }
+        if (job.outcome || job.stored) return job.outcome ?? 'deferred';
+        try {
+          await sleep(Math.max(0, job.due - performance.now()), undefined, { signal });
+        } catch (error) {
+          await this.runner.abandon([job]);
+          throw error;
+        }
       }
     });
   }
 
+  /**
+   * Runs the deferred messages that are due, one after another, and returns their number. Call it about once a
+   * second. It logs database errors instead of rejecting, and returns 0 while an earlier call is still running.
+   */
+  async runDue(handler: Handler<T>): Promise<number> {
+    if (!this.runner.retries) throw new TypeError('runDue needs the option retryForMs');
+    if (this.retrying) return 0;
+    this.retrying = true;
+    try {
+      return await this.runner.retries.runDue(handler, this.signal);
+    } finally {
+      this.retrying = false;
+    }
+  }
+
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
   check(): Promise<void> {
-    return this.enqueue(() => this.attempts.check());
+    return this.enqueue(() => this.runner.attempts.check());
   }
 
   /** Closes the processor's own connections, which rolls back an open transaction. */
   close(): Promise<void> {
-    return this.disconnect();
+    return this.pool.close();
   }
 
   private enqueue<R>(call: () => Promise<R>): Promise<R> {

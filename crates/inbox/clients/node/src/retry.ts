@@ -1,11 +1,8 @@
-import { setTimeout as sleep } from 'node:timers/promises';
-import { describe } from './errors';
-
 /** `console` and most logging libraries fit this interface. */
 export interface Logger {
   /** Receives one line per acknowledged message. */
   debug?(line: string): void;
-  /** Receives failures, outages and parked messages. */
+  /** Receives failures, outages, and messages that are parked, stopped or stale. */
   warn(line: string): void;
 }
 
@@ -22,22 +19,6 @@ export function warn({ logger = console }: RetryOptions, line: string): void {
 
 export function backoffMs(failures: number, longestMs: number): number {
   return Math.min(longestMs, 100 * 2 ** (failures - 1)) * (0.8 + 0.4 * Math.random());
-}
-
-/** Logs and paces the retries of an operation that is never given up. */
-export class Outage {
-  failures = 0;
-
-  constructor(
-    private readonly what: string,
-    private readonly options: RetryOptions,
-  ) {}
-
-  async waitAfter(error: unknown): Promise<void> {
-    this.options.signal?.throwIfAborted();
-    warn(this.options, `${this.what}, retrying: ${describe(error)}`);
-    await sleep(backoffMs(++this.failures, 5000), undefined, { signal: this.options.signal });
-  }
 }
 
 /** Rejects if `work` takes longer than `ms`. The work itself is not cancelled. */

@@ -1,10 +1,41 @@
 /** Chooses the messages to handle next, keeping each aggregate in order. It performs no I/O. */
 
 import type { RejectedError } from './errors';
-import type { Message, Outcome, Properties } from './inbox';
+import type { Delivered, Message, Outcome, Properties } from './inbox';
+import { encodeProperties } from './properties';
 import { backoffMs } from './retry';
 
-/** An unacknowledged message and its retry state. Times are those of `performance.now`. */
+/** An attempt that `inbox_take` has started. */
+export interface Taken {
+  number: string;
+  attempt: string;
+  source: string;
+  id: string;
+  aggregate: string | null;
+  seq: string | null;
+}
+
+/** The arguments of `inbox_defer` and `inbox_settle` that say why a message was not handled. */
+export interface Deferral {
+  reason: 'failed' | 'early' | 'poison' | 'mismatch' | 'crashed' | null;
+  error: string | null;
+}
+
+/** Completes a message, and restores the route of one that an operator has sent through the default exchange. */
+function asDelivered(message: Message & Properties): Delivered {
+  const delivered = { ...message, type: message.type ?? '', headers: message.headers ?? {} };
+  return Object.assign(delivered, originalRoute(message.exchange, delivered.headers));
+}
+
+export function originalRoute(
+  exchange: string | undefined,
+  { postrider_exchange: original, postrider_routing_key: routingKey }: Record<string, unknown> = {},
+): { exchange: string; routingKey: string } | undefined {
+  const isResent = !exchange && typeof original === 'string' && typeof routingKey === 'string';
+  return isResent ? { exchange: original, routingKey } : undefined;
+}
+
+/** An unacknowledged or a deferred message, and its retry state. Times are those of `performance.now`. */
 export class Job {
   received = performance.now();
   /** Jobs with equal keys are handled in order. */
@@ -33,9 +64,31 @@ export class Job {
   outcome?: Outcome;
   /** Set when the message must be parked. */
   rejection?: RejectedError;
-  parked = false;
+  /** Set when the message must be stored, or its retry has not succeeded. */
+  deferral?: Deferral;
+  /** The last store was refused, because the consumer has reached its limit. */
+  full = false;
+  /** The message is in the parking queue or among the deferred messages, and may be acknowledged. */
+  stored = false;
+  /** `inbox_set_baseline` has been called for it. */
+  hasBaseline = false;
+  /** The duration of the last attempt. */
+  ms = 0;
+  readonly message: Delivered;
+  private encoded?: string;
 
-  constructor(readonly message: Required<Message> & Properties) {}
+  constructor(
+    message: Message & Properties,
+    readonly taken?: Taken,
+  ) {
+    this.message = asDelivered(message);
+  }
+
+  /** Everything but the body, in the form in which it is stored. */
+  get properties(): string {
+    this.encoded ??= encodeProperties(this.message);
+    return this.encoded;
+  }
 }
 
 export interface SchedulerOptions {
@@ -45,7 +98,7 @@ export interface SchedulerOptions {
   batchSize?: number;
   /** How long a message waits for its batch to fill. Default: 10. */
   batchWaitMs?: number;
-  /** How many unacknowledged messages RabbitMQ may deliver. Default: 1, or enough for workers and batches. */
+  /** How many unacknowledged messages RabbitMQ may deliver. Default: 1, or more for other options. */
   prefetch?: number;
 }
 
@@ -59,16 +112,19 @@ export class Scheduler<J extends Job> {
   private readonly batchSize: number;
   private readonly batchWaitMs: number;
   private exclusive = false;
+  /** While a store is refused as `full`, no other delivery is handled. */
+  private full = false;
   // During an outage of the database, all workers together make one try after each pause.
   private outages = 0;
   private pausedUntil = 0;
 
-  constructor({ workers = 1, batchSize = 1, batchWaitMs = 10, prefetch }: SchedulerOptions) {
+  constructor(options: SchedulerOptions & { retryForMs?: number }) {
+    const { workers = 1, batchSize = 1, batchWaitMs = 10, prefetch, retryForMs } = options;
     if (!(workers >= 1 && batchSize >= 1 && batchWaitMs >= 0 && batchWaitMs <= 3_600_000)) {
       throw new TypeError('workers and batchSize must be at least 1, and batchWaitMs between 0 and an hour');
     }
     const enough = Math.min(65535, Math.ceil(workers * Math.max(8, 2 * batchSize)));
-    this.prefetch = prefetch ?? (workers * batchSize === 1 ? 1 : enough);
+    this.prefetch = prefetch ?? Math.max(workers * batchSize === 1 ? 1 : enough, retryForMs ? 32 : 1);
     [this.workers, this.batchSize, this.batchWaitMs] = [workers, batchSize, batchWaitMs];
   }
 
@@ -97,7 +153,9 @@ export class Scheduler<J extends Job> {
     let wake = Infinity;
     for (const job of this.jobs) {
       if (blocked.has(job.key)) continue;
-      if (job.running || job.due > now) {
+      if (this.full && !job.deferral) {
+        blocked.add(job.key);
+      } else if (job.running || job.due > now) {
         blocked.add(job.key);
         if (!job.running) wake = Math.min(wake, job.due);
       } else if (job.tried || job.message.redelivered) {
@@ -122,6 +180,7 @@ export class Scheduler<J extends Job> {
     // What is left of a batch does not wait for another to fill.
     for (const job of jobs) [job.running, job.received] = [false, -Infinity];
     const first = jobs[0] as J;
+    if (this.full || first.full) this.full = [...this.jobs].some((job) => job.full);
     if (first.unreachable) {
       first.unreachable = false;
       if (this.outages === 0) this.pause();
@@ -129,7 +188,7 @@ export class Scheduler<J extends Job> {
     } else if (!first.rejection) {
       this.outages = 0;
     }
-    return jobs.filter((job) => (job.outcome || job.parked) && this.jobs.delete(job));
+    return jobs.filter((job) => (job.outcome || job.stored) && this.jobs.delete(job));
   }
 
   private pause(): void {

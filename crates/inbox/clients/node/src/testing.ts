@@ -3,12 +3,12 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { ClientBase, Pool } from 'pg';
-import { Attempts } from './attempts';
-import { type Database, fetch, sqlstate } from './database';
+import type { Handler } from './attempts';
+import { type Database, fetch, isMissingInbox, sqlstate } from './database';
 import { unexpected } from './errors';
-import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
+import { asInbox, type Delivered, type Inbox, type Message, type Outcome, type Properties } from './inbox';
 import { asQueryable, type Transaction } from './orms';
-import type { Handler } from './processor';
+import { Runner } from './runner';
 import { Job } from './scheduler';
 
 /** An event in the outbox. */
@@ -23,7 +23,7 @@ export interface EmittedEvent {
   /** Whether it was cancelled, or replaced by another event of its timer, before it was due. */
   cancelled: boolean;
   /** The message that a relay with the default configuration publishes for it. */
-  message: Required<Message> & Properties;
+  message: Delivered;
 }
 
 /** A row of `postrider.emitted()`. */
@@ -50,18 +50,24 @@ const RESET = `do $$ begin
     delete from postrider.inbox; delete from postrider.inbox_sequence;
     delete from postrider.inbox_suspect;
   end if;
+  if to_regclass('postrider.inbox_deferred') is not null then
+    delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
+    delete from postrider.inbox_usage;
+  end if;
 end $$`;
 
 /** Creates the outbox and the inbox, or brings them up to date. `client` is as for `emit`. */
 export async function install(client: Transaction): Promise<void> {
   // The files are encoded, so that no driver finds placeholders in them.
-  const files = ['schema.sql', 'inbox.sql'].map((name) => readFileSync(join(__dirname, name), 'hex'));
+  const files = ['schema.sql', 'inbox.sql', 'inbox_deferred.sql'].map((name) =>
+    readFileSync(join(__dirname, name), 'hex'),
+  );
   const script = `convert_from(decode('${files.join('')}', 'hex'), 'utf8')`;
   const statement = `do $$ begin perform pg_advisory_xact_lock(1886352246, 0); execute ${script}; end $$`;
   await fetch(asQueryable(client), [statement]);
 }
 
-/** Deletes all events, timers and cancellations, and the inbox's records of handled messages. */
+/** Deletes all events, timers, cancellations and deferred messages, and the records of handled messages. */
 export async function reset(client: Transaction): Promise<void> {
   await fetch(asQueryable(client), [RESET]);
 }
@@ -87,8 +93,16 @@ export async function emitted(client: Transaction): Promise<EmittedEvent[]> {
       routingKey: row.routing_key,
       correlationId: row.correlation_id ?? undefined,
       contentType: row.content_type,
+      timestamp: asTimestamp(row.headers.occurred_at),
+      appId: 'postrider',
     },
   }));
+}
+
+/** AMQP has no timestamps before 1970. */
+function asTimestamp(time: unknown): number | undefined {
+  const seconds = Math.floor(Date.parse(`${time}`) / 1000);
+  return seconds >= 0 ? seconds : undefined;
 }
 
 /**
@@ -103,9 +117,9 @@ export async function deliver<T = ClientBase>(
   handler: Handler<T>,
 ): Promise<Outcome> {
   const message = 'message' in event ? event.message : event;
-  const job = new Job({ ...message, type: message.type ?? '', headers: message.headers ?? {} });
+  const job = new Job(message);
   const transactions = typeof database === 'function' ? database : (onPg(database) as Database<T>);
-  const attempts = new Attempts(asInbox(inbox), transactions, { logger: { warn() {} } }, false);
+  const { attempts } = new Runner(asInbox(inbox), transactions, { logger: { warn() {} } });
   const thrown: unknown[] = [];
   await attempts.run([job], async (delivered, transaction) => {
     try {
@@ -117,7 +131,7 @@ export async function deliver<T = ClientBase>(
   });
   if (job.outcome) return job.outcome;
   if (thrown.length > 0) throw thrown[0];
-  if (job.unreachable && ['3F000', '42883'].includes(sqlstate(job.error))) {
+  if (job.unreachable && isMissingInbox(job.error)) {
     throw new Error('this database has no inbox: call install() first', { cause: job.error });
   }
   throw job.rejection ?? job.error;

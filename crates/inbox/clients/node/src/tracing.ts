@@ -1,18 +1,8 @@
 /** Carries the W3C trace context from `emit` to the handler, if `@opentelemetry/api` is installed. */
 
-import type * as Api from '@opentelemetry/api';
-import { describe } from './errors';
-import type { Message } from './inbox';
-
-const api = load();
-
-function load(): typeof Api | undefined {
-  try {
-    return require('@opentelemetry/api');
-  } catch {
-    return undefined;
-  }
-}
+import { describe, stackOf, typeOf } from './errors';
+import type { Delivered } from './inbox';
+import { api } from './telemetry';
 
 export function traceparent(): string | undefined {
   const span = api?.trace.getActiveSpan()?.spanContext();
@@ -20,22 +10,40 @@ export function traceparent(): string | undefined {
   return `00-${span.traceId}-${span.spanId}-${span.traceFlags.toString(16).padStart(2, '0')}`;
 }
 
-/** Runs a handler in a span that is a child of the span that emitted the message. */
-export function inSpan(consumer: string, message: Message, handle: () => Promise<unknown>): Promise<unknown> {
-  const parent =
-    api && /^00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$/.exec(`${message.headers?.traceparent}`);
-  if (!api || !parent) return handle();
-  const [, traceId = '', spanId = '', flags = ''] = parent;
-  const remote = { traceId, spanId, traceFlags: Number.parseInt(flags, 16), isRemote: true };
-  const context = api.trace.setSpanContext(api.context.active(), remote);
-  const options = { kind: api.SpanKind.CONSUMER, attributes: { 'messaging.message.id': message.id } };
-  return api.trace
+/** Runs a handler in a span that is a child of the span that emitted the message, or else a root. */
+export function inSpan(
+  consumer: string,
+  queue: string,
+  message: Delivered,
+  handle: () => Promise<unknown>,
+): Promise<unknown> {
+  if (!api) return handle();
+  const { context, trace, SpanKind, SpanStatusCode } = api;
+  const [, traceId, spanId = '', flags = ''] =
+    /^00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$/.exec(`${message.headers.traceparent}`) ?? [];
+  const remote = traceId && { traceId, spanId, traceFlags: Number.parseInt(flags, 16), isRemote: true };
+  const parent = remote ? trace.setSpanContext(context.active(), remote) : context.active();
+  const attributes = {
+    'messaging.system': 'rabbitmq',
+    'messaging.operation.type': 'process',
+    'messaging.operation.name': 'process',
+    'messaging.destination.name': queue || undefined,
+    'messaging.consumer.group.name': consumer,
+    'messaging.message.id': message.id,
+    'messaging.message.conversation_id': message.correlationId,
+    'messaging.message.body.size': message.body.length,
+    'messaging.rabbitmq.destination.routing_key': message.routingKey,
+  };
+  const options = { kind: SpanKind.CONSUMER, root: !remote, attributes };
+  return trace
     .getTracer('postrider')
-    .startActiveSpan(`process ${consumer}`, options, context, async (span) => {
+    .startActiveSpan(`process ${queue || consumer}`, options, parent, async (span) => {
       try {
         return await handle();
       } catch (error) {
-        span.setStatus({ code: api.SpanStatusCode.ERROR, message: describe(error) });
+        span.setAttribute('error.type', typeOf(error));
+        span.recordException({ name: typeOf(error), message: describe(error), stack: stackOf(error) });
+        span.setStatus({ code: SpanStatusCode.ERROR, message: describe(error) });
         throw error;
       } finally {
         span.end();

@@ -1,7 +1,7 @@
 /** The statements of one inbox transaction: the claims, the handlers and the commit. */
 
 import { fetch, Pipelined, type Queryable, sqlstate } from './database';
-import { claimValues, declareClaims, type Inbox, type Outcome } from './inbox';
+import { type Claim, declareClaims, type Outcome } from './inbox';
 import type { Job } from './scheduler';
 
 // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
@@ -47,20 +47,20 @@ export class Progress {
  */
 export async function handleAll(
   sql: Queryable,
-  inbox: Inbox,
   jobs: Job[],
+  claimOf: (job: Job) => Claim,
   handle: (job: Job) => Promise<unknown>,
   progress: Progress,
   signal?: AbortSignal,
 ): Promise<void> {
   let inHandler = false;
   try {
-    for (const job of jobs.slice(0, 1 + (await prepareClaims(sql, inbox, jobs.slice(1))))) {
+    for (const job of jobs.slice(0, 1 + (await prepareClaims(sql, jobs.slice(1), claimOf)))) {
       if (job !== jobs[0]) {
         if (signal?.aborted) break;
         job.tried = true;
         const verdict = await fetch(sql, [CLAIM_NEXT]);
-        if (verdict === 'early' || verdict === 'mismatch') break;
+        if (verdict === 'early' || verdict === 'mismatch' || verdict === 'defer') break;
         progress.verdicts.push(verdict as Outcome);
       }
       if (progress.verdicts.at(-1) === 'process') {
@@ -80,16 +80,16 @@ export async function handleAll(
 }
 
 /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
-async function prepareClaims(sql: Queryable, inbox: Inbox, jobs: Job[]): Promise<number> {
-  const claims: (string | null)[][] = [];
+async function prepareClaims(sql: Queryable, jobs: Job[], claimOf: (job: Job) => Claim): Promise<number> {
+  const claims: Claim[] = [];
   try {
-    for (const job of jobs) claims.push(claimValues(inbox, job.message));
+    for (const job of jobs) claims.push(claimOf(job));
   } catch {
     // The error is reported when that message is the first of a transaction.
   }
   if (jobs[0] && claims.length > 0) {
     jobs[0].tried = true; // From here on, an error may concern any message of the batch.
-    await fetch(sql, declareClaims(inbox, claims));
+    await fetch(sql, declareClaims(claims));
   }
   return claims.length;
 }

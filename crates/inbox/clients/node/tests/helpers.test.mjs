@@ -2,8 +2,10 @@
 
 import assert from 'node:assert/strict';
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { once } from 'node:events';
 import { test } from 'node:test';
-import { context, ROOT_CONTEXT, trace } from '@opentelemetry/api';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { context, ROOT_CONTEXT, SpanKind, SpanStatusCode, trace } from '@opentelemetry/api';
 import pg from 'pg';
 import {
   begin,
@@ -15,12 +17,15 @@ import {
   emit,
   MismatchError,
   Processor,
+  Status,
   schedule,
 } from 'postrider';
 
 const databaseUrl = process.env.DATABASE_URL;
 const message = { id: 'E-1', body: Buffer.from('one') };
 const changed = { id: 'E-1', body: Buffer.from('two') };
+const placed = { aggregateType: 'o', aggregateId: 1, eventType: 'placed', payload: {} };
+const unused = { query: () => assert.fail('a statement was sent') };
 
 async function connect(t) {
   const client = new pg.Client(databaseUrl);
@@ -94,6 +99,185 @@ test('the trace goes from emit to the handler', async (t) => {
   assert.equal(seen, span.traceId);
 });
 
+test('a failure is logged and traced with its type, stack and cause', async (t) => {
+  const spans = [];
+  const startActiveSpan = (name, options, _, call) => {
+    const span = { name, ...options, end() {} };
+    spans.push(span);
+    span.setAttribute = (key, value) => Object.assign(span.attributes, { [key]: value });
+    span.recordException = (exception) => Object.assign(span, { exception });
+    span.setStatus = (status) => Object.assign(span, { status });
+    return call(span);
+  };
+  trace.setGlobalTracerProvider({ getTracer: () => ({ startActiveSpan }) });
+  t.after(() => trace.disable());
+  class CardError extends Error {}
+  const lines = [];
+  const logger = { warn: (line) => lines.push(line) };
+  const processor = new Processor('spans', { databaseUrl, queue: 'payments', attempts: 2, logger });
+  t.after(() => processor.close());
+  const headers = { aggregate_type: 'order', aggregate_id: '42' };
+  const sent = { ...message, headers, correlationId: 'C-1', routingKey: 'order.placed' };
+  async function chargeCard() {
+    throw new CardError('declined', { cause: new RangeError('amount') });
+  }
+  await assert.rejects(processor.process(sent, chargeCard), { message: 'CardError: declined: amount' });
+  const stack = /at chargeCard .*Caused by: RangeError: amount/s;
+  assert.match(lines[0], /^E-1: failure 1: CardError: declined: amount \(aggregate order\/42\)/);
+  assert.match(lines[0], stack);
+  const [{ name, kind, root, status, exception, attributes }] = spans;
+  assert.deepEqual([name, kind, root], ['process payments', SpanKind.CONSUMER, true]);
+  assert.equal(status.code, SpanStatusCode.ERROR);
+  assert.match(exception.stack, stack);
+  assert.deepEqual(attributes, {
+    'messaging.system': 'rabbitmq',
+    'messaging.operation.type': 'process',
+    'messaging.operation.name': 'process',
+    'messaging.destination.name': 'payments',
+    'messaging.consumer.group.name': 'spans',
+    'messaging.message.id': 'E-1',
+    'messaging.message.conversation_id': 'C-1',
+    'messaging.message.body.size': 3,
+    'messaging.rabbitmq.destination.routing_key': 'order.placed',
+    'error.type': 'CardError',
+  });
+});
+
+test('events inherit the ids of their own handler only', async (t) => {
+  const db = await connect(t);
+  await db.query('begin');
+  const event = (aggregateId, fields) => ({ ...placed, aggregateType: 'caused', aggregateId, ...fields });
+  const [late, done] = [[], new EventTarget()];
+  const handler = async ({ id }, client) => {
+    await sleep(20);
+    await emit(client, event(`${id} emit`));
+    await schedule(client, event(`${id} timer`, { delayMs: 1000, causationId: null }));
+    await emit(client, event(`${id} own`, { correlationId: 'own' }));
+    late.push(once(done, 'done').then(() => emit(db, event(`${id} late`))));
+  };
+  const process = async (fields) => {
+    const processor = new Processor('causes', { databaseUrl });
+    await processor.process({ ...message, ...fields }, handler).finally(() => processor.close());
+  };
+  await Promise.all([process({ id: 'a', correlationId: 'A' }), process({ id: 'b' })]);
+  done.dispatchEvent(new Event('done'));
+  await Promise.all(late);
+  const { rows } =
+    await db.query(`select format('%s:%s,%s', aggregate_id, correlation_id, causation_id) as ids
+    from postrider.outbox where aggregate_type = 'caused' order by 1`);
+  assert.equal(
+    rows.map((row) => row.ids).join(' | '),
+    'a emit:A,a | a late:, | a own:own,a | a timer:A, | b emit:,b | b late:, | b own:own,b | b timer:,',
+  );
+});
+
+test('what the relay would quarantine is refused before any statement', async () => {
+  for (const [fields, expected] of [
+    [{ headers: { a: { b: 1 } } }, /"a" is nested/],
+    [{ headers: { a: [1] } }, /"a" is nested/],
+    [{ headers: { BCC: 'q' } }, /route copies/],
+    [{ headers: { ['é'.repeat(128)]: 1 } }, /255 bytes/],
+    [{ headers: { a: 'x'.repeat(2 ** 20) } }, /1 MiB/],
+    [{ headers: [] }, /an object as headers/],
+    [{ dueAt: 5000 }, /delayMs for a duration, got Number/],
+    [{ dueAt: new Date(Number.NaN) }, /a valid Date as dueAt/],
+    [{ dueAt: new Date(), delayMs: 1 }, /cannot be combined/],
+    [{ delayMs: '1 hour' }, /number of milliseconds/],
+  ]) {
+    await assert.rejects(emit(unused, { ...placed, ...fields }), expected);
+    await assert.rejects(
+      schedule(unused, { ...placed, ...(fields.headers && { delayMs: 1 }), ...fields }),
+      expected,
+    );
+  }
+});
+
+test('an aggregate id needs a text of its own', async (t) => {
+  class Hidden {
+    #id = 7;
+    text = () => `id-${this.#id}`;
+  }
+  for (const id of [
+    {},
+    new Hidden(),
+    new Map(),
+    new ArrayBuffer(1),
+    Promise.resolve(1),
+    () => 1,
+    undefined,
+  ]) {
+    await assert.rejects(emit(unused, { ...placed, aggregateId: id }), /a bigint as aggregateId/);
+    await assert.rejects(cancelTimer(unused, 'o', id, 'timer'), /a bigint as aggregateId/);
+  }
+  const db = await connect(t);
+  await db.query('begin');
+  const named = Object.assign(new Hidden(), { toString: new Hidden().text });
+  for (const [aggregateId, text] of [
+    [named, 'id-7'],
+    [{ shop: 1 }, '{"shop":1}'],
+    [2n ** 64n, '18446744073709551616'],
+  ]) {
+    const id = await emit(db, { ...placed, aggregateId });
+    const { rows } = await db.query('select aggregate_id from postrider.outbox where id = $1', [id]);
+    assert.deepEqual(rows, [{ aggregate_id: text }]);
+  }
+});
+
+test('a payload keeps big integers, and a delay uses the clock of the database', async (t) => {
+  const db = await connect(t);
+  await db.query('begin');
+  const payload = { cents: -(2n ** 64n), at: new Date(0) };
+  const id = await schedule(db, { ...placed, payload, delayMs: 3_600_000 });
+  const query = `select payload::text, due_at - interval '1 hour' between now() and clock_timestamp() as due
+    from postrider.outbox where id = $1`;
+  assert.deepEqual((await db.query(query, [id])).rows, [
+    { payload: '{"cents":-18446744073709551616,"at":"1970-01-01T00:00:00.000Z"}', due: true },
+  ]);
+});
+
+test('every helper that writes warns outside a transaction', async (t) => {
+  const db = await connect(t);
+  const warn = t.mock.method(process, 'emitWarning', () => {});
+  await cancel(db, await schedule(db, { ...placed, delayMs: 1000 }));
+  await cancelTimer(db, 'o', 1, 'placed');
+  const calls = warn.mock.calls.map((call) => call.arguments[0].split(' ')[0]);
+  assert.deepEqual(calls, ['schedule', 'cancel', 'cancelTimer']);
+});
+
+test("a handler's transaction is refused after its end", async (t) => {
+  const processor = new Processor('ended', { databaseUrl });
+  t.after(() => processor.close());
+  const expectRefusals = async (client) => {
+    for (const call of [
+      () => claim(client, 'c', message),
+      () => emit(client, placed),
+      () => schedule(client, { ...placed, delayMs: 1 }),
+      () => cancel(client, 'E-1'),
+      () => cancelTimer(client, 'o', 1, 'timer'),
+    ]) {
+      await assert.rejects(call, /^Error: the transaction has ended/);
+    }
+  };
+  let kept;
+  await processor.process(message, async (_, client) => {
+    kept = client;
+  });
+  await expectRefusals(kept);
+  const rollBack = (_, client) => client.query('rollback').then(() => emit(client, placed));
+  await assert.rejects(processor.process({ ...message, id: 'E-2' }, rollBack), /the transaction has ended/);
+});
+
+test('the status names the problem', async () => {
+  const [status, stop, seen] = [new Status(), new AbortController(), []];
+  const warn = () => setImmediate(() => stop.abort(seen.push({ ...status })));
+  const absent = Object.assign(new URL(databaseUrl), { pathname: '/absent' }).href;
+  const options = { queue: 'q', amqpUrl: 'amqp://127.0.0.1:0', databaseUrl: absent };
+  assert.equal(status.reason, 'starting');
+  await consume('c', assert.fail, { ...options, status, signal: stop.signal, logger: { warn } });
+  assert.deepEqual(seen, [{ ready: false, reason: 'database', detail: 'database "absent" does not exist' }]);
+  assert.equal(status.reason, 'stopped');
+});
+
 test('claim', async (t) => {
   const db = await connect(t);
   await assert.rejects(claim(db, 'c', message), /must commit with/);
@@ -134,7 +318,15 @@ test('two phases', async (t) => {
 test('bad settings fail at once', async () => {
   const good = { queue: 'q', databaseUrl, amqpUrl: 'amqp://127.0.0.1:0' };
   await assert.rejects(consume('', assert.fail, good), TypeError);
-  for (const bad of [{ queue: '' }, { amqpUrl: undefined }, { prefetch: 0 }, { attempts: Number.NaN }]) {
+  for (const bad of [
+    { queue: '' },
+    { amqpUrl: undefined },
+    { prefetch: 0 },
+    { attempts: Number.NaN },
+    { retryForMs: 0 },
+    { retryForMs: '1' },
+    { status: {} },
+  ]) {
     await assert.rejects(consume('c', assert.fail, { ...good, ...bad }), TypeError);
   }
 });

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import pg from 'pg';
-import { emit, Processor, withDrizzle, withPrisma } from 'postrider';
+import { cancel, claim, emit, Processor, withDrizzle, withPrisma } from 'postrider';
 
 const connectionString = process.env.DATABASE_URL;
 const pool = new pg.Pool({ connectionString });
@@ -71,6 +71,32 @@ test('a handler that ends the transaction is parked at once', async () => {
     const processed = new Processor('c', options).process(message(statement), handler);
     await assert.rejects(processed, { reason: 'poison', attempts: 1 });
   }
+});
+
+test('a transaction that has ended is refused', async () => {
+  const event = { aggregateType: 'o', aggregateId: 1, eventType: 'placed', payload: {} };
+  const ended = [];
+  await database(async (tx) => void ended.push(tx));
+  await assert.rejects(database((tx) => Promise.reject(ended.push(tx))));
+  for (const tx of ended) {
+    for (const call of [
+      () => claim(tx, 'c', message('ended')),
+      () => emit(tx, event),
+      () => cancel(tx, 'E-1'),
+    ]) {
+      await assert.rejects(call, /^Error: the transaction has ended/);
+    }
+  }
+});
+
+test('a failed message is deferred and retried', async () => {
+  const before = await counter();
+  const processor = new Processor('deferring', { ...options, retryForMs: 60_000 });
+  const increment = (_, tx) => query(tx, 'update report set counter = counter + 1 returning id');
+  const fail = (_, tx) => increment(_, tx).then(() => query(tx, 'select 1 / 0'));
+  assert.equal(await processor.process({ id: 'large', body: Buffer.alloc(10_000) }, fail), 'deferred');
+  while ((await processor.runDue(increment)) === 0) await sleep(100);
+  assert.equal(await counter(), before + 1);
 });
 
 test('a connection that is lost at BEGIN goes back', { skip: process.env.ORM === 'prisma' }, async () => {

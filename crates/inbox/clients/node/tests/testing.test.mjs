@@ -28,14 +28,26 @@ test('emitted shows due times and cancellations', async () => {
   ]);
 });
 
+test('a test message has the properties of the relay, and its handler passes its ids on', async () => {
+  const event = { aggregateType: 'order', aggregateId: 1, eventType: 'placed', payload: {} };
+  const id = await emit(db, { ...event, correlationId: 'C-1', occurredAt: new Date(1_700_000_000_900) });
+  const [{ message }] = await emitted(db);
+  assert.deepEqual([message.timestamp, message.appId], [1_700_000_000, 'postrider']);
+  await deliver(db, 'worker', message, (_, client) => emit(client, event));
+  const next = (await emitted(db))[1].message;
+  assert.deepEqual([next.correlationId, next.headers.causation_id], ['C-1', id]);
+});
+
 test('an event has one effect until a reset', async () => {
   await emit(db, { aggregateType: 'order', aggregateId: 1, eventType: 'placed', payload: {} });
   const [event] = await emitted(db);
   assert.equal(await deliver(db, 'worker', event, write), 'process');
   assert.equal(await deliver(db, 'worker', event, write), 'duplicate');
   assert.equal(await effects(), 1);
+  await db.query("select postrider.inbox_defer('worker', 'E-2', '', '{}', '1 day', 'failed')");
   await reset(db);
   assert.deepEqual(await emitted(db), []);
+  assert.equal((await db.query('select from postrider.inbox_deferred')).rowCount, 0);
   assert.equal(await deliver(db, 'worker', event, write), 'process');
 });
 

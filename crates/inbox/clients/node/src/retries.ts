@@ -1,0 +1,100 @@
+/** Runs the deferred messages that are due. */
+
+import { setMaxListeners } from 'node:events';
+import { setTimeout as sleep } from 'node:timers/promises';
+import type { Attempts, Handler } from './attempts';
+import type { Calls } from './calls';
+import type { Deferrals } from './deferrals';
+import type { Gate } from './gate';
+import { describeOutage, type Reporter } from './report';
+import { backoffMs } from './retry';
+import type { Job, Taken } from './scheduler';
+
+const POLL_MS = 1000;
+
+export class Retries<T> {
+  /** How many calls of `inbox_take` in a row have failed. */
+  private failures = 0;
+
+  constructor(
+    private readonly deferrals: Deferrals<T>,
+    private readonly attempts: Attempts<T>,
+    private readonly calls: Calls<T>,
+    private readonly gate: Gate,
+    private readonly reporter: Reporter,
+  ) {}
+
+  /** Runs the retries that are due, one after another, and returns their number. `onTaken` precedes each. */
+  async runDue(handler: Handler<T>, signal?: AbortSignal, onTaken?: () => void): Promise<number> {
+    let [count, alone] = [0, false];
+    while (!signal?.aborted) {
+      // The attempt counts from the take, so no wait for the gate may come between the two.
+      const result: Job | string = await this.gate.run(alone, async () => {
+        const job = signal?.aborted ? 'idle' : await this.take(alone);
+        if (typeof job === 'string') return job;
+        onTaken?.();
+        return (await this.advance(job, handler, signal)) ? 'settled' : job;
+      });
+      if (result === 'idle') break;
+      if (result === 'slow') await this.calls.heartbeat();
+      if (typeof result !== 'string') await this.finish(result, handler, signal);
+      if (typeof result !== 'string' || result === 'settled') count++;
+      alone = result === 'alone';
+    }
+    return count;
+  }
+
+  /**
+   * Runs retries on several workers until `signal` is aborted. While nothing is due, one of them polls. A worker
+   * that finds a message wakes the next one.
+   */
+  async run(handler: Handler<T>, workers: number, signal: AbortSignal, onIdle: () => void): Promise<void> {
+    const idle: (() => void)[] = [];
+    const wakeOne = () => idle.pop()?.();
+    let timer: NodeJS.Timeout | undefined;
+    setMaxListeners(0, signal);
+    signal.addEventListener('abort', () => {
+      clearTimeout(timer);
+      while (idle.length > 0) wakeOne();
+    });
+    const work = async (_: unknown, worker: number) => {
+      for (let waits = worker > 0; !signal.aborted; waits = true) {
+        if (waits) await new Promise<void>((resolve) => idle.push(resolve));
+        await this.runDue(handler, signal, wakeOne);
+        if (idle.length + 1 >= workers) onIdle();
+        clearTimeout(timer);
+        if (!signal.aborted) timer = setTimeout(wakeOne, Math.max(POLL_MS, backoffMs(this.failures, 5000)));
+      }
+    };
+    await Promise.all(Array.from({ length: workers }, work));
+  }
+
+  private async take(alone: boolean): Promise<Job | string> {
+    try {
+      const result = await this.deferrals.take(alone);
+      this.failures = 0;
+      this.reporter.health?.clear('polling');
+      return result;
+    } catch (error) {
+      this.failures++;
+      this.reporter.warn(`cannot look for deferred messages, retrying: ${describeOutage(error)}`);
+      this.reporter.health?.set('polling', describeOutage(error));
+      return 'idle';
+    }
+  }
+
+  /** Makes the attempt unless it has ended, and then settles it. Returns whether the job is done. */
+  private async advance(job: Job, handler: Handler<T>, signal?: AbortSignal): Promise<boolean> {
+    const hasEnded = () => job.outcome || job.deferral || signal?.aborted;
+    if (!hasEnded()) await this.attempts.run([job], handler);
+    if (!hasEnded()) return false;
+    return (await this.deferrals.settle(job, job.taken as Taken)) || Boolean(signal?.aborted);
+  }
+
+  /** Keeps trying through conflicts and outages, because an attempt that is not settled counts as a crash. */
+  private async finish(job: Job, handler: Handler<T>, signal?: AbortSignal): Promise<void> {
+    do {
+      await sleep(Math.max(0, job.due - performance.now()), undefined, { signal }).catch(() => {});
+    } while (!(await this.gate.run(job.alone, () => this.advance(job, handler, signal))));
+  }
+}
